@@ -112,7 +112,7 @@ class Convergence:
 
     @property
     def is_known(self) -> bool:
-        """Whether the service, as this command left it, has been seen."""
+        """Whether the watch has delivered the service at the version that the command wrote, or later."""
         return self._service is not None and self._service.version.index >= self._change.version.index
 
     @property
@@ -122,6 +122,7 @@ class Convergence:
 
     @property
     def name(self) -> str:
+        """The service's name, or its id if the name is not known."""
         return (self._service or self._change).spec.name or self.service_id
 
     def failed_task(self) -> pb.Task | None:
@@ -200,7 +201,7 @@ class Convergence:
         return status.state == pb.UPDATE_STATE_HELD or (has_failed_before and is_accepted)
 
     def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
-        """Evaluates a service whose pre_start steps are running.
+        """Returns a status without slots that names the service's running pre_start step.
 
         The leader limits the time of each step. Raises NotConverged if the user's timeout expires first.
         """
@@ -342,14 +343,20 @@ class Convergence:
             self._seen_starting.add(task.id)
 
     def _set_trouble(self, slot: Slot, failed: list[pb.Task]) -> None:
-        """Sets `slot.trouble`, and adds the node to `slot.name` if that node caused the last failure."""
+        """Stores in `slot.trouble` why its task does not run: the last failure, or the current error.
+
+        Adds the node to `slot.name` if that node caused the last failure.
+        """
         # Waiting for a dependency explains the slot's state better than its last failure does.
         last_failed = None if awaited_service_of(slot.task) else max(failed, key=age_order, default=None)
         slot.trouble = _describe_problem(slot, last_failed)
         slot.name = name_with_node(slot.name, last_failed, lambda node_id: self._nodes().get(node_id))
 
     def _track_progress(self, slot: Slot, history: SlotHistory, now: float, *, awaits_port: bool) -> None:
-        """Restarts the wait timeout if the slot has advanced, or sets `slot.slow_step` if it is stuck."""
+        """Restarts the wait timeout if the slot has advanced; if stuck, stores why in `slot.slow_step`.
+
+        With `awaits_port` (the task does not listen on its port yet), the slot counts as stuck sooner.
+        """
         if history.record_progress(slot, now):
             self._progress_at = now
         slow_seconds = 2 * REQUEUE_SECONDS if awaits_port else SLOW_SECONDS
@@ -379,13 +386,19 @@ class Convergence:
         return now - since
 
     def _name_of(self, task: pb.Task) -> str:
+        """Returns the task's display name: "web.1", or "web on node1" for a global service."""
         return f"{self.name}.{task.slot}" if task.slot else f"{self.name} on {self._hostname(task.node_id)}"
 
     def _hostname(self, node_id: str) -> str:
+        """Returns the node's hostname, or its short id if the hostname is not known."""
         return self._nodes().get(node_id, pb.Node()).description.hostname or node_id[:12]
 
     def _is_over(self, status: ConvergenceStatus, now: float) -> bool:
-        """Whether the wait can end: all slots have settled or are excused. Also sets `status.unplaced`."""
+        """Whether the wait can end: no update is rolling, and each slot's task is stable or complete.
+
+        Slots of a paused update and failures within the update's failure ratio do not count. Nor do slots
+        that have had no node since before the command, which it describes in `status.unplaced`.
+        """
         service = status.service
         if service.update_status.state in ROLLING or self._cause or status.stopping:
             return False
@@ -429,6 +442,7 @@ class Convergence:
         return format_failures(together((slot.name, slot.trouble) for slot in unsettled.values()))
 
     def _is_on_lost_node(self, task: pb.Task) -> bool:
+        """Whether the task's node is known and DOWN."""
         node = self._nodes().get(task.node_id)
         return node is not None and node.status.state == pb.NODE_STATE_DOWN
 
@@ -455,7 +469,7 @@ class Convergence:
             raise NotConverged(format_failures(together((slot.name, slot.trouble) for slot in given_up)))
 
     def _check_progress(self, status: ConvergenceStatus, now: float) -> None:
-        """Sets `status.troubles`. Raises GaveUp after too long without progress."""
+        """Groups the slots' errors in `status.troubles`. Raises GaveUp after too long without progress."""
         if late := [
             task
             for task in status.stopping

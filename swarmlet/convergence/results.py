@@ -58,6 +58,7 @@ class Slot:
 
     @property
     def is_done(self) -> bool:
+        """Whether the slot's task has completed successfully, and no other is to follow it soon."""
         return self.phase is Phase.DONE
 
 
@@ -90,15 +91,20 @@ class ConvergenceStatus:
 
     @property
     def is_global(self) -> bool:
+        """Whether the service or job runs one task per node, rather than a number of replicas."""
         return is_global(self.service.spec.mode)
 
     @property
     def up(self) -> int:
-        """The number of slots that are up."""
+        """The number of slots whose task has completed, or is healthy and need not run to completion.
+
+        A slot with a current error or an unresolved failure does not count.
+        """
         return sum(slot.is_up for slot in self.slots.values())
 
     @property
     def all_up(self) -> bool:
+        """Whether the service is past pre_start and has exactly its desired slots, all healthy or done."""
         return not self.is_before_start and self.up == self.total == len(self.slots)
 
     @property

@@ -50,12 +50,15 @@ class SlotHistory:
             self.crashed_after_seconds = self.steady_seconds
 
     def record_steady(self, slot: Slot, failed: list[pb.Task]) -> None:
-        """Records that the slot's task is steady, so that the `failed` tasks no longer count."""
+        """Records that the slot's task has completed or run stably, so the `failed` tasks no longer count."""
         self.forgiven.update(task.id for task in failed)
         self.steady_task_id, self.steady_seconds = slot.task.id, slot.running_seconds
 
     def record_trouble(self, now: float, *, is_troubled: bool, is_failing: bool) -> None:
-        """Starts or clears the slot's wait timeout, which counts from its first failure if it had one."""
+        """Starts the slot's wait timeout if it has an error or is too slow (`is_troubled`); else clears it.
+
+        The timeout counts from the slot's first failure, if any: the first call with `is_failing`.
+        """
         if not is_troubled:
             self.troubled_since = None
         elif self.troubled_since is None:

@@ -119,7 +119,7 @@ class PermittedControl(ControlInterface):
 
 
 def author_of(access: pb.AccessToken) -> pb.Author:
-    """Returns the author for changes made with this access.
+    """Returns the author to record for changes made with this access token or login link.
 
     Only tokens are stored, and have a time of creation; a link has the name of the user who made it.
     """
@@ -136,6 +136,7 @@ def require_operator(access: pb.AccessToken) -> None:
 
 
 def _refusal(access: pb.AccessToken, needed: str) -> PermissionDenied:
+    """Builds the error that says that the token lacks the permission `needed`."""
     return PermissionDenied(f"{access.name} is not allowed to do this: it requires {needed}")
 
 

@@ -17,7 +17,11 @@ _FILTERS = frozenset({"id", "name", "label", "node.label", "role", "membership"}
 
 class Nodes(ControlBase):
     def _find_node(self, view: Tables, reference: str, *, skips_former: bool = False) -> pb.Node:
-        """Finds a node, where "self" is this one. Raises NotFound or InvalidArgument."""
+        """Finds a node by id, name, hostname or "self". Raises NotFound or InvalidArgument.
+
+        With `skips_former`, the hostname of a host that has rejoined means its new node; else it is
+        ambiguous.
+        """
         return find_node(view, reference, own_id=self.consensus.node_id, skips_former=skips_former)
 
     async def list_nodes(self, request: pb.ListNodesRequest) -> pb.ListNodesResponse:

@@ -29,7 +29,10 @@ class Previews(Services):
     try_placement: PlacementTrial
 
     async def preview_losses(self, request: pb.PreviewLossesRequest) -> pb.PreviewLossesResponse:
-        """Returns what the change would lose, and changes nothing."""
+        """Returns the harm, such as lost data or downtime, that a change of services or nodes would do.
+
+        Nothing is changed.
+        """
         return pb.PreviewLossesResponse(losses=await self.find_losses(self.store.view, request, self.now()))
 
     async def preview_services(self, request: pb.PreviewServicesRequest) -> pb.PreviewServicesResponse:

@@ -212,9 +212,11 @@ def _initial_revisions(view: Tables, service: pb.Service) -> list[pb.ServiceRevi
 
 
 def _network_ids(spec: pb.ServiceSpec) -> list[str]:
+    """Returns the ids of the networks in the spec's task template and in its own `networks` field."""
     return [attachment.target for attachment in (*spec.task_template.networks, *spec.networks)]
 
 
 def _network_names(view: Tables, spec: pb.ServiceSpec) -> dict[str, str]:
+    """Returns the names of the spec's networks by id, except for networks that no longer exist."""
     networks = filter(None, map(view.networks.get, _network_ids(spec)))
     return {network.id: network.spec.name for network in networks}

@@ -62,9 +62,10 @@ def _guard_problem(view: Tables, route: pb.Route, service: pb.Service) -> str:
 
 
 def _port_problem(view: Tables, service: pb.Service, closed: list[pb.Task], serving: list[pb.Task]) -> str:
-    """Describes the closed ports of the newest relevant task in `closed`; empty if there is none.
+    """Returns a message naming the newest relevant task in `closed` and the ports it does not listen on.
 
     A task is relevant if it is still desired, or is up to date and has no up-to-date successor in `serving`.
+    The message is empty if no task is relevant.
     """
     if not closed:
         return ""

@@ -238,6 +238,7 @@ def _change(
 
 
 def _content(version: pb.Secret | pb.Config) -> tuple[bytes, pb.Driver]:
+    """Returns the data and the template driver of a secret or config."""
     return version.spec.data, version.spec.templating
 
 

@@ -51,6 +51,7 @@ class Tasks(ControlBase):
 
 
 def _is_up_to_date(view: Tables, task: pb.Task) -> bool:
+    """Whether the task has its service's current spec; False for a one-off task or a removed service."""
     service = view.services.get(task.service_id)
     if service is None or task.one_off:
         return False

@@ -136,7 +136,10 @@ class Volumes(ControlBase):
 
 
 def _check_can_take_over(view: Tables, node: pb.Node, elsewhere: Sequence[pb.Task]) -> None:
-    """Raises FailedPrecondition if a claim would evict serving tasks while `node` accepts no tasks."""
+    """Raises FailedPrecondition if claiming a volume for `node`, which accepts no tasks, stops a service.
+
+    `elsewhere` are the tasks that use the volume on other nodes; only serving ones count.
+    """
     names = sorted({task.service_name for task in elsewhere if is_serving(view, task)})[:_NAMES_MAX]
     if names and not takes_tasks(node):
         raise FailedPrecondition(
@@ -227,7 +230,10 @@ def copies_of(view: Tables, name: str) -> list[pb.Volume]:
 
 
 def find_host(view: Tables, reference: str, *, own_id: str) -> pb.Node:
-    """Finds a node as `find_node` does; the hostname of a host that has joined again means its new node."""
+    """Finds a node by id, name, hostname or "self", which means `own_id`.
+
+    The hostname of a host that has joined again means its new node. Raises NotFound or InvalidArgument.
+    """
     namesakes = without_former(view.nodes.find("hostname", reference))
     return namesakes[0] if len(namesakes) == 1 else find_node(view, reference, own_id=own_id)
 

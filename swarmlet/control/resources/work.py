@@ -117,10 +117,10 @@ class CommandRecords(ControlBase):
         return ""
 
     def _take_restart_lease(self, transaction: Transaction, work: pb.Work) -> None:
-        """Clears the restart lease of all other unfinished commands on nodes.
+        """Revokes the restart lease (the right to restart a node) of all unfinished commands but `work`.
 
-        Their records are always written, so that one of two concurrent requests conflicts and has to retry. A
-        dead command of the same kind that still lists the leased node is superseded.
+        Their records, if they list nodes, are always written, so that one of two concurrent requests has to
+        retry. A dead command of the same kind that still lists the leased node is superseded.
         """
         for other in transaction.view.work:
             if other.id == work.id or not (other.spec.node_ids and unfinished(other)):

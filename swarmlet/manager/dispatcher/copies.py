@@ -62,12 +62,15 @@ class Copies:
     """By node id and boot id: the callers that wait, and the known copies."""
 
     def heard(self, node_id: str) -> None:
-        """Records a heartbeat of the node's accepted daemon, as evidence against waiting callers."""
+        """Records a heartbeat of the node, as evidence that others waiting to connect as it are clones."""
         for wait in self._waits.get(node_id, {}).values():
             wait.node_heard_at = self.liveness.time()
 
     async def refuse_known(self, node_id: str, caller: pb.NodeCaller, *, is_copy: bool) -> None:
-        """Raises AlreadyExists for a stored copy, and for a caller that reports being a copy (`is_copy`)."""
+        """Raises AlreadyExists if the caller is a known clone of the node, or reports being one (`is_copy`).
+
+        A newly reported clone is first stored in `Node.copies`.
+        """
         node = self.store.view.nodes.get(node_id)
         if node is not None and (is_copy or any(copy.boot_id == caller.boot_id for copy in node.copies)):
             self._wait_of(node_id, caller)
@@ -92,7 +95,7 @@ class Copies:
         self.heard(node_id)
 
     async def run(self) -> None:
-        """Forgets the callers that have stopped calling, until cancelled."""
+        """Periodically forgets known and suspected node clones that no longer connect, until cancelled."""
         self._waits.clear()
         while True:
             await asyncio.sleep(FORGET_SECONDS / 2)
@@ -123,7 +126,10 @@ class Copies:
         return (caller.addr == status.addr or caller.addr in voting) and (is_same_host or is_same_daemon)
 
     def _wait_of(self, node_id: str, caller: pb.NodeCaller) -> _Wait:
-        """Records a connection attempt, and returns the caller's wait record, created if needed."""
+        """Records a connection attempt by a possible clone of the node, and returns the caller's record.
+
+        The record holds the times of its first and latest attempts, and of the node's last heartbeat.
+        """
         waits, time = self._waits.setdefault(node_id, {}), self.liveness.time()
         wait = waits[caller.boot_id] = waits.pop(caller.boot_id, _Wait(time, time, time))
         wait.called_at = time
@@ -132,7 +138,7 @@ class Copies:
         return wait
 
     async def _refuse(self, node: pb.Node, caller: pb.NodeCaller) -> None:
-        """Stores the caller as a copy of the node, up to COPIES_MAX, and raises AlreadyExists."""
+        """Stores the caller as a clone of the node's server, up to COPIES_MAX, and raises AlreadyExists."""
 
         def add(transaction: Transaction) -> None:
             if (stored := transaction.get(pb.Node, node.id)) is not None:
@@ -148,7 +154,7 @@ class Copies:
         raise AlreadyExists(reason)
 
     def _forget(self, node_id: str, transaction: Transaction) -> None:
-        """Removes the node's stored copies that have stopped calling."""
+        """Removes from `Node.copies` the clones of the node's server that no longer try to connect."""
         node = transaction.get(pb.Node, node_id) or pb.Node()
         kept = [copy for copy in node.copies if copy.boot_id in self._waits.get(node_id, ())]
         if len(kept) < len(node.copies):

@@ -131,6 +131,7 @@ class Dispatcher:
 
     @property
     def leads(self) -> bool:
+        """Whether this manager is the leader and its dispatcher accepts sessions."""
         return self._leads.is_set()
 
     @property
@@ -379,12 +380,13 @@ class Dispatcher:
             session.info_changed()
 
     def _jittered(self, period_seconds: float) -> float:
+        """Returns the period, randomly lengthened or shortened by up to the fraction HEARTBEAT_JITTER."""
         return period_seconds * self._rng.uniform(1 - HEARTBEAT_JITTER, 1 + HEARTBEAT_JITTER)
 
     # ---- what sessions read
 
     def caught_up(self, session: Session) -> None:
-        """Passes the table revision that the agent has confirmed on to the draining tasks."""
+        """Records the endpoint table revision that the agent has applied, so that drained tasks may stop."""
         self.draining.confirmed(session.node_id, session.confirmed_revision)
 
     def sent_desired_state(self, task: pb.Task) -> TaskState.ValueType:
@@ -405,6 +407,10 @@ class Dispatcher:
         return pb.TASK_STATE_FAILED if is_wanted else task.desired_state
 
     def session_info(self, node_id: str, period_seconds: float) -> pb.SessionInfo:
+        """Builds an agent's session settings: its node, the managers, trusted roots and what to measure.
+
+        `period_seconds` is the agent's heartbeat period.
+        """
         trusted_roots_pem, issuer_public_key = self._trust()
         measured = list(self.store.view.services.find("autoscaled", True))
         intervals = [interval_of(service.spec.mode.replicated.autoscale) for service in measured]
@@ -463,7 +469,10 @@ class Dispatcher:
     async def _open(
         self, node_id: str, caller: pb.NodeCaller, first: pb.AgentMessage, sink: MessageSink
     ) -> Session | None:
-        """Stores the node as READY and begins its session; if not ready, as DOWN, returning None."""
+        """Stores the node as READY, and returns its new session.
+
+        If the agent's `first` message says that it is not ready, stores the node as DOWN and returns None.
+        """
         if first.HasField("not_ready"):
             await self._liveness.not_ready(node_id, first.not_ready.reason)
             return None
@@ -478,6 +487,7 @@ class Dispatcher:
     def _begin_session(
         self, node_id: str, sink: MessageSink, hello: pb.Hello, period_seconds: float
     ) -> Session:
+        """Creates and registers the node's session, and answers its hello. Raises NotLeader or NotFound."""
         if not self._leads.is_set():
             raise NotLeader
         if self.store.view.nodes.get(node_id) is None:
@@ -512,6 +522,10 @@ class Dispatcher:
         self._liveness.record_heartbeat(session.node_id, session.period_seconds)
 
     def _receive(self, session: Session, message: pb.AgentMessage) -> None:
+        """Validates an agent's message and passes it to the handler for its kind; ignores unknown kinds.
+
+        Raises InvalidArgument for invalid content, or a message that may only begin a session.
+        """
         match message.WhichOneof("message"):
             case "heartbeat":
                 session.acknowledge_heartbeat()

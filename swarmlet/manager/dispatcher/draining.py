@@ -105,6 +105,7 @@ class DrainingTasks:
         self._finish_confirmed()
 
     def clear(self) -> None:
+        """Forgets all draining tasks and slow nodes, and cancels the next check for slow nodes."""
         for known in (self._tasks, self._batches, self.slow_nodes):
             known.clear()
         if self._looking is not None:
@@ -123,6 +124,7 @@ class DrainingTasks:
                 session.tasks_changed([task_id])
 
     def _poll_later(self) -> None:
+        """Schedules a check for nodes that are slow to confirm, if tasks drain and none is scheduled."""
         if self._batches and self._looking is None:
             loop = asyncio.get_running_loop()
             self._looking = loop.call_later(NODE_SECONDS / _POLLS, self._poll)

@@ -134,7 +134,7 @@ class Liveness:
             self._wake.set()
 
     def extend(self, node_id: str) -> None:
-        """Records a sign of life that came outside a session. A node that is DOWN stays so."""
+        """Renews the node's heartbeat deadline after contact outside a session. A DOWN node stays DOWN."""
         if node_id in self._deadlines:
             self.record_heartbeat(node_id, self._period_seconds())
 
@@ -342,6 +342,7 @@ class _PauseAwareClock:
         self._next_poll: float | None = None
 
     def time(self) -> float:
+        """Returns the event loop's time in seconds, minus the time for which the loop was stalled."""
         now = asyncio.get_running_loop().time()
         return min(now, self._next_poll or now) - self._missed_seconds
 
@@ -358,12 +359,14 @@ class _PauseAwareClock:
 
 
 def unknown_node(node_id: str) -> NotFound:
+    """Builds the error for a node that was removed or belongs to another swarm."""
     return NotFound(
         f"node {node_id} is not part of this swarm: it was removed, or its state is that of another swarm"
     )
 
 
 def _make_ready(node_id: str, as_ready: Callable[[pb.Node], pb.Node], transaction: Transaction) -> None:
+    """Stores the node as `as_ready` returns it, if that differs. Raises NotFound for an unknown node."""
     node = transaction.get(pb.Node, node_id)
     if node is None:
         raise unknown_node(node_id)
@@ -436,6 +439,11 @@ def _set_down(
     now: datetime,
     transaction: Transaction,
 ) -> None:
+    """Stores the node as DOWN, and clears any departure that it has announced.
+
+    `silent_since` is when its heartbeats stopped, if they did. Does nothing if the node is missing, or is
+    already DOWN for this `reason`.
+    """
     node = transaction.get(pb.Node, node_id)
     if node is None or (node.status.state, node.status.message) == (pb.NODE_STATE_DOWN, reason):
         return

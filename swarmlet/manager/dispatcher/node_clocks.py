@@ -79,6 +79,7 @@ class NodeClocks:
 
 
 def _store_offset(node_id: str, offset_seconds: int, transaction: Transaction) -> None:
+    """Stores in the node's status how far its clock is from the leader's, if the node still exists."""
     if (node := transaction.get(pb.Node, node_id)) is not None:
         with transaction.edit(node) as changed:
             changed.status.clock_offset_seconds = offset_seconds

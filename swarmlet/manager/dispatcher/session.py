@@ -55,31 +55,37 @@ class Source(SurroundingsSource, Protocol):
         """Whether this manager still leads; if not, the session is about to end."""
 
     def sent_desired_state(self, task: pb.Task) -> TaskState.ValueType:
-        """The desired state that the task's agent may know of now."""
+        """Returns the desired state to send to the task's agent; it stays RUNNING while the task drains."""
 
-    def session_info(self, node_id: str, period_seconds: float) -> pb.SessionInfo: ...
+    def session_info(self, node_id: str, period_seconds: float) -> pb.SessionInfo:
+        """Builds an agent's session settings: its node, the managers, heartbeat period and trusted roots."""
 
     def caught_up(self, session: Session) -> None:
-        """Tells the source that the session's `confirmed_revision` may have risen."""
+        """Notifies the dispatcher that the agent may be up to date with a newer endpoint table revision."""
 
 
 class Registry(Protocol):
     """Implemented by `session_registry.Sessions`."""
 
-    def schedule_send(self, session: Session) -> None: ...
+    def schedule_send(self, session: Session) -> None:
+        """Schedules sending the session's pending messages in a moment, batched with other sessions."""
 
-    def schedule_broadcast(self, session: Session) -> None: ...
+    def schedule_broadcast(self, session: Session) -> None:
+        """Schedules sending the session's non-urgent changes, after a delay that grows with the swarm."""
 
-    def moved(self, session: Session, network_id: str, *, is_on: bool) -> None: ...
+    def moved(self, session: Session, network_id: str, *, is_on: bool) -> None:
+        """Records that the session's node has joined the network (`is_on`) or left it."""
 
-    def closed(self, session: Session) -> None: ...
+    def closed(self, session: Session) -> None:
+        """Unregisters a closed session, unless a newer one has replaced it."""
 
 
 class MessageSink(Protocol):
     """Where a session's messages go; its owner calls `Session.send_pending` again when there is room."""
 
     @property
-    def is_full(self) -> bool: ...
+    def is_full(self) -> bool:
+        """Whether further messages should wait because the agent has not read the earlier ones."""
 
     def send(self, *parts: bytes) -> None:
         """Sends one serialised ManagerMessage, given in parts."""
@@ -89,7 +95,8 @@ class MessageSink(Protocol):
 
 
 class _Closable(Protocol):
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Ends the session."""
 
 
 async def begun(time_slicer: TimeSlicer, begin: Callable[[], S]) -> S:
@@ -201,7 +208,10 @@ class Session:
         self.schedule_send()
 
     def begin(self) -> None:
-        """Answers the hello, so that heartbeats begin, however long the tables take to compute."""
+        """Sends the SessionInfo in response to the agent's hello, and schedules its first assignments.
+
+        Heartbeats thus begin at once, however long the tables take to compute.
+        """
         self._sink.send(self._info())
         self.schedule_send()
 
@@ -212,6 +222,7 @@ class Session:
             self._registry.schedule_send(self)
 
     def acknowledge_heartbeat(self) -> None:
+        """Sends a heartbeat acknowledgement; defers it if the sink is full or a SessionInfo is pending."""
         if self._info_due or self._sink.is_full:
             self._ack_due = True
             self.schedule_send()
@@ -256,7 +267,7 @@ class Session:
 
     @property
     def is_sent(self) -> bool:
-        """Whether the agent was sent all changes of the table that concern it, or does not read them."""
+        """Whether the agent was sent all its endpoint table changes, or is not reading its messages."""
         return self._deltas_since is None or self._sink.is_full
 
     def close(self, error: Exception | None = None) -> None:
@@ -359,14 +370,20 @@ class Session:
         self.schedule_send()
 
     def _no_changes(self) -> list[_Parts]:
-        """Returns no messages, and counts the unsent table revisions as needing no confirmation."""
+        """Marks the pending endpoint table changes as irrelevant to this agent, and returns an empty list.
+
+        The dispatcher is notified, so that draining tasks do not wait for a confirmation of those changes.
+        """
         if self._deltas_since is not None:
             self._deltas_since = None
             self._source.caught_up(self)
         return []
 
     def _own_difference(self) -> list[_Parts]:
-        """Returns the messages for the node's changed tasks, services and networks, with broadcasts."""
+        """Returns the messages for the node's changed tasks, services and networks, and marks them sent.
+
+        They include the pending changes that all nodes receive.
+        """
         assignments = pb.Assignments()
         for task_id in self._dirty_tasks:
             task = self._source.store.view.tasks.get(task_id)
@@ -388,6 +405,7 @@ class Session:
         return self._numbered(assignments, parts)
 
     def _clear_dirty(self) -> None:
+        """Forgets which tasks, services and networks have changes to be sent."""
         self._difference_due = False
         for dirty in (self._dirty_tasks, self._dirty_services, self._dirty_networks):
             dirty.clear()
@@ -459,12 +477,13 @@ class Session:
 
 @functools.lru_cache(maxsize=VERSIONS_UNCONFIRMED_MAX)
 def _versioned(version: int) -> bytes:
-    """Returns the serialised head of assignments that contain only changes for all nodes."""
+    """Returns a serialised ManagerMessage with only the assignments' version, to prefix broadcast deltas."""
     return pb.ManagerMessage(assignments=pb.Assignments(version=version)).SerializeToString()
 
 
 @functools.lru_cache(maxsize=1_000)
 def _confirmation(sequence: int) -> bytes:
+    """Returns the serialised message that confirms the status report with this sequence number."""
     return pb.ManagerMessage(confirmation=pb.StatusConfirmation(sequence=sequence)).SerializeToString()
 
 

@@ -87,7 +87,10 @@ class Sessions:
         self._pending_sends[session] = None
 
     def schedule_broadcast(self, session: Session) -> None:
-        """Schedules changes that no task waits for, with a delay that grows with the number of agents."""
+        """Schedules sending the session's non-urgent changes: those that no draining task waits for.
+
+        The delay grows with the number of agents.
+        """
         self._pending_broadcasts[session] = None
         self._schedule_flush()
 
@@ -97,6 +100,7 @@ class Sessions:
         self._schedule_flush()
 
     def _schedule_flush(self) -> None:
+        """Starts the timer that sends the deferred broadcasts, unless it is already running."""
         if self._later is None:
             delay_seconds = max(FLUSH_SECONDS, len(self._by_node) * SHARE_SECONDS)
             self._later = asyncio.get_running_loop().call_later(delay_seconds, self._flush_broadcasts)
@@ -159,11 +163,11 @@ class Sessions:
 
     @property
     def awaited(self) -> list[str]:
-        """The nodes that `connected` waits for."""
+        """The ids of the nodes for which a caller is waiting until they have a session."""
         return list(self._moved)
 
     def wake_waiting(self, node_id: str) -> None:
-        """Makes `connected` check again, after the node has changed or got a session."""
+        """Wakes the callers that wait for the node to connect. Call it when it changes or gets a session."""
         moved = self._moved.pop(node_id, None)
         if moved is not None:
             moved.set()

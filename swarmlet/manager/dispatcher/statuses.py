@@ -174,7 +174,11 @@ def _accepts(task: pb.Task | None, node_id: str, status: pb.TaskStatus) -> TypeG
 
 
 def _as_stored(task: pb.Task, status: pb.TaskStatus) -> pb.TaskStatus:
-    """What to store for a status that the agent reports, given what the managers know of the task."""
+    """Returns the status to store for an agent's report, keeping what the managers recorded on the task.
+
+    That is the `interrupted` flag, or the error of a misplaced task or a lost node. FAILED becomes SHUTDOWN
+    for a task that was meant to stop, unless it may return to its slot and is never restarted.
+    """
     if taskstate.is_to_run(task.desired_state) and not task.status.interrupted:
         return status
     stored = pb.TaskStatus()

@@ -30,20 +30,22 @@ class Leader(Protocol):
     transport: pb.SessionTransport.ValueType
 
     @property
-    def sessions(self) -> Iterable[Session]: ...
+    def sessions(self) -> Iterable[Session]:
+        """The sessions of all connected agents."""
 
-    def expect_back(self, session: Session) -> None: ...
+    def expect_back(self, session: Session) -> None:
+        """Gives the session's node the full grace period to reconnect before it is marked DOWN."""
 
 
 def transport_for(nodes: int, current: pb.SessionTransport.ValueType) -> pb.SessionTransport.ValueType:
-    """Returns the transport for a swarm of this size; between the two limits, the current one."""
+    """Returns the framed stream transport for a large swarm, gRPC for a small one, `current` in between."""
     if nodes >= LARGE_NODES_MIN:
         return pb.SESSION_TRANSPORT_STREAM
     return pb.SESSION_TRANSPORT_GRPC if nodes <= SMALL_NODES_MAX else current
 
 
 async def migrate_sessions(leader: Leader, address: str) -> None:
-    """Makes agents with the other transport reconnect to `address`, the leader's. Runs until cancelled.
+    """Makes agents that do not use `leader.transport` reconnect to the leader's `address`, until cancelled.
 
     A session that carries logs or a command in a task is left alone until these have ended.
     """

@@ -42,7 +42,10 @@ class BroadcastLog:
         """Messages made since the latest change."""
 
     def note(self, revision: int, key: str, *, gone: Iterable[bytes], new: Iterable[bytes]) -> None:
-        """Records a change of `key`; `new` replaces `gone` in the digest. Revisions never fall."""
+        """Records that `key` has changed at `revision`, and updates the digest of the full state.
+
+        `gone` and `new` are the serialised values that were removed and added. Revisions never fall.
+        """
         change = sum(map(_number, new)) - sum(map(_number, gone))
         self._digest = (self._digest + change) % (1 << 8 * _DIGEST_BYTES)
         self._changes.append((revision, key))
@@ -51,11 +54,14 @@ class BroadcastLog:
         self._made.clear()
 
     def everything(self, sent: Callable[[], Iterable[bytes]]) -> bytes:
-        """Returns the message part for a node that has nothing. `sent` is called only after changes."""
+        """Returns the full serialised state, built by `sent`, with its digest; cached until a change."""
         return self._once("everything", lambda: [*sent(), self._digest_part()])
 
     def kept_by(self, digest: bytes, keep: Callable[[], pb.Assignments]) -> bytes | None:
-        """Returns what `keep` makes if the node's digest is current; None if it must be sent everything."""
+        """Returns the serialised message, built by `keep`, that tells a node to keep the state it has.
+
+        Returns None if `digest`, the node's hash of that state, is stale: it must then be sent everything.
+        """
         if digest != self._digest_bytes():
             return None
         return self._once("kept", lambda: [part(keep()), self._digest_part()])
@@ -74,7 +80,10 @@ class BroadcastLog:
         return self._once((revision, known), lambda: self._deltas(revision, known))
 
     def _deltas(self, revision: int, known: int) -> list[bytes]:
-        """Returns a message part for each key changed after `revision`, and one for the digest."""
+        """Returns a message part for each key changed after `revision`, and one for the digest.
+
+        Each part is the key's delta since the revision `known`, or its full value if `known` is 0.
+        """
         keys: dict[str, None] = {}
         for changed, key in reversed(self._changes):
             if changed <= revision:
@@ -90,9 +99,11 @@ class BroadcastLog:
         return message
 
     def _digest_bytes(self) -> bytes:
+        """Returns the digest of the full broadcast state as big-endian bytes."""
         return self._digest.to_bytes(_DIGEST_BYTES, "big")
 
     def _digest_part(self) -> bytes:
+        """Returns a serialised ManagerMessage that carries the digest of the full broadcast state."""
         return part(self._send_digest(self._digest_bytes()))
 
 

@@ -11,6 +11,7 @@ from swarmlet.store.watch import ObjectChange
 
 
 def concerns_agents(change: ObjectChange) -> bool:
+    """Whether the changed object is a task, service, node, network, cluster, certificate or secret."""
     kinds = (pb.Task, pb.Service, pb.Node, pb.Network, pb.Cluster, pb.Certificate, pb.Secret)
     return isinstance(change.current, kinds)
 
@@ -48,6 +49,7 @@ def role_facts(node: pb.Node) -> object:
 
 
 def manager_address(node: pb.Node) -> str | None:
+    """Returns the address in the node's manager status; None if the node is not a manager."""
     return node.manager_status.addr if node.HasField("manager_status") else None
 
 

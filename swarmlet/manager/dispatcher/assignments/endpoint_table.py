@@ -37,6 +37,7 @@ class ClusterEndpointTable:
 
     @property
     def service_ids(self) -> Collection[str]:
+        """The ids of all entries in the table: services and standalone containers."""
         return self._entries.keys()
 
     def is_active(self, task: pb.Task) -> bool:
@@ -74,7 +75,10 @@ class ClusterEndpointTable:
         )
 
     def kept_by(self, digest: bytes) -> bytes | None:
-        """Returns the message part that lets an agent keep its entries; None if `digest` is stale."""
+        """Returns the serialised message part that tells an agent to keep the broadcast entries it has.
+
+        Returns None if `digest`, the agent's hash of those entries, differs from the table's.
+        """
         return self._for_all.kept_by(
             digest, lambda: pb.Assignments(kept_service_ids=filter(self.is_for_all, self._entries))
         )
@@ -124,7 +128,8 @@ class ClusterEndpointTable:
     def _change(self, entry: _Entry, found: Mapping[str, pb.TaskEndpoint | None]) -> Collection[str] | None:
         """Updates the endpoints of some tasks of an entry; `found` has None for a task without one.
 
-        Returns the same as `refresh`.
+        Returns None if nothing changed, else the ids of the tasks that now get no new connections, or get
+        them only as a last resort.
         """
         changed = {
             task_id: endpoint
@@ -151,7 +156,10 @@ class ClusterEndpointTable:
         return demoted_ids
 
     def _replace(self, service_id: str, new: _Entry | None) -> Collection[str]:
-        """Replaces or removes a service's entry. Returns the ids of the demoted tasks, as `refresh` does."""
+        """Replaces a service's entry, or removes it if `new` is None.
+
+        Returns the ids of the tasks that now get no new connections, or get them only as a last resort.
+        """
         old = self._entries.pop(service_id, None)
         self.revision += 1
         if old is not None:
@@ -240,7 +248,7 @@ class _Entry:
 
 
 def _sent_to_all(entry: _Entry | None) -> list[bytes]:
-    """The parts of the entry that the digest covers."""
+    """Returns the entry's serialised header and endpoints for the digest; empty unless it is broadcast."""
     if entry is None or entry.networks is not None:
         return []
     return [message.SerializeToString() for message in (entry.head, *entry.endpoints.values())]

@@ -113,6 +113,7 @@ def takes_connections(task: pb.Task) -> bool:
 
 
 def _service_networks(view: Tables, service: pb.Service) -> Iterator[pb.ServiceNetwork]:
+    """Yields the service's virtual IPs and aliases on each of its overlay networks, including ingress."""
     virtual_ips = {vip.network_id: vip.addr for vip in service.endpoint.virtual_ips if ":" not in vip.addr}
     virtual_ips6 = {vip.network_id: vip.addr for vip in service.endpoint.virtual_ips if ":" in vip.addr}
     for attachment in service.spec.task_template.networks:
@@ -145,7 +146,11 @@ def _is_fenced(view: Tables, task: pb.Task, node: pb.Node) -> bool:
 
 
 def _absence_of(view: Tables, task: pb.Task, node: pb.Node, *, is_reachable: bool) -> pb.Absence.ValueType:
-    """Returns whether a task whose node is or was Down may serve, or only keeps its connections."""
+    """Returns how load balancers are to treat a task whose node is or was Down.
+
+    MAY_SERVE (new connections as a last resort) if it may still run, is wanted and has current data; else
+    KEEPS_CONNECTIONS while the node is Down. NONE for all other tasks.
+    """
     is_down = node.status.state == pb.NODE_STATE_DOWN
     if not is_down and not task.may_return:
         return pb.ABSENCE_NONE
@@ -177,6 +182,7 @@ def _may_be_sent(task: pb.Task) -> bool:
 
 
 def _task_networks(task: pb.Task) -> Iterator[pb.TaskNetwork]:
+    """Yields the task's addresses and aliases on each of its overlay networks."""
     return (
         pb.TaskNetwork(
             network_id=attachment.network.id, addresses=attachment.addresses, aliases=attachment.aliases
@@ -212,6 +218,10 @@ def _hostname_of(view: Tables, task: pb.Task) -> str:
 
 
 def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueType:
+    """Returns the state of the task's endpoint: STARTING if the task is not RUNNING or is a one-off task.
+
+    Otherwise ACTIVE, or DRAINING if the task is unreachable, evicted or meant to stop.
+    """
     # Packets reach a one-off task, but no balancer and no name leads to it.
     if task.status.state != pb.TASK_STATE_RUNNING or task.one_off:
         return pb.ENDPOINT_STATE_STARTING
@@ -220,6 +230,7 @@ def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueTyp
 
 
 def _readiness_of(task: pb.Task) -> pb.Readiness.ValueType:
+    """Classifies the task as READY, NOT_READY, UNHEALTHY, or STALLED (it listens but does not accept)."""
     status = task.status
     if taskstate.is_unhealthy(task):
         return pb.READINESS_UNHEALTHY

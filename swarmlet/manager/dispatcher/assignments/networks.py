@@ -247,7 +247,11 @@ class NetworkAssignments:
     def _send_services(
         self, assignments: pb.Assignments, service_ids: Iterable[str], since: int
     ) -> list[bytes]:
-        """Returns the message parts for services that are sent only to the nodes on their networks."""
+        """Returns the serialised changes after revision `since` of these services on the node's networks.
+
+        A service that is new to the node is sent whole. One that the node no longer needs is added to
+        `assignments` as removed. Broadcast services are left out.
+        """
         parts = []
         table = self._source.table
         for service_id in service_ids:

@@ -23,6 +23,7 @@ from swarmlet.store.watch import ObjectChange
 
 
 def concerns_routers(change: ObjectChange) -> bool:
+    """Whether the change may affect the certificates, passwords or ACME thumbprint that routers are sent."""
     match change.current:
         case pb.Certificate():
             return change.differs(coverage_of)
@@ -44,6 +45,7 @@ class RouterSecrets:
         self._passwords: dict[str, str] | None = None
 
     def invalidate(self) -> None:
+        """Drops the cached certificates and passwords, so that their next use reads them from the store."""
         self._certificates = self._passwords = None
 
     @property
@@ -81,6 +83,7 @@ class RouterSecrets:
 
     @property
     def thumbprint(self) -> str:
+        """The ACME account's thumbprint, with which routers answer challenges; empty without an account."""
         return challenge_thumbprint(self._store.view)
 
 

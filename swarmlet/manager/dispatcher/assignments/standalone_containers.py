@@ -99,7 +99,10 @@ def facts_of(node: pb.Node) -> object:
 
 
 def networks_with(node: object) -> Iterator[str]:
-    """The networks of which the node has a share or a lease, or says that it has standalone containers."""
+    """Yields the ids of the networks on which the node has reserved addresses or standalone containers.
+
+    An id may repeat. Yields nothing if `node` is not a Node.
+    """
     if isinstance(node, pb.Node):
         yield from (share.network_id for share in node.shares)
         yield from (lease.network_id for lease in node.leases)

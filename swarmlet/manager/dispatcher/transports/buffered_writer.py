@@ -41,17 +41,21 @@ class MessageConnection(Connection):
     # ---- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keeps the transport, and makes it pause writing above PIECE_BYTES until its buffer is empty."""
         super().connection_made(transport)
         self._transport.set_write_buffer_limits(high=PIECE_BYTES, low=0)
 
     def pause_writing(self) -> None:
+        """Holds further data back; asyncio calls it when the transport's buffer is full."""
         self._is_paused = True
 
     def resume_writing(self) -> None:
+        """Continues writing the queued data; asyncio calls it when the transport's buffer has drained."""
         self._is_paused = False
         self._write_pending()
 
     def _write_pending(self) -> None:
+        """Writes the queued data in pieces of up to PIECE_BYTES, until none is left or writing is paused."""
         while self._left and not self._is_paused:
             piece, capacity = [], PIECE_BYTES
             while self._left and capacity:

@@ -90,10 +90,13 @@ class _Mailbox(asyncio.Queue[bytes | None]):
 
     @property
     def is_full(self) -> bool:
+        """Whether any message is still queued for the gRPC stream."""
         return not self.empty()
 
     def send(self, *parts: bytes) -> None:
+        """Joins the parts into one serialised ManagerMessage, and queues it for the gRPC stream."""
         self.put_nowait(b"".join(parts))
 
     def end(self) -> None:
+        """Queues None, which tells the reader that the session is closed."""
         self.put_nowait(None)

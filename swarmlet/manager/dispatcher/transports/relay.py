@@ -87,7 +87,10 @@ class Relay:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether to relay: in a large swarm, or with a link, because the leader then sends agents here."""
+        """Whether this manager should relay sessions: the swarm is large, or a link to the leader is open.
+
+        The leader sends agents to the managers that have a link.
+        """
         has_link = self._link is not None and self._link.is_open
         return has_link or self.is_large
 
@@ -312,6 +315,7 @@ class _Link(Connection):
 
     @property
     def is_idle(self) -> bool:
+        """Whether the link carries no sessions."""
         return not self._sessions
 
     def forget(self, number: int) -> None:
@@ -323,9 +327,9 @@ class _Link(Connection):
     # ---- to the leader
 
     def report_soon(self, seconds: float = COLLECT_SECONDS, *, size_bytes: int = 0) -> None:
-        """Schedules sending `report`.
+        """Schedules sending the batch in `self.report` to the leader within `seconds`; at once if full.
 
-        Call after each addition to `report`; `size_bytes` is the size of the message in it.
+        Call it after each addition to the batch; `size_bytes` is the size of the added message.
         """
         self._entries += 1
         self._bytes += size_bytes
@@ -365,10 +369,15 @@ class _Link(Connection):
     # ---- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keeps the transport, and starts sending heartbeats to the leader."""
         super().connection_made(transport)
         self._beat()
 
     def data_received(self, data: bytes) -> None:
+        """Marks the link as accepted and alive, and forwards the leader's messages to their sessions.
+
+        Drops the link if a message is malformed.
+        """
         self._beats_unheard = 0
         if not self.accepted.done():
             self.accepted.set_result(None)
@@ -380,6 +389,7 @@ class _Link(Connection):
             self.abort()
 
     def connection_lost(self, _error: Exception | None) -> None:
+        """Stops the timers, fails any wait for the leader to accept the link, and ends all its sessions."""
         for timer in (self._reporting, self._beating):
             if timer is not None:
                 timer.cancel()

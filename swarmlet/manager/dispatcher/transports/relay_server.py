@@ -58,6 +58,7 @@ class RelayedSessions:
                 link.abort()
 
     def close(self) -> None:
+        """Drops the connections of all relaying managers, which ends the sessions that they carry."""
         for link in list(self._links.values()):
             link.abort()
 
@@ -94,18 +95,20 @@ class _Link(Connection):
 
     @property
     def sessions(self) -> list[Session]:
+        """The agents' sessions that this link carries, except those that are still being opened."""
         return [relayed.session for relayed in self._sessions.values() if relayed.session is not None]
 
     # ---- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Limits the write buffer, starts the idle check, and accepts the link once this manager leads."""
         super().connection_made(transport)
         self._transport.set_write_buffer_limits(high=BUFFER_BYTES_MAX)
         self._accepting = asyncio.create_task(self._accept())
         self._watch()
 
     async def _accept(self) -> None:
-        """Waits until this manager leads, and then accepts the link with an empty order."""
+        """Waits until this manager leads, and then sends the relay an empty message to accept its link."""
         await self.dispatcher.begun()
         self._write(pb.RelayOrder())
 
@@ -121,6 +124,10 @@ class _Link(Connection):
         self._watching = self._loop.call_later(BEAT_SECONDS, self._watch)
 
     def data_received(self, data: bytes) -> None:
+        """Parses the relay's reports, records their heartbeats at once, and schedules handling the rest.
+
+        Drops the link if a report is malformed.
+        """
         self._polls_unheard = 0
         try:
             for frame in self._frames.feed(data):
@@ -133,14 +140,17 @@ class _Link(Connection):
             self.abort()
 
     def pause_writing(self) -> None:
+        """Marks the link as full, so that its sessions hold their messages back."""
         self.is_full = True
 
     def resume_writing(self) -> None:
+        """Marks the link as writable, and schedules sending each session's pending messages."""
         self.is_full = False
         for relayed in self._sessions.values():
             relayed.send_pending()
 
     def connection_lost(self, _error: Exception | None) -> None:
+        """Unregisters the link and ends its sessions, whose agents get time to find another manager."""
         if self._accepting is not None:
             self._accepting.cancel()
         if self._watching is not None:
@@ -188,6 +198,7 @@ class _Link(Connection):
             relayed.close()
 
     def _begin(self, relayed: _Relayed, hello: pb.RelayedHello) -> None:
+        """Starts opening the relayed session in the background, if its agent is still connected."""
         # The agent may have disconnected meanwhile.
         if hello.session in self._sessions:
             relayed.opening = asyncio.create_task(relayed.open(hello))
@@ -199,7 +210,10 @@ class _Link(Connection):
     # ---- to the other manager
 
     def notify(self, number: int, head: bytes | None, tail: bytes, *, is_end: bool = False) -> None:
-        """Queues a message for one session. `head` is None if the message has no agent-specific part."""
+        """Queues the message `head` + `tail` for session `number`; `is_end` also ends that session.
+
+        `head` is the agent-specific part, if any. Sessions with the same `tail` can share one copy of it.
+        """
         if not self._orders:
             self._loop.call_soon(self._send)
         key = (tail, head is None, is_end)
@@ -214,6 +228,7 @@ class _Link(Connection):
             order.heads.append(head)
 
     def forget(self, number: int) -> None:
+        """Unregisters the session with this number, without closing it."""
         self._sessions.pop(number, None)
 
     def _send(self) -> None:
@@ -227,7 +242,10 @@ class _Link(Connection):
         self._write(*orders)
 
     def _keep_tail(self, order: pb.RelayOrder) -> None:
-        """Replaces the order's tail by its number if the relay has cached it; else numbers the tail."""
+        """Replaces the order's shared payload (`tail`) by its cache number if the relay already has it.
+
+        Otherwise gives the payload a new number, under which the relay caches it.
+        """
         known = self._tails.get(order.tail)
         if known is not None:
             order.ClearField("tail")
@@ -239,6 +257,7 @@ class _Link(Connection):
             del self._tails[next(iter(self._tails))]
 
     def _write(self, *orders: pb.RelayOrder) -> None:
+        """Writes the orders to the relaying manager at once, one frame each."""
         self.write(b"".join(framed(order.SerializeToString()) for order in orders))
 
 
@@ -275,6 +294,7 @@ class _Relayed:
     # ---- messages from the agent
 
     def receive(self, message: bytes) -> None:
+        """Passes a serialised AgentMessage to the dispatcher; closes the session if it is malformed."""
         if self.session is None:
             # Only an agent that violates the protocol sends more before the response to its hello.
             return
@@ -284,10 +304,12 @@ class _Relayed:
             self.session.close(InvalidArgument("the agent does not keep to the protocol"))
 
     def heartbeat(self) -> None:
+        """Passes a heartbeat that the relay has answered to the dispatcher, if the session has begun."""
         if self.session is not None:
             self._dispatcher.receive_heartbeat(self.session)
 
     def applied(self, version: int) -> None:
+        """Records that the agent has applied this version of its assignments, if the session has begun."""
         if self.session is not None:
             self.session.applied(version)
 
@@ -316,9 +338,11 @@ class _Relayed:
 
     @property
     def is_full(self) -> bool:
+        """Whether messages should wait because the agent or its relay has not read the earlier ones."""
         return self.pauses > 0 or self._link.is_full
 
     def send(self, *parts: bytes) -> None:
+        """Queues one serialised ManagerMessage for the agent; adds the leader's address to a SessionInfo."""
         if parts[0].startswith(_SESSION_TAG):
             parts = (*parts, self._link.links.leader)
         if len(parts) == 1:
@@ -336,6 +360,10 @@ class _Relayed:
         self._send_close_reason(session.error)
 
     def _send_close_reason(self, error: Exception | None) -> None:
+        """Queues the error as the agent's last message and unregisters the session, if the link is open.
+
+        Anything but a SwarmletError is sent as SessionEnded.
+        """
         if not self._link.is_open:
             return
         reason = error if isinstance(error, SwarmletError) else SessionEnded()

@@ -93,6 +93,7 @@ class _Stream(MessageConnection):
         self.serving = self._loop.create_task(self._serve())
 
     def abort(self) -> None:
+        """Drops the connection at once, and cancels the asyncio task that serves it."""
         super().abort()
         self.serving.cancel()
 
@@ -102,11 +103,13 @@ class _Stream(MessageConnection):
     # ---- asyncio.Protocol
 
     def resume_writing(self) -> None:
+        """Writes the buffered data and the session's pending messages, now that the transport has room."""
         super().resume_writing()
         if self.session is not None:
             self.session.send_pending()
 
     def data_received(self, data: bytes) -> None:
+        """Handles each complete message from the agent; drops the connection if one is malformed."""
         try:
             for frame in self._frames.feed(data):
                 self._take(frame)
@@ -115,6 +118,7 @@ class _Stream(MessageConnection):
             self.abort()
 
     def connection_lost(self, _error: Exception | None) -> None:
+        """Closes the connection's session, or cancels the serving task if there is no session."""
         if self.session is not None:
             self.session.close()
         else:
@@ -186,14 +190,17 @@ class _Stream(MessageConnection):
         self._resume_reading()
 
     def _resume_reading(self) -> None:
+        """Resumes reading from the agent. Raises Unavailable if the connection was lost."""
         if not self.is_open:
             raise Unavailable("the connection was lost")
         self._transport.resume_reading()
 
     def _send_close_reason(self, reason: SwarmletError) -> None:
+        """Sends the agent the error that ends its session, and leaves the connection open."""
         self.send(encode_close_reason(reason))
 
     def _close_with_reason(self, reason: SwarmletError) -> None:
+        """Sends the agent the error and closes the connection, by force after GOODBYE_SECONDS."""
         if self.is_open:
             self._send_close_reason(reason)
             self._transport.close()
