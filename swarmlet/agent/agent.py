@@ -241,7 +241,7 @@ class Agent:
         return await usages(self._worker)
 
     async def route_traffic(self) -> Mapping[RouteKey, RouteTraffic]:
-        """What this node's router has counted; empty without one."""
+        """Returns this node's request metrics by route; empty if it has no router that responds."""
         return await self._worker.routers.traffic() or {}
 
     # ---- sessions
@@ -444,6 +444,7 @@ class Agent:
         return True
 
     async def _send_heartbeats(self, session: LinkSession) -> None:
+        """Sends a heartbeat every period, and the node's clock time when that is due, until cancelled."""
         while True:
             await session.send(pb.AgentMessage(heartbeat=pb.Heartbeat()))
             if self._clock.is_due():
@@ -457,14 +458,17 @@ class Agent:
                 continue
 
     async def _send_reports(self, session: LinkSession) -> None:
+        """Sends batches of changed task statuses to the manager, until cancelled."""
         while True:
             await session.send(pb.AgentMessage(status_report=await self._reporter.next()))
 
     async def _send_usage(self, session: LinkSession) -> None:
+        """Sends each CPU measurement of autoscaled tasks to the manager, until cancelled."""
         while True:
             await session.send(pb.AgentMessage(usage=await self._meter.next()))
 
     async def _send_memory(self, session: LinkSession) -> None:
+        """Sends the manager the current and each later report of the tasks' memory use, until cancelled."""
         await self._memory.send_reports(lambda report: session.send(pb.AgentMessage(memory=report)))
 
     async def _send_descriptions(self, session: LinkSession) -> None:

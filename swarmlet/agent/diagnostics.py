@@ -61,6 +61,7 @@ class NetworkDiagnostics:
         running.begin(self._diagnose(examination))
 
     async def close(self) -> None:
+        """Cancels all network and port diagnoses in progress."""
         await cancel(*self._of_networks.tasks, *self._of_ports.tasks)
 
     async def _diagnose(self, examination: pb.NetworkExamination) -> None:

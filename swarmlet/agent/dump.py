@@ -31,7 +31,11 @@ async def pipe_dump(worker: Worker, source: pb.ExecCall, restic: Execution) -> N
 
 
 async def _copy(command: Execution, restic: Execution) -> bytes:
-    """Streams the command's output to restic, and returns the last frame."""
+    """Streams the command's stdout to restic as frames, and returns the final bytes for the caller to send.
+
+    They are the remaining output and the end marker, or a failure frame if the command failed or printed
+    nothing.
+    """
     pending, errors, is_empty = bytearray(), b"", True
     while (output := await command.read()) is not None:
         stream, data = output

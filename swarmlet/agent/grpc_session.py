@@ -102,10 +102,15 @@ class GrpcSession:
 
 
 def translate(error: grpc.aio.AioRpcError) -> SwarmletError:
+    """Returns the Swarmlet error for a failed gRPC call: NotLeader if it has a leader hint, else by code."""
     return _error_of(error.code(), error.details(), error.trailing_metadata())
 
 
 def _error_of(code: grpc.StatusCode, details: str | None, trailers: Any) -> SwarmletError:
+    """Returns the Swarmlet error for the status with which a gRPC call has ended.
+
+    A leader hint in `trailers` gives NotLeader. The code OK gives Unavailable: the manager ended the session.
+    """
     for key, value in trailers or ():
         if key == LEADER_TRAILER:
             return NotLeader(value.decode() if isinstance(value, bytes) else value)

@@ -21,7 +21,8 @@ class LinkSession(Protocol):
     transport: pb.SessionTransport.ValueType
     """The transport to report in the hello; unspecified if the agent cannot switch transports."""
 
-    async def send(self, message: pb.AgentMessage) -> None: ...
+    async def send(self, message: pb.AgentMessage) -> None:
+        """Sends one message to the session's manager. Raises SwarmletError if the session has ended."""
 
     def __aiter__(self) -> AsyncIterator[pb.ManagerMessage]: ...
 

@@ -62,6 +62,7 @@ class LogPublisher:
             reader.add_done_callback(lambda _: self._readers.pop(subscription.id, None))
 
     async def close(self) -> None:
+        """Stops sending logs for all subscriptions."""
         await cancel(*self._readers.values())
 
     async def _publish(self, subscription: pb.LogSubscription) -> None:
@@ -187,6 +188,7 @@ async def _mark_end_of_history(caught_up: Iterable[asyncio.Event], lines: _Lines
 
 
 def _line(node_id: str, task: pb.Task, record: LogRecord) -> pb.LogLine:
+    """Converts a task's log record to a LogLine, and redacts secret query parameters in a router's lines."""
     line = pb.LogLine(
         task_id=task.id,
         node_id=node_id,

@@ -139,6 +139,7 @@ class ManagerClient:
 
     @property
     def addresses(self) -> Sequence[str]:
+        """The addresses of all managers that this node knows."""
         return tuple(self._addresses)
 
     @property
@@ -161,12 +162,14 @@ class ManagerClient:
         await asyncio.gather(*self._closing.tasks)
 
     async def publish_logs(self, batches: AsyncIterator[pb.LogBatch]) -> None:
+        """Streams the log batches to a manager, and returns when the manager ends the call."""
         async with self._dispatcher() as dispatcher:
             call = dispatcher.PublishLogs(wait_for_ready=True)
             async with sending(call, batches):
                 await _until_ended(call)
 
     async def report_networks(self, report: pb.NetworkReport) -> None:
+        """Sends the result of a network diagnosis to a manager. Raises SwarmletError."""
         try:
             async with self._dispatcher() as dispatcher:
                 await dispatcher.ReportNetworks(report, timeout=REPORT_SECONDS, wait_for_ready=True)
@@ -174,6 +177,7 @@ class ManagerClient:
             raise translate(error) from error
 
     async def call_hook(self, call: pb.HookCall) -> None:
+        """Forwards a call of a service's webhook to the leader. Raises SwarmletError."""
         try:
             async with self._dispatcher() as dispatcher:
                 await dispatcher.CallHook(call, timeout=REPORT_SECONDS, wait_for_ready=True)
@@ -499,6 +503,7 @@ class _Standby:
         return connection
 
     def has(self, address: str) -> bool:
+        """Whether an open standby connection to the manager at `address` exists."""
         return address in self._connections and self._connections[address].is_open
 
     def put(self, address: str, connection: _Connection) -> None:

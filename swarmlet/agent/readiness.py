@@ -131,6 +131,7 @@ class Readiness:
                 pass
 
     async def close(self) -> None:
+        """Cancels the pending query to the container runtime, if there is one."""
         await cancel(self._requesting)
 
     def _raise_if_away_for_long(self) -> None:

@@ -39,6 +39,7 @@ class _Work:
 
     @property
     def is_transfer(self) -> bool:
+        """Whether the request is a volume or an image call, both of which count as data transfers."""
         return self.call.WhichOneof("call") in ("volume", "image")
 
     async def queued(self) -> AsyncIterator[pb.ExecInput]:
@@ -73,7 +74,7 @@ class RequestHandler:
         """How many calls for images and volumes are under way."""
 
     def begin(self, call: pb.AgentCall) -> None:
-        """Begins a call, or ends it if the message says close."""
+        """Starts to handle a manager's request in the background, or cancels it if `call.close` is set."""
         if call.close:
             if call.id in self._under_way:
                 self._under_way[call.id].cancel()
@@ -85,6 +86,7 @@ class RequestHandler:
         serving.add_done_callback(lambda _: self._forget(work))
 
     async def close(self) -> None:
+        """Cancels all requests in progress, and waits for their cleanup."""
         await cancel(*self._under_way.values())
         await asyncio.gather(*self._closing.tasks, return_exceptions=True)
 
@@ -215,6 +217,7 @@ async def _start(work: _Work, machine: TaskMachine) -> Execution:
 
 
 async def _forward_input(execution: Execution, message: pb.ExecInput) -> None:
+    """Passes stdin data, the end of stdin, or a new terminal size to the running command."""
     match message.WhichOneof("input"):
         case "stdin":
             await execution.write(message.stdin)

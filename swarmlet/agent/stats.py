@@ -99,6 +99,7 @@ class UsageMeter:
 
 
 def _is_requested(task: pb.Task, requested: pb.StatsCall) -> bool:
+    """Whether the request names the task or its service. A request that names nothing selects all tasks."""
     if not requested.service_ids and not requested.task_ids:
         return True
     return task.service_id in requested.service_ids or task.id in requested.task_ids
@@ -139,6 +140,10 @@ def name_of(task: pb.Task) -> str:
 
 
 def _stats(task: pb.Task, seen: _Seen, before: _Seen | None) -> pb.TaskStats:
+    """Returns the task's resource statistics from the measurement `seen`.
+
+    The CPU percentage is the average since the measurement `before`; 0 without one.
+    """
     usage = seen[1]
     return pb.TaskStats(
         task_id=task.id,

@@ -37,7 +37,10 @@ class StreamSession(Connection):
         self._error: SwarmletError = _lost()
 
     def begin(self) -> None:
-        """Prepares the connection for a session. If it is closed, sending raises."""
+        """Resets the message queue and the error for a new session on this connection, and resumes reading.
+
+        If the connection is closed, the next `send` raises.
+        """
         self._messages = asyncio.Queue()
         self._has_ended = False
         self._error = _lost()
@@ -46,6 +49,7 @@ class StreamSession(Connection):
     # ---- link.LinkSession
 
     async def send(self, message: pb.AgentMessage) -> None:
+        """Sends the message once the write buffer has room. Raises SwarmletError if the session ended."""
         await self._may_write.wait()
         if self._has_ended or not self.is_open:
             raise self._error

@@ -29,12 +29,14 @@ log = structlog.get_logger(__name__)
 class TaskStore(Protocol):
     """Stores this node's tasks. Its methods are fast enough to be called on the event loop."""
 
-    def load(self) -> list[pb.Task]: ...
+    def load(self) -> list[pb.Task]:
+        """Returns all stored tasks, each as it was last put."""
 
     def put(self, task: pb.Task) -> None:
         """Stores `task`, which has no secrets in it, and takes ownership of it."""
 
-    def remove(self, task_id: str) -> None: ...
+    def remove(self, task_id: str) -> None:
+        """Deletes the task's stored record, if there is one."""
 
 
 class FileTaskStore:
@@ -106,6 +108,7 @@ class TableFile:
         self._boot_id = boot_id.encode()[:_BOOT_ID_BYTES]
 
     def load(self) -> EndpointTable | None:
+        """Returns the endpoint table saved since this boot, else the result of the `otherwise` callback."""
         return self._read() or self._otherwise()
 
     def _read(self) -> EndpointTable | None:

@@ -161,6 +161,7 @@ class TaskMachine:
         await first_of(retry_until_done("check", self.task.id, ask), self.reached(pb.TASK_STATE_COMPLETE))
 
     def report_oom_kills(self, kills: pb.OomKills) -> None:
+        """Publishes the task's status with `kills` as its container's out-of-memory kills."""
         status = deepcopy(self.status)
         status.container_status.oom_kills.CopyFrom(kills)
         self._publish(status)
@@ -195,7 +196,7 @@ class TaskMachine:
             self._end(pb.TASK_STATE_FAILED, f"runtime failed: {error!r}")
 
     async def _fail(self, error: TaskRejected | TaskFailed) -> None:
-        """Ends the task. If it could not start on a disk that cannot be written, the node is to blame.
+        """Reports the task as REJECTED or FAILED; as interrupted if an unwritable disk kept it from starting.
 
         A program that has run stays responsible for its end: it may be what has filled the disk, and an
         update must not carry it to every node.
@@ -245,6 +246,7 @@ class TaskMachine:
         self._enter(pb.TASK_STATE_COMPLETE, "finished")
 
     def _why_not_started(self) -> str:
+        """Returns what the starting task waits for: the runtime's reason, or a router's routes; or empty."""
         is_router = self.task.endpoint.spec.is_router
         return self.controller.wait_reason() or ("waits for its routes to be loaded" if is_router else "")
 
@@ -269,8 +271,9 @@ class TaskMachine:
             self._report_health("")
 
     async def _evict_locally(self) -> None:
-        """Stops an unhealthy task if the leader will not. Never returns.
+        """Sets the unhealthy task's desired state to FAILED if the leader will not; blocks until cancelled.
 
+        Jobs and one-off tasks are stopped at once, replicas only under a leader too old to evict them.
         Without any leader, a replica keeps running: nothing could replace it, and it may recover.
         """
         if not self.task.one_off and not self.task.HasField("job_iteration"):
@@ -404,12 +407,14 @@ class TaskMachine:
             self._report_wait("")
 
     def _report_wait(self, reason: str) -> None:
+        """Publishes what the task waits for in its status, unless that is unchanged or the task has ended."""
         if reason != self.status.wait_reason and not self.has_ended:
             status = deepcopy(self.status)
             status.wait_reason = reason
             self._publish(status)
 
     def _report_health(self, error: str) -> None:
+        """Publishes the health check's error in the task's status. An empty `error` means healthy."""
         log.info("a task's health has changed", task=self.task.id, is_healthy=not error)
         status = deepcopy(self.status)
         status.health_error = error

@@ -22,6 +22,7 @@ class Silence:
         """Whether any message has arrived from the manager."""
 
     def record_message(self) -> None:
+        """Records that a message from the manager has just arrived, which restarts the timeout."""
         self._since, self.has_heard = self._time(), True
 
     def seconds_left(self, period_seconds: float) -> float:
@@ -51,6 +52,7 @@ class WatchedSession:
         self._on_heartbeat = on_heartbeat
 
     async def send(self, message: pb.AgentMessage) -> None:
+        """Sends the message. The session's first one also lists the managers that this node cannot reach."""
         if self._unreachable:
             first, self._unreachable = pb.AgentMessage(unreachable_managers=self._unreachable), []
             first.MergeFrom(message)

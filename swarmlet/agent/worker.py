@@ -80,7 +80,7 @@ class Worker:
         self.routers = Routers()
 
     async def start(self, description: pb.NodeDescription) -> None:
-        """Adopts what the journal and the runtime know; call once, before the first assignments.
+        """Resumes supervising the tasks that an earlier daemon started; call once, before any assignments.
 
         A task that had not been started yet waits for a manager, since its secrets are
         with the managers. Raises what the runtime raises.
@@ -156,7 +156,7 @@ class Worker:
             self._nodes.clear()
 
     def _check_tasks(self) -> None:
-        """Reports anew on every task, once after each time that the node was Down."""
+        """Starts background checks that report which tasks are still alive, once per return from Down."""
         if self.returned_at not in (self._checked_after, Timestamp()):
             self._checked_after = self.returned_at
             for machine in self.machines():
@@ -164,6 +164,7 @@ class Worker:
                     self._background.begin(machine.check(self.returned_at))
 
     def machine(self, task_id: str) -> TaskMachine | None:
+        """Returns the task's state machine; None if this node does not have the task."""
         return self._tasks.get(task_id)
 
     async def assigned(self, task_id: str) -> TaskMachine | None:
@@ -324,7 +325,10 @@ class Worker:
     # ---- tasks of an earlier daemon that are no longer assigned
 
     def _remove_orphans(self, desired: set[str]) -> None:
-        """Removes earlier tasks that are not `desired`. Once per daemon: all later ones have a machine."""
+        """Begins to remove the tasks that an earlier daemon left, except those whose ids are in `desired`.
+
+        Only the first call acts: all later tasks have a state machine.
+        """
         if self._orphans_removed:
             return
         self._orphans_removed = True
@@ -338,6 +342,7 @@ class Worker:
         self._leftovers.clear()
 
     async def _remove_orphan(self, task_id: str) -> None:
+        """Removes the container and files of an unassigned task from an earlier daemon, with retries."""
         remove = functools.partial(self._runtime.remove_leftover, task_id)
         await retry_until_done("remove what is left of", task_id, remove)
         self._orphans.discard(task_id)

@@ -42,7 +42,10 @@ def cuts(reports: Iterable[Report]) -> Iterator[Cut]:
 
 
 def _grouped(peers: dict[str, set[str]], *, encrypted: bool) -> Iterator[Cut]:
-    """Yields each node's broken paths that were not yielded yet, starting with the node that has most."""
+    """Yields each broken network path once, grouped by node, starting with the node that has most.
+
+    `peers` maps each node id to the ids of the nodes that it cannot reach. `encrypted` is copied to each Cut.
+    """
     done: set[str] = set()
     for node_id in sorted(peers, key=lambda peer_id: (-len(peers[peer_id]), peer_id)):
         if others := peers[node_id] - done:

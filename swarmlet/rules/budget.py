@@ -19,4 +19,5 @@ def budget_group(spec: pb.ServiceSpec) -> tuple[str, str] | None:
 
 
 def describe_wait(wait: pb.BudgetWait) -> str:
+    """Returns a message that says why a disruption budget delays a change, and how to continue anyway."""
     return f"{wait.reason}. To go on anyway: {wait.remedy}"

@@ -23,6 +23,7 @@ def describe_closed(closed: pb.ClosedPorts) -> str:
 
 
 def describe_stalled(ports: Collection[int]) -> str:
+    """Returns a text like "the task listens on port 80, but does not accept connections"."""
     return f"the task listens on {_named(ports)}, but does not accept connections"
 
 

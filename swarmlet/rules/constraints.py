@@ -54,6 +54,10 @@ class Constraint:
         return is_met == self.is_equality
 
     def _matches_address(self, address: str) -> bool:
+        """Whether the IP address is inside (`==`) or outside (`!=`) the constraint's address or CIDR range.
+
+        A constraint whose value is neither matches nothing.
+        """
         try:
             network = ipaddress.ip_network(self.value, strict=False)
         except ValueError:
@@ -72,6 +76,7 @@ def parse_constraints(expressions: Iterable[str]) -> list[Constraint]:
 
 @lru_cache(maxsize=1024)
 def _parse(expression: str) -> Constraint:
+    """Parses one placement constraint, `KEY==VALUE` or `KEY!=VALUE`. Raises InvalidArgument."""
     operator = next((symbol for symbol in _OPERATORS if symbol in expression), None)
     if operator is None:
         raise InvalidArgument(f"constraint expected one operator from {', '.join(_OPERATORS)}")
@@ -105,6 +110,7 @@ def constraint_warnings(expressions: Iterable[str]) -> list[str]:
 
 
 def _has_label(node: pb.Node, key: str) -> bool:
+    """Whether the node has the label that `key` names as `node.labels.NAME` or `engine.labels.NAME`."""
     if key.lower().startswith(NODE_LABEL_PREFIX):
         return key[len(NODE_LABEL_PREFIX) :] in node.spec.labels
     return key[len(ENGINE_LABEL_PREFIX) :] in node.description.engine.labels

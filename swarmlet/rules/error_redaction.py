@@ -94,7 +94,11 @@ def _texts(container: pb.ContainerSpec, scripts: Iterable[str]) -> Iterator[_Tex
 
 
 def _parts(shown: str, hidden: str, mask: str = MASK) -> Iterator[_Text]:
-    """Splits `hidden` at its templates, and yields the literal parts. Only the node can expand templates."""
+    """Yields the literal parts between the templates in `hidden`, each as a text to replace with `mask`.
+
+    `shown` is the prefix of the first part that stays visible, such as a variable's name. Only the node can
+    expand templates.
+    """
     first, *others = _TEMPLATE.split(hidden)
     yield _Text(shown, first, mask)
     yield from (_Text("", other, mask) for other in others)
@@ -108,7 +112,10 @@ class _Error:
         self._compact = _IGNORED.sub("", text)
 
     def find(self, text: _Text) -> Iterator[tuple[int, int]]:
-        """Yields where the error has the hidden part of the text."""
+        """Yields the start and end index of each place where the error message quotes `text.hidden`.
+
+        The comparison ignores whitespace and escape sequences. Very short texts are never found.
+        """
         shown = _IGNORED.sub("", text.shown)
         whole = shown + _IGNORED.sub("", text.hidden)
         if len(whole) < (_PART_LENGTH_MIN if shown else _VALUE_LENGTH_MIN):
@@ -122,7 +129,11 @@ class _Error:
                 yield self._positions[start], after
 
     def _occurrences(self, whole: str, shown_length: int) -> Iterator[tuple[int, int]]:
-        """Yields the spans in the compact error that match the whole text, or its truncated remainder."""
+        """Yields the (start, end) spans at which the error quotes `whole`, in full or cut off at one end.
+
+        Indexes refer to the error without whitespace and escape sequences. Where the beginning of `whole` is
+        quoted, the span omits its first `shown_length` characters.
+        """
         compact = self._compact
         for start in _find_all(compact, whole[:_PART_LENGTH_MIN]):
             quoted = compact[start : start + len(whole)]
@@ -137,12 +148,13 @@ class _Error:
 
     @cached_property
     def _positions(self) -> list[int]:
-        """For each character of the compact error, its place in the error."""
+        """The indexes of the error's characters, except whitespace, control codes and escape sequences."""
         ignored = {place for found in _IGNORED.finditer(self._text) for place in range(*found.span())}
         return [place for place in range(len(self._text)) if place not in ignored]
 
 
 def _find_all(text: str, part: str) -> Iterator[int]:
+    """Yields the start index of each occurrence of `part` in `text`, including overlapping ones."""
     place = -1
     while (place := text.find(part, place + 1)) >= 0:
         yield place

@@ -11,4 +11,5 @@ def loses_data(loss: pb.Loss) -> bool:
 
 
 def describe_loss(loss: pb.Loss) -> str:
+    """Returns the text that says what a change would lose, followed by the remedy if there is one."""
     return f"{loss.text}: {loss.remedy}" if loss.remedy else loss.text

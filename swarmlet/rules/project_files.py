@@ -68,12 +68,18 @@ COPIES_LABEL: Final = "io.swarmlet.folder.copies"
 
 
 def path_key(path: str) -> str:
-    """The digest that stands for a path in a folder's record. The path begins with a slash."""
+    """Returns 16 hex digits of the path's SHA-256, which identify it in a project folder's list of files.
+
+    The path begins with a slash.
+    """
     return hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
 
 
 def fingerprint(path: str, digest: str = "") -> str:
-    """Returns the fixed-length key of a path and its content in a folder's record. Folders have no digest."""
+    """Returns the path's hash followed by `digest`, its content's hash, cut or padded to a fixed length.
+
+    The result identifies an entry in a project folder's list of files. Directories have no digest.
+    """
     return (path_key(path) + digest)[:FINGERPRINT_LENGTH].ljust(FINGERPRINT_LENGTH, "/")
 
 
@@ -93,7 +99,10 @@ def is_folder(mount: pb.Mount) -> bool:
 
 
 def data_volumes(service_labels: Mapping[str, str]) -> set[str]:
-    """The volumes of a service's data folders. Releases before level 7 have not named them."""
+    """Returns the names of the volumes that a service's labels list as project folders with data.
+
+    Releases before feature level 7 did not set that label.
+    """
     return set(service_labels.get(DATA_VOLUMES_LABEL, "").split(",")) - {""}
 
 
@@ -137,4 +146,5 @@ def writable_configs(container: pb.ContainerSpec) -> set[str]:
 
 
 def has_project_files(container: pb.ContainerSpec) -> bool:
+    """Whether any of the container's configs is a writable project file or part of a project archive."""
     return any(is_project_file(config.file) for config in container.configs)

@@ -30,6 +30,7 @@ EPHEMERAL_PORT_MIN = 32768
 
 
 def routed_ports(task: pb.Task) -> set[int]:
+    """Returns the task's ports that HTTP routes lead to; none for a one-off task."""
     return set() if task.one_off else set(target_ports(task.endpoint.spec.routes))
 
 
@@ -39,6 +40,7 @@ def published_ports(endpoint: pb.EndpointSpec) -> set[int]:
 
 
 def start_period_seconds(task: pb.Task) -> float:
+    """Returns the start period of the health check in the task's spec; 0 if it sets none."""
     return task.spec.container_spec.healthcheck.start_period_ns / 1e9
 
 
@@ -61,9 +63,10 @@ def is_overdue(task: pb.Task, service: pb.Service) -> bool:
 def learn_ports(
     known: pb.KnownPorts, digest: bytes, endpoint: pb.EndpointSpec, replicas: Sequence[pb.ObservedPorts]
 ) -> pb.KnownPorts:
-    """Returns the known ports after an observation of the good revision's replicas, at least one.
+    """Returns `known` updated with the ports that all replicas listen on, and which of them get connections.
 
-    Within a revision no port is forgotten: a replica that closes one has a fault.
+    `replicas` are one or more observations of the last good revision, whose digest is `digest`. Within a
+    revision no port is forgotten: a replica that closes one has a fault.
     """
     common = set.intersection(*(set(replica.listening) for replica in replicas))
     earlier = set(known.listening) if known.revision_digest == digest else set()
@@ -88,7 +91,11 @@ def learn_ports(
 
 
 def expected_ports(service: pb.Service, endpoint: pb.EndpointSpec) -> pb.ExpectedPorts:
-    """Returns what is expected of a task with this endpoint. Another revision may have other ports."""
+    """Returns the ports, learned from earlier replicas, that a task with this endpoint must open to be ready.
+
+    Another revision may have other ports. So ports that only other tasks call are `movable`, not `required`,
+    until they are confirmed for this revision: the task may listen elsewhere instead.
+    """
     if service.spec.no_port_check:
         return pb.ExpectedPorts(is_disabled=True)
     known = service.known_ports
@@ -109,7 +116,10 @@ def expected_ports(service: pb.Service, endpoint: pb.EndpointSpec) -> pb.Expecte
 
 
 def listens_elsewhere(expected: pb.ExpectedPorts, listening: Set[int]) -> bool:
-    """Whether the task listens on more than the unused ports that a program may open early, as for JMX."""
+    """Whether `listening` has a non-ephemeral port outside of `expected.unused`, or more ports than that.
+
+    The unused ports do not count because a program may open them early, as for JMX.
+    """
     has_new_port = any(port < EPHEMERAL_PORT_MIN and port not in expected.unused for port in listening)
     # Random ports differ in every task, so they can only be counted.
     return has_new_port or len(listening) > len(expected.unused)

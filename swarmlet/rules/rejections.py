@@ -123,4 +123,5 @@ def is_excused(task: pb.Task, service: pb.Service, slot: Sequence[pb.Task], node
 
 
 def _has_started(task: pb.Task) -> bool:
+    """Whether the task runs, once ran, or has completed."""
     return has_run(task) or task.status.state == pb.TASK_STATE_COMPLETE

@@ -17,6 +17,7 @@ def reported_expiry(node: pb.Node) -> datetime | None:
 
 
 def has_expired(node: pb.Node, now: datetime) -> bool:
+    """Whether the last certificate that the node has reported has expired; False if it has reported none."""
     expiry = reported_expiry(node)
     return expiry is not None and expiry < now
 

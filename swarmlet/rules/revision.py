@@ -135,7 +135,7 @@ def has_gates(spec: pb.ServiceSpec) -> bool:
 
 
 def is_unseen(service: pb.Service) -> bool:
-    """Whether the orchestrator has yet to decide if the present spec is held back."""
+    """Whether the orchestrator has yet to decide if canaries or pre_start steps delay the current spec."""
     is_gated = service.HasField("gate") or has_gates(service.spec)
     return is_gated and service.gate.spec_version != service.spec_version
 
@@ -146,7 +146,11 @@ def is_held_back(service: pb.Service) -> bool:
 
 
 def note_new_data(service: pb.Service, spec: pb.ServiceSpec) -> None:
-    """Records in the service's gate whether its next spec differs only in the data of secrets or configs."""
+    """Records in `service.gate` whether `spec`, the next spec, changes only the data of secrets or configs.
+
+    The gate holds a rollout back for canaries and pre_start steps. For such a change, it records whether the
+    canaries are kept, whether the steps are skipped, and the new ids of the stable revision's secrets.
+    """
     gate = service.gate
     if revision_digest(spec) == revision_digest(service.spec):
         return

@@ -11,7 +11,10 @@ NO_NODE = "node.labels.stopped==never"
 
 
 def set_replicas(spec: pb.ServiceSpec, replicas: int, refusal: str = "") -> None:
-    """Sets the number of replicas, or a job's completions. Raises InvalidArgument for a global service."""
+    """Sets in `spec` the number of replicas, or a job's completions.
+
+    Raises InvalidArgument for a global service; `refusal`, if given, replaces the default message.
+    """
     if is_global(spec.mode):
         refusal = refusal or "scale can only be used with replicated or replicated-job mode"
         raise InvalidArgument(refusal if replicas else f"{refusal}. {how_to_stop(spec)}")

@@ -79,6 +79,7 @@ class SlotTasks:
 
     @property
     def number(self) -> int:
+        """The slot's replica number; 0 for a global service."""
         return self.newest.slot
 
     @property
@@ -106,6 +107,7 @@ class SlotTasks:
 
     @cached_property
     def phase(self) -> Phase:
+        """The slot's state: RUNNING, DONE, WAITING to start, GIVEN_UP by the restart policy, or EMPTY."""
         if is_running(self.task):
             return Phase.RUNNING
         if is_done(self.task):
@@ -121,6 +123,7 @@ class SlotTasks:
 
     @cached_property
     def failures(self) -> list[pb.Task]:
+        """The slot's tasks that failed, were rejected, or exited with 0 although they should keep running."""
         return list(filter(has_failed, self.tasks))
 
     @cached_property
@@ -135,7 +138,7 @@ class SlotTasks:
 
     @cached_property
     def next_run(self) -> datetime | None:
-        """When the command is repeated, if its last run was a periodic one."""
+        """When the next task starts, if the last succeeded and a long restart delay repeats it; else None."""
         last = next(
             (task for task in reversed(self.tasks) if is_running(task) or task.status.state in _OWN_ENDS),
             None,
@@ -175,7 +178,11 @@ class SlotTasks:
         return tasks
 
     def progress(self, is_viable: Predicate = is_desired) -> Progress:
-        """Returns how far the update has come in this slot."""
+        """Returns the slot's stage in the update. `is_viable` says whether a task runs, or can run.
+
+        Before the slot has a new task, it is OUTDATED if an old task serves, else IDLE. It is then CHANGING
+        until a new task has become ready or has failed to, and DONE after that.
+        """
         if self.current:
             is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_viable)))
             return Progress.CHANGING if is_changing else Progress.DONE
@@ -217,7 +224,7 @@ def is_awaited(task: pb.Task) -> bool:
 
 
 def is_done(task: pb.Task) -> bool:
-    """Whether the task has ended with success, and nothing is to follow it soon."""
+    """Whether the task has completed, and is either not restarted or repeated only after a long delay."""
     is_final = (
         task.HasField("job_iteration") or task.spec.restart_policy.condition != pb.RESTART_CONDITION_ANY
     )

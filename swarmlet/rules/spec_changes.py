@@ -30,7 +30,10 @@ class Change(Enum):
 
 
 def classify(before: pb.ServiceSpec, after: pb.ServiceSpec) -> Change:
-    """Returns the class of the change from one spec to another."""
+    """Returns the first kind of change that applies: RELEASE, PLACEMENT, METADATA, SCALING or NONE.
+
+    A release changes what the tasks run. Metadata are settings that tasks do not see, such as service labels.
+    """
     if revision_digest(before) != revision_digest(after):
         return Change.RELEASE
     if before.task_template.placement != after.task_template.placement:
@@ -41,7 +44,7 @@ def classify(before: pb.ServiceSpec, after: pb.ServiceSpec) -> Change:
 
 
 def carry_over(before: pb.ServiceSpec, after: pb.ServiceSpec, earlier: pb.ServiceSpec) -> pb.ServiceSpec:
-    """Returns a copy of an `earlier` revision with the change from `before` to `after`, which is no release.
+    """Returns a copy of `earlier` with the scaling, placement and metadata changes from `before` to `after`.
 
     Settings that depend on the release are not carried over: the image's platforms and login, and ports and
     routes if the release has changed those too. A rollback keeps the backups and the budget anyway.

@@ -30,11 +30,13 @@ class Storage(NamedTuple):
 
     @classmethod
     def of(cls, mount: pb.Mount) -> Storage:
+        """Returns the mount's type, source and target as a Storage, with normalized paths."""
         source = posixpath.normpath(mount.source) if mount.type == pb.MOUNT_TYPE_BIND else mount.source
         return cls(mount.type, source, posixpath.normpath(mount.target))
 
     @property
     def is_path(self) -> bool:
+        """Whether the storage is a bind-mounted host path, as opposed to a volume."""
         return self.type == pb.MOUNT_TYPE_BIND
 
     @property
@@ -85,7 +87,11 @@ def mounts_by_target(spec: pb.TaskSpec) -> dict[str, Storage]:
 
 
 def finds_data(mounts: Mapping[str, Storage], source: str, target: str) -> bool:
-    """Whether a program with these mounts still finds the data of `source`, which it has had at `target`."""
+    """Whether a program still finds the volume or host path `source`, which used to be mounted at `target`.
+
+    `mounts` are the new mounts by target. It does if `source` is still at `target`, or if nothing is mounted
+    there and `source` has moved to a path that is neither above nor below `target`.
+    """
     if target in mounts:
         return mounts[target].source == source
     old = PurePosixPath(target)
@@ -110,6 +116,7 @@ def path_names(task: pb.Task) -> list[str]:
 
 
 def written_paths(task: pb.Task) -> list[str]:
+    """Returns the host paths of the task's writable bind mounts, templates expanded, except system paths."""
     return [name_for(task, Storage.of(mount)) for mount in _path_mounts(task.spec) if not mount.read_only]
 
 

@@ -195,9 +195,10 @@ def stays_paused(service: pb.Service, spec: pb.ServiceSpec) -> bool:
 
 
 def rollback_spec(service: pb.Service, failure: TaskFailed) -> pb.ServiceSpec:
-    """Returns the spec that an unverified service returns to after the failure.
+    """Returns a copy of the last good spec, to which the service rolls back after its update has failed.
 
-    If a task found no node, the placement rules that were changed during the update may be the cause.
+    If a task found no node, the placement rules that were changed during the update may be the cause, so the
+    copy gets the last placement that is known to work.
     """
     last_good = _last_good(service)
     spec = deepcopy(last_good.spec)
@@ -216,7 +217,11 @@ def stored_templates(service: pb.Service) -> list[pb.TaskSpec]:
 
 
 def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
-    """Stores a spec, which supersedes the update, resumes it, or leaves it in its state."""
+    """Gives the service a user's new spec, and adjusts the status of its update.
+
+    A change of what tasks run, or of placement during a placement-only update, ends the current update. An
+    unchanged spec, or a change that may fix the failure, resumes a paused update.
+    """
     change = classify(service.spec, spec)
     state = service.update_status.state
     is_in_flight = state in (*UPDATING, *PAUSED)
@@ -245,7 +250,10 @@ def _only_moves_tasks(service: pb.Service) -> bool:
 
 
 def _supersede(service: pb.Service, spec: pb.ServiceSpec) -> None:
-    """Replaces the revision, and ends its update. The orchestrator starts the next if tasks are outdated."""
+    """Makes `spec` the service's new revision, records the one to roll back to, and clears the update status.
+
+    The orchestrator starts the next update if tasks are outdated.
+    """
     last_good = _as_last_good(service.spec) if is_verified(service) else deepcopy(_last_good(service))
     returns_to_good = classify(last_good.spec, spec) not in (Change.RELEASE, Change.PLACEMENT)
     if returns_to_good or is_job(spec.mode):
@@ -259,7 +267,10 @@ def _supersede(service: pb.Service, spec: pb.ServiceSpec) -> None:
 
 
 def _amend_update(service: pb.Service, spec: pb.ServiceSpec) -> None:
-    """Stores a change that is no release, while an update or a rollback keeps its state."""
+    """Gives the service a spec that does not change what tasks run, during an unfinished update or rollback.
+
+    The update keeps its state, except that a held update continues if the canary setting has changed.
+    """
     status = service.update_status
     status.first_spec_version = status.first_spec_version or service.spec_version.index
     if status.state == pb.UPDATE_STATE_HELD and spec.canary != service.spec.canary:
@@ -268,7 +279,10 @@ def _amend_update(service: pb.Service, spec: pb.ServiceSpec) -> None:
 
 
 def _amend(service: pb.Service, spec: pb.ServiceSpec) -> None:
-    """Stores a change that is no release. The last good revision gets it too, so a rollback keeps it."""
+    """Gives the service a spec that does not change what tasks run, such as one with more replicas.
+
+    The last good revision gets the change too, so a rollback keeps it.
+    """
     service.last_good.CopyFrom(_last_good(service))
     if not is_verified(service):
         service.last_good.spec.CopyFrom(carry_over(service.spec, spec, service.last_good.spec))
@@ -284,7 +298,10 @@ def _replace_spec(service: pb.Service, spec: pb.ServiceSpec) -> None:
 
 
 def _resume(service: pb.Service, now: datetime) -> None:
-    """Starts a paused update again, with a first batch. Earlier failures are known, and no longer count."""
+    """Sets a paused update to UPDATING with a new start time.
+
+    Earlier failures are known, and no longer count.
+    """
     first_spec_version = service.update_status.first_spec_version
     _start(service, now)
     service.update_status.first_spec_version = first_spec_version
@@ -304,7 +321,7 @@ def _request_rollback(service: pb.Service, spec: pb.ServiceSpec, now: datetime) 
 
 
 def _promote(service: pb.Service, now: datetime) -> None:
-    """Opens the gate, and continues an update that was held or paused at it."""
+    """Lets the rollout pass its canaries and pre_start steps, and resumes an update held or paused there."""
     state = service.update_status.state
     if is_held_back(service) and state == pb.UPDATE_STATE_PAUSED:
         _resume(service, now)
@@ -317,7 +334,10 @@ def _promote(service: pb.Service, now: datetime) -> None:
 
 
 def _start(service: pb.Service, now: datetime) -> None:
-    """Starts an update. Only a release has a first batch to pass."""
+    """Sets the service's update status to UPDATING, and records the revision to roll back to.
+
+    If the update changes what tasks run, its first batch of tasks must succeed before the others follow.
+    """
     is_new_change = service.update_status.state == pb.UPDATE_STATE_NONE and service.HasField("previous_spec")
     if is_verified(service):
         # The previous spec becomes the last good revision in two cases: a change of placement, which only now
@@ -334,13 +354,19 @@ def _start(service: pb.Service, now: datetime) -> None:
 
 
 def _await_first_batch(service: pb.Service) -> None:
-    """Makes the first batch a canary, unless the tasks are to run the last good release."""
+    """Records in the update status that the first batch of new tasks must succeed before the others follow.
+
+    Does nothing if the tasks are to run the same as in the last good revision.
+    """
     if classify(last_good_spec(service), service.spec) is Change.RELEASE:
         service.update_status.first_batch = pb.FIRST_BATCH_AWAITED
 
 
 def _fail(service: pb.Service, failure: TaskFailed) -> None:
-    """Pauses the update or the rollback, or starts the automatic rollback."""
+    """Records a task's failure in the service's update status, and pauses the update or the rollback.
+
+    An update is rolled back instead if `failure.rollback` is set and names no obstacle.
+    """
     status, rollback, message = service.update_status, failure.rollback, failure.message
     if service.gate.step_task_id:
         # When the update is resumed, the failed step runs again.
@@ -411,6 +437,7 @@ def _last_good(service: pb.Service) -> pb.LastGoodRevision:
 
 
 def _as_last_good(spec: pb.ServiceSpec) -> pb.LastGoodRevision:
+    """Returns a record of the spec as the revision to roll back to, with its placement marked as verified."""
     return pb.LastGoodRevision(spec=spec, verified_placement=spec.task_template.placement)
 
 
@@ -421,10 +448,12 @@ def _mark_good(service: pb.Service) -> None:
 
 
 def _reset_status(service: pb.Service, state: pb.UpdateState.ValueType, message: str, now: datetime) -> None:
+    """Replaces the service's whole update status with this state and message, started at `now`."""
     service.update_status.CopyFrom(pb.UpdateStatus(state=state, message=message))
     service.update_status.started_at.FromDatetime(now)
 
 
 def _set_state(service: pb.Service, state: pb.UpdateState.ValueType, message: str) -> None:
+    """Sets the state and the message of the service's update status, and keeps its other fields."""
     service.update_status.state = state
     service.update_status.message = message

@@ -48,6 +48,7 @@ class VolumeKey(NamedTuple):
 
     @property
     def claim_id(self) -> str:
+        """The id of the VolumeClaim object for this key, derived from the name and the replica number."""
         return id_from("volume-claim", self.name, str(self.replica))
 
 
@@ -73,6 +74,7 @@ def expected_node_id(hostname: str) -> str:
 
 
 def is_moving(claim: pb.VolumeClaim) -> bool:
+    """Whether a move of the claimed volume to another node has begun, and has not ended."""
     return pb.VOLUME_MOVE_STATE_NONE < claim.move.state < pb.VOLUME_MOVE_STATE_DONE
 
 
@@ -82,6 +84,7 @@ def reported_mark(node: pb.Node, name: str) -> pb.VolumeMark | None:
 
 
 def reported_folder(node: pb.Node, name: str) -> pb.ProjectFolder | None:
+    """Returns the node's report on the project folder in the volume `name`; None if it reports none."""
     return next((folder for folder in node.description.volumes.folders if folder.name == name), None)
 
 
@@ -157,9 +160,10 @@ def describe_volumes(names: Collection[str]) -> str:
 
 
 def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:
-    """Returns the claim keys of the task's local volumes, under its service's current placement.
+    """Returns the name and replica number under which each of the task's local volumes is bound to a node.
 
-    Replicas that may not share a node cannot share a volume: each has its own, under the same name.
+    `placement` is the service's current one. Replicas that may not share a node cannot share a volume: each
+    has its own, under the same name. All other volumes have the replica number SHARED.
     """
     is_apart = placement.max_replicas == 1 and task.slot > 0 and not task.HasField("job_iteration")
     keys: dict[VolumeKey, None] = {}

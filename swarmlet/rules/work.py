@@ -37,6 +37,7 @@ def stack_subject(stack: str) -> str:
 
 
 def is_for_stack(work: pb.Work) -> bool:
+    """Whether the command record tracks a command on a stack, such as `compose up`."""
     return work.spec.name.startswith(_STACK)
 
 

@@ -127,7 +127,10 @@ def guarded_mounts(spec: pb.ServiceSpec, task: pb.TaskSpec) -> list[pb.Mount]:
 
 
 def own_storages(spec: pb.ServiceSpec) -> list[Storage]:
-    """Returns the data that a second server must not write to: what is on the node, and what is exclusive."""
+    """Returns the service's local volumes and host paths with data, and its single-writer mounts.
+
+    A second server must not write to any of them.
+    """
     task = spec.task_template
     return list(dict.fromkeys([*storages(task), *map(Storage.of, guarded_mounts(spec, task))]))
 
@@ -138,11 +141,12 @@ def writable_paths(spec: pb.ServiceSpec) -> set[str]:
 
 
 def rollout_configs(spec: pb.ServiceSpec) -> dict[str, pb.UpdateConfig]:
-    """The settings of updates and of rollbacks, by the word that their flags begin with."""
+    """Returns the spec's update and rollback settings, keyed by their flags' prefix: "update", "rollback"."""
     return {"update": spec.update_config, "rollback": spec.rollback_config}
 
 
 def stop_first_flags(kinds: Iterable[str]) -> str:
+    """Returns flags like "--update-order stop-first", one for each of `kinds` ("update", "rollback")."""
     return " ".join(f"--{kind}-order stop-first" for kind in kinds)
 
 
@@ -160,7 +164,11 @@ def keep_stop_first(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> None:
 
 
 def rerun_refusal(spec: pb.ServiceSpec, *, has_command: bool) -> str:
-    """Says why a one-off task must not start the service's server; empty if it has no exclusive data."""
+    """Returns the error for a `service run` that would start a second server on single-writer data.
+
+    It is empty if the service has no such data. `has_command`, whether the user gave a command, only selects
+    the wording.
+    """
     names = {mount.source for mount in guarded_mounts(spec, spec.task_template)}
     if not names:
         return ""
@@ -187,13 +195,14 @@ def rerun_warning(spec: pb.ServiceSpec) -> str:
 
 
 def several_writers_setting(spec: pb.ServiceSpec) -> str:
-    """Returns how the user allows several writers: a stack's service has its settings from a file."""
+    """Returns the setting that allows several writers: Compose syntax for a stack's service, else a flag."""
     if STACK_LABEL in spec.labels:
         return '"x-swarmlet: {single_writer: false}" for the service in its Compose file'
     return "--single-writer=false"
 
 
 def _written_mounts(spec: pb.ServiceSpec) -> list[pb.Mount]:
+    """Returns all mounts of the service that are not read-only."""
     return [mount for mount in spec.task_template.container_spec.mounts if not mount.read_only]
 
 
@@ -227,6 +236,7 @@ def _export(mount: pb.Mount) -> str:
 
 
 def _describe_data(names: Collection[str]) -> str:
+    """Returns a text like "volumes data, logs" or "path /srv/db, volume data"."""
     if any(map(is_path, names)):
         return ", ".join(map(describe_claimed, sorted(names)))
     return describe_volumes(names)
@@ -263,5 +273,6 @@ def _concurrency(mode: pb.ServiceMode) -> str:
 
 
 def _has_concurrent_runs(mode: pb.ServiceMode) -> bool:
+    """Whether the mode is a scheduled job whose runs may overlap."""
     schedules = (mode.replicated_job.schedule, mode.global_job.schedule)
     return any(schedule.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW for schedule in schedules)

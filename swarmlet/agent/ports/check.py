@@ -100,7 +100,7 @@ class PortCheck:
             await self._compare_queue(listener, now)
 
     async def _compare_queue(self, listener: SocketEntry, now: float) -> None:
-        """Finds out whether a queue that has not become shorter has moved since the last snapshot.
+        """Takes a snapshot of the accept queue; marks the port OPEN if it moved since the last, else STALLED.
 
         The queue has moved if it grew by less than the number of new connections. Counting departures would
         be wrong: a connection that its client resets disappears from the socket table, but stays queued.
@@ -117,7 +117,11 @@ class PortCheck:
             self.state = PortState.STALLED
 
     def _note_movement(self, now: float) -> None:
-        """Marks the port open because its accept queue moved. After a stall, adapts the timeout."""
+        """Marks the port OPEN because the program has accepted a queued connection.
+
+        After a stall, sets the stall timeout to twice the time for which the queue stood still, within
+        limits.
+        """
         if self.state is PortState.STALLED and self._moved_at is not None:
             self._stall_seconds = min(max(2 * (now - self._moved_at), STALL_SECONDS), STALL_SECONDS_MAX)
         self.state, self._snapshot, self._moved_at = PortState.OPEN, None, now

@@ -79,7 +79,10 @@ class TaskSockets:
         """Whether the socket table can be read. Without sock_diag, only `connect` can check a port."""
 
     async def open(self, files: ExitStack) -> bool:
-        """Opens the task's socket table and TCP counters; returns False on failure. Raises NotFound."""
+        """Opens the task's TCP counters and, if possible, its socket table; `files` closes them later.
+
+        Returns whether the counters could be opened. Raises NotFound.
+        """
 
         def open_files() -> None:
             self._counters = files.enter_context(_COUNTERS.open("rb", buffering=0))

@@ -54,7 +54,7 @@ class PortWatcher:
         _copy_fields(task.status, self.report)
 
     def fill(self, status: pb.TaskStatus) -> None:
-        """Copies the port findings into a RUNNING status.
+        """Copies the task's closed ports, observed ports and readiness into `status`, if that is RUNNING.
 
         A terminal status gets only `not_ready`, and only if the task never became ready.
         """
@@ -106,6 +106,7 @@ class PortWatcher:
         self._assume_ready()
 
     def _assume_ready(self) -> None:
+        """Reports the task as ready without a check: clears the port report, and ends the port wait."""
         self.report = pb.TaskStatus()
         self.routes_listen.set()
         self._changed()
@@ -149,12 +150,19 @@ class PortWatcher:
         self._findings = None
 
     def _new_check(self, sockets: TaskSockets, port: int) -> PortCheck:
+        """Returns a check for the port, which starts as STALLED if the last report says so, else as CLOSED.
+
+        The check makes a probe connection only if the task is starting and was not yet seen to listen there.
+        """
         state = PortState.STALLED if port in self.report.not_ready.stalled_ports else PortState.CLOSED
         needs_probe = self._is_starting and port not in self.report.observed_ports.listening
         return PortCheck(sockets, port, state, needs_probe=needs_probe, is_routed=port in self._routed)
 
     def _update_report(self, discovery: PortDiscovery, now: float, *, has_table: bool) -> None:
-        """Rebuilds the readiness report from the port checks, and calls `changed` if it differs."""
+        """Rebuilds the readiness report from the port checks, and calls the `changed` callback if it differs.
+
+        `has_table` says whether the task's socket table is readable; only then are observed ports reported.
+        """
         expected = self._task.expected_ports
         closed = self._ports_in(PortState.CLOSED)
         self._abandoned -= discovery.listening

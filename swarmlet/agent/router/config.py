@@ -145,7 +145,7 @@ def _tasks(
 
 
 def _host_rules(hosts: Iterable[str]) -> dict[str, str]:
-    """Returns the rule of each host.
+    """Maps each host name or wildcard to the Traefik rule that matches its requests.
 
     A wildcard gets no request for a name with routes of its own, whatever its path: else it would serve
     what the guards of these routes refuse.
@@ -209,7 +209,10 @@ def _add_hooks(routers: Json, services: Json) -> None:
 
 
 def _refuse_dot_segments(routers: Json, middlewares: Json) -> None:
-    """Refuses paths like /api/../admin, which a task would resolve to one outside of its route."""
+    """Adds Traefik routers and a middleware that refuse request paths with a "." or ".." segment.
+
+    A task would resolve a path like /api/../admin to one outside of its route.
+    """
     middlewares["refuse"] = REFUSE
     rule = "PathRegexp(`/[.][.]?(/|$)`)"
     router = routers["http:dots"] = _on_http(rule, PRIORITY_MAX - 1, "refuse", UNAVAILABLE)

@@ -21,6 +21,7 @@ _NOT_BEFORE, _NOT_AFTER = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 12, 3
 
 @functools.cache
 def default_certificate() -> pb.KeyPair:
+    """Generates the self-signed certificate and key that are used for host names without their own."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Swarmlet has no certificate for this name")])
     builder = (

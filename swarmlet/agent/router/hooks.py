@@ -23,7 +23,11 @@ class HookRelay:
         self._unknown_at: deque[float] = deque(maxlen=UNKNOWN_PER_SECOND_MAX)
 
     async def call(self, digest: bytes, is_push: bool) -> None:
-        """Passes a hook call to the managers (a `transport.hooks.CallHook`). Rate-limits unknown hooks."""
+        """Forwards a webhook call to the managers (a `transport.hooks.CallHook`). Rate-limits unknown hooks.
+
+        `digest` is the SHA-256 of the hook's secret. Without `is_push`, the call only checks that the hook
+        exists. Raises NotFound, ResourceExhausted or Unavailable.
+        """
         if digest not in self._known:
             now = asyncio.get_running_loop().time()
             if len(self._unknown_at) == UNKNOWN_PER_SECOND_MAX and now - self._unknown_at[0] < 1:

@@ -62,9 +62,9 @@ class Instance:
 
 @asynccontextmanager
 async def entered(path: Path, hooks: HookRelay | None) -> AsyncIterator[Instance]:
-    """Yields the router in this namespace, and answers its challenges and hooks.
+    """Yields a client for the Traefik process in the network namespace at `path`.
 
-    Raises NotFound or OSError.
+    During the block, serves ACME challenges and webhook calls in that namespace. Raises NotFound or OSError.
     """
     with closing(await asyncio.to_thread(Namespace, path)) as namespace:
         listener = await namespace.run(lambda: socket.create_server(("127.0.0.1", CHALLENGE_PORT)))

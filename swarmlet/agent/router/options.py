@@ -89,7 +89,11 @@ class OptionTranslator:
         self._from_proxy = " || ".join(f"ClientIP(`{proxy}`)" for proxy in access.trusted_proxies)
 
     def add_route(self, route: pb.Route, host_rule: str, plain: Json) -> None:
-        """Adds the routers of a route. `plain` is the one that it would have without options and proxies."""
+        """Adds to the configuration all Traefik routers and middlewares that implement the route.
+
+        `host_rule` matches the route's host. `plain` is its Traefik router without options and trusted
+        proxies.
+        """
         name = traefik_name(route)
         direct = self._routers[name] = self._with_options(route, plain, proxies=())
         if is_guarded(route):
@@ -105,7 +109,11 @@ class OptionTranslator:
             self._add_proxied(f"{name}:root", root, _only_root(proxied))
 
     def _add_proxied(self, name: str, direct: Json, proxied: Json) -> None:
-        """Adds routers for the requests of trusted proxies: on HTTPS if they differ, and on HTTP."""
+        """Adds copies of the Traefik router `proxied` for requests from trusted proxies, if there are any.
+
+        One copy serves HTTP requests whose TLS a proxy has terminated. Another serves HTTPS, unless `proxied`
+        equals `direct`, the router called `name` that serves all other clients.
+        """
         if not self._from_proxy:
             return
         if proxied != direct:
@@ -119,7 +127,11 @@ class OptionTranslator:
         }
 
     def _with_options(self, route: pb.Route, plain: Json, proxies: Sequence[str]) -> Json:
-        """Returns the router for requests that come through `proxies`; without any, directly."""
+        """Registers middlewares for the route's options, and returns the Traefik router `plain` with them.
+
+        `proxies` are the address ranges that the requests come through; empty for direct requests. If the
+        route's passwords or login service are missing, the returned router responds 503.
+        """
         options, name = route.options, traefik_name(route)
         login = self._routes_to.get((options.forward_auth.service, options.forward_auth.port))
         passwords = self._access.passwords.get(options.basic_auth)
@@ -154,9 +166,10 @@ class OptionTranslator:
         return plain | {"middlewares": [*chain, *plain["middlewares"]]}
 
     def _forward_auth(self, auth: pb.ForwardAuth, login: pb.Route) -> Json:
-        """Returns the middleware that asks the tasks behind the route `login`.
+        """Returns a forwardAuth middleware that has the service behind the route `login` authorize requests.
 
-        The middleware accepts only one URL. The URL leads back to the router, which balances and retries.
+        The middleware accepts only one URL. So this also adds an internal Traefik router for that URL, which
+        balances and retries.
         """
         name, prefix = f"login:{auth.service}:{auth.port}", f"/login/{auth.service}/{auth.port}"
         headers = {"Host": login.host.lstrip("*."), "X-Forwarded-Prefix": ""}
@@ -223,20 +236,26 @@ class OptionTranslator:
 
 
 def traefik_name(route: pb.Route) -> str:
-    """Returns the name of a route's service. Those of its routers are the same, or continue with a colon."""
+    """Returns the name of the route's service in Traefik's configuration: HOST[/PATH], with "@" escaped.
+
+    The names of the route's Traefik routers are the same, or continue with a colon.
+    """
     # Traefik reads "@" as the beginning of a provider's name.
     return route_name(route).replace("@", "%40")
 
 
 def recorded_routes(table: EndpointTable) -> Json:
-    """Returns an unused middleware that records which routes with options the table has."""
+    """Returns a Traefik middleware, keyed by name, that holds a digest of the table's routes with options.
+
+    No router uses it: `passwords_in` reads it to check that a configuration matches a table.
+    """
     routes = (route for service in table.services for route in service.routes if route.HasField("options"))
     digest = hashlib.sha256(b"".join(sorted(route.SerializeToString(deterministic=True) for route in routes)))
     return {_RECORD: {"headers": {"customRequestHeaders": {"Digest": digest.hexdigest()}}}}
 
 
 def passwords_in(text: bytes, table: EndpointTable) -> dict[str, str]:
-    """Returns the passwords that a configuration was made with.
+    """Returns the basic-auth `user:hash` lines in the Traefik configuration `text`, by secret name.
 
     Raises LookupError if its route options differ from `table`'s: a saved table may lack the newest guard.
     """
@@ -251,9 +270,9 @@ def passwords_in(text: bytes, table: EndpointTable) -> dict[str, str]:
 
 
 def _only_root(router: Json) -> Json:
-    """Returns the router for the path /.
+    """Returns a higher-priority copy of the Traefik router for the path /, which redirects disguised targets.
 
-    Before 3.7.13, Traefik routes a target like x:http://host/admin as that path, and then sends its rest.
+    Before 3.7.13, Traefik routes a target like x:http://host/admin as the path /, and then sends its rest.
     """
     return router | {
         "rule": f"{router['rule']} && PathRegexp(`^/?$`)",

@@ -77,15 +77,16 @@ class Routers:
         self._changed = asyncio.Event()
 
     def expect(self, task: pb.Task, life: asyncio.Task[None]) -> None:
-        """Makes `applied` wait for a running router that is still being adopted.
+        """Makes `applied` wait for `task` if it is a router that runs already and has yet to be adopted.
 
-        Call it for every new task machine.
+        Call it for every new task machine. `life` runs that machine; the wait ends with it at the latest.
         """
         if is_router(task) and task.status.state == pb.TASK_STATE_RUNNING:
             self._expected.add(task.id)
             life.add_done_callback(lambda _: self._stop_expecting(task.id))
 
     def _stop_expecting(self, task_id: str) -> None:
+        """Stops `applied` from waiting for the adoption of this router task, and wakes the waiters."""
         self._expected.discard(task_id)
         self._notify()
 
@@ -138,9 +139,10 @@ class Routers:
 
     @asynccontextmanager
     async def running(self, task: pb.Task, controller: TaskController) -> AsyncIterator[None]:
-        """Starts any task. A router runs once it has applied its configuration, which is then kept current.
+        """Starts the task. If it is a router, also keeps its Traefik configuration current during the block.
 
-        Raises what `controller.start` raises.
+        For a new router, the block begins once it has loaded its configuration. Raises TaskFailed if the
+        router has ended, and what `controller.start` raises.
         """
         if not is_router(task):
             await controller.start()
@@ -234,6 +236,7 @@ class Routers:
         return True
 
     async def _config(self, router: _Router) -> TraefikConfig:
+        """Builds the router's Traefik configuration from current endpoints, certificates and passwords."""
         access = Access(self._passwords, trusted_proxies_of(router.task), keeps_paths(router.task))
         return await asyncio.to_thread(
             traefik_config, self._table, self._certificates, self._thumbprint, access
@@ -260,6 +263,7 @@ class Routers:
         return False
 
     def _forget(self, router: _Router) -> None:
+        """Removes the router from the set of running routers, and wakes the waiters."""
         router.instance = None
         self._routers.discard(router)
         self._notify()
@@ -270,6 +274,7 @@ class Routers:
         self._changed.clear()
 
     async def _until(self, holds: Callable[[], bool]) -> None:
+        """Waits until `holds()` is true, and checks it again whenever the routers' state changes."""
         while not holds():
             await self._changed.wait()
 
@@ -283,6 +288,7 @@ def _read_credentials(
 
 
 def _replace_config(task: pb.Task, text: bytes) -> None:
+    """Replaces the content of the router task's Traefik configuration file with `text`."""
     replace_file(_config_path(task), [text], mode=0o644)
 
 

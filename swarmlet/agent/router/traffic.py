@@ -112,5 +112,6 @@ def route_traffic(metrics: str, table: EndpointTable) -> dict[RouteKey, RouteTra
 
 
 def _totals(traffic: RouteTraffic) -> Totals:
+    """Returns a route's numbers of requests and 5xx responses, and the count and sum of response times."""
     times = traffic.response_seconds
     return Totals(traffic.requests.total(), traffic.errors, times.count, times.sum)

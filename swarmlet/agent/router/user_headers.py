@@ -34,18 +34,24 @@ _LISTED_WORDS_MAX: Final = 3
 
 
 def user_headers(route: pb.Route) -> set[str]:
-    """Returns the headers that the route's guards set."""
+    """Returns the names of the request headers in which the route's authentication identifies the user.
+
+    Authorization and Cookie are left out.
+    """
     names = {*route.options.forward_auth.headers, *([USER_HEADER] if route.options.basic_auth else [])}
     return names - _CREDENTIALS
 
 
 def any_spelling(names: Iterable[str]) -> str:
-    """Returns a regular expression for the names of these headers."""
+    """Returns a regular expression that matches these header names in any case and with any separators."""
     return f"(?i)^({'|'.join('[^a-z0-9]'.join(_words(name)) for name in sorted(names))})$"
 
 
 def removing(names: set[str], pass_url: str) -> dict[str, Any]:
-    """Returns the middlewares that remove these headers, by their names. `pass_url` leads to PASS_ROUTER."""
+    """Returns Traefik middlewares, keyed by name, that remove all spellings of these request headers.
+
+    Names with many words need a forwardAuth request to `pass_url`, where PASS_ROUTER always responds 200.
+    """
     long = {name for name in names if len(_words(name)) > _LISTED_WORDS_MAX}
     chain: dict[str, Any] = {f"remove:{name}": _removing_listed(name) for name in sorted(names - long)}
     if long:
@@ -58,6 +64,7 @@ def removing(names: set[str], pass_url: str) -> dict[str, Any]:
 
 
 def _words(name: str) -> list[str]:
+    """Splits a header name at dashes and underscores."""
     return re.split("[-_]", name)
 
 

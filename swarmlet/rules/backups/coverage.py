@@ -79,7 +79,10 @@ def added_volumes(service: pb.Service) -> list[str]:
 def unsaved_volumes(
     services: Iterable[pb.Service], volumes: Iterable[pb.Volume], nodes: Iterable[pb.Node]
 ) -> dict[str, list[str]]:
-    """Returns the volumes that need a backup and have none, by service. `volumes` adds the unnamed ones."""
+    """Returns the names of the volumes that need a backup and have none, by service name.
+
+    Anonymous volumes are looked up in `volumes`. Project folders that `nodes` report as unwritten need none.
+    """
     by_name = {service.spec.name: service for service in services}
     # A volume that several services mount needs the backup of only one of them.
     saved = {name for service in by_name.values() for name in saved_volumes(service)}
@@ -130,7 +133,10 @@ def mount_with(mounts: Iterable[pb.Mount], path: str) -> pb.Mount:
 
 
 def _names(service: pb.Service, mounts: list[pb.Mount], replicas: int = 0) -> set[str]:
-    """Returns the volumes' names for all replicas, with templates expanded."""
+    """Returns the names of the local volumes in `mounts`, with templates expanded for each replica.
+
+    `replicas` is the number of replicas to consider; 0 means the service's own number.
+    """
     if not any("{{" in mount.source for mount in mounts):
         return {mount.source for mount in mounts}
     spec = service.spec

@@ -77,6 +77,6 @@ def file_patterns(root: str) -> list[str]:
 
 
 def families_with(paths: Iterable[str]) -> list[str]:
-    """Returns the databases that these files belong to."""
+    """Returns the kinds of database whose marker files, like PostgreSQL's PG_VERSION, are among `paths`."""
     names = set(map(posixpath.basename, paths))
     return [directory.family for directory in DIRECTORIES if names.intersection(directory.files)]

@@ -35,10 +35,12 @@ class BackupJob(NamedTuple):
 
     @property
     def is_rehearsal(self) -> bool:
+        """Whether the job is a restore test of a service's backup."""
         return self.key.endswith(REHEARSAL)
 
     @property
     def title(self) -> str:
+        """The job's name in messages, such as "backup of db" or "restore test of db"."""
         if self.is_rehearsal:
             return f"restore test of {self.service}"
         return f"backup of {self.service}" if self.service else _TITLES[self.key]
@@ -64,17 +66,22 @@ class BackupJob(NamedTuple):
 
 
 def backup_jobs(cluster: pb.Cluster | None, services: Iterable[pb.Service]) -> Iterator[BackupJob]:
-    """All jobs but rehearsals, in the order in which they run if they are queued together."""
+    """Yields the services' backup jobs, then the cluster's jobs; nothing without a backup repository.
+
+    Jobs that are queued together run in this order. Restore tests are left out.
+    """
     if cluster is not None and cluster.spec.backup.repository:
         yield from (service_job(service) for service in services if service.spec.HasField("backup"))
         yield from (cluster_job(cluster, key) for key in CLUSTER_JOBS)
 
 
 def service_job(service: pb.Service) -> BackupJob:
+    """Returns the job that backs up the service, with its schedule and status."""
     return BackupJob(service.id, service.spec.name, schedule_of(service.spec.backup), service.backup_status)
 
 
 def rehearsal_job(service: pb.Service) -> BackupJob:
+    """Returns the job that tests a restore of the service's backup. It has no schedule."""
     return BackupJob(service.id + REHEARSAL, service.spec.name, pb.Schedule(), service.rehearsal_status)
 
 
@@ -84,14 +91,17 @@ def job_with_key(service: pb.Service, key: str) -> BackupJob:
 
 
 def service_id_of(key: str) -> str:
+    """Returns the service id in the key of a service's backup job or restore test."""
     return key.removesuffix(REHEARSAL)
 
 
 def cluster_job(cluster: pb.Cluster, key: str) -> BackupJob:
+    """Returns the cluster-wide job that `key` names: the state backup, pruning or the repository check."""
     return BackupJob(key, "", pb.Schedule(cron=_SCHEDULES[key]), getattr(cluster.backups, key))
 
 
 def schedule_of(policy: pb.BackupPolicy) -> pb.Schedule:
+    """Returns the backup policy's cron expression and time zone as a Schedule."""
     return pb.Schedule(cron=policy.cron, time_zone=policy.time_zone)
 
 

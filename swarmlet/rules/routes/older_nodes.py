@@ -16,7 +16,11 @@ from swarmlet.api import pb
 
 
 def with_placeholders(routes: Sequence[pb.Route]) -> Iterator[pb.Route]:
-    """Yields the routes for the endpoint table, with a placeholder after each that old nodes must refuse."""
+    """Yields the routes for the endpoint table, with a placeholder after each that old nodes must refuse.
+
+    A placeholder has the same host and path but no port, so nodes that would ignore route options respond
+    503. A wildcard's "*." is encoded as "_.".
+    """
     # Older nodes would pass other spellings of a guarded path, like /ADMIN, on through a shorter route.
     guarded = {(route.host, route.target_port) for route in routes if is_guarded(route)}
     for route in routes:
@@ -36,7 +40,7 @@ def task_routes(own: Sequence[pb.Route], routes: Sequence[pb.Route]) -> pb.TaskR
 
 
 def real_routes(service: pb.ServiceEndpoints) -> list[pb.Route]:
-    """Returns the routes of an entry without their placeholders."""
+    """Returns the service's routes without the portless placeholders for old nodes, and with "_." as "*."."""
     return [_with_label(route, "_.", "*.") for route in service.routes if not _is_placeholder(route)]
 
 
@@ -56,4 +60,5 @@ def _with_label(route: pb.Route, old: str, new: str) -> pb.Route:
 
 
 def _is_placeholder(route: pb.Route) -> bool:
+    """Whether the route has neither port nor options, and so exists only to make old nodes respond 503."""
     return not route.target_port and not route.HasField("options")

@@ -54,6 +54,10 @@ def parse_options(fields: Iterable[str]) -> pb.RouteOptions:
 
 
 def _set_option(options: pb.RouteOptions, key: str, value: str) -> None:
+    """Stores one `key=value` field of `--route` in `options`; lists are appended to.
+
+    Raises InvalidArgument.
+    """
     if key in _SWITCHES:
         setattr(options, key.replace("-", "_"), value != "false")
     elif key in _TEXTS:
@@ -80,6 +84,7 @@ def parse_forward_auth(text: str) -> pb.ForwardAuth:
 
 
 def forward_auth_text(auth: pb.ForwardAuth) -> str:
+    """Formats the login service's address as SERVICE:PORT[/PATH]."""
     return f"{auth.service}:{auth.port}{auth.path}"
 
 
@@ -148,6 +153,7 @@ def invalid(what: str, text: str, advice: str) -> InvalidArgument:
 
 
 def _canonical_forward_auth(given: pb.ForwardAuth) -> pb.ForwardAuth:
+    """Returns a validated copy with capitalized, sorted header names. Raises InvalidArgument."""
     if not given.service:
         raise invalid("option", "forward-auth-header", "it needs forward-auth")
     auth = parse_forward_auth(forward_auth_text(given))
@@ -181,6 +187,10 @@ def _header_value(name: str, value: str) -> str:
 
 
 def _canonical_redirect(text: str) -> str:
+    """Returns the redirect URL with a scheme (https by default), a lower-case host and no final slash.
+
+    Raises InvalidArgument.
+    """
     url = text if "://" in text else f"https://{text}"
     found = REDIRECT.fullmatch(url) if len(url) <= URL_LENGTH_MAX else None
     if found is None or not 1 <= int(found[3] or 1) <= _PORT_MAX:

@@ -43,6 +43,7 @@ def read_passwords(secret: str, data: bytes) -> str:
 
 
 def _refusal(secret: str, reason: str) -> InvalidArgument:
+    """Builds the error that says why the secret with this name cannot be a route's password file."""
     return InvalidArgument(
         f'secret {secret} cannot be the password file of a route: {reason}. "htpasswd -nB USER" prints a line'
     )

@@ -24,6 +24,7 @@ CONFIG_DIRECTORY: Final = "/swarmlet"
 
 
 def is_router(task: pb.Task) -> bool:
+    """Whether the task belongs to the Traefik service that carries the traffic of all routes."""
     return task.endpoint.spec.is_router
 
 

@@ -127,6 +127,7 @@ def _punycode(text: str) -> str:
 
 
 def _canonical_path(text: str) -> str:
+    """Validates a route's path prefix, and returns it without a final slash. Raises InvalidArgument."""
     if len(text) > PATH_LENGTH_MAX:
         raise invalid("path", text, f"it has more than {PATH_LENGTH_MAX} characters")
     path = text.removesuffix("/")
