@@ -28,24 +28,29 @@ OUTAGE_MIN: Final = timedelta(seconds=CERTAIN_SECONDS)
 async def record_outages(
     path: Path, raft: RaftNode, store: Store, now: Callable[[], datetime], outages: deque[Outage]
 ) -> None:
-    """Adds to `outages` each one that ends with this manager's election, while notifications are on."""
+    """Adds to `outages` each leaderless period after which this manager leads, if notifications are on."""
     seen_at = await asyncio.to_thread(_load, path)
     seen_term, changes = None, 0
+    loop = asyncio.get_running_loop()
+    saved_at = loop.time()
     while True:
         cluster = store.view.cluster()
         if cluster is not None and _has_leader(raft):
             at, is_wanted = now(), bool(cluster.notifications.url)
-            is_gap = seen_at is not None and at - seen_at >= OUTAGE_MIN
-            if is_gap and raft.term == seen_term:
-                # The clock was set, or this process was suspended and its leader may be gone by now.
+            is_outage = seen_at is not None and at - seen_at >= OUTAGE_MIN
+            if is_outage and raft.term == seen_term:
+                # The clock was set, or this process was suspended and its leader may be gone by now. A
+                # suspended leader keeps its term only if the other managers had no majority to replace it.
+                is_outage = loop.time() - saved_at >= OUTAGE_MIN.total_seconds()
                 await asyncio.sleep(INTERVAL_SECONDS)
                 if not _has_leader(raft) or raft.term != seen_term:
                     continue
                 at = now()
-            elif seen_at is not None and is_gap and is_wanted and raft.is_leader:
+            if seen_at is not None and is_outage and is_wanted and raft.is_leader:
                 outages.append(Outage(seen_at, at))
             seen_at, seen_term = at, raft.term
             await asyncio.to_thread(_save, path, at if is_wanted else None)
+            saved_at = loop.time()
         with suppress(TimeoutError):
             async with asyncio.timeout(INTERVAL_SECONDS):
                 changes = await raft.leadership(changes)

@@ -17,12 +17,15 @@ SECOND = timedelta(seconds=1)
 
 @pytest.fixture
 def outages_in(tmp_path, monkeypatch):
-    """Runs a manager through states (second, leader, term); the file is kept from one call to the next."""
+    """Runs a manager through states (second, leader, term); the file is kept from one call to the next.
+
+    Only the wall clock follows the states, unless `is_suspended` makes that time really pass.
+    """
     monkeypatch.setattr(leader_contact, "INTERVAL_SECONDS", 0)
     cluster = a_cluster()
     cluster.notifications.url = "https://example.test/"
 
-    async def run(*states):
+    async def run(*states, is_suspended=False):
         raft, remaining, ended, outages = (
             SimpleNamespace(node_id="self"),
             list(states),
@@ -44,6 +47,8 @@ def outages_in(tmp_path, monkeypatch):
 
         raft.leadership = leadership
         advance()
+        if is_suspended:
+            monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: raft.second)
         recording = leader_contact.record_outages(
             tmp_path / "contact", raft, make_store(cluster), lambda: NOW + raft.second * SECOND, outages
         )
@@ -79,3 +84,11 @@ async def test_a_manager_that_was_away_while_others_led_reports_nothing(outages_
 
 async def test_a_clock_that_is_set_forward_is_no_outage(outages_in):
     assert await outages_in((0, "self", 1), (3600, "self", 1), (3602, "self", 1)) == []
+
+
+async def test_a_suspended_leader_that_nobody_could_replace_reports_that_time(outages_in):
+    assert await outages_in((0, "self", 1), (60, "self", 1), (62, "self", 1), is_suspended=True) == [(0, 60)]
+
+
+async def test_a_suspended_follower_reports_nothing(outages_in):
+    assert await outages_in((0, "other", 1), (60, "other", 1), is_suspended=True) == []
