@@ -262,7 +262,10 @@ class TaskMachine:
         first.result()
 
     async def _watch_health(self) -> None:
-        """Keeps the task's health in its status, until cancelled. Raises TaskFailed."""
+        """Reports each time that the task becomes unhealthy or recovers, until cancelled.
+
+        A failed check alone raises nothing. TaskFailed comes only from the runtime.
+        """
         while True:
             if not self.status.health_error:
                 self._report_health(await self.controller.until_unhealthy())

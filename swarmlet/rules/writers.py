@@ -75,7 +75,10 @@ def rollback_refusal(current: pb.ServiceSpec, previous: pb.ServiceSpec, nodes: I
 def second_writer_warning(
     spec: pb.ServiceSpec, before: pb.ServiceSpec | None, nodes: Iterable[pb.Node]
 ) -> str:
-    """Returns a warning if the change adds a second writer that is neither intended nor refused."""
+    """Returns a warning if the change lets several tasks of the service write to the same data.
+
+    It is empty if the user has set `single_writer` either way, or if the change is refused anyway.
+    """
     task = spec.task_template
     if task.placement.HasField("single_writer") or second_writer_refusal(spec, before, nodes):
         return ""

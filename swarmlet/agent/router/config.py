@@ -72,7 +72,10 @@ def traefik_config(
     thumbprint: str,
     access: Access = Access(),
 ) -> TraefikConfig:
-    """Builds Traefik's dynamic configuration for all routes of the table."""
+    """Builds Traefik's dynamic configuration for all routes of the table.
+
+    `thumbprint` is the ACME account's, for challenges. `access` has the trusted proxies and the passwords.
+    """
     ingress_id = table.ingress_id
     routers: Json = {}
     services: Json = {}

@@ -72,7 +72,8 @@ class Budget:
     def allows_preparing(self, task: pb.Task) -> bool:
         """Whether a successor may be prepared that starts only after the task has stopped.
 
-        The successor could reserve resources that a missing replica needs. The two would then deadlock.
+        False only if the budget forbids stopping the task, and a missing replica needs room on a node. The
+        successor could reserve that room, and the two would then deadlock.
         """
         is_room_short = self.is_set and any(
             missing.needs_room for missing in self.missing_besides([slot_key(task)])

@@ -54,7 +54,7 @@ def servers_needed_by(view: Tables, service: pb.Service) -> list[pb.Service]:
 
 
 def runs_once(service: pb.Service) -> bool:
-    """Whether the service is a job, or is otherwise expected to run to completion."""
+    """Whether the service is a job, or another service's `depends_on` waits for its completion."""
     return service.dependencies.must_complete or is_job(service.spec.mode)
 
 
