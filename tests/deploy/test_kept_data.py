@@ -130,7 +130,9 @@ def test_uploads_survive_a_deployment(shop):
 
     said = shop.up({"site/theme": "2"})
 
-    assert re.findall("WARNING: (.*)", said) == ["./site: replacing files that git does not track: theme"]
+    untracked, downtime = re.findall("WARNING: (.*)", said)
+    assert untracked == "./site: replacing files that git does not track: theme"
+    assert downtime.startswith("the update of shop_web interrupts port 8081")
     shop.check("2")
 
 
