@@ -249,6 +249,8 @@ def test_a_further_run_keeps_new_data_and_schedules_stay_paused_until_they_are_r
         "backup now", 1
     )
     assert story.began("dump") == snapshots
+    # Pruning follows each backup. If the power failed during it, its lock would block backups for 30 minutes.
+    story.garage.restic("unlock", "--remove-all")
     client.swarmlet("swarm resume")
     until(lambda: story.began("dump")[-1] > snapshots[-1], "the next backup", timeout=300, pause=5)
     assert "a swarm that is in use" in client.swarmlet(story.restore(), 1)
