@@ -105,7 +105,8 @@ class Example:
 
     def load_router(self):
         router_image.write(traefik.program(), file := self.directory / "traefik.tar")
-        side_by_side(lambda node: self.lab.lab("exec", node, "--", "docker", "load", "-i", str(file)), NODES)
+        load = ("--", "docker", "load", "-i", str(file))
+        side_by_side(lambda node: self.lab.swarmlet("lab", "exec", node, *load, timeout=WAIT_SECONDS), NODES)
         self.lab.swarmlet("swarm", "update", "--router-image", traefik.IMAGE)
 
     def environment(self, engine=BUILDER):
