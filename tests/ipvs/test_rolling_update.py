@@ -63,7 +63,9 @@ async def test_no_request_fails_in_a_rolling_update(lab: Lab) -> None:
         await swarmlet("service", "update", "--no-resolve-image", "--env-add", "VERSION=2", "web")
 
     print(f"{load.outcome.total} requests, {load.outcome.failed} failed: {dict(load.outcome.bodies)}")  # noqa: T201
-    assert load.outcome.examples == []
+    # Only the assertion's text leaves the virtual machine.
+    logs = [node.log.read_text() for node in lab.layout.nodes]
+    assert load.outcome.examples == [], "\n".join([*load.outcome.examples, *logs])
     assert set(load.outcome.bodies) == {"1", "2"}
     listing = "nsenter --net=$(echo /run/netns/*-ingress) ipvsadm -Ln"
     for node in lab.layout.nodes:
