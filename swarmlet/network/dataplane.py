@@ -291,8 +291,8 @@ class KernelDataplane:
 
     async def probe_paths(self, paths: Sequence[NodePath]) -> dict[NodePath, bool]:
         """Returns whether each path answers, for those that an overlay leads over. Raises OSError."""
-        table = self._reconciler.in_overlays
-        if table is None:
+        table, desired = self._reconciler.in_overlays, self._sandboxes.intended
+        if table is None or desired is None:
             return {}
         sources: dict[str, Source] = {}
         place, namespace = own_attachment(table, self._node_id), self._ports.namespace
@@ -301,7 +301,8 @@ class KernelDataplane:
         # The oldest first: the other nodes may not know the way back to a new container yet.
         for sandbox in self._sandboxes.opened():
             for network_id, address in sandbox.callers.items():
-                sources.setdefault(network_id, Source(sandbox.run, address))
+                if network_id not in sources and desired.has(network_id, self._node_id, address):
+                    sources[network_id] = Source(sandbox.run, address)
         return await self._path_probes.probe(table, sources, paths)
 
     async def repair_names(self) -> None:

@@ -3,6 +3,10 @@
 So no firewall needs another rule. Each node has an address of its own on the ingress network. On the other
 networks only containers have one, so there a container of this node asks tasks of the other node. Either way
 a kernel answers, and no program notices.
+
+A probe must come from an address in the endpoint table. The other node cannot answer any other, such as that
+of a starting task on the ingress network. Its kernel would try ARP for three seconds, and then reject all
+packets that wait for this address, including those of the task's first clients.
 """
 
 from __future__ import annotations

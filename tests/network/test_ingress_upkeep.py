@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -48,6 +49,20 @@ async def test_the_same_again_changes_nothing(built: Mesh) -> None:
     for verify in (False, True):
         assert set((await built.publish(*ports, verify=verify)).values()) == {0}
         assert built.give_way_back(built.tasks["red"], verify=verify) == 0
+
+
+async def test_the_namespace_stays_available_for_probes_while_it_is_verified(built: Mesh) -> None:
+    port, ingress = built.port(PORT, "red"), built.nodes["one"].ingress
+    await built.publish(port)
+    seen = set()
+
+    verifying = asyncio.create_task(built.publish(port, verify=True))
+    while not verifying.done():
+        seen.add(ingress.namespace)
+        await asyncio.sleep(0)
+
+    assert (await verifying)["one"] == 0
+    assert None not in seen
 
 
 TABLE = "swarmlet_ingress"

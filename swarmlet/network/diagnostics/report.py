@@ -125,7 +125,12 @@ async def diagnose(
         report.faults.extend(_faults(faults, desired, attached)[:FAULTS_MAX])
         # All nodes are on the ingress network: over it they reach each other, whatever else they have.
         sources = {of: attached[of] for of in (*desired, table.ingress_id) if of in table.networks}
-        pairs, report.probes_left_out = choose_pairs(sources, _targets(table), rng)
+        targets = _targets(table)
+        if table.ingress_id:
+            # Other nodes cannot answer a starting task there; see `network.path_probes`.
+            serving = targets[table.ingress_id][node_id]
+            sources[table.ingress_id] = attached[table.ingress_id].intersection(serving)
+        pairs, report.probes_left_out = choose_pairs(sources, targets, rng)
         pairs += _in_ipv6(pairs, table, vantages)
         reached, nodes, names = await asyncio.gather(
             _reach(pairs, vantages, rng),

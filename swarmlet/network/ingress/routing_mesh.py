@@ -241,7 +241,9 @@ class Ingress:
         """Connects the namespace to the ingress network. Returns how much was missing if `was_there`."""
         inside = self._namespace()
         plugged_into = await inside.run(self._within.plugged_into)
-        self._network = None
+        if network is None or not was_there or plugged_into != network.network_id:
+            # Not during a mere check, since paths are probed from `namespace` at any time.
+            self._network = None
         if network is None:
             await inside.run(self._within.unplug)
             return 0

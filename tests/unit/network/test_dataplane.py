@@ -147,6 +147,7 @@ async def test_paths_are_probed_from_the_nodes_own_address_or_else_from_a_contai
     assert await (await node.plane()).probe_paths(paths) == {}
     plane, table = await damaged(node, monkeypatch), make_table()
     table.nodes["here"].ingress_address = "10.0.1.201/24"
+    table.services[0].endpoints.append(make_endpoint("t2", "here", str(ADDRESS.ip)))
     await plane.apply(replace(table, networks={"n1": make_network(ingress=is_ingress)}))
     monkeypatch.setattr(PathProbes, "probe", probe := AsyncMock(return_value={paths[0]: True}))
     monkeypatch.setattr(FakePorts, "namespace", Mock())
@@ -154,6 +155,19 @@ async def test_paths_are_probed_from_the_nodes_own_address_or_else_from_a_contai
     assert await plane.probe_paths(paths) == {paths[0]: True}
 
     assert {of: each.address for of, each in probe.await_args.args[1].items()} == {"n1": source}
+
+
+@pytest.mark.parametrize("is_ingress", [False, True])
+async def test_no_path_is_probed_from_a_container_that_other_nodes_cannot_answer(
+    node: Node, monkeypatch: pytest.MonkeyPatch, is_ingress: bool
+) -> None:
+    plane = await damaged(node, monkeypatch)
+    await plane.apply(replace(make_table(), networks={"n1": make_network(ingress=is_ingress)}))
+    monkeypatch.setattr(PathProbes, "probe", probe := AsyncMock())
+
+    await plane.probe_paths([NodePath("there")])
+
+    assert probe.await_args.args[1] == {}
 
 
 async def test_the_spec_of_the_ipam_driver_goes_when_the_node_leaves(node: Node, tmp_path: Path) -> None:
