@@ -316,6 +316,27 @@ def test_a_diagnosis_finds_nothing_where_all_is_well(lab: Overlay) -> None:
     assert lab.swarmlet("network", "diagnose").endswith(" networks on 3 nodes checked: no problem found\n")
 
 
+def test_a_starting_task_sends_no_probe_that_other_nodes_cannot_answer(lab: Overlay) -> None:
+    starting = ("--detach", "--health-cmd", "false", "--health-start-period", "1h")
+    published = ("-p", "8082:80", "--constraint", "node.hostname==worker2")
+    lab.commands.create("slow", *starting, *published, IMAGE, "sh", "-c", WEB)
+    try:
+        running = ("docker", "ps", "-q", "-f", f"label={SERVICE_LABEL}=slow")
+        lab.commands.until(lambda: lab.on("worker2", *running), "its container runs")
+        address = lab.inside("busybox hostname -i", service="slow", node="worker2").split()[0]
+
+        output = json.loads(lab.swarmlet("network", "diagnose", "--json", "ingress"))
+
+        reports = [node["report"] for node in output["nodes"]]
+        assert any(address in network["addresses"] for report in reports for network in report["networks"])
+        assert {probe.get("answered") for report in reports for probe in report["probes"]} == {True}
+        # A pending ARP request would fail the task's first clients with "No route to host".
+        neighbours = lab.on("manager1", "sh", "-c", "nsenter --net=$(echo /run/netns/*-ingress) ip neighbour")
+        assert address not in neighbours.split()
+    finally:
+        lab.swarmlet("service", "rm", "slow")
+
+
 def test_a_diagnosis_tells_a_firewall_that_drops_the_overlays_packets(lab: Overlay) -> None:
     rules = (
         "table inet hurt { chain arriving { type filter hook input priority -10; udp dport 4789 drop; }; }"
