@@ -46,6 +46,7 @@ _HOST_NETWORK_PREFIX = 24
 VMS = "vms"
 """The directory of what the virtual machines of a lab share."""
 MEMORY_MIB = 1024
+_EMULATED_CLIENT_TIMEOUT = "5m"
 _EMULATION_SLOWDOWN = 10
 
 _LAYOUT_FILE = "lab.json"
@@ -121,6 +122,11 @@ class Layout:
     def slowdown(self) -> int:
         """The factor for timeouts and polling intervals: an emulated processor is that much slower."""
         return _EMULATION_SLOWDOWN if self.emulated else 1
+
+    @property
+    def client_flags(self) -> tuple[str, ...]:
+        """The global flags of the `swarmlet` commands that the lab runs: a longer timeout under emulation."""
+        return ("--timeout", _EMULATED_CLIENT_TIMEOUT) if self.emulated else ()
 
     @property
     def id(self) -> str:

@@ -97,11 +97,12 @@ def say_kept(show: Show, place: Path, chosen: list[str]) -> None:
 
 async def run_swarmlet(show: Show, lab: ClusterView, *words: str) -> None:
     """Runs a command as shown, against a live manager."""
-    show.command(["swarmlet", *words])
+    arguments = [*lab.layout.client_flags, *words]
+    show.command(["swarmlet", *arguments])
     host = lab.live_managers()[0].host
     process = await asyncio.create_subprocess_exec(
         *cluster.program(),
-        *words,
+        *arguments,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,

@@ -33,7 +33,7 @@ _FIRST_DASHBOARD_PORT = 8377
 _SOCKET_PATH_MAX = 103
 """On a Mac. Linux takes four more."""
 _EMULATED_ATTEMPTS = 4
-"""The installer's timeouts are for real processors, and it continues where it stopped."""
+"""The daemons' timeouts are for real processors, and the installer continues where it stopped."""
 # An emulated node that starts a container may not answer for seconds, and is not lost for that.
 _EMULATED_SWARM_FLAGS = ("--election-timeout", "10s", "--dispatcher-heartbeat", "10s")
 _LOGIN_TIMEOUT_SECONDS = 10
@@ -41,7 +41,7 @@ _ERROR_LINES = 12
 
 _GENERALIZE = """
 set -e
-swarmlet swarm leave --force
+swarmlet {flags} swarm leave --force
 systemctl stop swarmlet.socket swarmlet.service docker.socket docker.service
 rm -rf /var/lib/swarmlet /var/lib/docker/engine-id
 apt-get clean
@@ -160,7 +160,7 @@ class _Setup:
         self._say("Installing Docker and Swarmlet on one machine; later labs reuse its disk")
         self._boot([machine], image)
         self._initialize(machine)
-        asyncio.run(machine.run(_GENERALIZE))
+        asyncio.run(machine.run(_GENERALIZE.format(flags=shlex.join(self._layout.client_flags))))
         asyncio.run(machine.shut_down(first=_FORGET_KEY))
         disks.flatten(machine.disk, base)
         # It may have the password of a proxy.
@@ -228,7 +228,7 @@ class _Setup:
         environment["SWARMLET_CONFIG"] = str(self._shared / "config")
         lines = []
         process = subprocess.Popen(
-            [*cluster.program(), *words],
+            [*cluster.program(), *self._layout.client_flags, *words],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
