@@ -9,14 +9,14 @@ import socket
 import subprocess
 import sys
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.lab import cluster, example, layout, processes
+from swarmlet.lab import cluster, example, layout, processes, show
 from swarmlet.lab.vms import create, demo, disks, machine, resources
 from swarmlet.lab.vms.cluster import VmLab
 from tests.freeport import free_port
@@ -157,6 +157,28 @@ def test_the_node_of_a_join_that_timed_out_is_removed_before_the_next_attempt(pl
     setup._form_swarm()
 
     assert commands == ["node add --role", "node demote unfinished", "node rm --force", "node add --role"]
+
+
+@pytest.mark.parametrize(("emulated", "flags"), [(True, "--timeout 5m "), (False, "")])
+def test_the_labs_own_commands_wait_longer_for_emulated_machines(place, monkeypatch, emulated, flags):
+    plan = create._plan(place, managers=1, workers=0)
+    plan.emulated = emulated
+    lab, guest, screen = VmLab(plan), AsyncMock(disk=Mock(), destination="root@guest"), Mock()
+    monkeypatch.setattr(cluster, "program", lambda: ["echo"])
+    monkeypatch.setattr(disks, "flatten", Mock())
+    monkeypatch.setattr(lab, "live_managers", lambda: plan.nodes)
+    monkeypatch.setattr(lab, "machine", lambda _: guest)
+    guest.node = plan.nodes[0]
+    setup = create._Setup(lab, None, print)
+    monkeypatch.setattr(setup, "_boot", Mock())
+
+    setup._install(Mock(), Mock())
+    asyncio.run(show.run_swarmlet(screen, lab, "node", "ls"))
+
+    assert f"swarmlet {flags}swarm leave" in " ".join(guest.run.call_args.args[0].split())
+    assert setup._run_installer(["node", "add"]) == (0, [f"{flags}node add"])
+    screen.command.assert_called_once_with(f"swarmlet {flags}node ls".split())
+    screen.output.assert_called_once_with(f"{flags}node ls")
 
 
 def lab_up(place, image):
