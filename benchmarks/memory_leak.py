@@ -23,6 +23,8 @@ from itertools import pairwise
 IMAGE = "leak.invalid/busybox:1"
 _SOCKET = "/run/swarmlet/docker.sock"
 _STALL_SECONDS = 3
+_REPORT_TIMEOUT_SECONDS = 120
+_POLL_SECONDS = 2
 _LEAK = """while sleep 1; do echo; done | awk '
 BEGIN { mib = "x"; for (i = 0; i < 20; i++) mib = mib mib; while (n < START) kept[n++] = mib n }
 { kept[n++] = mib n; kept[n++] = mib n; print n; fflush() }'"""
@@ -82,7 +84,7 @@ def main() -> None:
 
 
 def _effects(node: str, began: str) -> str:
-    status = _swarmlet("status", check=False)
+    status = _await_report()
     # An emulated node that starts a container is too busy to send logs.
     _swarmlet("service", "scale", "leaker=0", check=False)
     lines = _swarmlet("service", "logs", "--since", began, "asker", check=False).splitlines()
@@ -90,6 +92,20 @@ def _effects(node: str, began: str) -> str:
     lines = _swarmlet("service", "logs", "--timestamps", "leaker", check=False).splitlines()
     events = _swarmlet("events", "--since", began, "--until", str(int(time.time())), "--filter", "type=node")
     return f"DNS lookups: {json.dumps(lookups)}\n{_growth(lines)}Events of nodes:\n{events}{status}"
+
+
+def _await_report() -> str:
+    """Returns the output of `status` once that names the leak or the time is up, and how long that took.
+
+    The probe sees the kernel's kill before the engine and the node have reported it.
+    """
+    began = time.monotonic()
+    while True:
+        status = _swarmlet("status", check=False)
+        seconds = time.monotonic() - began
+        if "out of memory" in status or seconds > _REPORT_TIMEOUT_SECONDS:
+            return f"Status after {seconds:.0f} s:\n{status}"
+        time.sleep(_POLL_SECONDS)
 
 
 def _growth(lines: list[str]) -> str:

@@ -184,6 +184,7 @@ def test_a_leaking_task_is_killed_at_the_common_limit_and_its_node_stays_ready(u
     printed = user.run(
         f'eval "$(swarmlet lab env)"; PYTHONPATH={CHECKOUT} python -m benchmarks.memory_leak --kills 1'
     )
+    sys.stdout.write(printed)
 
     group = f"/sys/fs/cgroup/system.slice/{TASK_SLICE}"
     events = user.run(f"swarmlet lab exec worker1 cat {group}/memory.events.local")
