@@ -103,7 +103,7 @@ def _await_report() -> str:
     while True:
         status = _swarmlet("status", check=False)
         seconds = time.monotonic() - began
-        if "out of memory" in status or seconds > _REPORT_TIMEOUT_SECONDS:
+        if "for lack of memory" in status or seconds > _REPORT_TIMEOUT_SECONDS:
             return f"Status after {seconds:.0f} s:\n{status}"
         time.sleep(_POLL_SECONDS)
 

@@ -189,6 +189,7 @@ def test_a_leaking_task_is_killed_at_the_common_limit_and_its_node_stays_ready(u
     group = f"/sys/fs/cgroup/system.slice/{TASK_SLICE}"
     events = user.run(f"swarmlet lab exec worker1 cat {group}/memory.events.local")
     assert re.search(r"^oom [1-9]", events, re.MULTILINE), events
-    assert "leaker has run out of memory" in printed
+    # The title is "does not run" until the task has been replaced, but the cause is the same.
+    assert re.search("The kernel of worker1 has killed .* for lack of memory", printed)
     assert "found" in printed
     assert "down" not in printed.partition("Events of nodes:")[2]
