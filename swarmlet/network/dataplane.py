@@ -30,7 +30,6 @@ from swarmlet.network.ingress.ipv6_returns import has_ipv6
 from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachment, probe_published
 from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.leftovers import remove_former_nodes
-from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import DataPath
 from swarmlet.network.overlay.encryption import can_encrypt
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
@@ -178,8 +177,8 @@ class KernelDataplane:
         if self._plugin_specs is not None:
             self.has_ipam = await asyncio.to_thread(install_spec, self._plugin_specs)
         for joined in self._attachments.all():
-            if joined.sandbox and is_sandbox(Path(joined.sandbox)):
-                self._sandboxes.enter(joined)
+            if joined.sandbox:
+                self._sandboxes.enter(joined, is_restored=True)
         await self._ports.resume(remembered)
         self._background.begin(self._repair_loop())
         if self.data_path is not None:

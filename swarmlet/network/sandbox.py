@@ -26,7 +26,7 @@ from swarmlet.network.ingress.ipv6_returns import Ipv6ReturnPaths
 from swarmlet.network.ingress.isolation import IptablesFilter, NftablesFilter, TargetPort, ingress_filter
 from swarmlet.network.ingress.policy_routing import ReturnPaths
 from swarmlet.network.netlink.links import list_links
-from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
+from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.netlink.sockets import server_connections
 from swarmlet.network.open_requests import has_request
@@ -35,8 +35,6 @@ from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed, VirtualService
 
-APPEAR_TIMEOUT_SECONDS = 60.0
-_POLL_SECONDS = 0.005
 _BALANCER_RETRY_SECONDS = 0.05
 _BALANCER_TRIES = 40
 _QUIET_SECONDS = 0.1
@@ -123,13 +121,12 @@ class Sandbox:
         return self._beginnings > 0
 
     async def open(self) -> None:
-        """Waits for the namespace to exist, and starts answering DNS queries in it.
+        """Enters the namespace, and starts answering DNS queries in it.
 
-        Raises NotFound when it does not appear, FailedPrecondition or OSError when the kernel refuses.
+        Raises NotFound when it does not exist, FailedPrecondition or OSError when the kernel refuses.
         """
         if self._namespace is not None:
             return
-        await self._wait_for_namespace()
         namespace = await asyncio.to_thread(Namespace, self.path)
         try:
             if self._make_balancer is not None:
@@ -249,15 +246,6 @@ class Sandbox:
         await self._names.close()
         await namespace.run(self._release)
         await asyncio.to_thread(namespace.close)
-
-    async def _wait_for_namespace(self) -> None:
-        try:
-            async with asyncio.timeout(APPEAR_TIMEOUT_SECONDS):
-                # The engine mounts it at a moment that no event announces.
-                while not is_sandbox(self.path):  # noqa: ASYNC110
-                    await asyncio.sleep(_POLL_SECONDS)
-        except TimeoutError:
-            raise NotFound(f"the engine made no network namespace at {self.path}") from None
 
     # ---- in the namespace's thread
 

@@ -34,6 +34,10 @@ from swarmlet.util.task_set import TaskSet
 Synced = tuple[Mapping[str, IPv4Address], Mapping[str, int] | BaseException]
 """A container's addresses, by network, and what `Sandbox.sync` returned or raised for it."""
 
+APPEAR_TIMEOUT_SECONDS = 120.0
+"""How long the engine may take to make a container's namespace, before the container counts as gone."""
+_POLL_SECONDS = 0.005
+_OVERDUE_POLL_SECONDS = 0.1
 OPEN_AGAIN_SECONDS = 5.0
 """How long to wait after the kernel refused to let this process into a container's namespace."""
 AT_ONCE_MAX = 4
@@ -69,6 +73,8 @@ class Sandboxes:
         self._upstream = Upstream(rng=rng)
         self._nameservers: Sequence[Nameserver] = ()
         self._by_path: dict[str, Sandbox] = {}
+        self._expected_until: dict[str, float] = {}
+        """By sandbox that is not open yet: the deadline for its namespace, in the loop's time."""
         self._joined: dict[tuple[str, str], Endpoint] = {}
         """By sandbox and network id."""
         self._traffic = VipTraffic()
@@ -83,8 +89,11 @@ class Sandboxes:
         """Reads the node's own nameservers, which answer for names outside of the cluster."""
         self._nameservers = await asyncio.to_thread(node_nameservers)
 
-    def enter(self, joined: Endpoint) -> None:
-        """Makes service addresses and names work in the container as soon as its namespace exists."""
+    def enter(self, joined: Endpoint, *, is_restored: bool = False) -> None:
+        """Makes service addresses and names work in the container as soon as its namespace exists.
+
+        `is_restored`: an earlier daemon attached the container, which counts as gone without a namespace.
+        """
         sandbox = self._by_path.get(joined.sandbox)
         if sandbox is None:
             sandbox = Sandbox(
@@ -101,6 +110,8 @@ class Sandboxes:
         sandbox.admit(joined.network_id, joined.ip, joined.ip6)
         if sandbox.is_open:
             self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
+        elif not is_restored:
+            self._expected_until[joined.sandbox] = asyncio.get_running_loop().time() + APPEAR_TIMEOUT_SECONDS
 
     async def exit(self, joined: Endpoint) -> None:
         """Takes a container off a network, and releases its sandbox if that was the last."""
@@ -113,6 +124,7 @@ class Sandboxes:
             self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
             return
         del self._by_path[joined.sandbox]
+        self._expected_until.pop(joined.sandbox, None)
         if joined.is_guest:
             # The container may still be running, after "docker network disconnect".
             await sandbox.clear()
@@ -121,8 +133,7 @@ class Sandboxes:
 
     def is_gone(self, path: str) -> bool:
         """Whether the container has ended: its namespace is not there, and not expected either."""
-        sandbox = self._by_path.get(path)
-        return (sandbox is None or sandbox.is_open) and not is_sandbox(Path(path))
+        return not self._is_expected(path) and not is_sandbox(Path(path))
 
     def opened(self) -> list[Sandbox]:
         return [sandbox for sandbox in self._by_path.values() if sandbox.is_open]
@@ -169,19 +180,34 @@ class Sandboxes:
         await self._background.cancel()
         await asyncio.gather(*(sandbox.close() for sandbox in self._by_path.values()))
 
-    async def _begin(self, sandbox: Sandbox) -> None:
+    def _is_expected(self, path: str) -> bool:
+        deadline = self._expected_until.get(path)
+        return deadline is not None and asyncio.get_running_loop().time() < deadline
+
+    async def _open(self, sandbox: Sandbox) -> None:
+        """Returns when the sandbox is open, or its container has left the cluster's networks.
+
+        There is no timeout: as long as a container is attached, the engine can still start it.
+        """
         path = str(sandbox.path)
-        while self._by_path.get(path) is sandbox and not sandbox.is_open:
+        while self._by_path.get(path) is sandbox:
+            if not is_sandbox(sandbox.path):
+                # The engine mounts it at a moment that no event announces.
+                await asyncio.sleep(_POLL_SECONDS if self._is_expected(path) else _OVERDUE_POLL_SECONDS)
+                continue
             try:
                 await sandbox.open()
+                return
             except (SwarmletError, OSError) as error:
                 log.error("service names do not work in a container", sandbox=path, error=str(error))
-                if not is_sandbox(sandbox.path):
-                    if self._by_path.get(path) is sandbox:
-                        del self._by_path[path]
-                    return
-                # This process may have too many files open just now.
-                await asyncio.sleep(OPEN_AGAIN_SECONDS)
+            finally:
+                self._expected_until.pop(path, None)
+            # This process may have too many files open just now.
+            await asyncio.sleep(OPEN_AGAIN_SECONDS)
+
+    async def _begin(self, sandbox: Sandbox) -> None:
+        await self._open(sandbox)
+        path = str(sandbox.path)
         if any(joined.is_guest and joined.sandbox == path for joined in self._attachments.all()):
             # By now the engine knows which container the namespace belongs to.
             self._standalone_changed()

@@ -127,7 +127,6 @@ async def test_a_new_daemon_takes_over_the_tasks_containers(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await damaged(node, monkeypatch)
-    monkeypatch.setattr(dataplane, "is_sandbox", lambda path: True)
     monkeypatch.setattr(Damaged, "repair_names", repair := AsyncMock())
 
     plane = await node.plane()

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from swarmlet.api.errors import FailedPrecondition, NotFound
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network import sandbox
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
@@ -69,7 +69,6 @@ class Parts:
         self.namespace = Mock(run=AsyncMock(side_effect=lambda work: work()))
         self.balancer = Mock(sync=Mock(return_value=0), traffic=dict)
         self.names = Mock(open=AsyncMock(), close=AsyncMock(), repair=Mock(return_value=False))
-        monkeypatch.setattr(sandbox, "is_sandbox", lambda path: True)
         monkeypatch.setattr(sandbox, "Namespace", lambda path: self.namespace)
         monkeypatch.setattr(sandbox, "ContainerNames", lambda *_, **__: self.names)
         self.sandbox = Sandbox(
@@ -100,16 +99,6 @@ async def test_a_sandbox_that_cannot_be_opened_keeps_nothing_that_would_keep_its
 
     assert parts.are_closed()
     assert await parts.sandbox.sync(SandboxSpec, verify=True) == {}
-
-
-def test_a_namespace_that_never_appears_is_not_waited_for_for_ever(
-    parts: Parts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sandbox, "is_sandbox", lambda path: False)
-    monkeypatch.setattr(sandbox, "APPEAR_TIMEOUT_SECONDS", 0.1)
-
-    with pytest.raises(NotFound, match="made no network namespace"):
-        run_virtually(parts.sandbox.open)
 
 
 @pytest.mark.parametrize("is_cleared", [False, True])

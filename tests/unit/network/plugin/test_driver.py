@@ -347,6 +347,7 @@ async def test_a_guest_that_leaves_before_its_names_are_set_up_is_left_without_t
             cleared.append(self.is_open)
 
     monkeypatch.setattr(sandboxes, "Sandbox", Slow)
+    monkeypatch.setattr(sandboxes, "is_sandbox", lambda path: True)
     plane = await node.plane()
     await plane.apply(guest_table(make_service(make_endpoint("t1", "here", "10.0.1.9"), vip="")))
     await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
