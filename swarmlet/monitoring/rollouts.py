@@ -12,10 +12,11 @@ from weakref import WeakValueDictionary
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
-from swarmlet.api.taskstate import is_desired, is_ready
+from swarmlet.api.taskstate import is_desired, is_occupying, is_ready
 from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait, failed_tasks, since_of
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.revision import Revision
+from swarmlet.rules.routes.router import availability_for
 from swarmlet.rules.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
 from swarmlet.rules.waits import stopping_tasks, wait_of
 from swarmlet.util.plurals import counted
@@ -40,6 +41,8 @@ class Rollouts:
     def __init__(self) -> None:
         self._services: dict[str, pb.Service] = {}
         self._nodes: dict[str, pb.Node] = {}
+        self._drained: set[str] = set()
+        """The ids of the drained nodes that are ready. What runs on the others is not known."""
         self._specs: dict[str, _Specs] = {}
         """By task id."""
         self._slots: dict[str, dict[tuple[int, Key], SlotTasks]] = {}
@@ -53,18 +56,26 @@ class Rollouts:
         if event.kind == pb.CHANGE_KIND_DELETE:
             self._services.pop(stored.service.id, None)
             self._nodes.pop(stored.node.id, None)
+            self._drained.discard(stored.node.id)
             self._specs.pop(stored.task.id, None)
         elif kind == "service":
             # Copies: a part of a message would keep the whole response in memory.
             self._services[stored.service.id] = pb.Service(spec=stored.service.spec)
         elif kind == "node":
-            self._nodes[stored.node.id] = deepcopy(stored.node)
+            self._note_node(stored.node)
         elif kind == "task":
             specs = pb.Task(spec=stored.task.spec, endpoint=pb.Endpoint(spec=stored.task.endpoint.spec))
             encoded = specs.SerializeToString(deterministic=True)
             if (shared := self._shared.get(encoded)) is None:
                 shared = self._shared[encoded] = _Specs(encoded)
             self._specs[stored.task.id] = shared
+
+    def _note_node(self, node: pb.Node) -> None:
+        self._nodes[node.id] = deepcopy(node)
+        if node.spec.availability == pb.NODE_AVAILABILITY_DRAIN and node.status.state == pb.NODE_STATE_READY:
+            self._drained.add(node.id)
+        else:
+            self._drained.discard(node.id)
 
     def _note_task(self, task: pb.Task, *, is_gone: bool) -> None:
         slots = self._slots.setdefault(task.service_id, {})
@@ -91,6 +102,20 @@ class Rollouts:
         return [
             TaskWait(task.id, wait.sentence(_name(task)), wait) for task, wait in found if wait is not None
         ]
+
+    def draining_nodes(self, service_id: str) -> list[str]:
+        """Returns the hostnames of the drained nodes on which a task of the service has yet to end."""
+        if not self._drained:
+            return []
+        node_ids = {
+            task.node_id
+            for slot in self.slots(service_id)
+            for task in slot.tasks
+            if task.node_id in self._drained
+            and is_occupying(task)
+            and availability_for(self._nodes[task.node_id], task.endpoint.spec) == pb.NODE_AVAILABILITY_DRAIN
+        }
+        return sorted(map(self._hostname, node_ids))
 
     def _hostname(self, node_id: str) -> str:
         node = self._nodes.get(node_id, pb.Node())

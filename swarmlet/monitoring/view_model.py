@@ -199,8 +199,7 @@ class ViewModel:
         ]
 
     def _activity(self, service: Row) -> str:
-        is_job = service["iteration"] is not None
-        return "" if is_job else problems.describe_activity(service, self._health[service["id"]])
+        return problems.describe_activity(service, self._health[service["id"]])
 
     def _with_health(self, service_id: str) -> Row:
         service = self._rows["service"][service_id]
@@ -231,6 +230,7 @@ class ViewModel:
         )
         slots = self._rollouts.slots(service_id)
         health = problems.health_of(service, slots, now, moved)
+        health.draining_nodes = self._rollouts.draining_nodes(service_id)
         if health != self._health.get(service_id):
             self._health[service_id] = health
             self._changed["service"].add(service_id)

@@ -26,6 +26,7 @@ from swarmlet.rules.memory import NO_ROOM, is_oom_error
 from swarmlet.rules.slot_tasks import Phase, SlotTasks, is_lost
 from swarmlet.rules.volumes import volume_names
 from swarmlet.rules.waits import NOT_READY, Wait
+from swarmlet.util.plurals import counted
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)
@@ -112,6 +113,10 @@ class Health:
     completed: int = 0
     """Slots that are done: of a job, of a service that runs once, or of a periodic command for now."""
     starting: int = 0
+    not_ready: int = 0
+    """Slots that count as running, but whose newest task has not been ready yet."""
+    draining_nodes: list[str] = field(default_factory=list)
+    """The hostnames of the drained nodes on which a task has yet to end."""
     failed: int = 0
     """Failures within FAILURE_SECONDS of tasks with the present spec. A power loss is none of a service."""
     reason: str = ""
@@ -200,6 +205,7 @@ def health_of(
             continue
         is_completed = _is_completed(slot, now)
         health.running += slot.phase is Phase.RUNNING
+        health.not_ready += slot.phase is Phase.RUNNING and slot.awaited is not None
         health.completed += is_completed
         health.wanted += is_completed or bool(slot.current or (is_job and slot.failures))
         health.given_up += slot.phase is Phase.GIVEN_UP and not is_job
@@ -271,15 +277,20 @@ def _first_in_a_row(failures: Iterable[float], last: float) -> float:
 
 
 def describe_activity(service: Row, health: Health) -> str:
-    """Says what keeps a service that is no job from being at rest, if anything does. That is no problem."""
+    """Says what keeps a service from being at rest, if anything does. For a job, only a drain counts."""
+    if health.draining_nodes:
+        return f"the drain of {', '.join(health.draining_nodes)}, where {service['name']} still runs"
+    if service["iteration"] is not None:
+        return ""
     state, backup = service["update"]["state"], service["backup"]
     if state in _ROLLING or state == "held":
         what = _ROLLING.get(state, "held update")
-    elif health.running + health.completed < health.wanted:
+    elif health.not_ready or health.running + health.completed < health.wanted:
         what = "backup" if backup and backup["stoppedUntil"] else "start"
     else:
         return ""
-    return f"the {what} of {service['name']}, {health.running} of {health.wanted} running"
+    not_ready = f", {counted(health.not_ready, 'new task')} not ready yet" if health.not_ready else ""
+    return f"the {what} of {service['name']}, {health.running} of {health.wanted} running{not_ready}"
 
 
 def is_caused_by_update(service: Row, health: Health, now: float) -> bool:

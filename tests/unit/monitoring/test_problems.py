@@ -62,6 +62,28 @@ def test_a_service_that_runs_or_just_starts_is_no_problem() -> None:
     assert judged(a_service("web", replicas=0)) is None
 
 
+@pytest.mark.parametrize(
+    ("state", "desired", "is_router", "is_under_way"),
+    [
+        ("running", "running", False, True),
+        ("running", "shutdown", False, True),
+        ("shutdown", "shutdown", False, False),
+        ("running", "running", True, False),
+    ],
+)
+def test_a_drain_is_under_way_until_all_tasks_but_the_router_have_ended(
+    state, desired, is_router, is_under_way
+):
+    service = a_service("web")
+    service.spec.endpoint_spec.is_router = is_router
+    drained = a_node("node2", id="two", availability=pb.NODE_AVAILABILITY_DRAIN)
+    old = task_of(service, state, desired=desired, node="two", ago=60)
+
+    lines = shown(service, drained, old, task_of(service, "running")).under_way(NOW_SECONDS)
+
+    assert lines == (["the drain of node2, where web still runs"] if is_under_way else [])
+
+
 def test_what_is_no_problem_but_not_at_rest_is_under_way():
     service = a_service("web")
     running, starting = task_of(service, "running"), task_of(service, "preparing")

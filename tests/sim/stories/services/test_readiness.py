@@ -173,6 +173,31 @@ async def test_the_flag_lets_a_waiting_or_paused_update_go_on(site):
     assert (len(site.sockets), (await site.run("status")).status) == (6, 0)
 
 
+@story(
+    site,
+    {"command": "node update --availability drain w0", "line": "the drain of w0, where web still runs"},
+    {
+        "command": "service scale -d web=3",
+        "line": "the start of web, 3 of 3 running, 1 new task not ready yet",
+    },
+    {
+        "command": "service update -d --force web",
+        "line": "the update of web, 2 of 2 running, 1 new task not ready yet",
+    },
+)
+async def test_status_says_that_all_is_well_only_once_slow_starters_are_ready(site):
+    await site.create(image="web:20", replicas=2)
+
+    await site.run(site.case["command"])
+    await asyncio.sleep(12)
+    verdict, *under_way = (await site.output("status")).splitlines()
+
+    assert verdict.startswith("No problem so far")
+    assert under_way == [f"Under way: {site.case['line']}"]
+    await asyncio.sleep(90)
+    assert (await site.output("status")).startswith("All is well")
+
+
 @story(site)
 async def test_a_drain_and_a_rebalance_wait_for_slow_starters(site):
     await site.create(image="web:40", replicas=2)
