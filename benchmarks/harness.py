@@ -32,11 +32,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.taskstate import is_running
 from swarmlet.lab import cluster, containers, example
-from swarmlet.lab import hosts as lab_hosts
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.transport.ttrpc.blocking import CallFailed
-from tests import lab_logs
+from tests import debians, lab_logs
 from tests.engine.engine import EngineMissing, start_engine
 
 Object = TypeVar("Object")
@@ -146,10 +145,10 @@ def require_program(program: str, *, package: str) -> None:
         raise PeerMissing(f"not installed: {program}; on Debian `apt-get install {package}`")
 
 
-def require(check: Callable[[], None]) -> None:
-    """Runs one of the lab's checks of this machine; raises PeerMissing with its advice."""
+def require(check: Callable[[], Answer]) -> Answer:
+    """Returns the result of one of the lab's checks of this machine; raises PeerMissing with its advice."""
     try:
-        check()
+        return check()
     except SwarmletError as error:
         raise PeerMissing(error.message) from error
 
@@ -160,13 +159,10 @@ async def fresh_lab(
 ) -> AsyncIterator[Lab]:
     """A lab in a temporary directory; nothing of it is left afterwards.
 
-    `hosts`: each with an engine, and where SWARMLET_LAB_ROOT names one with that root file system.
+    `hosts`: each with an engine, on the default Debian of `tests.debians`.
     Raises PeerMissing if this machine cannot make hosts.
     """
-    named = os.environ.get("SWARMLET_LAB_ROOT")
-    root = Path(named) if named and hosts else None
-    if hosts:
-        require(lambda: lab_hosts.require(engine=runtime == "docker" and root is None))
+    root = await asyncio.to_thread(require, debians.root) if hosts else None
     with tempfile.TemporaryDirectory(prefix="swarmlet-bench-", dir="/tmp") as parent:
         directory = Path(parent) / "lab"
         made = await cluster.up(

@@ -23,6 +23,7 @@ import aiohttp
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import hosts, processes, rootfs
+from tests import debians
 
 ENGINE_TIMEOUT_SECONDS = 60.0
 CALL_TIMEOUT_SECONDS = 30.0
@@ -204,12 +205,13 @@ class Swarm:
 
 
 @contextlib.asynccontextmanager
-async def fresh_swarm(
-    managers: int = 3, root: Path | None = None, link: str = "", workers: int = 0
-) -> AsyncIterator[Swarm]:
-    """A new swarm that is gone when the context ends. Raises PeerMissing with the reason."""
+async def fresh_swarm(managers: int = 3, link: str = "", workers: int = 0) -> AsyncIterator[Swarm]:
+    """A new swarm that is gone when the context ends. Raises PeerMissing with the reason.
+
+    Its hosts run the default Debian of `tests.debians`, as those of Swarmlet's labs do.
+    """
     try:
-        hosts.require()
+        root = await asyncio.to_thread(debians.root)
     except SwarmletError as error:
         raise PeerMissing(error.message) from error
     # Short: a socket's path has at most 107 characters.

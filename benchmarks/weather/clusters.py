@@ -20,6 +20,7 @@ from benchmarks.peers.swarm import CALL_TIMEOUT_SECONDS, Refused, Swarm, fresh_s
 from swarmlet.api.errors import NotFound
 from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
+from tests import debians
 from tests.network import faults
 
 CALL_ERRORS = (Refused, aiohttp.ClientError, TimeoutError)
@@ -186,8 +187,9 @@ async def swarmlet_cluster(managers: int, workers: int, program: Sequence[str]) 
     with tempfile.TemporaryDirectory(prefix="swarmlet-bench-", dir="/tmp") as parent:
         directory = Path(parent, "lab")
         size = ["--managers", str(managers), "--workers", str(workers)]
+        kind = ["--hosts", *await asyncio.to_thread(debians.lab_options), "--runtime", "docker"]
         try:
-            await run(*program, "lab", "up", "--hosts", "--runtime", "docker", "--dir", str(directory), *size)
+            await run(*program, "lab", "up", *kind, "--dir", str(directory), *size)
             yield SwarmletCluster(Lab.load(directory), program)
         finally:
             with suppress(NotFound):

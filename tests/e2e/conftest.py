@@ -25,11 +25,11 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.client.client import Address
 from swarmlet.client.errors import CliError
-from swarmlet.lab import cluster, hosts, layout
+from swarmlet.lab import cluster, layout
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
 from swarmlet.util import syscalls
-from tests import cli_runner, lab_logs
+from tests import cli_runner, debians, lab_logs
 from tests.engine.engine import EngineMissing, root_file_system
 
 T = TypeVar("T")
@@ -67,6 +67,8 @@ class Commands:
         """What the command wrote: to standard output, or with `fails` or `errors` all that it said."""
         host = self.host if not node else f"unix://{self.directory / node / 'swarmlet.sock'}"
         environment = {**os.environ, "SWARMLET_LAB_DIR": str(self.directory), "SWARMLET_HOST": host}
+        # `running_lab` has chosen the root, which may be none.
+        environment.pop(debians.VARIABLE, None)
         done = self._run(words, environment, stdin, timeout)
         output = f"swarmlet {' '.join(words)}: status {done.returncode}\n{done.stdout}{done.stderr}"
         if done.returncode != 0 and not fails and "The swarm does not have a leader" in done.stderr:
@@ -200,8 +202,16 @@ def _is_well(node: pb.Node) -> bool:
 
 
 @contextmanager
-def running_lab(*options: str, runtime: str = "process") -> Iterator[Commands]:
-    """A lab in a short path (unix sockets); nothing of it is left afterwards."""
+def running_lab(*options: str, runtime: str = "process", debian: str = "") -> Iterator[Commands]:
+    """A lab in a short path (unix sockets); nothing of it is left afterwards.
+
+    With `--hosts` they run the release `debian`, by default the current one. Skips where there can be none.
+    """
+    if "--hosts" in options:
+        try:
+            options = (*options, *debians.lab_options(debian))
+        except SwarmletError as reason:
+            pytest.skip(str(reason))
     parent = Path(tempfile.mkdtemp(prefix="swe2e-", dir="/tmp"))
     commands = Commands(parent / "lab")
     lab_logs.running.add(commands.directory)
@@ -219,15 +229,14 @@ def running_lab(*options: str, runtime: str = "process") -> Iterator[Commands]:
 
 
 @contextmanager
-def running_hosts(*options: str, images: Sequence[str]) -> Iterator[Commands]:
+def running_hosts(*options: str, images: Sequence[str], debian: str = "") -> Iterator[Commands]:
     """A lab of hosts, whose engines have busybox under these names. Skips where there can be none."""
     with tempfile.NamedTemporaryFile(suffix=".tar") as file:
         try:
-            hosts.require()
             Path(file.name).write_bytes(root_file_system())
-        except (SwarmletError, EngineMissing) as reason:
+        except EngineMissing as reason:
             pytest.skip(str(reason))
-        with running_lab(*options, "--hosts", runtime="docker") as commands:
+        with running_lab(*options, "--hosts", runtime="docker", debian=debian) as commands:
             for image in images:
                 commands.lab("image", "load", file.name, "--name", image)
             yield commands

@@ -36,4 +36,6 @@ ip link set lo up
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
 # Not /tmp, where the links have the names that pytest wants.
 export TMPDIR=/dev/shm
+# Hosts have this machine's disk and engine: another Debian's files would be read and compiled under emulation.
+export SWARMLET_LAB_ROOT=
 exec switch_root /new /bin/sh -c '/out/command >/out/console.log 2>&1 </dev/null; echo o >/proc/sysrq-trigger; sleep 60'

@@ -4,12 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts, rootfs
 from swarmlet.lab.hostinit import Plan
-from tests.e2e.conftest import running_lab
-from tests.engine.engine import EngineMissing, root_file_system
-from tests.network.test_debians import ROOTS, is_there
+from tests import debians
+from tests.e2e.conftest import running_hosts
+from tests.engine.engine import root_file_system
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -37,18 +35,8 @@ docker commit -c 'ENV configuration=good' $0 $0
 
 @pytest.fixture(scope="module", params=["classic", "containerd"])
 def lab(request):
-    flags = ["--managers=1", "--workers=2", "--hosts"]
-    try:
-        hosts.require()
-        root_file_system()
-    except (SwarmletError, EngineMissing) as reason:
-        pytest.skip(str(reason))
-    if request.param == "containerd":
-        if not is_there(ROOTS / "sid"):
-            pytest.skip("`tools/debian_root.sh sid` makes the root of hosts with containerd's image store")
-        rootfs.prepare(ROOTS / "sid")
-        flags.append(f"--root={ROOTS / 'sid'}")
-    with running_lab(*flags, runtime="auto") as commands:
+    debian = debians.CURRENT if request.param == "containerd" else debians.MACHINE
+    with running_hosts("--managers=1", "--workers=2", images=[], debian=debian) as commands:
         commands.swarmlet("swarm", "update", "--dispatcher-heartbeat", "3s")
         (commands.directory.parent / "base.tar").write_bytes(root_file_system())
         plan = Plan.load(commands.directory / CHANGED)

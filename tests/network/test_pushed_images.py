@@ -26,14 +26,13 @@ from swarmlet.cli.images.archive import write_archive
 from swarmlet.cli.output.screen import Display
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
-from swarmlet.lab import cluster, hosts, processes, rootfs
+from swarmlet.lab import cluster, hosts, processes
 from swarmlet.lab.loadgen import LoadGenerator
 from swarmlet.util.quantities import parse_bytes
-from tests import docker_client
+from tests import debians, docker_client
 from tests.e2e.conftest import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import postgres, traefik
-from tests.network.test_debians import ROOTS, is_there
 from tests.sshd import Laptop, make_key, running_sshd
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -214,18 +213,14 @@ async def change_engines(lab):
 
 @pytest.fixture(scope="module")
 def site():
-    root = ROOTS / "sid"
     try:
         hosts.require()
         traefik.program()
         postgres.programs()
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))
-    if not is_there(root):
-        pytest.skip(f"there is no {root}; `tools/debian_root.sh sid` makes it")
-    rootfs.prepare(root)
-    options = ("--managers=3", "--workers=2", "--hosts", f"--root={root}")
-    with running_lab(*options, runtime="auto") as commands, ExitStack() as stack:
+    options = ("--managers=3", "--workers=2", "--hosts")
+    with running_lab(*options, runtime="auto", debian=debians.CURRENT) as commands, ExitStack() as stack:
         directory = commands.directory.parent
         laptop = Laptop(directory, key := make_key(directory / "key"))
         stack.callback(laptop.disconnect)

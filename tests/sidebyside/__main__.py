@@ -19,6 +19,7 @@ from pathlib import Path
 
 from benchmarks.harness import fresh_lab
 from benchmarks.peers.swarm import fresh_swarm
+from tests import debians
 from tests.engine.engine import IMAGE, root_file_system
 from tests.sidebyside.compare import Node, Swarm, differences, lines_of
 from tests.sidebyside.reasons import explained, flags_not_tried
@@ -35,11 +36,11 @@ def a_place() -> Iterator[Path]:
 
 
 @asynccontextmanager
-async def both(root: Path | None) -> AsyncIterator[tuple[Swarm, Swarm]]:
+async def both() -> AsyncIterator[tuple[Swarm, Swarm]]:
     """Docker's, and ours."""
     with a_place() as here, a_place() as there:
         async with (
-            fresh_swarm(managers=2, root=root) as docker,
+            fresh_swarm(managers=2) as docker,
             fresh_lab(managers=1, workers=1, hosts=True, runtime="docker") as lab,
         ):
             theirs = Swarm(*(Node(h.name, h.address, h.machine.engine_socket) for h in docker.hosts), there)
@@ -74,8 +75,8 @@ def _print_differences(parts: list[str], theirs: Swarm, ours: Swarm, *, shows_al
 
 
 async def compare(parts: list[str], *, shows_all: bool) -> int:
-    root = os.environ.get("SWARMLET_LAB_ROOT")
-    async with both(Path(root) if root else None) as (theirs, ours):
+    os.environ.setdefault(debians.VARIABLE, "")
+    async with both() as (theirs, ours):
         return await asyncio.to_thread(_print_differences, parts, theirs, ours, shows_all=shows_all)
 
 

@@ -24,8 +24,8 @@ import docker.errors
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
-from swarmlet.lab import cluster, hosts
-from tests import cli_runner, docker_client, lab_logs
+from swarmlet.lab import cluster
+from tests import cli_runner, debians, docker_client, lab_logs
 from tests.e2e.conftest import Commands
 from tests.engine.engine import REGISTRY, root_file_system
 from tests.released.sources import ROOT, restart_daemon
@@ -117,7 +117,8 @@ class Sites:
         }
 
     def start(self) -> None:
-        self._must("lab", "up", "--hosts", "--runtime", "docker", "--managers", "1", "--workers", "3")
+        size = ("--managers", "1", "--workers", "3")
+        self._must("lab", "up", "--hosts", *debians.lab_options(), "--runtime", "docker", *size)
         self._must("--host", f"unix://{self.lab.directory / SERVER / 'swarmlet.sock'}", "swarm", "leave")
         self._must("node", "rm", "--force", SERVER)
         self.swarm, self.server = Engines([*map(self._engine, NODES)]), Engines([self._engine(SERVER)])
@@ -224,7 +225,6 @@ class Sites:
 @contextmanager
 def running_sites(source: Path = ROOT) -> Iterator[Sites]:
     """Both sides, with the Swarmlet in `source`. Raises SwarmletError or EngineMissing without hosts."""
-    hosts.require()
     directory = Path(tempfile.mkdtemp(prefix="twin-", dir="/tmp"))
     lab_logs.running.add(directory / "lab")
     try:
