@@ -20,12 +20,15 @@ from benchmarks.harness import fresh_lab, persistently
 from swarmlet.api import pb
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
+from tests import debians, host_files
 from tests.engine.engine import root_file_system
 
 IMAGE = "mesh-test:1"
 SERVICE_LABEL = "com.docker.swarm.service.name"
 CALL_TIMEOUT_SECONDS = 10.0
-PYTHON = str(Path(sys.executable).resolve())
+MACHINE_PYTHON = str(Path(sys.executable).resolve())
+PYTHON = MACHINE_PYTHON if debians.is_machine() else "/usr/bin/python3"
+"""The interpreter of hosts on the default root, also in containers with `python_mounts`."""
 
 
 @asynccontextmanager
@@ -38,17 +41,18 @@ async def overlay_lab(*, managers: int = 1, workers: int = 2, image: str = IMAGE
         yield lab
 
 
-def python_mounts(program: str) -> dict[str, str]:
+def python_mounts(program: str, debian: str = "") -> dict[str, str]:
     """What a container needs to run a file of ours as /NAME.py, by where it is in the container.
 
-    The machine's own Python, with what it is linked to: no registry is asked for one.
+    The host's own Python, with what it is linked to: no registry is asked for one.
     """
+    prefix = sys.base_prefix if debians.is_machine(debian) else "/usr"
     targets = {
-        sys.base_prefix: sys.base_prefix,
+        prefix: prefix,
         "/lib": "/lib",
         "/lib64": "/lib64",
         "/usr/lib": "/usr/lib",
-        inside(program): program,
+        inside(program): host_files.visible(program),
     }
     return {target: str(Path(path).resolve()) for target, path in targets.items() if Path(path).exists()}
 

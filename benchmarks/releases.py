@@ -28,6 +28,7 @@ from benchmarks.overlay_lab import PYTHON, container_namespace, inside, overlay_
 from benchmarks.peers.swarm import PeerMissing, fresh_swarm
 from swarmlet.lab import engines, hosts
 from swarmlet.lab.loadgen import LoadGenerator
+from tests import host_files
 from tests.engine.engine import root_file_system
 from tests.ipvs.qemu import why_not
 
@@ -142,7 +143,7 @@ def mount_flags() -> list[str]:
     gunicorn = importlib.util.find_spec("gunicorn")
     if gunicorn is None or gunicorn.origin is None:
         raise PeerMissing("not installed: gunicorn; run `pip install gunicorn`")
-    mounts = python_mounts(APP) | {"/gunicorn": str(Path(gunicorn.origin).parent)}
+    mounts = python_mounts(APP) | {"/gunicorn": host_files.visible(Path(gunicorn.origin).parent)}
     return [
         f"--mount=type=bind,source={source},target={target},readonly" for target, source in mounts.items()
     ]

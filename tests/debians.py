@@ -9,10 +9,11 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import sys
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.lab import hosts, rootfs
+from swarmlet.lab import hostroot, hosts, rootfs
 
 ROOTS = Path("/var/cache/swarmlet/debian")
 CURRENT = "sid"
@@ -46,6 +47,16 @@ def lab_options(release: str = "") -> list[str]:
     """Returns the options of `lab up --hosts` for that root. Raises like `root`."""
     directory = root(release)
     return [] if directory is None else [f"--root={directory}"]
+
+
+def is_machine(release: str = "") -> bool:
+    """Whether hosts of that release, or of the default, share this machine's disk."""
+    return _directory(release) is None
+
+
+def python() -> str:
+    """Returns the Python that has Swarmlet and its dependencies on hosts of the default root."""
+    return sys.executable if is_machine() else f"{hostroot.INSTALLATION}/bin/python"
 
 
 def _directory(release: str) -> Path | None:

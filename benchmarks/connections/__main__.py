@@ -19,6 +19,7 @@ from benchmarks.harness import Report, require, require_program, run
 from benchmarks.weather.clusters import Node, SwarmletCluster, swarmlet_cluster
 from swarmlet.lab import hosts
 from swarmlet.lab.cluster import program
+from tests import debians
 
 OTHERS = {"lock": servers_side.lock_of_a_dead_worker, "many": servers_side.many_connections}
 HEADING = """| act | clients | longest stall: busy | idle | waiting | still waiting | failed calls | misses |
@@ -33,7 +34,9 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
     def is_chosen(name: str) -> bool:
         return any(fnmatch(name, pattern) for pattern in options.rows)
 
-    async with swarmlet_cluster(3, 0, [options.swarmlet] if options.swarmlet else program()) as cluster:
+    ours = [options.swarmlet] if options.swarmlet else program()
+    # The tasks mount this machine's /usr, for nginx and Redis, and this environment's packages.
+    async with swarmlet_cluster(3, 0, ours, debians.MACHINE) as cluster:
         assert isinstance(cluster, SwarmletCluster)
         site = Site(cluster)
         await site.deploy()

@@ -15,9 +15,10 @@ from pathlib import Path
 
 from benchmarks.connections import clients, server
 from benchmarks.connections.clients import Plan, Result
-from benchmarks.overlay_lab import PYTHON, SERVICE_LABEL, inside, python_mounts
+from benchmarks.overlay_lab import MACHINE_PYTHON, SERVICE_LABEL, inside, python_mounts
 from benchmarks.weather.clusters import CALL_ERRORS, CommandFailed, Node, SwarmletCluster, call, run
 from swarmlet.lab import hosts, router_image
+from tests import debians
 from tests.network import postgres, traefik
 
 IMAGE = "swarmlet.invalid/connections:1"
@@ -73,7 +74,7 @@ class Site:
         health = ("--health-interval=2s", "--health-retries=1000")
         own = ("--user=70", "--env=NODE={{.Node.Hostname}}", f"--route={name}.test:{server.HTTP_PORT}")
         flags = (*flags, *ports, *own, f"--health-cmd={_HEALTH}", *health, *_mounts(server.__file__))
-        await self.create(name, flags, [PYTHON, inside(server.__file__)])
+        await self.create(name, flags, [MACHINE_PYTHON, inside(server.__file__)])
 
     async def restore(self) -> None:
         """Waits until all nodes and tasks are back, and each node has a replica of `app` again."""
@@ -115,7 +116,7 @@ class Site:
         (container,) = await self.containers(entry, "front")
         in_container = ["docker", f"--host=unix://{entry.engine_socket}", "exec", "-i", container]
         programs = [
-            ([*in_container, PYTHON, inside(clients.__file__)], _inner_clients(service)),
+            ([*in_container, MACHINE_PYTHON, inside(clients.__file__)], _inner_clients(service)),
             ([sys.executable, "-P", clients.__file__], _outer_clients(service, entry.address)),
         ]
         async with AsyncExitStack() as stack:
@@ -159,7 +160,8 @@ async def _running(
 
 def _mounts(program: str) -> list[str]:
     """The flags with which a task runs one of our files, with this environment's packages."""
-    mounts = python_mounts(program) | {"/usr": "/usr", "/packages": sysconfig.get_path("purelib")}
+    mounts = python_mounts(program, debians.MACHINE)
+    mounts |= {"/usr": "/usr", "/packages": sysconfig.get_path("purelib")}
     binds = (
         f"--mount=type=bind,source={source},target={target},readonly" for target, source in mounts.items()
     )

@@ -182,12 +182,14 @@ class DockerCluster(Cluster):
 
 
 @asynccontextmanager
-async def swarmlet_cluster(managers: int, workers: int, program: Sequence[str]) -> AsyncIterator[Cluster]:
+async def swarmlet_cluster(
+    managers: int, workers: int, program: Sequence[str], debian: str = ""
+) -> AsyncIterator[Cluster]:
     """A lab that `program` makes, so that its nodes may be of another version."""
     with tempfile.TemporaryDirectory(prefix="swarmlet-bench-", dir="/tmp") as parent:
         directory = Path(parent, "lab")
         size = ["--managers", str(managers), "--workers", str(workers)]
-        kind = ["--hosts", *await asyncio.to_thread(debians.lab_options), "--runtime", "docker"]
+        kind = ["--hosts", *await asyncio.to_thread(debians.lab_options, debian), "--runtime", "docker"]
         try:
             await run(*program, "lab", "up", *kind, "--dir", str(directory), *size)
             yield SwarmletCluster(Lab.load(directory), program)

@@ -17,6 +17,7 @@ from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.agent.router.default_certificate import default_certificate
 from swarmlet.lab.hostinit import Plan
 from swarmlet.rules.routes.router import ROUTER_NAME
+from tests import debians
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network import site_server
 from tests.network.test_traefik_routes import NODES, running_site
@@ -111,7 +112,9 @@ def site(directory):
     with running_site(directory, managers=1, workers=1) as site:
         site.swarmlet("secret", "create", "pem", str(directory / "pem"))
         site.swarmlet("secret", "create", "users", str(directory / "ada"))
-        mounts = {**python_mounts(site_server.__file__), "/packages": Path(grpc.__file__).parents[1]}
+        where = "import sysconfig; print(sysconfig.get_path('platlib'))"
+        packages = site.on("manager1", debians.python(), "-c", where).strip()
+        mounts = {**python_mounts(site_server.__file__), "/packages": packages}
         site.swarmlet(
             *("service", "create", "--no-resolve-image", "--name=login", "--update-monitor=500ms"),
             *("--secret=pem", "--route=login.test:8000", "--route=tls.test:8443,protocol=https"),
