@@ -19,7 +19,7 @@ from time import monotonic, time
 from uuid import uuid4
 
 from benchmarks.harness import Report, fresh_lab, run
-from benchmarks.volume_move import shell
+from benchmarks.volume_move import SWARMLET, shell
 from swarmlet.api import pb
 from swarmlet.lab.cluster import Lab
 from tests import docker_client
@@ -68,8 +68,8 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
     swarmlet = f"{sys.executable} -m swarmlet"
     times: dict[str, list[float]] = defaultdict(list)
     async with fresh_lab(managers=1, workers=1, runtime="docker", hosts=True) as lab:
-        await shell(lab, LAPTOP, f"{swarmlet} swarm leave")
-        await shell(lab, SERVER, f"{swarmlet} node rm --force {LAPTOP}")
+        await shell(lab, LAPTOP, f"{SWARMLET} swarm leave")
+        await shell(lab, SERVER, f"{SWARMLET} node rm --force {LAPTOP}")
         with tempfile.TemporaryDirectory(dir="/tmp") as name, report.unless_missing("compose up"):
             (folder := Path(name, "app")).mkdir()
             Path(name, "base.tar").write_bytes(root_file_system())

@@ -18,7 +18,7 @@ from time import monotonic
 import psutil
 
 from benchmarks.harness import Report, fresh_lab, run
-from benchmarks.volume_move import MIB, SAMPLE_SECONDS, shell
+from benchmarks.volume_move import MIB, SAMPLE_SECONDS, SWARMLET, shell
 from swarmlet.lab.cluster import Lab
 from tests.sshd import Laptop, make_key, running_sshd
 
@@ -43,8 +43,8 @@ async def timed(lab: Lab, laptop: Laptop, script: str, growth: list[int]) -> flo
 async def measure(options: argparse.Namespace, report: Report) -> None:
     swarmlet = f"{sys.executable} -m swarmlet"
     async with fresh_lab(managers=1, workers=1, runtime="docker", hosts=True) as lab:
-        await shell(lab, LAPTOP, f"{swarmlet} swarm leave")
-        await shell(lab, SERVER, f"{swarmlet} node rm --force {LAPTOP}")
+        await shell(lab, LAPTOP, f"{SWARMLET} swarm leave")
+        await shell(lab, SERVER, f"{SWARMLET} node rm --force {LAPTOP}")
         with tempfile.TemporaryDirectory(prefix="s", dir="/tmp") as name:
             files = f"head -c {options.bytes} /dev/urandom | split -b 16M - {name}/x"
             await shell(lab, LAPTOP, f"{files}; tar -cC {name} . | docker import - large; rm {name}/x*; sync")

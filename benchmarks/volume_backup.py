@@ -18,12 +18,12 @@ from time import monotonic
 import psutil
 
 from benchmarks.harness import Report, fresh_lab, run
-from benchmarks.volume_move import MIB, SAMPLE_SECONDS, new_volume, shell
+from benchmarks.volume_move import MIB, SAMPLE_SECONDS, SWARMLET, new_volume, shell
 from swarmlet.lab.cluster import Lab
+from tests import host_files
 from tests.network import restic
 
 MANAGER, WORKER = "manager1", "worker1"
-SWARMLET = f"{sys.executable} -m swarmlet"
 
 
 async def timed(lab: Lab, node: str, script: str, growth: list[int]) -> float:
@@ -41,7 +41,8 @@ async def timed(lab: Lab, node: str, script: str, growth: list[int]) -> float:
 async def compare(lab: Lab, garage: restic.Garage, options: argparse.Namespace, report: Report) -> None:
     volume = await new_volume(lab, WORKER, "large")
     variables = {**garage.environment, "RESTIC_REPOSITORY": f"{garage.url}/by-hand"}
-    by_hand = shlex.join(["env", *(f"{k}={v}" for k, v in variables.items()), restic.program("restic"), "-q"])
+    program = host_files.program(restic.program("restic"))
+    by_hand = shlex.join(["env", *(f"{k}={v}" for k, v in variables.items()), program, "-q"])
     await shell(lab, WORKER, f"{by_hand} init")
     await shell(
         lab,

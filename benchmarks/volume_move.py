@@ -20,11 +20,14 @@ import psutil
 
 from benchmarks.harness import Report, fresh_lab, run
 from swarmlet.lab.cluster import Lab
+from tests import debians, host_files
 
 SOURCE, TARGET = "worker1", "worker2"
 PORT = 9099
 SAMPLE_SECONDS = 0.05
 MIB = 1 << 20
+SWARMLET = f"{debians.python()} -m swarmlet"
+"""The command line on a host."""
 
 
 async def shell(lab: Lab, node: str, script: str) -> str:
@@ -40,14 +43,13 @@ async def new_volume(lab: Lab, node: str, name: str) -> Path:
 
 async def piped_seconds(lab: Lab, directory: Path) -> float:
     copy = await new_volume(lab, TARGET, "piped")
+    nc = host_files.program("nc.openbsd")
     receiving = asyncio.create_task(
-        shell(lab, TARGET, f"nc.openbsd -d -l {PORT} | tar -x -C {copy}; sync -f {copy}")
+        shell(lab, TARGET, f"{nc} -d -l {PORT} | tar -x -C {copy}; sync -f {copy}")
     )
     await shell(lab, TARGET, f"until ss -Hltn sport = {PORT} | grep -q .; do sleep 0.05; done")
     began = monotonic()
-    await shell(
-        lab, SOURCE, f"tar -c -C {directory} . | nc.openbsd -N {lab.layout.node(TARGET).address} {PORT}"
-    )
+    await shell(lab, SOURCE, f"tar -c -C {directory} . | {nc} -N {lab.layout.node(TARGET).address} {PORT}")
     await receiving
     seconds = monotonic() - began
     await shell(lab, TARGET, f"docker volume rm piped; sync -f {directory}")
@@ -58,7 +60,7 @@ async def moved_seconds(lab: Lab, name: str, growth: list[int]) -> float:
     """Adds to `growth` by how much each daemon grew at most. The volume is where it was afterwards."""
     daemons = [psutil.Process(pid) for node in lab.layout.nodes for pid in lab.daemon_pids(node.name)]
     before = [daemon.memory_info().rss for daemon in daemons]
-    volume = f"{sys.executable} -m swarmlet volume"
+    volume = f"{SWARMLET} volume"
     began = monotonic()
     moving = asyncio.create_task(shell(lab, "manager1", f"{volume} move -q {name} {TARGET}"))
     while not (await asyncio.wait([moving], timeout=SAMPLE_SECONDS))[0]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -14,6 +13,7 @@ import docker
 import pytest
 
 from swarmlet.lab import cluster
+from tests import debians, host_files
 from tests.e2e.conftest import Commands, running_hosts
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -84,7 +84,7 @@ def stop_daemon(lab: Commands) -> None:
 @contextmanager
 def serving(lab: Commands, server: str) -> Iterator[None]:
     command, environment = cluster.Lab.load(lab.directory).command_on(
-        NODE, [sys.executable, str(SERVERS), server]
+        NODE, [debians.python(), host_files.visible(SERVERS), server]
     )
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout.readline() == b"up\n"

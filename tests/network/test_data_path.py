@@ -20,6 +20,7 @@ import pytest
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from swarmlet.network.netlink.namespaces import Namespace
+from tests import host_files
 from tests.e2e.conftest import running_hosts
 from tests.network.test_recovery import IMAGE, OverlayLab
 
@@ -65,11 +66,12 @@ class Tunnelled(OverlayLab):
             for other in NODES
             if other != node
         ]
+        wireguard, wg = map(host_files.program, ("wireguard-go", "wg"))
         self.script(
             node,
-            f"""wireguard-go wg0 >/dev/null 2>&1
+            f"""{wireguard} wg0 >/dev/null 2>&1
             echo {self.keys[node][0]} >/run/wg0.key
-            wg set wg0 listen-port {WIREGUARD_PORT} private-key /run/wg0.key {" ".join(peers)}
+            {wg} set wg0 listen-port {WIREGUARD_PORT} private-key /run/wg0.key {" ".join(peers)}
             ip address add {TUNNEL[node]}/24 dev wg0; ip link set wg0 {state}""",
         )
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from swarmlet.lab import cluster, hosts
+from tests import host_files
 from tests.e2e.conftest import running_hosts
 from tests.network.namespace_hosts import has_ipv6
 from tests.network.test_overlay_services import IMAGE, WHO, Overlay
@@ -68,7 +69,9 @@ def test_a_new_swarm_publishes_on_ipv6_and_servers_see_their_clients(lab):
         assert request(address, ON_LOOPBACK) == ("", "")
     assert [bool(request(address, ON_ONE)[1]) for address in addresses(lab)] == [True, False]
     for port in (PLAIN, PRESERVED, ON_HOSTS, ON_LOOPBACK):
-        assert lab.on("worker1", "busybox", "wget", "-qO-", f"http://[::1]:{port}/cgi-bin/who")
+        assert lab.on(
+            "worker1", host_files.program("busybox"), "wget", "-qO-", f"http://[::1]:{port}/cgi-bin/who"
+        )
     assert "no problem found" in lab.swarmlet("network", "diagnose")
 
 

@@ -13,6 +13,7 @@ import docker
 import pytest
 
 from swarmlet.api import networks
+from tests import host_files
 from tests.e2e.conftest import Commands, running_hosts
 from tests.network.overlaying import has_esp
 
@@ -50,10 +51,10 @@ nsenter -n -t $pid sh -ec 'ip address add 172.31.43.1/24 dev tunnel; ip link set
 ip -n far address add 172.31.43.2/24 dev client; ip -n far link set client up
 ip -n far route add default via 172.31.43.1
 for each in 1 2 3; do
-    printf 'GET / HTTP/1.0\r\n\r\n' | ip netns exec far busybox nc -w 10 $0 80 | tail -n 1
+    printf 'GET / HTTP/1.0\r\n\r\n' | ip netns exec far "$1" nc -w 10 $0 80 | tail -n 1
 done
 """
-"""As the client of a VPN server in the container of `db`."""
+"""As the client of a VPN server in the container of `db`. Takes the address to call, and busybox."""
 SERVICE_LABEL = "com.docker.swarm.service.name"
 
 
@@ -123,7 +124,8 @@ def test_nodes_say_how_services_are_balanced(lab: Overlay) -> None:
 
 
 def test_what_a_container_forwards_reaches_a_service_address(lab: Overlay) -> None:
-    answered = lab.on("worker1", "sh", "-ec", BEHIND_A_TUNNEL, lab.virtual_ip()).split()
+    busybox = host_files.program("busybox")
+    answered = lab.on("worker1", "sh", "-ec", BEHIND_A_TUNNEL, lab.virtual_ip(), busybox).split()
 
     assert sorted(answered) == sorted(lab.answers("web", 3))
     assert len(set(answered)) == len(NODES)

@@ -15,6 +15,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
+from tests import host_files
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import postgres
@@ -195,10 +196,11 @@ def test_a_service_on_a_shared_file_system_fails_over(lab, tmp_path):
     export.mkdir()
     share.mkdir()
     # In place of a connection, each host starts the file server itself.
-    ssh.write_text(f"#!/bin/sh\nexec {SFTP_SERVER}\n")
+    ssh.write_text(f"#!/bin/sh\nexec {host_files.program(str(SFTP_SERVER))}\n")
     ssh.chmod(0o755)
+    sshfs = host_files.program("sshfs")
     for node in NODES:
-        mount = f"sshfs -o ssh_command={ssh} server:{export} {share} </dev/null >/dev/null 2>&1"
+        mount = f"{sshfs} -o ssh_command={ssh} server:{export} {share} </dev/null >/dev/null 2>&1"
         lab.lab("exec", node, "--", "sh", "-c", mount)
     write(tmp_path / "files", {"compose.yaml": NOTES.format(source=share / "notes")})
     up(lab, tmp_path / "files")

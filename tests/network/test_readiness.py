@@ -12,6 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_ready, is_running
 from swarmlet.lab import hosts
+from tests import host_files
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 
@@ -47,7 +48,8 @@ def play(commands: Commands, board: Board, address: str) -> None:
         return commands.swarmlet("service", "exec", task(name).id, "sh", "-c", script)
 
     def answers() -> list[set[str]]:
-        published = commands.shell("manager1", GET.format(f"http://{address}:8000"))
+        on_host = GET.replace("busybox", host_files.program("busybox"))
+        published = commands.shell("manager1", on_host.format(f"http://{address}:8000"))
         return [set(published.split()), set(run_in("client.1", GET.format(f"http://{vip}:81")).split())]
 
     commands.swarmlet("network", "create", "--driver", "overlay", "back")

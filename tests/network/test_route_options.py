@@ -17,7 +17,7 @@ from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.agent.router.default_certificate import default_certificate
 from swarmlet.lab.hostinit import Plan
 from swarmlet.rules.routes.router import ROUTER_NAME
-from tests import debians
+from tests import debians, host_files
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network import site_server
 from tests.network.test_traefik_routes import NODES, running_site
@@ -90,7 +90,11 @@ def at(site, node, url, *flags):
 
 def from_manager(site, url, *flags):
     """From an address that is allowed, and that is no trusted proxy."""
-    return get(f"{site.addresses['worker1']}:", url, *flags, run=lambda *words: site.on("manager1", *words))
+
+    def run(program, *words):
+        return site.on("manager1", host_files.program(program), *words)
+
+    return get(f"{site.addresses['worker1']}:", url, *flags, run=run)
 
 
 def own_address(site):

@@ -13,6 +13,7 @@ from benchmarks.mesh_clients import asking
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.lab import router_image
 from swarmlet.rules.routes.router import ROUTER_NAME
+from tests import host_files
 from tests.browser import chromium
 from tests.browser.conftest import visiting
 from tests.e2e.hostdaemons import restart_daemon
@@ -42,7 +43,9 @@ def site(tmp_path_factory):
 
 
 def metrics(site, name):
-    text = site.on("manager1", "curl", "-s", "--noproxy", "*", f"http://{METRICS}/metrics")
+    text = site.on(
+        "manager1", host_files.program("curl"), "-s", "--noproxy", "*", f"http://{METRICS}/metrics"
+    )
     samples = (each for family in text_string_to_metric_families(text + "\n") for each in family.samples)
     return {tuple(sorted(each.labels.values())): each.value for each in samples if each.name == name}
 

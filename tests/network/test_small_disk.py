@@ -17,6 +17,7 @@ import requests
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
+from tests import host_files
 from tests.e2e.conftest import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 
@@ -56,7 +57,8 @@ class Host:
         storage = {"filesystem": {"rootdirectory": str(self.directory / "registry")}}
         config = self.directory / "registry.yml"
         config.write_text(json.dumps({"version": 0.1, "storage": storage, "http": {"addr": ":5000"}}))
-        self.registry_pid = self.run(f"docker-registry serve {config} >/dev/null 2>&1 & echo $!")
+        registry = host_files.program("docker-registry")
+        self.registry_pid = self.run(f"{registry} serve {config} >/dev/null 2>&1 & echo $!")
 
         def responses():
             with suppress(requests.ConnectionError):
@@ -126,7 +128,8 @@ def host(tmp_path):
         pytest.skip(str(reason))
     with running_lab("--hosts", "--managers", "1", "--workers", "1", runtime="docker") as lab:
         host, disk = Host(lab, tmp_path), tmp_path / "disk"
-        host.run(f"truncate -s {DISK_MIB}M {disk}; mkfs.ext4 -q -m 0 -b 4096 -N 4096 -O ^has_journal {disk}")
+        make = f"truncate -s {DISK_MIB}M {disk}; mkfs.ext4 -q -m 0 -b 4096 -N 4096 -O ^has_journal {disk}"
+        subprocess.run(["sh", "-ec", make], check=True)
         # In the host's own mount namespace, so that it ends with the host.
         host.restart_engine(f"mount -o loop {disk} {host.data}")
         host.start_registry()
