@@ -198,7 +198,8 @@ def _await_tracer(pid: int, tracer: subprocess.Popen[bytes]) -> bool:
 @contextmanager
 def _table(pid: int, table: str, chains: str) -> Iterator[None]:
     """A table of nftables in the network of this process; `table` is its family and name."""
-    nft = [*hosts.in_network_of(pid), "nft", "-f", "-"]
+    # With the process's own nft: up to 1.1.1 it crashes in a network that has sets from a newer one.
+    nft = [*hosts.in_network_of(pid), f"--mount=/proc/{pid}/ns/mnt", "nft", "-f", "-"]
     _run(nft, f"table {table} {{\n{chains}\n}}\n")
     try:
         yield

@@ -18,7 +18,6 @@ from dnslib import RCODE, RR, A, DNSRecord
 
 from swarmlet.api import networks
 from swarmlet.lab import cluster
-from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
 from tests.e2e.conftest import Commands, running_hosts
 
@@ -66,6 +65,11 @@ class IsolationLab:
 
     def inside(self, service: str) -> Path:
         return self.file(node_of(service), self.container(service)["SandboxKey"])
+
+    def nft(self, service: str, commands: str) -> str:
+        """Runs the host's nft in the task's network. This machine's may be too old to read the sets there."""
+        sandbox = self.container(service)["SandboxKey"]
+        return self.on(node_of(service), "nsenter", f"--net={sandbox}", "nft", commands)
 
     def neighbour(self) -> Path:
         """A namespace on the ingress network that has no rules of its own: that of the worker's bridge."""
@@ -265,8 +269,7 @@ def test_the_dns_fallback_gives_no_outside_names_either(site: IsolationLab) -> N
 
 def test_names_are_answered_after_a_daemon_crashed_right_after_its_start(site: IsolationLab) -> None:
     def redirects() -> set[str]:
-        listing = ("nft", "list", "table", "ip", "swarmlet_asked")
-        return {run_in(site.inside(service), *listing) for service in ON_WORKER}
+        return {site.nft(service, "list table ip swarmlet_asked") for service in ON_WORKER}
 
     before = redirects()
     site.commands.lab("start", WORKER)
@@ -282,9 +285,9 @@ def test_tasks_that_an_earlier_version_started_are_isolated_too(site: IsolationL
     records = json.loads(file.read_text())
     joined = [{**each, "asks_others": True} for each in records["joined"]]
     file.write_text(json.dumps({"networks": records["networks"], "joined": joined}))
-    with closing(Namespace(site.inside("b"))) as inside:
-        # With its copy: the daemon may have been killed while it rewrote the table.
-        inside.call(lambda: Nft().remove("ip swarmlet_isolation"))
+    # With its copy: the daemon may have been killed while it rewrote the table.
+    for table in ("swarmlet_isolation", "swarmlet_isolation_copy"):
+        site.nft("b", f"add table ip {table}; delete table ip {table}")
     assert connects(site.neighbour(), site.address("b"), ADMIN)
 
     site.commands.lab("start", WORKER)
