@@ -1,6 +1,7 @@
 """`image push` to a swarm of one node, beside `docker save | ssh docker load` between the same two engines.
 
-Both go through the same sshd on loopback, over a connection that is open. Needs root.
+Both go through the same sshd on loopback, over a connection that is open. Needs root, and Docker's
+client as `.ci/run` installs it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import psutil
 from benchmarks.harness import Report, fresh_lab, run
 from benchmarks.volume_move import MIB, SAMPLE_SECONDS, SWARMLET, shell
 from swarmlet.lab.cluster import Lab
+from tests import docker_client
 from tests.sshd import Laptop, make_key, running_sshd
 
 SERVER, LAPTOP = "manager1", "worker1"
@@ -52,9 +54,10 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
             with laptop.config.open("a") as config:
                 config.write(f"ControlMaster auto\nControlPersist 10m\nControlPath {name}/swarmlet-ssh-0/d\n")
             engines = {node.name: lab.backend.engine_url(node) for node in lab.layout.nodes}
-            laptop.environment["DOCKER_HOST"] = engines[LAPTOP]
+            laptop.environment |= docker_client.install(Path(name), engines[LAPTOP])
             variables = f"SWARMLET_HOST={lab.layout.node(SERVER).host} DOCKER_HOST={engines[SERVER]}"
             with running_sshd(Path(name, "sshd"), key, variables=variables) as port:
+                Path(name, "sshd/docker").symlink_to(docker_client.PROGRAMS / "docker")
                 laptop.trust("127.0.0.1", port)
                 url = f"ssh://{getpass.getuser()}@127.0.0.1:{port}"
                 pipe, push = (

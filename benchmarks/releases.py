@@ -28,7 +28,7 @@ from benchmarks.overlay_lab import PYTHON, container_namespace, inside, overlay_
 from benchmarks.peers.swarm import PeerMissing, fresh_swarm
 from swarmlet.lab import engines, hosts
 from swarmlet.lab.loadgen import LoadGenerator
-from tests import host_files
+from tests import docker_client, host_files
 from tests.engine.engine import root_file_system
 from tests.ipvs.qemu import why_not
 
@@ -127,7 +127,8 @@ async def docker_cluster() -> AsyncIterator[Cluster]:
         manager = swarm.hosts[0]
         assert manager.process is not None
         cluster = Cluster(
-            ["docker", "-H", manager.machine.engine_url], [host.address for host in swarm.hosts]
+            [docker_client.program(), "-H", manager.machine.engine_url],
+            [host.address for host in swarm.hosts],
         )
         await cluster.create_client(manager.name)
         container = (await cluster.command("ps", "--quiet")).strip()

@@ -20,6 +20,7 @@ from time import monotonic
 
 from benchmarks.harness import Report, create, fresh_lab, run, service_spec
 from benchmarks.peers.swarm import PeerMissing, fresh_swarm
+from tests import docker_client
 from tests.sshd import Laptop, make_key, running_sshd
 
 RATIO_MAX = 1.5
@@ -44,7 +45,7 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
 
 
 def _take_turns(rounds: int, daemon: str, engine: str) -> Mapping[str, Sequence[float]]:
-    docker = shutil.which("docker") or sys.exit("not installed: docker")
+    docker = shutil.which(docker_client.program()) or sys.exit("not installed: docker")
     with tempfile.TemporaryDirectory(prefix="s", dir="/tmp") as name:
         directory = Path(name)
         laptop = Laptop(directory, key := make_key(directory / "key"))

@@ -83,7 +83,7 @@ def compare(
     with ExitStack() as clients:
 
         def connect(url: str) -> Any:
-            return clients.enter_context(closing(docker.APIClient(url, version="1.41")))
+            return clients.enter_context(closing(docker.APIClient(url, version="auto")))
 
         first, *others = map(connect, engines)
         first.import_image_from_data(root_file_system())

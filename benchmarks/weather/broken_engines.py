@@ -22,6 +22,7 @@ from benchmarks.weather.clusters import (
 )
 from benchmarks.weather.trial import Trial
 from swarmlet.lab import hosts, processes
+from tests import docker_client
 from tests.network import postgres
 
 ENGINE_DEAD_SECONDS = 20.0
@@ -177,7 +178,7 @@ async def _on(cluster: Cluster, node: Node, script: str) -> None:
 
 
 async def _docker(node: Node, *words: str) -> None:
-    await run("docker", "--host", f"unix://{node.engine_socket}", *words)
+    await run(docker_client.program(), "--host", f"unix://{node.engine_socket}", *words)
 
 
 async def _seconds_until(holds: Callable[[], Awaitable[bool]], began: float) -> float | None:

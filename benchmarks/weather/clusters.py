@@ -20,7 +20,7 @@ from benchmarks.peers.swarm import CALL_TIMEOUT_SECONDS, Refused, Swarm, fresh_s
 from swarmlet.api.errors import NotFound
 from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
-from tests import debians
+from tests import debians, docker_client
 from tests.network import faults
 
 CALL_ERRORS = (Refused, aiohttp.ClientError, TimeoutError)
@@ -172,7 +172,7 @@ class DockerCluster(Cluster):
         return ["--constraint", f"node.hostname=={node.name}"]
 
     async def command(self, *words: str) -> None:
-        await run("docker", "--host", f"unix://{self.managers[0].api_socket}", *words)
+        await run(docker_client.program(), "--host", f"unix://{self.managers[0].api_socket}", *words)
 
     async def kill(self, node: Node) -> None:
         await self._swarm.kill(self._hosts[node.name])
@@ -210,7 +210,7 @@ async def call(socket: Path, path: str, body: object = None, *, seconds: float =
     method = "GET" if body is None else "POST"
     async with (
         aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=seconds)) as session,
-        session.request(method, f"http://localhost/v1.41{path}", json=body) as response,
+        session.request(method, f"http://localhost{path}", json=body) as response,
     ):
         if response.status >= 400:
             raise Refused(f"{response.status} {await response.text()}")

@@ -19,6 +19,7 @@ from benchmarks.weather import broken_engines, broken_paths, partial_cuts, workl
 from benchmarks.weather.clusters import Cluster, CommandFailed, SwarmletCluster, call, run
 from benchmarks.weather.trial import Outcome, Role, Trial
 from swarmlet.lab import engines
+from tests import docker_client
 from tests.network import faults
 
 GAPS_SECONDS = (2, 5, 20)
@@ -229,14 +230,14 @@ async def _push(trial: Trial) -> None:
     image = f"weather.invalid/{uuid4().hex}:1"
     images_before = await _count_images(cluster)
     await asyncio.to_thread(_import_random_image, trial.client.engine_socket, image)
-    engine = f"DOCKER_HOST=unix://{trial.client.engine_socket}"
+    variables = (f"DOCKER_HOST=unix://{trial.client.engine_socket}", f"PATH={docker_client.search_path()}")
     manager = cluster.lab.layout.node(trial.client.name).host
     with faults.slow_links(
         cluster.switch(), round_trip_seconds=ROUND_TRIP_SECONDS, bits_per_second=10e6, queue_seconds=1.0
     ):
         began = monotonic()
         try:
-            await run("env", engine, *cluster.program, "--host", manager, "image", "push", image)
+            await run("env", *variables, *cluster.program, "--host", manager, "image", "push", image)
         except CommandFailed as error:
             trial.outcome.error = str(error)
             return

@@ -11,6 +11,7 @@ import pytest
 
 from benchmarks.peers.swarm import PeerMissing, fresh_swarm
 from swarmlet.api.networks import PREDEFINED_LABEL
+from tests import docker_client
 from tests.builders import a_network
 from tests.unit.cli.cluster import Cluster, served
 from tests.unit.control.fakes import make_desk
@@ -42,7 +43,8 @@ networks='{{range .Spec.TaskTemplate.Networks}}{{println .Target}}{{end}}'
 async def test_the_export_has_every_network_that_a_service_is_on(tmp_path: Path) -> None:
     try:
         async with fresh_swarm(managers=1) as swarm:
-            environment = {**os.environ, "DOCKER_HOST": swarm.hosts[0].machine.engine_url}
+            engine = swarm.hosts[0].machine.engine_url
+            environment = {**os.environ, "DOCKER_HOST": engine, "PATH": docker_client.search_path()}
             for script in (MAKE, EXPORT):
                 shell = ["sh", "-c", script]
                 await asyncio.to_thread(subprocess.run, shell, env=environment, cwd=tmp_path, check=True)

@@ -19,7 +19,7 @@ import pytest
 
 from swarmlet.lab import router_image
 from swarmlet.lab.cluster import Lab
-from tests import cli_runner, documentation
+from tests import cli_runner, docker_client, documentation
 from tests.engine.engine import EngineMissing
 from tests.examples.images import EXAMPLES
 from tests.network import traefik
@@ -56,6 +56,10 @@ class Example:
         self.acknowledged = {}
         """When each write began and ended, by its name."""
         self._numbers, self._began = itertools.count(), time.monotonic()
+        try:
+            self._client = docker_client.install(directory, self._engine_url(BUILDER))
+        except EngineMissing as reason:
+            pytest.skip(str(reason))
         shutil.copytree(EXAMPLES / self.name, self.folder, ignore=shutil.ignore_patterns(".env", "secrets"))
 
     # ---- what each example has its own way of ----------------------------
@@ -111,11 +115,14 @@ class Example:
 
     def environment(self, engine=BUILDER):
         return os.environ | {
-            "PATH": f"{Path(sys.executable).parent}:/usr/bin:{os.environ['PATH']}",
+            **self._client,
+            "PATH": f"{Path(sys.executable).parent}:{self.directory / 'bin'}:{os.environ['PATH']}",
             "SWARMLET_HOST": self.hosts.layout.node(self.live[0]).host,
-            "DOCKER_HOST": f"unix://{self.lab.directory / engine / 'docker.sock'}",
-            "DOCKER_CONFIG": str(self.directory / "docker"),
+            "DOCKER_HOST": self._engine_url(engine),
         }
+
+    def _engine_url(self, node):
+        return f"unix://{self.lab.directory / node / 'docker.sock'}"
 
     def readme(self, language="sh"):
         blocks = documentation.blocks(self.folder / "README.md")
@@ -139,6 +146,8 @@ class Example:
         return done.stdout
 
     def compose(self, *words, fails=False):
+        if words[0] == "up":
+            docker_client.keep_images(self.environment())
         words = ("compose", "--project-directory", str(self.folder), *words)
         done = cli_runner.run(words, environment=self.environment(), timeout=WAIT_SECONDS)
         self.note(output := done.stdout + done.stderr)

@@ -18,6 +18,7 @@ from swarmlet.manager.certificates.lifecycle import UNUSED_MAX
 from swarmlet.manager.image_replicator import KEEP_OLDER
 from swarmlet.store.history import OWN_RECORDS_MAX
 from swarmlet.store.store import OPERATIONS_REMEMBERED
+from tests import docker_client
 from tests.engine.engine import root_file_system
 from tests.network import traefik
 from tests.network.backup_lab import BackupLab
@@ -123,8 +124,9 @@ class Acts:
         traefik.use_as_router(self._commands)
         self._fill_certificates_and_events()
         os.environ["DOCKER_HOST"] = self._lab.backend.engine_url(self._lab.layout.node(RESTARTED))
-        # Debian's client, which builds without buildx.
-        os.environ["PATH"] = f"/usr/bin:{os.environ['PATH']}"
+        os.environ["PATH"] = docker_client.search_path()
+        # BuildKit can fail when it builds a name again: see `docker_client.keep_images`.
+        os.environ["DOCKER_BUILDKIT"] = "0"
         self._up(_PROJECT)
 
     def _fill_certificates_and_events(self) -> None:

@@ -108,7 +108,7 @@ def test_an_images_health_check_ends_no_migration_and_is_named_for_a_worker(lab,
     dockerfile = 'FROM base:1\nHEALTHCHECK --interval=1s --retries=1 CMD ["busybox", "false"]\n'
     for host in ("manager1", "worker1"):
         engine = {"DOCKER_HOST": f"unix://{lab.directory / host / 'docker.sock'}", "DOCKER_BUILDKIT": "0"}
-        command = ["docker", "build", "--tag=checked:1", "-"]
+        command = [docker_client.program(), "build", "--tag=checked:1", "-"]
         subprocess.run(
             command, input=dockerfile.encode(), env=os.environ | engine, check=True, capture_output=True
         )
