@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -199,7 +198,7 @@ def test_tasks_use_a_network_of_a_plugin(lab: Commands) -> None:
 
 
 def test_tasks_on_an_overlay_ask_the_name_servers_of_the_engine(lab: Commands) -> None:
-    (lab.directory / NODE / "daemon.json").write_text(json.dumps({"dns": ["127.0.0.53"]}))
+    host_files.configure_engine(cluster.Lab.load(lab.directory), NODE, {"dns": ["127.0.0.53"]})
     stop_daemon(lab)
     lab.lab("start", NODE)
     lab.swarmlet("network", "create", "front")

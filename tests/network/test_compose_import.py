@@ -21,7 +21,7 @@ from tests.unit.compose.up.temporary_projects import write
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 OLD = "worker1"
-# A lab's hosts share the machine's disk. This folder is each host's own.
+# This folder is each host's own, even where they share the machine's disk.
 PATH = "/etc/docker/plugins/{name}"
 FILES = {
     "compose.yaml": """

@@ -77,7 +77,7 @@ def test_a_removed_project_whose_folder_nobody_wrote_to_does_not_stop_another(la
 
 
 def test_an_import_keeps_deletions_and_brings_a_bound_volume_and_a_subfolder(lab, project, tmp_path):
-    # A lab's hosts share the machine's disk. This folder is each host's own.
+    # This folder is each host's own, even where they share the machine's disk.
     device = "/etc/docker/plugins/moved"
     text = f"""
 services:

@@ -16,6 +16,7 @@ import pytest
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts, layout, processes
 from swarmlet.runtime import procfs
+from tests import debians
 from tests.e2e import canary
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
@@ -268,8 +269,9 @@ def test_down_without_the_files_leaves_nothing(lab: HostsLab) -> None:
 
 def test_down_clears_what_a_killed_up_left(tmp_path_factory: pytest.TempPathFactory, lab: HostsLab) -> None:
     directory = lab.commands.directory
+    options = ("--hosts", *debians.lab_options(), "--managers", "2", "--dir", str(directory))
     up = subprocess.Popen(
-        [*cluster.program(), "lab", "up", "--hosts", "--managers", "2", "--dir", str(directory)],
+        [*cluster.program(), "lab", "up", *options],
         stdout=subprocess.DEVNULL,
     )
     try:

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mar
 WITHOUT_PATHS = "216062fb"
 NODES = ("manager1", "worker1", "worker2")
 HOSTS = ("--hosts", "--managers", "1", "--workers", "2")
-# A lab's hosts share the machine's disk. This folder is each host's own, and outlives a loss of power.
+# This folder is each host's own, even where they share the machine's disk, and outlives a loss of power.
 PATH = "/etc/docker/plugins/db"
 SFTP_SERVER = Path("/usr/lib/openssh/sftp-server")
 DATABASE = f"""

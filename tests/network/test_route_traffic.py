@@ -124,9 +124,9 @@ def test_containers_reach_a_route_and_a_host_mode_port_at_their_own_node(site):
     assert site.swarmlet("service", "exec", "shop.1", *command).strip() == "open"
     assert site.swarmlet("service", "exec", "caller.1", *command).strip() == "open"
     # The engine has put its isolation of bridges in front, when it created the gateway bridge.
+    isolation = re.compile("DOCKER-(?:ISOLATION|FORWARD)")
     site.until(
-        lambda: "SWARMLET" in site.on("worker1", "iptables", "-S", "FORWARD").partition("ISOLATION")[0],
-        "a check",
+        lambda: "SWARMLET" in isolation.split(site.on("worker1", "iptables", "-S", "FORWARD"))[0], "a check"
     )
     assert site.on("worker1", "docker", "run", "--rm", *mounts, IMAGE, *command).strip() == "open"
     site.swarmlet("service", "rm", "caller")

@@ -128,6 +128,10 @@ def host(tmp_path):
         pytest.skip(str(reason))
     with running_lab("--hosts", "--managers", "1", "--workers", "1", runtime="docker") as lab:
         host, disk = Host(lab, tmp_path), tmp_path / "disk"
+        # The sizes are for the classic store. containerd keeps each image twice, and in another directory.
+        host_files.configure_engine(host.hosts, "worker1", {"features": {"containerd-snapshotter": False}})
+        lab.lab("kill", "worker1")
+        lab.mend()
         make = f"truncate -s {DISK_MIB}M {disk}; mkfs.ext4 -q -m 0 -b 4096 -N 4096 -O ^has_journal {disk}"
         subprocess.run(["sh", "-ec", make], check=True)
         # In the host's own mount namespace, so that it ends with the host.
@@ -203,8 +207,7 @@ def test_small_disk_lives_through_updates_and_the_rollback_needs_no_registry(hos
     lab.lab("resume", "manager1")
 
     # An engine with a limit of its own keeps it.
-    settings = host.hosts.layout.node("worker1").directory / "daemon.json"
-    settings.write_text(json.dumps({"log-opts": {"max-size": "77m"}}))
+    host_files.configure_engine(host.hosts, "worker1", {"log-opts": {"max-size": "77m"}})
     host.restart_engine("true")
     lab.mend()
     lab.swarmlet("service", "rollback", "app", timeout=120)
