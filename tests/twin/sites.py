@@ -25,7 +25,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.lab import cluster
-from tests import cli_runner, debians, docker_client, lab_logs
+from tests import cli_runner, debians, docker_client, host_files, lab_logs
 from tests.e2e.conftest import Commands
 from tests.engine.engine import REGISTRY, root_file_system
 from tests.released.sources import ROOT, restart_daemon
@@ -37,6 +37,9 @@ HOST_FOLDER = "/srv"
 """Absolute paths lie below it. Swarmlet would not take one below /tmp for data."""
 TIMEOUT_SECONDS = 240
 FILLED_FOLDERS = ("conf", "data", "data/exports", "dist", "logs", "uploads")
+_PREPARE_ROOT = (
+    "import pathlib, sys; from swarmlet.lab import rootfs; rootfs.prepare(pathlib.Path(sys.argv[1]))"
+)
 _UNHEALTHY = 'HEALTHCHECK --interval=200ms --retries=1 CMD ["false"]'
 
 Done = subprocess.CompletedProcess[str]
@@ -117,13 +120,18 @@ class Sites:
         }
 
     def start(self) -> None:
+        if (root := debians.root()) and self.client != ROOT:
+            # Another version may install packages for its hosts, and pip needs this user's settings.
+            command = [sys.executable, "-c", _PREPARE_ROOT, root]
+            environment = os.environ | {"PYTHONPATH": str(self.client)}
+            subprocess.run(command, cwd=self.directory, env=environment, check=True)
         size = ("--managers", "1", "--workers", "3")
         self._must("lab", "up", "--hosts", *debians.lab_options(), "--runtime", "docker", *size)
         self._must("--host", f"unix://{self.lab.directory / SERVER / 'swarmlet.sock'}", "swarm", "leave")
         self._must("node", "rm", "--force", SERVER)
         self.swarm, self.server = Engines([*map(self._engine, NODES)]), Engines([self._engine(SERVER)])
         for node in (*NODES, SERVER):
-            # The hosts share this machine's disk, but an absolute path must be each one's own.
+            # The hosts may share this machine's disk, but an absolute path must be each one's own.
             own = self.directory / f"host-{node}"
             own.mkdir()
             self._must("lab", "exec", node, "--", "mount", "--bind", str(own), HOST_FOLDER)
@@ -132,8 +140,10 @@ class Sites:
 
     def upgrade(self) -> None:
         """Restarts the daemons with this checkout's version."""
+        # The hosts' own package is that of the version which made them.
+        source = Path(host_files.visible(ROOT / "swarmlet")).parent
         for node in NODES:
-            restart_daemon(self.lab, node, ROOT)
+            restart_daemon(self.lab, node, source)
 
         def is_upgraded() -> bool:
             nodes, swarm = (
