@@ -23,15 +23,15 @@ from benchmarks.weather import table, traffic, workload
 from benchmarks.weather.clusters import Cluster, docker_cluster, swarmlet_cluster
 from benchmarks.weather.conditions import Row, all_rows
 from benchmarks.weather.trial import Outcome, observe
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import program
+from tests import debians
 from tests.network import postgres
 
 T = TypeVar("T")
 
 
 async def measure(options: argparse.Namespace, report: Report) -> None:
-    require(hosts.require)
+    require(debians.root)
     require_program("nft", package="nftables")
     require_program("strace", package="strace")
     if options.without_docker:

@@ -3,8 +3,6 @@
 import aiohttp
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
 from tests.browser.conftest import visiting
 from tests.browser.test_pages import AXE, in_all_looks
@@ -21,9 +19,8 @@ ROWS = "[...document.querySelectorAll('table[aria-label=Volumes] tbody')].map((r
 @pytest.fixture
 def lab(tmp_path):
     try:
-        hosts.require()
         (tmp_path / "image.tar").write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--hosts", "--managers", "1", "--workers", "1", runtime="docker") as lab:
         Lab.load(lab.directory).load_image(tmp_path / "image.tar", "db:1")

@@ -15,7 +15,6 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
-from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import hosts
 from swarmlet.node.metrics.catalogue import Kind, Scope, all_metrics
 from tests.e2e.conftest import SLEEPER, Commands, Daemons, running_lab
@@ -73,9 +72,8 @@ def test_a_real_prometheus_shows_every_metric_and_what_goes_wrong(daemons: Daemo
 def test_a_real_prometheus_shows_what_the_kernel_counts(short_tmp: Path) -> None:
     image = short_tmp / "image.tar"
     try:
-        hosts.require()
         image.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--managers", "1", "--workers", "0", "--hosts", runtime="docker") as lab:
         address = lab.status()["manager1"]["address"]

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing
@@ -84,10 +82,9 @@ class BackupLab:
 @contextmanager
 def running_site(directory, *nodes):
     try:
-        hosts.require()
         restic.program("garage")
         restic.write_image(directory / "restic.tar")
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--hosts", *nodes, runtime="docker") as lab:
         hosted = Lab.load(lab.directory)

@@ -15,7 +15,6 @@ from functools import partial
 import pytest
 
 from benchmarks.overlay_lab import SERVICE_LABEL, container_namespace
-from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import hosts
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.netlink.sockets import destroy, waiting_sockets
@@ -256,11 +255,10 @@ def running_kept(directory, *, has_router):
     """`web` has a replica on each node, and `pinned` a single one with a volume on the last."""
     image = directory / "image.tar"
     try:
-        hosts.require()
         postgres.write_image(image)
         if has_router:
             traefik.program()
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--managers=3", "--hosts", runtime="docker") as commands:
         lab = KeptLab(commands)

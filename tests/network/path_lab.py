@@ -9,8 +9,6 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from benchmarks.overlay_lab import IMAGE, SERVICE_LABEL
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from tests.e2e.conftest import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import faults
@@ -101,9 +99,8 @@ class PathLab(RouterLab):
 def running_paths(directory):
     image = directory / "image.tar"
     try:
-        hosts.require()
         image.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--managers=1", "--workers=2", "--hosts", runtime="docker") as commands:
         lab = PathLab(commands)

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
 from tests import docker_client, sshd
 from tests.e2e.conftest import Commands, running_lab
@@ -161,9 +159,8 @@ def psql(statement):
 def lab(tmp_path_factory):
     image = tmp_path_factory.mktemp("postgres") / "image.tar"
     try:
-        hosts.require()
         postgres.write_image(image)
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--hosts", "--managers", "1", "--workers", "1", runtime="docker") as lab:
         Lab.load(lab.directory).load_image(image, "registry.invalid/postgres:1")

@@ -15,8 +15,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, engines, hosts
+from swarmlet.lab import cluster, engines
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import traefik
@@ -105,9 +104,8 @@ class Host:
 @pytest.fixture(scope="module")
 def host() -> Iterator[Host]:
     try:
-        hosts.require()
         image = root_file_system()
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--managers", "1", "--hosts", runtime="docker") as commands:
         host = Host(commands)

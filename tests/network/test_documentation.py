@@ -15,8 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import cluster, hosts
+from swarmlet.lab import cluster
 from tests.documentation import ON_HOSTS, Typed, blocks
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
@@ -101,9 +100,8 @@ class Reader:
 def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
     file = tmp_path_factory.mktemp("image") / "image.tar"
     try:
-        hosts.require()
         file.write_bytes(with_applets(root_file_system()))
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--managers", "1", "--workers", "2", "--hosts", runtime="docker") as commands:
         balancer = commands.swarmlet("system", "info", "--format", "{{.Swarm.Balancer}}").strip()

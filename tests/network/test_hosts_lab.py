@@ -13,7 +13,6 @@ from typing import Any
 import docker
 import pytest
 
-from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts, layout, processes
 from swarmlet.runtime import procfs
 from tests import debians
@@ -84,9 +83,8 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostsLab]:
     """Three hosts with an image and a replica each."""
     file = tmp_path_factory.mktemp("image") / "image.tar"
     try:
-        hosts.require()
         file.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--managers", "3", "--hosts", runtime="docker") as commands:
         commands.lab("image", "load", str(file), "--name", IMAGE)

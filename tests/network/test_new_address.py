@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from tests.e2e.conftest import Commands, running_lab
@@ -28,9 +26,8 @@ WAIT_SECONDS = 120.0
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Commands]:
     try:
-        hosts.require()
         (tmp_path / "image.tar").write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--managers", "1", "--workers", "1", "--hosts", runtime="docker") as commands:
         commands.lab("image", "load", "--name", IMAGE, str(tmp_path / "image.tar"))

@@ -13,9 +13,9 @@ import pytest
 from benchmarks.harness import fresh_lab
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.lab import cluster, hosts
+from swarmlet.lab import cluster
 from swarmlet.lab.cluster import Lab
-from tests import host_files
+from tests import debians, host_files
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import postgres
@@ -56,7 +56,7 @@ services:
 def image(tmp_path_factory):
     file = tmp_path_factory.mktemp("postgres") / "image.tar"
     try:
-        hosts.require()
+        debians.root()
         postgres.write_image(file)
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))

@@ -12,9 +12,9 @@ from benchmarks.overlay_lab import overlay_lab
 from benchmarks.port_changes import Changing, changing
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.client import NodeClient
 from swarmlet.lab.cluster import Lab
+from tests import debians
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.namespace_hosts import has_ipv6
 
@@ -34,7 +34,7 @@ forget
 @pytest.fixture
 async def service() -> AsyncIterator[Changing]:
     try:
-        hosts.require()
+        debians.root()
         root_file_system()
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))

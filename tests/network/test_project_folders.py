@@ -16,8 +16,9 @@ import pytest
 from benchmarks.harness import fresh_lab
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.lab import cluster, hosts
+from swarmlet.lab import cluster
 from swarmlet.lab.cluster import Lab
+from tests import debians
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.backup_lab import running_site
@@ -363,7 +364,7 @@ async def old_lab(request, tmp_path, monkeypatch):
     old, today = tmp_path / "old", cluster.program
     sources.extract(request.param, old, "swarmlet")
     try:
-        hosts.require()
+        debians.root()
         (tmp_path / "base.tar").write_bytes(root_file_system())
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))

@@ -11,8 +11,7 @@ from benchmarks.overlay_lab import IMAGE, overlay_lab
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_ready, is_running
-from swarmlet.lab import hosts
-from tests import host_files
+from tests import debians, host_files
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 
@@ -30,7 +29,7 @@ GET = "for i in 1 2 3 4 5 6; do busybox timeout 2 busybox wget -Y off -qO- {} 2>
 
 async def test_replicas_join_and_leave_the_balancers_as_they_accept_connections() -> None:
     try:
-        hosts.require()
+        debians.root()
         root_file_system()
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))

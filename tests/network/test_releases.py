@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
 from tests.e2e.conftest import Commands, running_lab
 from tests.engine.engine import EngineMissing
@@ -99,9 +97,8 @@ class ReleasedStack:
 def shop(tmp_path_factory):
     directory = tmp_path_factory.mktemp("releases")
     try:
-        hosts.require()
         postgres.write_image(directory / "image.tar")
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--hosts", "--managers", "1", "--workers", "1", runtime="docker") as lab:
         for version in (1, 2, 3):

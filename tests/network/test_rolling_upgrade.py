@@ -18,10 +18,11 @@ import pytest
 from benchmarks.harness import Board, fresh_lab
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.lab import cluster, hosts, processes
+from swarmlet.lab import cluster, processes
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from swarmlet.lab.loadgen import LoadGenerator
+from tests import debians
 from tests.e2e.conftest import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.released import sources
@@ -107,7 +108,7 @@ class UpgradeLab:
 @pytest.fixture
 async def site(previous: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     try:
-        hosts.require()
+        debians.root()
         image = previous / "image.tar"
         image.write_bytes(root_file_system())
     except (SwarmletError, EngineMissing) as reason:

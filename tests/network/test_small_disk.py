@@ -14,8 +14,6 @@ from urllib.parse import urljoin
 import pytest
 import requests
 
-from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
 from tests import host_files
 from tests.e2e.conftest import running_lab
@@ -122,9 +120,8 @@ def host(tmp_path):
     ):
         pytest.skip("needs docker-registry, mkfs.ext4 and loop devices")
     try:
-        hosts.require()
         root_file_system()
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--hosts", "--managers", "1", "--workers", "1", runtime="docker") as lab:
         host, disk = Host(lab, tmp_path), tmp_path / "disk"

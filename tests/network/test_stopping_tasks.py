@@ -8,8 +8,8 @@ import pytest
 from benchmarks.overlay_lab import overlay_lab
 from benchmarks.releases import IMAGE, Cluster, until_all_serve
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.loadgen import LoadGenerator
+from tests import debians
 from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
@@ -27,7 +27,7 @@ httpd -f -p 80 -h /tmp & wait
 @pytest.fixture
 async def cluster():
     try:
-        hosts.require()
+        debians.root()
         root_file_system()
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))

@@ -16,7 +16,6 @@ import pytest
 
 from benchmarks.mesh_clients import asking
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
-from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.browser import chromium
@@ -93,10 +92,9 @@ class RouterLab:
 def running_site(directory, *, managers, workers):
     image = directory / "image.tar"
     try:
-        hosts.require()
         traefik.program()
         image.write_bytes(root_file_system())
-    except (SwarmletError, EngineMissing) as reason:
+    except EngineMissing as reason:
         pytest.skip(str(reason))
     if shutil.which("curl") is None:
         pytest.skip("not installed: curl")

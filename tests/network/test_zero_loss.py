@@ -16,8 +16,8 @@ from benchmarks.mesh_clients import asking
 from benchmarks.mesh_updates import FEWER, PUBLISHED, Mesh, mesh
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.lab import hosts
 from swarmlet.lab.loadgen import Outcome
+from tests import debians
 from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [
@@ -37,7 +37,7 @@ RESTART_SECONDS = float(os.environ.get("SWARMLET_TEST_RESTART_SECONDS", "4"))
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def web() -> AsyncIterator[Mesh]:
     try:
-        hosts.require()
+        debians.root()
         root_file_system()
     except (SwarmletError, EngineMissing) as reason:
         pytest.skip(str(reason))
