@@ -18,6 +18,7 @@ from tests.documentation import PAGES, ROOT, Typed, blocks, command_lines
 from tests.unit.compose.up.temporary_projects import translated
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_blocks_say_what_they_are_and_commands_can_be_given(page: Path) -> None:
     for block in blocks(page):
@@ -45,6 +46,7 @@ def test_pages_about_the_code_name_files_that_there_are() -> None:
     assert [name for name in named if not any((at / name).exists() for at in (ROOT, ROOT / "swarmlet"))] == []
 
 
+@pytest.mark.integration
 def test_pages_that_messages_and_comments_name_exist() -> None:
     folders = ("swarmlet", "packaging", "ansible", "vagrant", "tools", "benchmarks", "tests")
     files = [
@@ -72,7 +74,9 @@ def test_the_contents_link_to_every_page() -> None:
     assert {page.resolve() for page in contents.parent.rglob("*.md") if page != contents} - linked == set()
 
 
+@pytest.mark.integration
 def test_site_is_built_without_a_warning_and_asks_nobody_else(tmp_path: Path) -> None:
+    pytest.importorskip("mkdocs", reason="not installed: mkdocs; it is in the extra `docs`")
     site = tmp_path / "site"
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(site)]
     environment = {**os.environ, "NO_MKDOCS_2_WARNING": "1"}

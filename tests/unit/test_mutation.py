@@ -94,6 +94,7 @@ def judge(directory, files, sources):
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_a_mutant_is_caught_if_it_fails_loops_or_hangs_but_not_if_it_only_gets_no_processor(tmp_path):
     verdicts = {
@@ -111,6 +112,7 @@ def test_a_mutant_is_caught_if_it_fails_loops_or_hangs_but_not_if_it_only_gets_n
     assert json.loads(done.stdout) == list(verdicts.values())
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_no_mutant_is_judged_by_a_test_on_an_event_loop_with_a_real_clock(tmp_path):
     done = judge(tmp_path, {**PROJECT, "test_cart.py": "async def test_total(): pass"}, ["price = None"])

@@ -12,6 +12,7 @@ def test_the_document_says_what_the_commands_have() -> None:
     assert written == parity.document(), "run: python -m tools.parity"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("path", parity.FLAGS)
 def test_no_flag_of_dockers_client_is_forgotten(path: str) -> None:
     assert flags_of(*path.split()) <= {f"--{flag}" for flag in parity.FLAGS[path].split()}

@@ -242,6 +242,7 @@ class TestShrink:
         assert shrink(steps, pytest.fail, seconds=-1) == steps
 
 
+@pytest.mark.integration
 def test_a_pull_keeps_the_servers_data_and_inodes_and_a_clone_lacks_ignored_files(tmp_path):
     checkouts = Checkouts(tmp_path, "shop")
     files = {".gitignore": "*.local\n.env\n", "conf": "git-1", "old.local": "local-1", ".env": "local-2"}
@@ -259,6 +260,7 @@ def test_a_pull_keeps_the_servers_data_and_inodes_and_a_clone_lacks_ignored_file
     assert {path.name for path in checkouts.laptop.iterdir()} == {".git", *files} - {"old.local"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_git", [True, False])
 def test_a_colleague_gets_what_is_shared_and_keeps_an_older_ignored_file(tmp_path, has_git):
     checkouts = Checkouts(tmp_path, "shop", has_git=has_git)
@@ -278,6 +280,7 @@ def test_a_colleague_gets_what_is_shared_and_keeps_an_older_ignored_file(tmp_pat
     assert (checkouts.laptop / "conf/theme/.git").exists() == has_git
 
 
+@pytest.mark.integration
 def test_a_shallow_clone_lacks_submodules_until_it_is_completed(tmp_path):
     checkouts = Checkouts(tmp_path, "shop")
     checkouts.commit({"conf/theme/style": "git-1"})

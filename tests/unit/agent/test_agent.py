@@ -332,6 +332,7 @@ class AwayRuntime(SimulatedRuntime):
         return await super().describe()
 
 
+@pytest.mark.integration
 async def test_a_node_whose_runtime_does_not_answer_says_so_until_it_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -419,6 +420,7 @@ async def test_a_runtime_that_goes_away_for_long_ends_the_session(
         await manager.until(lambda: "gone" in manager.reasons)
 
 
+@pytest.mark.integration
 async def test_a_node_that_is_not_of_the_swarm_stops_its_agent(tmp_path: Path) -> None:
     manager = FakeManager()
     manager.error = NotFound("node is not part of this swarm")
@@ -495,6 +497,7 @@ async def test_addresses_of_a_running_task_are_reported_as_the_network_exposes_t
     assert [a.address for a in status.endpoint_addresses] == ["192.0.2.1"]
 
 
+@pytest.mark.integration
 async def test_logs_are_sent_to_whoever_subscribes(tmp_path: Path) -> None:
     runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=("one", "two")))
     manager, task = FakeManager(), assigned()

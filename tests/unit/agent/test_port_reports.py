@@ -256,6 +256,7 @@ async def test_a_restarted_daemon_repeats_no_report(server):
     assert (watcher.announced, watcher.report) == ([], pb.TaskStatus(**findings))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("fault", "start_period", "delay", "overdue_at"),
     [

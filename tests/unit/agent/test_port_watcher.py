@@ -86,6 +86,7 @@ def test_a_task_whose_port_never_opens_is_stopped_and_names_both_ports(server, t
     assert runtime.running_task_ids() == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("start_period", "after", "state"),
     [(600, 590, STARTING), (600, 610, FAILED), (1, 25, STARTING), (1, 35, FAILED)],
@@ -173,6 +174,7 @@ def test_a_port_gets_one_probe_through_restarts_of_the_daemon_and_of_its_listene
     assert server.probes == [3306]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("loopback_ports", "start_period", "limit"),
     [([], 0, 600), ([], 900, 900), ([80], 0, 60), ([80], 90, 90), ([81], 0, 600)],
@@ -240,6 +242,7 @@ def test_an_unpublished_port_is_abandoned_only_for_a_new_one(server, tmp_path, p
     run_virtually(main)
 
 
+@pytest.mark.integration
 def test_a_program_that_keeps_opening_random_ports_causes_no_lasting_reports(server, tmp_path):
     async def main():
         async with watched(expecting(required=[21]), tmp_path) as after:

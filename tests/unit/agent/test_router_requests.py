@@ -238,6 +238,7 @@ def opened_pages(router, site, target):
     ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "count", [200, pytest.param(10_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )

@@ -15,6 +15,8 @@ from swarmlet.api import docker_json, pb
 from swarmlet.api.errors import InvalidArgument
 from tests.unit.api.strategies import messages, without_empty_always
 
+pytestmark = pytest.mark.integration
+
 KINDS: list[type[Message]] = [
     pb.Cluster,
     pb.Node,

@@ -28,6 +28,7 @@ def test_ids_follow_the_generator_and_differ() -> None:
     assert len(set(ids)) == 100
 
 
+@pytest.mark.integration
 @given(st.lists(st.text()), st.lists(st.text()))
 def test_ids_from_parts_are_the_same_only_for_the_same_parts(one: list[str], other: list[str]) -> None:
     assert is_id(id_from(*one))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +19,7 @@ def a_line(task_id: str, second: float, text: str, stream: int = pb.LOG_STREAM_S
     return line
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 2)), max_size=30), st.data())
 def test_whoever_goes_on_gets_every_line_once(written: list[tuple[str, int]], data: st.DataObject) -> None:
     second = 0

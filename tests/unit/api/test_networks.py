@@ -18,6 +18,7 @@ def a_share(ip_range: str) -> pb.NodeShare:
     return pb.NodeShare(network_id="n1", ip_range=ip_range, prefix_length=24)
 
 
+@pytest.mark.integration
 @given(
     first=st.integers(0, 15),
     second=st.integers(0, 15),

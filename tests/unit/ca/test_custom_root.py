@@ -19,6 +19,7 @@ KEY_PEM = pem_of(KEY)
 GOOD = root_of(KEY)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "key",
     [

@@ -75,6 +75,7 @@ def test_part_that_is_no_pem_is_refused(part: str, content: bytes) -> None:
         Identity.from_pem(**parts)
 
 
+@pytest.mark.integration
 @given(st.integers(), st.integers(1, 90 * 24))
 def test_renewal_falls_between_half_and_four_fifths_of_the_life(seed: int, hours: int) -> None:
     life = timedelta(hours=hours)

@@ -69,6 +69,7 @@ def provided(key: SigningKey) -> RootCA:
     return provided_root(root_of(key), pem_of(key), NOW)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("old", "new"),
     [

@@ -45,6 +45,7 @@ def test_generate_refuses_what_is_no_digest() -> None:
         tokens.generate("z" * 50, random.Random(1))
 
 
+@pytest.mark.integration
 @given(st.text())
 def test_any_other_text_is_refused_as_an_invalid_argument(text: str) -> None:
     with pytest.raises(InvalidArgument):
@@ -104,6 +105,7 @@ def test_token_gives_the_role_that_it_was_made_for() -> None:
     assert tokens.role_for(a_token(3), held) is None
 
 
+@pytest.mark.integration
 @given(st.text(), st.text(alphabet=BASE36 + "-é"))
 def test_no_text_but_the_token_itself_gives_a_role(text: str, worker: str) -> None:
     role = tokens.role_for(text, pb.JoinTokens(worker=worker, manager=a_token(2)))

@@ -118,6 +118,7 @@ def check_created(client: Client, swarm: FakeDaemon, text: str) -> None:
     assert alike(docker_json.to_docker(request.spec)) == alike(client.create(text))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("text", CREATED)
 def test_created_service_has_the_spec_that_docker_sends(client: Client, swarm: FakeDaemon, text: str) -> None:
     check_created(client, swarm, text)
@@ -128,6 +129,7 @@ def test_options_of_mounts_are_those_of_today(client: Client, swarm: FakeDaemon)
     check_created(client, swarm, SINCE_DOCKER_28)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("created", "text"), UPDATED)
 def test_updated_service_has_the_spec_that_docker_sends(
     client: Client, swarm: FakeDaemon, created: str, text: str
@@ -154,6 +156,7 @@ def test_no_flag_of_docker_is_left_out_here(command: str, texts: list[str]) -> N
     assert flags_of("service", command) - used - NOT_IN_THE_SPEC <= WITHOUT_EFFECT_ON_UPDATES
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "line",
     [

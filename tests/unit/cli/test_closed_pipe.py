@@ -7,6 +7,7 @@ import sys
 import pytest
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("line", ["--help", "service create --help", "context ls", "completion bash"])
 def test_a_closed_pipe_prints_no_error(line):
     reader, writer = os.pipe()

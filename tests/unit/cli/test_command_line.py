@@ -49,6 +49,7 @@ def test_no_daemon_is_told_with_its_address(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.integration
 def test_host_comes_from_the_environment_too(daemon: FakeDaemon) -> None:
     result = process("service", "ls", "-q", SWARMLET_HOST=f"unix://{daemon.socket}")
 
@@ -154,6 +155,7 @@ def test_help_says_when_a_create_is_done() -> None:
     assert "--update-max-failure-ratio float" in result.stdout
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("args", [["--help"], ["service", "create", "--help"], ["node", "--help"]])
 def test_help_loads_nothing_heavy(args: list[str]) -> None:
     code = (
@@ -193,6 +195,7 @@ LATE = (
 """What the commands that are typed most, and the tabulator key, do not wait for."""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("args", "completed"),
     [
@@ -233,6 +236,7 @@ def test_completion_offers_commands_and_flags() -> None:
     assert "plain,create" in done.stdout
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("words", ["service ls", "service ls --help"])
 def test_output_that_finds_no_room_is_told_in_a_line(daemon: FakeDaemon, words: str) -> None:
     command = [sys.executable, "-m", "swarmlet", *words.split()]
@@ -250,6 +254,7 @@ def test_output_that_finds_no_room_is_told_in_a_line(daemon: FakeDaemon, words: 
     assert (output.returncode, output.stderr) == (1, "cannot write the output: No space left on device\n")
 
 
+@pytest.mark.integration
 def test_characters_that_the_locale_does_not_have_are_escaped(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.tasks = [task(1, err="an error that is too long for the table")]
@@ -260,6 +265,7 @@ def test_characters_that_the_locale_does_not_have_are_escaped(daemon: FakeDaemon
     assert '"an error that is too long for\\u2026"' in result.stdout
 
 
+@pytest.mark.integration
 def test_a_forced_ascii_locale_prints_utf_8(daemon):
     daemon.services[SERVICE_ID] = service()
     daemon.tasks = [task(1, err="café")]
@@ -280,6 +286,7 @@ def test_output_that_nobody_reads_any_more_is_no_error(daemon: FakeDaemon) -> No
     assert done.stderr == ""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
 @pytest.mark.parametrize("words", ["service ls", "service create nginx"])
 def test_a_command_does_its_work_with_closed_streams(daemon: FakeDaemon, words: str, closed: str) -> None:
@@ -307,6 +314,7 @@ main()
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("completed", ["", "swarmlet service rm "])
 @pytest.mark.parametrize(
     "imported",
@@ -330,6 +338,7 @@ def test_ctrl_c_while_a_command_is_imported_ends_it_in_silence(
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
 
 
+@pytest.mark.integration
 def test_ctrl_c_shows_no_code_of_a_command_whenever_it_comes() -> None:
     """Only the interpreter's own start may answer with a traceback: nothing of the program runs yet."""
     ends, seconds = [_interrupted(0)], 0.0
@@ -357,6 +366,7 @@ def _interrupted(seconds: float) -> tuple[int, str]:
     return running.returncode, output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("completed", ["", "swarmlet service rm "])
 @pytest.mark.parametrize("is_delegated", [True, False])
 def test_ctrl_c_while_a_daemon_is_silent_ends_a_command_in_silence(

@@ -118,6 +118,7 @@ def dry_runs(cluster, *words):
     return "".join(output_of(cluster, *words, "--dry-run", "--exit-code", *f, status=2) for f in formats)
 
 
+@pytest.mark.integration
 def test_no_command_that_reports_on_a_project_prints_its_passwords(shop):
     for line in (
         "compose up",
@@ -237,6 +238,7 @@ async def all_that_the_dashboard_answers(cluster, role):
     return {request: json.dumps(answer) for request, answer in answers.items()}
 
 
+@pytest.mark.integration
 def test_a_viewer_finds_no_password_on_any_route_of_the_dashboard(shop):
     def end_task(transaction):
         with transaction.edit(next(iter(transaction.view.tasks))) as task:

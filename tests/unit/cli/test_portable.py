@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import grimp
+import pytest
 
 from tests.command_modules import COMMAND_MODULES
 
@@ -37,6 +38,7 @@ for name in sys.argv[1:]:
 """
 
 
+@pytest.mark.integration
 def test_all_that_commands_import_loads_without_linux():
     graph = grimp.build_graph("swarmlet", exclude_type_checking_imports=True, cache_dir=None)
     pending = set(COMMAND_MODULES) - {

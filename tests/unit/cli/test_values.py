@@ -47,6 +47,7 @@ def test_a_printed_duration_reads_back_the_same(nanoseconds: int) -> None:
     assert values.parse_duration(values.format_duration(nanoseconds)) == nanoseconds
 
 
+@pytest.mark.integration
 @given(st.text(max_size=20))
 def test_any_text_is_a_duration_or_a_value_error(text: str) -> None:
     try:
@@ -76,6 +77,7 @@ def test_sizes_are_binary_whatever_the_unit_is_called(number: int, unit: str) ->
         assert values.parse_bytes(f"{number}{unit}") == number * 1024**power
 
 
+@pytest.mark.integration
 @given(st.text(max_size=12))
 def test_any_text_is_a_size_or_a_value_error(text: str) -> None:
     try:

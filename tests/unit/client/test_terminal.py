@@ -61,6 +61,7 @@ def test_scripts_get_the_exact_value(cluster: Cluster) -> None:
     assert rendered.stdout == f"{HOSTILE}\n"
 
 
+@pytest.mark.integration
 def test_on_a_terminal_a_template_keeps_only_its_colours(cluster: Cluster) -> None:
     ours, theirs = pty.openpty()
     template = "\x1b[1m{{range .Spec.Labels}}{{.}}{{end}}"

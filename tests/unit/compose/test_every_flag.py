@@ -147,6 +147,7 @@ def test_the_settings_have_every_flag_and_every_field():
     assert {name for name in fields if not name.startswith(WITHOUT_FLAGS)} - reached == set()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("flags", SETTINGS)
 def test_exported_file_gives_a_stack_and_a_project_what_the_flags_set(flags, tmp_path):
     spec = spec_of(flags)

@@ -309,6 +309,7 @@ def folder(tmp_path):
     return tmp_path / "shop"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("command", SCHEMAS)
 def test_every_key_changes_the_plan_or_is_named(command, folder):
     without = cache(lambda context: outcome(command, folder, file_with(context)))

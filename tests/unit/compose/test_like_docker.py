@@ -61,6 +61,7 @@ def ours(stack: Path) -> Project:
     return read(sources, VARIABLES, stack, Path.read_bytes)
 
 
+@pytest.mark.integration
 def test_the_same_objects_are_created(stack: Path, recorder: Recorder, tmp_path: Path) -> None:
     ask_docker(stack, "deploy", "--resolve-image", "never", "shop", socket=tmp_path / "d.sock")
 
@@ -92,6 +93,7 @@ def test_docker_takes_files_with_what_only_swarmlet_has(recorder: Recorder, tmp_
     assert to_docker(made) == to_docker(from_docker(pb.ServiceSpec, created))
 
 
+@pytest.mark.integration
 @pytest.mark.skipif("config " not in STACK_HELP, reason="no docker client with `stack config`")
 def test_the_merged_files_are_the_same(stack: Path, tmp_path: Path) -> None:
     theirs = ask_docker(stack, "config", socket=tmp_path)

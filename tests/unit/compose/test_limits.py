@@ -9,6 +9,8 @@ import pytest
 
 from tests.unit.compose.compose_files import a_stack
 
+pytestmark = pytest.mark.integration
+
 WEB = "services:\n  web:\n    image: a\n"
 
 

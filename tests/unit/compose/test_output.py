@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -61,6 +62,7 @@ volumes: {data: {}}
     assert read_again(written).content == read([source], VARIABLES, Path("/"), Path.read_bytes).content
 
 
+@pytest.mark.integration
 @given(st.text(st.characters(exclude_categories=("Cs", "Cc"))))
 @example("1e3")
 @example("0o17")

@@ -135,6 +135,7 @@ async def test_a_node_that_refuses_to_measure_is_not_asked_again_at_once(
     assert [node_id for node_id, _ in desk.agents.asked] == ["n1", "n2"]
 
 
+@pytest.mark.integration
 async def test_stats_show_a_node_that_comes_later() -> None:
     desk = a_desk()
     desk.agents.answers = {name: [pb.AgentAnswer(stats=pb.NodeStats())] for name in ("n1", "n2", "n3")}

@@ -240,6 +240,7 @@ async def test_an_unknown_outcome_is_not_called_undone(monkeypatch: pytest.Monke
     assert caught.value.message == OUTCOME_UNKNOWN
 
 
+@pytest.mark.integration
 async def test_nobody_is_asked_in_the_last_moment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.5)
     monkeypatch.setattr(forward_module, "PAUSE_SECONDS", 1.0)

@@ -401,6 +401,7 @@ async def test_the_wire_carries_stale_and_marks_a_lost_majority() -> None:
     assert MAJORITY_LOST_TRAILER in dict(trailers)
 
 
+@pytest.mark.integration
 async def test_a_caller_who_waits_briefly_is_told_why_before_his_time_is_over() -> None:
     front = without_majority(2)
     async with serving(front.door) as address, grpc.aio.insecure_channel(address) as channel:

@@ -173,6 +173,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(before=st.integers(0, 4), steps=STEPS, bytes_max=st.sampled_from([1, 1_000_000]))
 def test_who_follows_the_watch_has_the_stores_state_whatever_happens_when(

@@ -40,6 +40,7 @@ def run_in_page(directory: Path, script: str, **rows: Any) -> Any:
     return json.loads(found.stdout)
 
 
+@pytest.mark.integration
 def test_the_link_of_a_node_leads_to_it_also_where_another_one_has_its_name(tmp_path: Path) -> None:
     # As after it has left the swarm and joined again.
     nodes = [node_row(a_node("one", id=node_id)) for node_id in ("former", "present")]
@@ -51,6 +52,7 @@ def test_the_link_of_a_node_leads_to_it_also_where_another_one_has_its_name(tmp_
     assert run_in_page(tmp_path, script, node=nodes) == ["former", "present"]
 
 
+@pytest.mark.integration
 def test_a_services_variables_are_set_as_they_are_meant(tmp_path: Path) -> None:
     script = """
         const service = { id: "s1", name: "web", image: "nginx" };
@@ -72,6 +74,7 @@ def test_a_services_variables_are_set_as_they_are_meant(tmp_path: Path) -> None:
     assert command == ["--env-add", "NEW=a = b", "--env-rm", "GONE", "web"]
 
 
+@pytest.mark.integration
 def test_a_rollback_shows_what_it_would_change(tmp_path: Path) -> None:
     script = """
         const spec = (Env, Placement) => ({ TaskTemplate: { ContainerSpec: { Env }, Placement } });
@@ -92,6 +95,7 @@ def test_a_rollback_shows_what_it_would_change(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.integration
 def test_events_say_in_words_what_has_changed(tmp_path: Path) -> None:
     changes = [
         {"image.old": f"my_app:1@sha256:{'a' * 64}", "image.new": f"my_app:1@sha256:{'b' * 64}"},

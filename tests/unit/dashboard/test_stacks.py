@@ -177,6 +177,7 @@ async def test_what_depends_on_others_waits_until_they_are_up_and_stays_as_it_is
         assert image_of(pages, "shop_web") == "image:2"
 
 
+@pytest.mark.integration
 async def test_a_stack_is_deployed_to_the_end_although_its_page_is_closed() -> None:
     db = in_stack(a_service("shop_db"))
     async with the_pages(db) as pages:

@@ -195,6 +195,7 @@ async def test_the_swarms_part_goes_on_without_an_answer_of_the_engine(tmp_path:
         assert found["message"].startswith(f"Cannot connect to the Docker daemon at {url}.")
 
 
+@pytest.mark.integration
 async def test_clients_wait_for_an_engine_that_hangs_together_and_not_one_after_the_other(
     engine: MockEngine, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -433,6 +434,7 @@ async def test_tasks_are_told_from_other_containers(engine: MockEngine, api: Api
     assert await api.get("/containers/json", filters='{"is-task":["false"]}') == [box]
 
 
+@pytest.mark.integration
 async def test_a_client_that_went_away_before_it_read_all_events_ends_the_engines(
     engine: MockEngine, api: Api
 ) -> None:

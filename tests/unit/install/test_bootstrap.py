@@ -44,6 +44,7 @@ def write_wheel(folder, name, files, needs=""):
             wheel.writestr(path, text)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_all", [True, False], ids=["all copied", "the rest by pip"])
 def test_a_release_starts_is_compiled_and_has_pip(step, tmp_path, has_all):
     release, name = tmp_path / "releases/1", "swarmlet-1-py3-none-any.whl"

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from importlib import metadata
 
+import pytest
+
 from swarmlet.install import wheels
 
 
@@ -21,6 +23,7 @@ def installed_by_setup_py(site, *files):
     return metadata.Distribution.at(info)
 
 
+@pytest.mark.integration
 def test_plain_python_that_was_installed_without_a_wheel_is_copied_to_hosts(tmp_path):
     installed = installed_by_setup_py(tmp_path / "site", "__init__.py")
 

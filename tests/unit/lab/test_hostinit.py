@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from swarmlet.lab.hostinit import Plan, Service
 
 INIT = """
@@ -42,6 +44,7 @@ ctypes.CDLL(None).pthread_exit(None)
 """Ends as a killed daemon does on a busy machine: the main thread first, the others later."""
 
 
+@pytest.mark.integration
 def test_a_service_that_is_still_ending_at_sighup_is_started_again(tmp_path: Path) -> None:
     own, test = str(tmp_path / "service"), str(tmp_path / "test")
     command = [sys.executable, "-c", SERVICE, own, test]

@@ -106,6 +106,7 @@ async def test_a_request_that_is_sent_late_has_as_much_time_as_others(
     assert outcome.failed == 0
 
 
+@pytest.mark.integration
 async def test_while_this_process_stands_still_no_time_passes_for_requests() -> None:
     requested, may_answer = asyncio.Event(), asyncio.Event()
 

@@ -13,6 +13,7 @@ from tests.unit.lab.peers import LAB, Peer, peers
 __all__ = ["peers"]
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_a_cut_node_reaches_nobody_and_is_reached_by_nobody(peers: list[Peer]) -> None:
     cut, other, _ = peers
@@ -43,6 +44,7 @@ def test_the_others_still_reach_each_other(peers: list[Peer]) -> None:
     assert two.send_request("open", one)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_established_connections_go_silent_and_come_back(peers: list[Peer]) -> None:
     cut, other, _ = peers
@@ -55,6 +57,7 @@ def test_established_connections_go_silent_and_come_back(peers: list[Peer]) -> N
     assert cut.send_request("talk", other)
 
 
+@pytest.mark.integration
 @pytest.mark.root
 def test_two_cut_nodes_do_not_reach_each_other_and_heal_one_by_one(peers: list[Peer]) -> None:
     one, two, other = peers

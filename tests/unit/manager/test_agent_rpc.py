@@ -144,6 +144,7 @@ async def test_a_silent_command_ends_when_its_user_leaves(
         await typewriter.closed.wait()
 
 
+@pytest.mark.integration
 async def test_the_agents_refusal_and_its_numbers_come_back(tmp_path: Path) -> None:
     async with a_running_task(tmp_path) as (calls, _, task):
         with pytest.raises(FailedPrecondition, match="task gone is not on the node any more"):

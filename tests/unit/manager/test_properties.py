@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +18,8 @@ from swarmlet.api.taskstate import has_completed, is_occupying
 from swarmlet.store.tables import slot_key
 from tests.builders import GIB, a_job, a_node, a_service
 from tests.unit.manager.harness import Cluster
+
+pytestmark = pytest.mark.integration
 
 SECOND = 1_000_000_000
 IMAGES = ["image:1", "image:2", "image:3", "crash", "missing", "short", "flaky", "slow"]

@@ -52,6 +52,7 @@ async def examined(agent: FakeAgent) -> pb.NetworkExamination:
     return agent.examinations[-1]
 
 
+@pytest.mark.integration
 async def test_every_node_is_asked_and_those_that_say_nothing_do_not_hide_the_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -347,6 +347,7 @@ def remove(cluster, task):
     cluster.remove_service("db")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("act", [claim_elsewhere, begin_move, drain, stop_for_backup, scale_to_zero, remove])
 def test_a_task_that_is_no_longer_wanted_stops_without_having_served_again(cluster, act):
     task = start(cluster, a_user())

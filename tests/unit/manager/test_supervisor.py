@@ -32,6 +32,7 @@ def gaps(times):
     return [round(later - earlier, 1) for earlier, later in pairwise(times)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("error", [KeyError("a defect"), Unavailable("no majority")])
 def test_a_job_that_fails_is_restarted_alone_with_backoff(error):
     async def fail():

@@ -188,6 +188,7 @@ def test_an_imported_folder_is_what_git_pull_makes_of_it_on_the_old_server(moved
     assert contents.dropped == ["edited", "gone/a", "left/a", "old"]
 
 
+@pytest.mark.integration
 def test_a_submodule_s_commits_count_like_the_project_s(moved):
     project, old, deploy = moved
     commit(project / "site/theme", {"style": "1", "dropped": "1"})

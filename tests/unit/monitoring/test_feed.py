@@ -57,6 +57,7 @@ async def test_who_comes_back_gets_what_he_missed_and_who_was_away_for_long_star
                     assert (await strange.next())["snapshot"]
 
 
+@pytest.mark.integration
 async def test_a_reader_who_is_too_slow_gets_a_new_snapshot_and_no_queue(monkeypatch) -> None:
     monkeypatch.setattr(feed, "FRAMES_KEPT", 3)
     service = a_service("web", replicas=0)

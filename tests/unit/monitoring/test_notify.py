@@ -103,6 +103,7 @@ def test_new_leaders_repeat_nothing() -> None:
     assert [what for _, what in posts] == [CRITICAL, "resolved"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("period", [4, 20, 60, 300, 1800])
 def test_a_flapping_problem_soon_stays_open(period: int) -> None:
     posts, _ = posts_of(lambda now: [DOWN] * (now % period < period / 2), 6 * 3600)
@@ -269,6 +270,7 @@ async def test_older_managers_would_show_the_url_so_it_is_refused() -> None:
         await set_url(make_desk(a_cluster(feature_level=2)), "https://example.test/hook")
 
 
+@pytest.mark.integration
 async def test_a_restored_swarm_posts_nothing_until_it_is_resumed(quick) -> None:
     restored = a_cluster(feature_level=4, recovery=pb.Recovery())
     desk = make_desk(restored, a_node("lost", state=pb.NODE_STATE_DOWN))

@@ -53,6 +53,7 @@ def replica(request):
         yield Replica(client, server)
 
 
+@pytest.mark.integration
 async def test_a_kept_connection_is_awaited_only_between_request_and_response(replica):
     assert not await replica.is_awaited()
 

@@ -325,6 +325,7 @@ def test_a_routers_file_gives_back_the_credentials_that_it_was_made_with():
     assert credentials_in(traefik_config(table, {}, "").text) == ({}, "")
 
 
+@pytest.mark.integration
 async def test_without_overlays_a_host_that_accepts_or_refuses_answers_and_a_silent_one_does_not(monkeypatch):
     monkeypatch.setattr("swarmlet.network.proxy.port_probes._CONNECT_TIMEOUT_SECONDS", 0.5)
     network = NodeNetwork(

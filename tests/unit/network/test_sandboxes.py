@@ -32,6 +32,7 @@ def make_sandboxes():
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("seconds", "is_gone"), [(61, False), (600, True)])
 def test_a_late_namespace_is_opened_while_its_endpoint_is_attached(is_sandbox, seconds, is_gone):
     async def scenario():

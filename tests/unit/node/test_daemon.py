@@ -60,6 +60,7 @@ def test_the_reason_is_there_before_the_socket_is_gone(
     assert found == ["the disk is full"]
 
 
+@pytest.mark.integration
 def test_a_command_never_reads_half_a_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket")
     reasons = iter(["the disk is full", "the disk is gone"])
@@ -331,6 +332,7 @@ async def test_a_join_that_is_cancelled_twice_still_stops_what_it_has_started(tm
     await node.stop()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("turns", range(6))
 async def test_a_manager_that_is_given_up_while_it_opens_its_port_frees_it(tmp_path, monkeypatch, turns):
     address = f"127.0.0.1:{free_port()}"

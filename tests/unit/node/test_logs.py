@@ -14,6 +14,8 @@ import structlog
 from swarmlet.cli.commands.daemon import _LEVELS
 from swarmlet.node import logs
 
+pytestmark = pytest.mark.integration
+
 FAILING = """
 import sys
 from swarmlet.node.logs import configure_logging

@@ -102,6 +102,7 @@ async def test_a_full_disk_is_tried_again(tmp_path: Path, monkeypatch: pytest.Mo
     assert len(refused) == 2
 
 
+@pytest.mark.integration
 def test_a_membership_is_saved_whole_from_several_threads_at_once(tmp_path: Path) -> None:
     state = StateDir(tmp_path)
     memberships = [_with_managers(count) for count in range(8)]

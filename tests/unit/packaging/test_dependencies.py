@@ -14,7 +14,11 @@ from packaging.utils import canonicalize_name
 ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 RUNNING = [Requirement(text) for text in PROJECT["dependencies"]]
-DEVELOPING = [*RUNNING, *map(Requirement, PROJECT["optional-dependencies"]["dev"])]
+EXTRAS = {name: [*map(Requirement, texts)] for name, texts in PROJECT["optional-dependencies"].items()}
+DEVELOPING = [
+    *RUNNING,
+    *(each for extra in ("dev", "ci", "deploy", "docs") for each in EXTRAS[extra] if each.name != "swarmlet"),
+]
 FOR_HOSTS = "swarmlet/install/files/requirements.txt"
 LINUX = {"sys_platform": "linux", "platform_machine": "x86_64"}
 INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64"}
@@ -37,14 +41,15 @@ def imported_by(*directories):
                 yield node.module.partition(".")[0]
 
 
+@pytest.mark.integration
 def test_every_imported_package_is_declared():
     providers = packages_distributions()
 
     for directories, declared in (
         (["swarmlet"], RUNNING),
         (["tests"], DEVELOPING),
-        (["benchmarks"], [*DEVELOPING, *map(Requirement, PROJECT["optional-dependencies"]["benchmarks"])]),
-        (["tools"], [*DEVELOPING, *map(Requirement, PROJECT["optional-dependencies"]["mutation"])]),
+        (["benchmarks"], [*DEVELOPING, *EXTRAS["benchmarks"]]),
+        (["tools"], [*DEVELOPING, *EXTRAS["mutation"]]),
     ):
         names = {"swarmlet", *(canonicalize_name(each.name) for each in declared)}
         foreign = set(imported_by(*directories)) & providers.keys() - {"tests", "benchmarks", "tools"}
@@ -77,7 +82,7 @@ def test_ansible_is_allowed_and_locked_in_a_version_that_runs_on_that_python(pyt
     # 2.19 is the last for Python 3.11, and crashes on 3.15.
     environment = {**LINUX, "python_version": python, "python_full_version": f"{python}.0"}
 
-    (allowed,) = on(environment, map(Requirement, PROJECT["optional-dependencies"]["deploy"]))
+    (allowed,) = on(environment, EXTRAS["deploy"])
 
     assert working in allowed.specifier
     assert pins_in("requirements.lock", environment)["ansible-core"] in allowed.specifier

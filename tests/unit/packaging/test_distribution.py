@@ -7,11 +7,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import swarmlet
 
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.integration
 def test_program_runs_from_a_wheel_that_was_built_from_the_source_distribution(tmp_path: Path) -> None:
     (tmp_path / "build.cfg").write_text(f"[egg_info]\negg_base = {tmp_path}\n")
     build = f"from setuptools import build_meta; build_meta.build_sdist({str(tmp_path)!r})"

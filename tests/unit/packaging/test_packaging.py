@@ -67,6 +67,7 @@ def test_unit_has_no_mounts_of_its_own() -> None:
     assert re.findall(f"(?m)^(?:{own}|{paths}).*", UNIT.read_text()) == []
 
 
+@pytest.mark.integration
 def test_every_command_has_a_man_page_that_groff_can_read(manual: Path) -> None:
     pages = sorted((manual / "man" / "man1").iterdir())
     names = {page.stem for page in pages}

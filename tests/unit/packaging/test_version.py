@@ -21,6 +21,7 @@ def commit(root):
     return git(root, "rev-parse", "HEAD")[:7]
 
 
+@pytest.mark.integration
 @needs_git
 def test_version_grows_with_each_commit(tmp_path):
     git(tmp_path, "init", "--quiet")

@@ -69,6 +69,7 @@ def test_a_run_that_was_given_up_days_ago_spares_no_host(cluster, hosts):
     assert hosts.restarted == IN_ORDER
 
 
+@pytest.mark.integration
 def test_a_node_that_stays_away_stops_this_run_and_the_next_until_it_is_back(cluster, hosts):
     hosts.after_restart = lambda name: name == "worker" and hosts.set_state(name, pb.NODE_STATE_DOWN)
 

@@ -71,6 +71,7 @@ def test_a_node_that_an_earlier_release_left_drained_is_finished_first(cluster, 
     assert cluster.view.nodes.get("one").spec.availability == pb.NODE_AVAILABILITY_ACTIVE
 
 
+@pytest.mark.integration
 def test_an_undrained_node_that_stays_away_also_stops_the_next_run(cluster, hosts):
     hosts.after_restart = lambda name: hosts.set_state(name, pb.NODE_STATE_DOWN)
 
@@ -79,6 +80,7 @@ def test_an_undrained_node_that_stays_away_also_stops_the_next_run(cluster, host
     assert [each.exit_code for each in results] == [1, 1] and set(hosts.restarted) == {"worker"}
 
 
+@pytest.mark.integration
 def test_a_node_that_stays_away_stops_runs_for_other_nodes_until_the_advice_is_followed(cluster, hosts):
     hosts.after_restart = lambda name: name == "worker" and hosts.set_state(name, pb.NODE_STATE_DOWN)
     cluster.run(*UPGRADE, "worker")
@@ -108,6 +110,7 @@ def test_both_ways_refuse_a_downgrade_unless_it_is_allowed(cluster, hosts, step)
     assert cluster.run(*UPGRADE, "--force").exit_code == 0
 
 
+@pytest.mark.integration
 def test_both_ways_restart_no_manager_while_another_is_down(cluster, hosts, step):
     hosts.set_state("three", pb.NODE_STATE_DOWN)
 
@@ -140,6 +143,7 @@ def test_the_playbook_takes_up_an_interrupted_node_that_has_the_release(hosts, s
     assert "does not report the new version" in step("finish", "two", version.current())
 
 
+@pytest.mark.integration
 def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
     pack = [sys.executable, ROOT / "ansible/roles/swarmlet/files/pack_steps.py"]
     program = subprocess.check_output(pack, env={**os.environ, "TMPDIR": str(tmp_path)}, text=True)

@@ -46,6 +46,7 @@ async def test_a_manager_joins_whose_snapshot_needs_many_parts(tmp_path: Path) -
         assert len(group.running["b"].machine.operations) == 40
 
 
+@pytest.mark.integration
 async def test_the_cluster_goes_on_when_the_leader_is_gone_and_takes_it_back(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         first = await group.leader()
@@ -74,6 +75,7 @@ async def test_a_manager_that_is_not_reachable_does_not_hold_up_the_others(tmp_p
         await group.agreed()
 
 
+@pytest.mark.integration
 async def test_a_demoted_manager_is_told_and_can_come_back(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
@@ -94,6 +96,7 @@ async def test_a_demoted_manager_is_told_and_can_come_back(tmp_path: Path) -> No
         assert not group.running[gone.name].node.core.was_removed
 
 
+@pytest.mark.integration
 async def test_a_member_that_lags_comes_back_under_a_new_address(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
@@ -112,6 +115,7 @@ async def test_a_member_that_lags_comes_back_under_a_new_address(tmp_path: Path)
         assert len(back.machine.operations) == 300
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("staying", ["leader", "follower"])
 async def test_all_but_one_that_move_at_once_find_each_other(tmp_path: Path, staying: str) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
@@ -138,6 +142,7 @@ async def test_all_but_one_that_move_at_once_find_each_other(tmp_path: Path, sta
         )
 
 
+@pytest.mark.integration
 async def test_nobody_is_removed_whom_the_majority_needs(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
@@ -154,6 +159,7 @@ async def test_nobody_is_removed_whom_the_majority_needs(tmp_path: Path) -> None
         assert [m.node_id for m in leader.node.members] == [leader.name]
 
 
+@pytest.mark.integration
 async def test_a_joiner_that_cannot_be_reached_is_given_up_and_never_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -225,6 +231,7 @@ async def test_the_lead_can_be_handed_over_under_load(tmp_path: Path) -> None:
         assert not set(refused) & set(leader.machine.operations)
 
 
+@pytest.mark.integration
 async def test_the_lead_is_not_handed_to_somebody_who_cannot_take_it(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
@@ -237,6 +244,7 @@ async def test_the_lead_is_not_handed_to_somebody_who_cannot_take_it(tmp_path: P
         await leader.node.propose(b"1")
 
 
+@pytest.mark.integration
 async def test_the_wire_carries_no_pickle_and_the_disk_nothing_readable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,6 +65,7 @@ def hanging_disk() -> Iterator[None]:
             goes_on.set()
 
 
+@pytest.mark.integration
 async def test_a_manager_of_several_does_not_lead_while_its_disk_hangs(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     async with running(node):
@@ -84,6 +85,7 @@ async def test_a_manager_of_several_does_not_lead_while_its_disk_hangs(tmp_path:
                 await write
 
 
+@pytest.mark.integration
 async def test_a_manager_alone_waits_for_its_disk(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     async with running(node):
@@ -259,6 +261,7 @@ class FailingSnapshots(ListMachine):
         return super().snapshot()
 
 
+@pytest.mark.integration
 async def test_a_snapshot_that_cannot_be_taken_is_tried_again_but_not_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

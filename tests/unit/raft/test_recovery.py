@@ -247,6 +247,7 @@ def test_a_second_disaster_makes_another_generation(tmp_path: Path) -> None:
     assert read(path)[0].generation == 2
 
 
+@pytest.mark.integration
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(writes=st.integers(0, 20), commit=st.integers(1, 24))
 def test_whatever_was_written_is_there_afterwards(

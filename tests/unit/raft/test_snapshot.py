@@ -105,6 +105,7 @@ def test_a_file_that_does_not_exist_is_no_snapshot(tmp_path: Path) -> None:
     assert SnapshotFile(tmp_path / "snapshot", KEYS).load() is None
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_pieces")
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.binary(max_size=200), max_size=8), st.integers(1, 300))

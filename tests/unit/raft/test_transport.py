@@ -94,6 +94,7 @@ async def test_messages_arrive_in_order_and_once() -> None:
         assert {peer for _, peer in b.seen} == {"a"}, "the caller is who its connection says"
 
 
+@pytest.mark.integration
 async def test_nothing_is_read_while_too_much_waits() -> None:
     a, b = Events(), Events()
     async with relayed() as relay, listening(b, relay), calling(a) as transport:
@@ -114,6 +115,7 @@ async def test_nothing_is_read_while_too_much_waits() -> None:
         await eventually(lambda: b.terms == list(range(50)))
 
 
+@pytest.mark.integration
 async def test_a_peer_that_is_not_there_is_never_connected() -> None:
     a = Events()
     async with relayed() as relay, calling(a) as transport:
@@ -145,6 +147,7 @@ async def test_a_peer_that_refuses_the_caller_is_never_connected() -> None:
         server.close()
 
 
+@pytest.mark.integration
 async def test_a_peer_that_speaks_another_protocol_loses_the_connection() -> None:
     def chat(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(LET_IN + b"and then some")

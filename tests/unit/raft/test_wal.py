@@ -140,6 +140,7 @@ actions = st.lists(
 )
 
 
+@pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(actions)
 def test_a_journal_holds_what_a_model_of_it_holds(steps: list[tuple[str, object, int]]) -> None:
@@ -265,6 +266,7 @@ def test_a_file_does_not_grow_with_every_frame(tmp_path: Path) -> None:
     assert path.stat().st_size in sizes, "opening leaves the zeros"
 
 
+@pytest.mark.integration
 def test_a_torn_frame_before_zeros_is_removed_and_the_journal_goes_on(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     sizes = write_frames(path)
@@ -379,6 +381,7 @@ def test_a_repeated_frame_is_refused(tmp_path: Path) -> None:
         Journal(path, KEYS)
 
 
+@pytest.mark.integration
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=300), st.booleans())
 def test_random_bytes_are_refused_or_cut_and_never_anything_else(data: bytes, has_magic: bool) -> None:
@@ -394,6 +397,7 @@ def test_random_bytes_are_refused_or_cut_and_never_anything_else(data: bytes, ha
         journal.close()
 
 
+@pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_random_damage_to_a_good_file_never_invents_anything(rng: random.Random) -> None:

@@ -32,6 +32,7 @@ def last_index(directory: Path) -> int:
     return journal[-1][1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("filler", [b"", b"\0", b"\xff"])
 def test_every_loss_of_synced_bytes_is_refused_and_left_as_it_is(tmp_path: Path, filler: bytes) -> None:
     end = write(tmp_path, 1, 2, 3)

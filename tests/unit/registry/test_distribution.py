@@ -55,6 +55,7 @@ def registry() -> Iterator[str]:
         yield address
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "credentials",
     [
@@ -70,6 +71,7 @@ def test_an_image_is_looked_up_with_a_token(registry: str, credentials: Credenti
     assert found.media_type == "application/vnd.oci.image.index.v1+json"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("image", "credentials", "text"),
     [
@@ -87,6 +89,7 @@ def test_a_refusal_is_told_without_the_credentials(
     assert "wrong-one" not in str(raised.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("body", "text"),
     [
@@ -128,6 +131,7 @@ def test_a_registry_that_is_not_there_is_told_with_the_reason() -> None:
         look_up(ImageReference.parse(f"{address}/web"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "challenge",
     [
@@ -154,6 +158,7 @@ def test_one_of_several_ways_to_ask_for_credentials_is_enough(challenge: str) ->
     assert found.digest == DIGEST
 
 
+@pytest.mark.integration
 def test_a_registry_is_trusted_by_the_authorities_of_the_system_and_by_all_of_the_engines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +206,7 @@ def test_an_insecure_registry_needs_no_certificate_whatever_the_environment_trus
         assert look_up(ImageReference.parse(f"{address}/web")).digest == DIGEST
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 def test_no_proxy_is_asked_for_a_registry_on_this_machine(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_path: str, _request: BaseHTTPRequestHandler) -> Answer:
@@ -216,6 +222,7 @@ def test_no_proxy_is_asked_for_a_registry_on_this_machine(host: str, monkeypatch
         assert look_up(ImageReference.parse(f"{address}/web")).digest == DIGEST
 
 
+@pytest.mark.integration
 def test_what_a_mirror_does_not_have_is_asked_of_the_registry_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[str | None] = []
 

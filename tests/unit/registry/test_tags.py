@@ -29,6 +29,7 @@ def private(_, request):
     return 200, {}, LIST
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("known", "methods"), [(DIGEST, ["HEAD"]), ("sha256:0", ["HEAD", "GET"])])
 async def test_the_manifest_is_only_pulled_when_the_digest_is_new(known, methods):
     seen = []

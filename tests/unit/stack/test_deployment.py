@@ -84,6 +84,7 @@ def test_an_interrupted_deployment_is_finished_by_the_next_also_for_services_out
     assert swarm.new_tasks()[-2:] == [("web", "app:2 site2 pw2"), ("worker", "app:1 site2")]
 
 
+@pytest.mark.integration
 def test_every_kind_of_rollback_brings_image_and_data_back(swarm) -> None:
     swarm.deploy_in_order(shop(2, IMAGE="crash:2", ON_FAILURE="rollback"))
     assert swarm.runs("web") == FIRST
@@ -113,6 +114,7 @@ def test_a_rollback_undoes_one_deployment_also_of_a_service_without_tasks(swarm)
     assert swarm.service("shop_worker").spec == before
 
 
+@pytest.mark.integration
 def test_data_is_kept_as_long_as_a_revision_refers_to_it(swarm) -> None:
     last = REVISIONS_SHOWN + 2
     for version in range(2, last + 1):

@@ -16,6 +16,7 @@ from tests.unit.stack.exactness import check_stack
 from tests.unit.stack.swarm import Swarm
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("folder", [s for s in STACKS if s.name != "everything"], ids=lambda path: path.name)
 def test_a_plan_is_empty_after_a_deploy_and_else_names_exactly_what_changes(folder) -> None:
     counts = sum((check_stack(folder / "stack.yml", VARIABLES, seed) for seed in range(2)), Counter())

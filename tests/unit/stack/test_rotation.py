@@ -58,6 +58,7 @@ def test_a_new_secret_does_not_get_a_revision_past_its_failed_step() -> None:
         assert swarm.runs("web") == ["app:1 site1 pw1"] * 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", ["secret update", "stack deploy"])
 def test_all_tasks_get_the_secret_and_the_canary_stays_held(held, way: str) -> None:
     fewest = []
@@ -78,6 +79,7 @@ def test_all_tasks_get_the_secret_and_the_canary_stays_held(held, way: str) -> N
     assert held.service("shop_web").update_status.state == pb.UPDATE_STATE_HELD
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("request_", "given"),
     [({"promote": True}, "app:2 site2 pw3"), ({"rollback": "previous"}, "app:1 site1 pw3")],
@@ -92,6 +94,7 @@ def test_after_rotations_the_hold_ends_either_way_with_the_new_secret(held, requ
     assert held.runs("web") == [given] * 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("kind", "name", "good", "stable"),
     [("secret", "shop_pw", "pw2", "app:1 site1 pw2"), ("config", "shop_site", "site3", "app:1 site1 pw1")],
@@ -116,6 +119,7 @@ def test_bad_data_pauses_and_neither_drops_the_canary_nor_reaches_the_others(
     assert held.service("shop_web").update_status.state == pb.UPDATE_STATE_HELD
 
 
+@pytest.mark.integration
 def test_a_secret_that_only_the_old_image_fails_with_pauses_after_one_task(held, monkeypatch) -> None:
     crash_with(monkeypatch, held, "app:1", "pw2")
 

@@ -180,6 +180,7 @@ async def test_batches_and_updates_that_race_lose_nothing(seed: int) -> None:
     assert [s.spec.mode.replicated.replicas for s in store.view.services] == [8] * 6
 
 
+@pytest.mark.integration
 @settings(max_examples=50, deadline=None)
 @given(
     st.lists(

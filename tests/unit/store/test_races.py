@@ -27,6 +27,7 @@ from tests.builders import (
 from tests.unit.store.services import renamed, stored
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(20))
 async def test_concurrent_updates_of_one_object_are_all_kept(seed: int) -> None:
     store = make_store(service := a_service(replicas=0))

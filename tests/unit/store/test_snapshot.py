@@ -116,6 +116,7 @@ def test_what_is_no_snapshot_is_refused_and_changes_nothing(data: bytes) -> None
     assert store.applied_index == 1
 
 
+@pytest.mark.integration
 @settings(max_examples=40, deadline=None)
 @given(st.integers(1, 2000))
 def test_it_does_not_matter_how_the_bytes_are_split(size: int) -> None:

@@ -28,6 +28,8 @@ from swarmlet.store.tables import StoredObject, Tables, slot_key
 from swarmlet.store.watch import ObjectChange, Watcher, WatchOverflow
 from tests.builders import NOW, LocalProposer, a_network, a_node
 
+pytestmark = pytest.mark.integration
+
 WATCHED_CHANGES_MAX = 6
 NAMES = ("a", "b", "c")
 SERVICES = ("s1", "s2", "s3")

@@ -197,6 +197,7 @@ async def test_port_that_is_taken_is_a_clear_error() -> None:
             await second.start("127.0.0.1", port)
 
 
+@pytest.mark.integration
 async def test_stopping_twice_or_before_the_start_does_nothing() -> None:
     server = BootstrapServer(lambda: SERVER, Issuer())
     await server.stop()

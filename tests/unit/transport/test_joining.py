@@ -293,6 +293,7 @@ async def test_address_of_something_else_is_unavailable_and_says_what_to_check(a
     assert f"TCP ports {port - 1} and {port}" in str(raised.value)
 
 
+@pytest.mark.integration
 async def test_address_where_nothing_listens_is_unavailable() -> None:
     async with answering(b"") as port:
         pass
@@ -315,6 +316,7 @@ async def test_silence_ends_with_the_timeout() -> None:
             await join(cluster_address(port), TOKEN, timeout_seconds=0.2)
 
 
+@pytest.mark.integration
 async def test_manager_that_never_decides_ends_with_the_timeout() -> None:
     requested = asyncio.Event()
     released = asyncio.Event()

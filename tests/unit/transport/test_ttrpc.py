@@ -239,6 +239,7 @@ async def test_a_stream_waits_for_its_reader_and_ends_with_him(tmp_path: Path) -
         assert not methods.began.is_set()
 
 
+@pytest.mark.integration
 async def test_a_stream_comes_whole(tmp_path: Path) -> None:
     async with serving(tmp_path / "s"), a_channel(tmp_path / "s") as channel:
         responses = [int(response) async for response in counting(channel)(b"5000")]
@@ -315,6 +316,7 @@ async def test_only_its_owner_may_open_the_socket(tmp_path: Path) -> None:
         assert (tmp_path / "s").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.integers(1, 2**31), st.binary(max_size=300))), st.data())
 def test_frames_come_through_however_they_are_cut(
     contents: list[tuple[int, bytes]], data: st.DataObject
@@ -330,6 +332,7 @@ def test_frames_come_through_however_they_are_cut(
     assert taken == [Frame(stream_id, frames.DATA, 0, content) for stream_id, content in contents]
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(20)
 def test_a_frame_costs_no_more_than_its_size() -> None:
     """In as many pieces as a socket gives, it took over a minute when each piece cost a copy of all."""

@@ -28,6 +28,7 @@ assert not procfs.send_signal(record, signal.SIGTERM)
 """
 
 
+@pytest.mark.integration
 def test_processes_are_signalled_and_awaited_without_pythons_wrappers():
     subprocess.run([sys.executable, "-c", WITHOUT_OPTIONAL_CALLS], check=True, timeout=60)
 

@@ -136,6 +136,7 @@ def test_policy_of_a_stack_is_shown_and_outlasts_dockers_client(cluster, run, re
     assert "Backup" in run("stack deploy --dry-run -c - shop", stdin=STACK.replace("0 3", "0 4"))
 
 
+@pytest.mark.integration
 def test_all_services_are_queued_however_many(cluster, run, repository):
     for number in range(30):
         run(f"{CREATE.replace('db', f'db{number}')} {DAILY} postgres")

@@ -105,6 +105,7 @@ SAVED = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("form", SAVED)
 def test_files_as_people_save_them_give_the_same_certificate(cluster, form):
     result = add(cluster, *SAVED[form])

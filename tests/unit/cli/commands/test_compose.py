@@ -53,6 +53,7 @@ def test_data_folder_stays_a_volume_when_it_is_filled_here(shop):
     assert shop.versions() == before
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("folder", ["certs", "long" * 20], ids=["short name", "long name"])
 @pytest.mark.parametrize("files", [[], [".gitkeep"]], ids=["missing", "empty"])
 def test_folder_without_files_is_refused_only_after_it_was_deployed_with_some(cluster, folder, files):
@@ -176,6 +177,7 @@ services:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("form", [(), ("--format=json",)])
 @pytest.mark.parametrize(
     "command", [("compose", "up"), ("stack", "deploy", "--detach", "-c", "compose.yaml", "shop")]

@@ -13,6 +13,7 @@ COMMANDS = "build config cp down exec logs ls ps pull restart run start stop up"
 _OPTION = re.compile(r"^ {2}(?:(-\w), | {4})(--[\w-]+)( \w+)?(?: {2}|$)", re.MULTILINE)
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not (PROGRAMS / "docker-compose").exists(), reason="needs Docker Compose")
 @pytest.mark.parametrize("name", ["", *COMMANDS.split()])
 def test_a_flag_of_docker_compose_is_taken_or_gets_a_hint(cluster, name):

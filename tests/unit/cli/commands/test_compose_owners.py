@@ -14,6 +14,8 @@ from swarmlet.rules.project_files import folder_names
 from tests.builders import a_node
 from tests.unit.compose.up.temporary_projects import write
 
+pytestmark = pytest.mark.integration
+
 SHOP = """\
 name: shop  # of the team
 services:

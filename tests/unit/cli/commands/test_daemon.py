@@ -6,6 +6,10 @@ import os
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 A_DAEMON_WITH_A_THREAD_THAT_WAITS = """
 import sys, threading
 from swarmlet.cli.main import main

@@ -26,6 +26,7 @@ def refusal_of(servers, line):
     return result.output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("reference", ["node3", "root@10.0.0.3"])
 @pytest.mark.parametrize("changes", range(1, 5))
 def test_a_removal_through_the_node_itself_finishes_after_any_interruption(

@@ -65,6 +65,7 @@ def test_a_terminal_needs_a_terminal(daemon: FakeDaemon) -> None:
     assert (result.exit_code, result.stderr) == (1, "the input device is not a TTY\n")
 
 
+@pytest.mark.integration
 def test_keys_that_arrive_together_detach_as_well(daemon: FakeDaemon) -> None:
     daemon.outputs = [STARTED]
     # A shell that starts the tests in the background has them ignore interrupts.

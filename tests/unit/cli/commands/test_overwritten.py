@@ -63,6 +63,7 @@ def undone(output):
     return output.partition(UNDOES)[2].partition(". To keep it")[0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("command", ["compose", "stack"])
 def test_undone_settings_are_named_as_keys_before_the_update_and_in_a_dry_run(cluster, deploy, update):
     update("--publish-add=published=8081,target=80,source=preserve", "--publish-add=79:80")

@@ -95,6 +95,7 @@ def test_a_dry_run_shows_a_changed_option_and_warns_of_a_route_that_opens(cluste
     assert "a.test loses its access rules" in deploy(cluster, guarded % "", "--dry-run").output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("route", "reason"),
     [

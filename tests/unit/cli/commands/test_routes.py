@@ -39,6 +39,7 @@ def routes_of(cluster: Cluster, name):
     return [route_text(route) for route in cluster.service(name).spec.endpoint_spec.routes]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("given", "stored"),
     [
@@ -56,6 +57,7 @@ def test_a_route_is_stored_as_clients_send_its_name(cluster, given, stored):
     assert f"Routes:\n {stored}\n" in cluster.run("service", "inspect", "--pretty", "web").output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("flags", "reason"),
     [

@@ -163,6 +163,7 @@ def test_rm_prints_what_it_removed_and_goes_on_after_a_refusal(daemon: FakeDaemo
     assert result.stderr == f"Error response from daemon: {in_use}\n"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", KINDS)
 def test_update_sends_the_new_data_with_what_else_was_there_and_waits(daemon: FakeDaemon, kind: str) -> None:
     had: dict[str, Any] = {"labels": {"a": "1"}, "templating": pb.Driver(name="golang")}

@@ -96,6 +96,7 @@ PRESSED = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shell", PRESSED)
 def test_the_script_for_a_shell_works_in_it(shell: str, populated: FakeDaemon, tmp_path: Path) -> None:
     if shutil.which(shell) is None:

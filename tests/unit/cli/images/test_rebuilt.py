@@ -7,6 +7,8 @@ from tests.unit.engineapi.api import an_api
 from tests.unit.engineapi.test_services import SPEC, stored
 from tests.unit.registry.memory_registry import answering
 
+pytestmark = pytest.mark.integration
+
 ADVICE = '"swarmlet service restart shop_web"'
 
 

@@ -115,6 +115,7 @@ def test_texts_that_double_with_every_line_are_ended() -> None:
         render("{{$x := .Name}}" + "{{$x = print $x $x}}" * 40, Name="web")
 
 
+@pytest.mark.integration
 @given(st.text(alphabet='{}.|$ "`()-=:,Nameifrgdwthlso19\n', max_size=40))
 def test_any_text_renders_or_is_refused_as_a_template(text: str) -> None:
     try:

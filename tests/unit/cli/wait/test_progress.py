@@ -13,6 +13,7 @@ from tests.unit.cli.cluster import Cluster
 from tests.unit.cli.fakes import SERVICE_ID, FakeDaemon, lines, service
 
 
+@pytest.mark.integration
 def test_every_command_gives_up_after_the_time_that_the_user_says(cluster: Cluster) -> None:
     cluster.stuck.add("web")
     given_up = (
@@ -44,6 +45,7 @@ def test_a_service_that_is_named_twice_is_waited_for_once(cluster: Cluster) -> N
     )
 
 
+@pytest.mark.integration
 def test_a_removal_tells_what_does_not_end(cluster: Cluster) -> None:
     stack = "services: {web: {image: 'x:1', stop_grace_period: 0s}}"
     cluster.run("stack", "deploy", "-c", "-", "shop", input=stack)

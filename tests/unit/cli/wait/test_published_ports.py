@@ -8,6 +8,8 @@ from swarmlet.api import pb
 from swarmlet.cli.wait import published_ports
 from tests.unit.cli.fakes import NODE_IDS, SERVICE_ID, FakeDaemon, seen, service, task
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def running(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -51,6 +51,7 @@ def follow(advice, verb):
     subprocess.run(shlex.split(command), check=True, capture_output=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "keys", [MOUNT, BUILD, "volumes: ['./site/theme:/data']", "volumes: ['./site/theme/css:/css:ro']"]
 )
@@ -62,6 +63,7 @@ def test_submodule_that_is_not_checked_out_is_refused(clone, keys):
     assert notices(clone, keys) == []
 
 
+@pytest.mark.integration
 def test_what_is_not_sent_gets_only_a_notice(clone):
     write(clone, {"site/.dockerignore": "# theme\ntheme\n"})
     unaffected = [
@@ -77,6 +79,7 @@ def test_what_is_not_sent_gets_only_a_notice(clone):
     assert notices(clone / "notes", "volumes: ['.:/notes']") == []
 
 
+@pytest.mark.integration
 def test_submodule_is_checked_like_the_project(clone, shop):
     git(clone, "submodule", "update", "--init")
     (clone / "site/theme/css/style.css").unlink()
@@ -159,6 +162,7 @@ def test_checkout_in_which_git_fails_is_refused_if_anything_is_sent(shop, monkey
     assert reason in notice.text
 
 
+@pytest.mark.integration
 def test_commit_is_missing_until_it_is_merged(shop):
     git(shop.parent, "clone", f"file://{shop}", "mine")
     mine = shop.parent / "mine"

@@ -96,6 +96,7 @@ def test_without_git_a_listed_file_does_not_make_the_next_up_send_the_data_besid
     assert sent(first).keys() == sent(second).keys() == {"logo.png"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", ["rw", "ro"])
 def test_a_fresh_clone_removes_what_git_dropped_and_nothing_else(shop, mode):
     commit(shop, {".gitignore": "pics\n.env", "d/code": "1", "d/old": "1", "d/pics/a": "a", "d/.env": "e"})
@@ -114,6 +115,7 @@ def test_a_fresh_clone_removes_what_git_dropped_and_nothing_else(shop, mode):
     assert "removing 3 deployed files that this checkout lacks: .env, old, pics/a" in said(pruned)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("options", "stays"), [((), set()), (("--depth", "1"), {"old"})])
 def test_of_an_archive_without_marks_only_what_the_history_knows_is_removed(shop, options, stays):
     files = {"d/default.png": "", "d/old": "old", "d/uploads/1": "1", "d/config": "first"}

@@ -119,6 +119,7 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
     assert volumes_of(translation)["/app/pg"] == "shop_dir-pg"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("mount", "files", "given", "line"),
     [
@@ -327,6 +328,7 @@ def _sparse(path):
         file.truncate(5 << 30)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("mount", "make", "reason"),
     [

@@ -36,6 +36,7 @@ def proposed(translation):
     return as_lists(translation.proposal)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("tracked", "untracked", "mounts", "lists"),
     [

@@ -96,6 +96,7 @@ def test_later_files_and_env_files_are_merged_by_the_rules_of_compose(tmp_path):
     }
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not COMPOSE.exists(), reason="docker-compose is not installed")
 def test_docker_compose_reads_the_output_of_config_as_it_reads_the_files(tmp_path, monkeypatch):
     def judged(*flags):

@@ -75,6 +75,7 @@ def test_a_file_that_is_no_image(up):
     up(InvalidArgument, "is not a qcow2 image", image=__file__)
 
 
+@pytest.mark.integration
 def test_a_port_that_is_taken_after_the_lab_chose_it(up, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
@@ -93,12 +94,14 @@ def test_the_demo_begins_only_if_its_port_is_free(place, monkeypatch):
     assert not place.exists()
 
 
+@pytest.mark.integration
 def test_a_qemu_that_ends_is_quoted(up, monkeypatch):
     monkeypatch.setattr(machine.Machine, "write_seed", lambda _: None)
 
     up(FailedPrecondition, r"(?s)the QEMU of manager1 has ended.*Could not read directory")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_proc", [True, False], ids=["Linux", "as on a Mac"])
 def test_an_image_that_does_not_boot(up, monkeypatch, has_proc):
     monkeypatch.setattr(processes, "HAS_PROC", has_proc)
@@ -111,6 +114,7 @@ def test_an_image_that_does_not_boot(up, monkeypatch, has_proc):
     assert psutil.wait_procs(machines, timeout=60)[1] == []
 
 
+@pytest.mark.integration
 async def test_a_machine_can_be_powered_on_right_after_a_kill(place, real_qemu, empty_image):
     plan = create._plan(place, managers=1, workers=0)
     plan.nodes[0].ssh_port = free_port()
@@ -186,6 +190,7 @@ def lab_up(place, image):
     return [sys.executable, "-c", ANNOUNCING_LAB, *words]
 
 
+@pytest.mark.integration
 def test_a_terminal_is_asked_before_emulation(place, empty_image):
     keyboard, terminal = pty.openpty()
     os.write(keyboard, b"\n")
@@ -198,6 +203,7 @@ def test_a_terminal_is_asked_before_emulation(place, empty_image):
     assert status == 1 and not place.exists()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)])
 def test_ctrl_c_or_sigterm_while_a_machine_boots(place, empty_image, send, number):
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}

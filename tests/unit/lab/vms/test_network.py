@@ -87,6 +87,7 @@ def test_a_cut_machine_neither_sends_nor_receives_even_after_a_boot(plan):
     assert two.hears_from(three) == []
 
 
+@pytest.mark.integration
 async def test_a_paused_machine_does_not_hold_up_the_frames_of_the_others(plan):
     hub, lab, node = switch.Switch(plan), VmLab(plan), plan.nodes[2]
     one, two, three = (Wire(hub.plug(each)) for each in plan.nodes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -159,6 +160,7 @@ def happen(cluster: Cluster, attachable: list[pb.Network], what: str, argument: 
         cluster.report(victims[argument % len(victims)], pb.TASK_STATE_FAILED)
 
 
+@pytest.mark.integration
 @settings(
     max_examples=25,
     deadline=None,

@@ -518,6 +518,7 @@ class World:
             remove_network(self._cluster, name)
 
 
+@pytest.mark.integration
 @settings(
     max_examples=25,
     deadline=None,

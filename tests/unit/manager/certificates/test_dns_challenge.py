@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from swarmlet.manager.certificates.issuer import NO_PROVIDER
 from swarmlet.manager.certificates.outside import NameCheck
 from tests.unit.manager.certificates.test_issuer import BLOG, DAY, HOUR, SHOP, virtually, with_new_leaders
@@ -81,6 +83,7 @@ async def test_with_wrong_credentials_names_use_http_and_new_ones_count_at_once(
     await leader.valid(BASE, seconds=ORDER)
 
 
+@pytest.mark.integration
 @virtually
 async def test_leader_may_die_at_any_moment_and_no_record_or_order_is_left_over(leader, authority):
     await use_dns(leader)

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 TWO_THREADS = """
 import sys, threading
 from swarmlet.manager.certificates.issuer import _new_account
@@ -24,6 +26,7 @@ print(*importers)
 """
 
 
+@pytest.mark.integration
 def test_a_second_thread_does_not_use_the_library_while_it_is_half_imported():
     done = subprocess.run([sys.executable, "-c", TWO_THREADS], capture_output=True, text=True, check=False)
 

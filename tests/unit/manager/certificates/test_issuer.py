@@ -79,6 +79,7 @@ async def test_name_behind_nat_is_ordered_although_the_leader_cannot_reach_it(le
     await leader.valid(SHOP, seconds=30)
 
 
+@pytest.mark.integration
 @virtually
 async def test_failed_challenges_stay_within_five_an_hour_however_often_the_leader_changes(leader, authority):
     authority.unverifiable |= {SHOP, BLOG}

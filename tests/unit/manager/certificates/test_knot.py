@@ -54,6 +54,7 @@ async def create(knot, credentials, provider="ddns", name=RECORD):
     return str(raised.value)
 
 
+@pytest.mark.integration
 async def test_bound_account_gets_a_wildcard_and_the_next_leader_removes_its_record(leader, pebble, knot):
     answered, replaced = threading.Event(), threading.Event()
 
@@ -83,6 +84,7 @@ async def test_bound_account_gets_a_wildcard_and_the_next_leader_removes_its_rec
     assert (knot.texts(), pebble.orders) == ([], [WILDCARD])
 
 
+@pytest.mark.integration
 async def test_failures_of_the_provider_are_explained_without_credentials(knot):
     wrong = base64.b64encode(b"wrong" * 6).decode()
 
@@ -101,6 +103,7 @@ async def test_failures_of_the_provider_are_explained_without_credentials(knot):
     assert knot.texts() == []
 
 
+@pytest.mark.integration
 async def test_provider_that_hangs_is_ended_and_costs_all_waiting_names_one_timeout(knot, monkeypatch):
     monkeypatch.setattr(dns_provider, "TIMEOUT_SECONDS", 2)
     provider, requests, run = dns_provider.LexiconProvider(), [], dns_provider._run

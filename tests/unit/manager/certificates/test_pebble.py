@@ -65,6 +65,7 @@ async def failure_of(leader, name="shop.example.com"):
     return leader.certificate(name).failure
 
 
+@pytest.mark.integration
 async def test_name_is_ordered_once_it_reaches_the_swarm_and_its_certificate_verifies(leader, pebble):
     name = "later.example.com"
     await leader.change_cluster(lambda cluster: setattr(cluster.spec.acme, "email", "ann@example.com"))
@@ -87,6 +88,7 @@ async def test_name_is_ordered_once_it_reaches_the_swarm_and_its_certificate_ver
     assert pebble.orders == [name]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("step", ["/order-plz", "/chalZ/", "/finalize-order/", "/certZ/"])
 async def test_next_leader_resumes_the_order_whose_response_was_lost(leader, pebble, step):
     arrived, replaced = threading.Event(), threading.Event()
@@ -109,6 +111,7 @@ async def test_next_leader_resumes_the_order_whose_response_was_lost(leader, peb
     assert pebble.orders == ["shop.example.com"]
 
 
+@pytest.mark.integration
 async def test_failed_challenge_is_explained_in_the_authority_s_words(leader, pebble):
     pebble.point("shop.example.com", OTHER)
     await leader.change_cluster(lambda cluster: setattr(cluster.spec.acme, "skip_check", True))
@@ -136,6 +139,7 @@ async def test_rate_limit_is_kept_for_as_long_as_the_authority_says(leader, pebb
     assert not leader.view.cluster().acme_account.backoff_until.seconds
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("path", "response", "message"),
     [
@@ -176,6 +180,7 @@ async def test_wrong_setting_is_named(leader, field, value, message):
     assert message in (await failure_of(leader)).message
 
 
+@pytest.mark.integration
 async def test_authority_can_ask_for_an_early_renewal(leader, pebble, monkeypatch):
     windows = [{"start": "2020-01-01T00:00:00Z", "end": "2020-01-02T00:00:00Z"}]
     later = {"start": "2090-01-01T00:00:00Z", "end": "2090-01-02T00:00:00Z"}

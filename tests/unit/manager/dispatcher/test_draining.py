@@ -202,6 +202,7 @@ async def test_a_task_that_may_return_is_a_last_resort_and_drains_when_it_is_giv
         await until_stopped(own, task)
 
 
+@pytest.mark.integration
 async def test_a_slow_node_is_waited_for_again_when_it_has_caught_up(connect) -> None:
     store, a, b, service, task = _world()
     following = a_serving_task(service, a.id, slot=3)
@@ -225,6 +226,7 @@ async def test_a_slow_node_is_waited_for_again_when_it_has_caught_up(connect) ->
         await until_stopped(own, following)
 
 
+@pytest.mark.integration
 async def test_a_node_that_comes_late_has_the_whole_time_to_confirm(connect) -> None:
     store, a, b, _, task = _world()
     wait_seconds = 0.3

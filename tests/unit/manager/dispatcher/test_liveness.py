@@ -77,6 +77,7 @@ async def test_a_node_that_can_run_no_tasks_is_down_with_its_reason() -> None:
         await agent.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("nodes", "seconds"), [(999, 1.0), (3_000, 3.0), (9_000, 5.0)])
 async def test_nodes_of_a_large_swarm_send_heartbeats_less_often(nodes: int, seconds: float) -> None:
     cluster = a_cluster(spec=initial_spec(pb.SwarmInitRequest()))
@@ -107,6 +108,7 @@ async def test_agents_hear_of_another_heartbeat_period_in_the_middle_of_a_sessio
         await agent.close()
 
 
+@pytest.mark.integration
 async def test_a_broken_stream_alone_does_not_make_a_node_down() -> None:
     node = a_node()
     store = make_store(node)
@@ -158,6 +160,7 @@ async def test_a_node_that_returns_is_ready_again() -> None:
         await agent.close()
 
 
+@pytest.mark.integration
 async def test_a_new_leader_waits_for_nodes_before_it_calls_them_down() -> None:
     here, gone = a_node("here"), a_node("gone")
     store = make_store(here, gone)
@@ -171,6 +174,7 @@ async def test_a_new_leader_waits_for_nodes_before_it_calls_them_down() -> None:
         await agent.close()
 
 
+@pytest.mark.integration
 async def test_tasks_of_a_node_that_goes_down_are_absent_and_older_nodes_balance_without_them() -> None:
     watching, dying = a_node("watching"), a_node("dying")
     service = a_published_service()
@@ -316,6 +320,7 @@ def test_a_leader_waits_longer_for_most_nodes_only_if_it_has_heard_them_before(w
     assert run_virtually(wait) == pytest.approx(seconds, abs=0.01)
 
 
+@pytest.mark.integration
 async def test_every_leader_waits_for_a_node_that_has_announced_its_restart() -> None:
     restarting, silent = a_node("restarting"), a_node("silent")
     restarting.description.departure.restart_grace_ns = 3600 * 10**9

@@ -454,6 +454,7 @@ async def test_a_busy_agent_gets_what_it_has_missed_in_one_message() -> None:
         await agent.close()
 
 
+@pytest.mark.integration
 async def test_an_agent_that_confirms_nothing_still_hears_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmlet.manager.dispatcher.session.DELTAS_AHEAD_SECONDS", 0.05)
     serving, stuck = a_node("serving"), a_node("stuck")

@@ -178,6 +178,7 @@ async def test_an_agent_asks_a_manager_again_without_another_handshake():
     assert len(channels) == 1
 
 
+@pytest.mark.integration
 async def test_an_agent_gives_up_on_a_silent_manager_before_grpc_does():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"

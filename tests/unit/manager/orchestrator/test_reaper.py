@@ -65,6 +65,7 @@ def test_five_ended_tasks_of_a_slot_are_kept_and_they_are_the_newest() -> None:
         assert max(made) - min(made) < 200 * SECOND
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("limit", [1, 3])
 def test_the_clusters_task_history_limit_is_kept_to(limit: int) -> None:
     with Cluster(a_node(), a_crashing_service()) as cluster:

@@ -96,6 +96,7 @@ def a_node_with_gpu(name: str) -> pb.Node:
     return node
 
 
+@pytest.mark.integration
 @BOTH_ORDERS
 @pytest.mark.parametrize(
     "asks",
@@ -202,6 +203,7 @@ def test_an_image_that_comes_back_takes_down_no_more_than_the_parallelism(monkey
         assert cluster.images() == ["missing:2"] * 6
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("canaries", [0, 1])
 @pytest.mark.parametrize("then", ["stubborn:1", "stubborn:3"], ids=["back", "on"])
 @pytest.mark.parametrize("after", [1, 5, 8])

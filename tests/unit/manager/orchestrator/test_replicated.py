@@ -48,6 +48,7 @@ def test_a_task_carries_what_it_needs_of_its_service() -> None:
         assert task.endpoint.ports[0].published_port == 30000
 
 
+@pytest.mark.integration
 def test_replicas_are_spread_over_the_nodes() -> None:
     nodes = [a_node(f"n{i}") for i in range(5)]
     with Cluster(*nodes, a_service("web", replicas=100)) as cluster:

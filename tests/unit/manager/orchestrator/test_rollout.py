@@ -212,6 +212,7 @@ def test_a_failing_update_pauses_and_names_the_task(image: str) -> None:
         assert cluster.images().count("image:1") >= 4
 
 
+@pytest.mark.integration
 def test_a_paused_update_goes_no_further() -> None:
     with settled(a_web()) as cluster:
         cluster.update_service(image="crash")
@@ -570,6 +571,7 @@ def test_start_first_keeps_the_old_task_when_the_new_one_is_given_up() -> None:
         assert cluster.images() == ["image:1"] * 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("order", [pb.UPDATE_ORDER_STOP_FIRST, pb.UPDATE_ORDER_START_FIRST])
 def test_leaders_that_change_all_the_time_finish_an_update_all_the_same(
     order: pb.UpdateOrder.ValueType,

@@ -287,6 +287,7 @@ def test_a_single_replica_that_is_bound_to_its_node_stays_and_says_why(spec: Any
         assert reason in cluster.service().rebalance_result.reason
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(4))
 def test_any_mix_of_services_comes_to_rest_and_no_replica_moves_twice(seed: int) -> None:
     rng = random.Random(seed)

@@ -48,6 +48,7 @@ def claims(servers):
     return {claim.spec.name: claim.spec.hostname for claim in servers.cluster.view.volume_claims}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("changes", range(1, 10))
 def test_all_hosts_move_wherever_the_commands_are_interrupted(servers, docker, changes):
     for line in (IMPORT, MOVE + "1", MOVE + "2", MOVE + "3"):
@@ -82,6 +83,7 @@ def single(servers, docker, monkeypatch):
     return "swarm init --leave-docker-swarm root@10.0.0.3"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("changes", range(1, 13))
 def test_a_swarm_of_one_host_is_imported_by_init_wherever_that_is_interrupted(
     servers, docker, single, changes

@@ -149,6 +149,7 @@ ON_HOST1 = "deploy: {placement: {constraints: [node.hostname == host1]}}"
 PATH = "volumes: ['/srv/db:/0']"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("service", "old", "edit", "new"),
     [
@@ -263,6 +264,7 @@ def test_a_volume_is_held_until_docker_has_removed_its_tasks_containers(monkeypa
     assert bool(left) != bool(deleted)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("roles", "is_said"), [("manager worker worker", True), ("worker " * 3, False)])
 def test_the_last_move_says_if_the_swarm_has_two_managers(servers, docker, roles, is_said):
     succeed(servers, IMPORT)
@@ -272,6 +274,7 @@ def test_the_last_move_says_if_the_swarm_has_two_managers(servers, docker, roles
     assert ["has two managers" in each for each in outputs] == [False, False, is_said]
 
 
+@pytest.mark.integration
 def test_the_ways_to_an_intended_change_of_a_mount_keep_the_hold(servers, docker, tmp_path):
     add(docker, a_docker_service("s_db", "s_v"), "host1")
     for line in (IMPORT, MOVE + "1", MOVE + "2", MOVE + "3"):
@@ -295,6 +298,7 @@ def test_the_ways_to_an_intended_change_of_a_mount_keep_the_hold(servers, docker
     assert not servers.cluster.view.cluster().spec.labels
 
 
+@pytest.mark.integration
 def test_the_hold_follows_a_path_that_is_moved_to_another_host(servers, docker, tmp_path):
     add(docker, a_docker_service("s_db", "/srv/db"), "host1")
     for line in (IMPORT, MOVE + "1", MOVE + "2", MOVE + "3"):

@@ -114,6 +114,7 @@ def test_the_last_task_refuses_new_connections_once_leader_and_probes_agree_that
     assert seconds_until(only(absent()), lambda now: not used(now)) == pytest.approx(5.5, abs=0.6)
 
 
+@pytest.mark.integration
 def test_probes_that_are_wrong_for_good_take_the_only_task_out_just_once():
     node = Node(only(), silent=["there"])
 

@@ -306,6 +306,7 @@ async def test_echo_requests_are_answered_by_who_is_there_up_to_what_the_interfa
     assert list(found.refused) == [(local, 65_537)]
 
 
+@pytest.mark.integration
 async def test_names_are_resolved_and_failures_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
     port = free_port(socket.SOCK_DGRAM)
     monkeypatch.setattr(probes, "_DNS_PORT", port)

@@ -54,6 +54,7 @@ def reservation(tmp_path: Path) -> Iterator[Reservation]:
         yield made
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 @pytest.mark.parametrize(
     ("listening", "published"), [(LOCAL, LOCAL), (LOCAL, ""), ("0.0.0.0", LOCAL), (f"::ffff:{LOCAL}", "")]

@@ -1,5 +1,6 @@
 """Which chain counts the turns of each service."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ def make_chains():
     return RoundRobinChains(len, lambda size: f"map {size}", lambda chain: f"chain {chain.name}")
 
 
+@pytest.mark.integration
 @settings(derandomize=True, deadline=None)
 @given(st.lists(st.dictionaries(st.integers(0, 9), st.text("x", max_size=4)), max_size=8))
 def test_no_two_services_share_a_counter_and_no_rule_is_ever_replaced(steps):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as some
 from pyroute2.netlink.rtnl import RTM_NEWNEIGH
@@ -20,6 +21,8 @@ from swarmlet.network.overlay.compare import (
     neighbour_steps,
 )
 from swarmlet.network.overlay_spec import OverlayPeer
+
+pytestmark = pytest.mark.integration
 
 LINK = 3
 _DST, _MAC = 1, 2

@@ -9,6 +9,7 @@ from datetime import timedelta
 from ipaddress import IPv4Address
 from itertools import permutations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -87,6 +88,7 @@ def assert_readable(nodes: Sequence[Node]) -> None:
             assert reader.kernel.states.get((reader.own, state.spi)) == state
 
 
+@pytest.mark.integration
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_at_every_moment_everybody_reads_everybody_in_whatever_order_they_hear_of_keys(

@@ -172,6 +172,7 @@ async def test_a_defect_is_an_error_of_one_call(engine: Engine) -> None:
     assert await engine.call("NetworkDriver.Leave", {"EndpointID": "e1"}) == {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "body",
     [

@@ -54,6 +54,7 @@ async def test_connections_are_spread_over_the_endpoints(proxy: PortProxy) -> No
         await server.kill()
 
 
+@pytest.mark.integration
 async def test_an_unreachable_task_keeps_what_no_other_could_answer_in_its_place(proxy: PortProxy) -> None:
     port, may_answer = free_port(), asyncio.Event()
 
@@ -104,6 +105,7 @@ async def test_a_refused_endpoint_is_passed_over(proxy: PortProxy) -> None:
     await alive.kill()
 
 
+@pytest.mark.integration
 async def test_client_is_reset_when_nobody_comes(proxy: PortProxy, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxy_module, "ClientConnection", partial(ClientConnection, wait_seconds=0.1))
     port = free_port()
@@ -255,6 +257,7 @@ async def test_half_closed_connections_stay_half_closed(proxy: PortProxy) -> Non
     await server.kill()
 
 
+@pytest.mark.integration
 async def test_a_slow_reader_stops_the_sender(proxy: PortProxy) -> None:
     port = free_port()
     sent = 0

@@ -24,6 +24,7 @@ def cheap_keys() -> object:
         yield
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(state=st.binary(max_size=200), passphrase=st.none() | st.text(min_size=1))
 def test_what_was_saved_is_read(state: bytes, passphrase: str | None) -> None:
@@ -43,6 +44,7 @@ def test_a_passphrase_may_be_in_any_encoding() -> None:
     assert sealed.open(passphrase) == STATE
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("passphrase", [None, "secret"])
 @settings(deadline=None)
 @given(data=st.data())
@@ -54,6 +56,7 @@ def test_a_file_that_was_cut_short_is_refused(passphrase: str | None, data: st.D
         file_format.decode(content[:end], "file")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("passphrase", [None, "secret"])
 @settings(deadline=None)
 @given(data=st.data())

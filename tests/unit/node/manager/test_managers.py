@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import cast
 
+import pytest
+
 from swarmlet.api import pb
 from swarmlet.node.manager.membership import MembershipReconciler
 from swarmlet.raft.node import RaftNode
@@ -16,6 +18,7 @@ from tests.unit.raft.managers import eventually, managers
 MANAGER, WORKER = pb.NODE_ROLE_MANAGER, pb.NODE_ROLE_WORKER
 
 
+@pytest.mark.integration
 async def test_a_demoted_manager_keeps_its_vote_until_the_others_are_back(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()

@@ -55,6 +55,7 @@ def a_swarm(*, running: int = 2, update: pb.UpdateState.ValueType = pb.UPDATE_ST
     return web, *(a_task(web, slot) for slot in range(1, running + 1)), a_node("here", id="n1")
 
 
+@pytest.mark.integration
 @needs_promtool
 @pytest.mark.parametrize(
     ("objects", "told", "alerts"),

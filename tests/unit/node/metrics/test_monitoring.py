@@ -68,6 +68,7 @@ def test_alerts_are_about_metrics_that_there_are() -> None:
     assert set[str]().union(*(asked_for(rule["expr"]) for rule in RULES)) <= SERIES
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian's package prometheus)")
 @pytest.mark.parametrize(
     "words",

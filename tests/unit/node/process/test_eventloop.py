@@ -14,6 +14,8 @@ import pytest
 from swarmlet.node.process import eventloop
 from swarmlet.node.process.eventloop import short_collections
 
+pytestmark = pytest.mark.integration
+
 
 class Knot:
     """Refers to itself, so only the garbage collector finds it."""

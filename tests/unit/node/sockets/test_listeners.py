@@ -50,6 +50,7 @@ def response(client):
         return stream.read()
 
 
+@pytest.mark.integration
 def test_a_daemon_serves_the_sockets_of_systemd_and_says_there_why_it_has_failed(place):
     local, docker = place / "a.sock", place / "a-docker.sock"
     with ExitStack() as stack:

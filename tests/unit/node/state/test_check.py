@@ -83,6 +83,7 @@ def test_a_directory_in_use_or_of_somebody_else_is_left_alone(left: Left, tmp_pa
     assert not (tmp_path / "none").exists()
 
 
+@pytest.mark.integration
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.data())
 def test_any_flipped_bit_of_the_journal_is_found_and_stays(left: Left, data: st.DataObject) -> None:

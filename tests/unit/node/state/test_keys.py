@@ -327,6 +327,7 @@ def opened_with(state: StateDir, *unlock_keys: bytes) -> KeyStore:
     raise AssertionError("none of the keys opens the keystore")
 
 
+@pytest.mark.integration
 @settings(max_examples=40, deadline=None)
 @given(
     crash=st.integers(0, 40),

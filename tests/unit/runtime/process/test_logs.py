@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -173,6 +174,7 @@ def test_absurdly_long_lines_are_cut(tmp_path: Path) -> None:
     assert b"".join(r.data for r in records) == b"x" * (2 * LINE_BYTES_MAX + 5) + b"y"
 
 
+@pytest.mark.integration
 @given(st.lists(st.lists(st.binary(max_size=8).map(lambda b: b.replace(b"\n", b"")), max_size=4), max_size=6))
 def test_lines_come_out_as_they_were_written_however_they_are_read(bursts: list[list[bytes]]) -> None:
     import tempfile

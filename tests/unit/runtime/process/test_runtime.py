@@ -261,6 +261,7 @@ def descriptors_below(limit: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
+@pytest.mark.integration
 async def test_end_is_noticed_although_it_came_when_the_daemon_could_open_no_files(
     daemon: Daemon, tmp_path: Path
 ) -> None:
@@ -430,6 +431,7 @@ async def test_leftovers_of_a_predecessor_are_named_and_removed(daemon: Daemon) 
     assert [is_running(pid) for pid in pids] == [False, True]
 
 
+@pytest.mark.integration
 async def test_sixty_tasks_start_at_once(daemon: Daemon) -> None:
     runtime = daemon()
     tasks = [make_task(f"t{n}", "sleep", "611", slot=n) for n in range(60)]
@@ -591,6 +593,7 @@ async def test_running_task_that_turns_unhealthy_keeps_running_and_may_recover(d
     assert pid_of(controller) > 0
 
 
+@pytest.mark.integration
 async def test_task_that_is_told_twice_to_stop_gets_one_grace_period(daemon: Daemon) -> None:
     """As when it is already being stopped because it is unhealthy."""
     script = "trap 'echo told' TERM; echo ready; while :; do sleep 0.01; done"

@@ -35,6 +35,7 @@ def listed(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = web
 
 
+@pytest.mark.integration
 def test_create_prints_the_id_and_the_way_to_convergence(daemon: FakeDaemon) -> None:
     created = service()
     starting = tasks_in(pb.TASK_STATE_STARTING, (1, 2, 3))
@@ -61,6 +62,7 @@ def test_create_prints_the_id_and_the_way_to_convergence(daemon: FakeDaemon) -> 
     )
 
 
+@pytest.mark.integration
 def test_interrupted_wait_leaves_the_operation_going(daemon: FakeDaemon) -> None:
     daemon.watch = [seen(service(replicas=1), snapshot=True)]
     # A shell that starts the tests in the background has them ignore interrupts.
@@ -88,6 +90,7 @@ COMPLETING = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("module", "environment"),
     [("click", {}), ("swarmlet.client.client", {}), ("swarmlet.client.requests", COMPLETING)],
@@ -134,6 +137,7 @@ def test_a_daemon_that_is_lost_while_one_waits_is_told_as_that(daemon: FakeDaemo
     )
 
 
+@pytest.mark.integration
 def test_a_manager_that_has_lost_the_others_is_not_waited_for(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +153,7 @@ def test_a_manager_that_has_lost_the_others_is_not_waited_for(
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("flag", "waits"), [("-d=false", 1), ("-d=true", 0), ("-qd=true", 0), ("-qd=0", 1)])
 def test_short_switches_take_a_value_too(daemon: FakeDaemon, flag: str, waits: int) -> None:
     daemon.watch = [seen(service(replicas=0), snapshot=True)]
@@ -165,6 +170,7 @@ def test_detached_create_only_prints_the_id(daemon: FakeDaemon) -> None:
     assert daemon.asked(pb.WatchRequest) == []
 
 
+@pytest.mark.integration
 def test_quiet_create_waits_without_a_word(daemon: FakeDaemon) -> None:
     daemon.watch = [seen(service(replicas=1), task(1), snapshot=True)]
 
@@ -217,6 +223,7 @@ def test_update_starts_again_when_somebody_else_wrote_in_between(daemon: FakeDae
     assert len(daemon.asked(pb.GetServiceRequest)) == 2
 
 
+@pytest.mark.integration
 def test_scale_waits_for_what_it_changed_itself(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service(replicas=1, version=5)
     stale = seen(service(replicas=1, version=5), task(1), snapshot=True)
@@ -517,6 +524,7 @@ def test_pretty_inspect_is_laid_out_as_dockers(daemon: FakeDaemon) -> None:
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("words", [("service", "rollback"), ("service", "update", "--rollback")])
 def test_rollback_waits_with_as_many_words_as_are_wanted(daemon: FakeDaemon, words: tuple[str, ...]) -> None:
     daemon.services[SERVICE_ID] = service(replicas=1)

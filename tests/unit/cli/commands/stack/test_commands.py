@@ -198,6 +198,7 @@ def test_an_interrupted_deploy_names_what_it_has_not_deployed(
     )
 
 
+@pytest.mark.integration
 def test_a_service_that_hangs_hides_none_of_the_others(cluster: Cluster) -> None:
     services = "\n".join(f"  {name}: {{image: 'x:1'}}" for name in "abcd")
     cluster.stuck.update(("shop_a", "shop_d"))
@@ -310,6 +311,7 @@ def test_an_image_that_is_the_same_keeps_its_digest_unless_it_is_always_looked_u
     assert (task.container_spec.image, task.force_update) == (pinned, 1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_here", [True, False])
 def test_images_are_pinned_and_stay_so_while_the_registry_is_away(cluster: Cluster, is_here: bool) -> None:
     if is_here:
@@ -335,6 +337,7 @@ def test_images_are_pinned_and_stay_so_while_the_registry_is_away(cluster: Clust
     assert cluster.service("shop_web") == pinned
 
 
+@pytest.mark.integration
 def test_a_deploy_goes_back_to_the_files_image_also_while_the_registry_is_away(cluster: Cluster) -> None:
     cluster.runtime = "docker"
     with answering(lambda _path, _request: (404, {}, b"")) as registry:
@@ -349,6 +352,7 @@ def test_a_deploy_goes_back_to_the_files_image_also_while_the_registry_is_away(c
     assert "keeps its image" not in output
 
 
+@pytest.mark.integration
 def test_services_that_keep_their_images_for_the_same_reason_are_told_together(cluster: Cluster) -> None:
     cluster.runtime = "docker"
     with answering(lambda _path, _request: (200, {}, b'{"manifests": []}')) as registry:
@@ -423,6 +427,7 @@ def test_a_removed_stack_leaves_nothing(cluster: Cluster) -> None:
     assert cluster.run("stack", "rm", "shop").stderr == "Nothing found in stack: shop\n"
 
 
+@pytest.mark.integration
 def test_nothing_is_deployed_beside_what_is_still_ending(cluster: Cluster) -> None:
     stack = """
 services: {db: {image: 'db:1', networks: [proxy], volumes: ['data:/data']}}
@@ -450,6 +455,7 @@ volumes: {data: {}}
     assert len(cluster.view.tasks) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("command", "said"),
     [
@@ -475,6 +481,7 @@ def test_a_wait_for_former_tasks_may_be_interrupted(
     assert f"To finish, run: swarmlet -H {cluster.socket} stack {' '.join(command)} shop\n" in result.stderr
 
 
+@pytest.mark.integration
 def test_a_quiet_deploy_waits_for_former_tasks_without_a_word(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -525,6 +532,7 @@ def test_a_node_that_is_down_keeps_no_more_than_the_networks_of_its_tasks(cluste
     )
 
 
+@pytest.mark.integration
 def test_a_node_that_goes_down_during_a_removal_is_told_above_the_countdown(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,8 @@ from swarmlet.registry import credentials
 from tests.unit.cli.commands.stack.test_commands import deploy
 from tests.unit.registry.memory_registry import answering
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def registry(cluster, tmp_path, monkeypatch):

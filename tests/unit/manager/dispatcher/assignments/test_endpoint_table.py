@@ -56,6 +56,7 @@ class Reader:
             self.known[change.service_id] = changed_entry(self.known[change.service_id], change)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(10))
 async def test_news_come_to_the_same_as_the_whole_table(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint_table, "CHANGES_MAX", 4)

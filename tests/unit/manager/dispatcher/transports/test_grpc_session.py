@@ -119,6 +119,7 @@ async def test_an_unknown_node_is_told_so(tmp_path: Path) -> None:
                 await running
 
 
+@pytest.mark.integration
 async def test_logs_reach_a_manager_that_is_too_busy_for_their_first_connection() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

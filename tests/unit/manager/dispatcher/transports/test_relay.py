@@ -337,6 +337,7 @@ def test_a_manager_that_stood_still_does_not_think_that_the_other_is_gone(side: 
     assert run_virtually(stand_still) == [False, True]
 
 
+@pytest.mark.integration
 async def test_neither_nodes_nor_the_leader_seem_silent_while_it_has_much_to_compute() -> None:
     store = make_store(NODE)
     first = pb.AgentMessage(hello=pb.Hello()).SerializeToString()
@@ -364,6 +365,7 @@ async def test_neither_nodes_nor_the_leader_seem_silent_while_it_has_much_to_com
     assert responses == 10
 
 
+@pytest.mark.integration
 async def test_a_link_that_fails_in_an_unknown_way_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "LEADER_SECONDS", 1.0)
     dialled: list[str] = []
@@ -416,6 +418,7 @@ async def test_a_link_that_is_not_accepted_is_tried_again(
     assert len(refused) == 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "said",
     [

@@ -143,6 +143,7 @@ async def test_engine_in_trouble_is_told_with_its_words(engine: MockEngine) -> N
         await agreed_version(engine.url)
 
 
+@pytest.mark.integration
 async def test_slow_answer_is_not_called_a_dead_engine(
     engine: MockEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -236,6 +237,7 @@ async def test_engine_that_dies_during_a_pull_is_told_as_that(
         await runtime.engine.pull("registry/large:1", b"")
 
 
+@pytest.mark.integration
 async def test_a_pull_may_take_long_but_not_stall(
     engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +262,7 @@ async def test_a_pull_may_take_long_but_not_stall(
     assert len(output) == 4
 
 
+@pytest.mark.integration
 async def test_newer_image_is_awaited_while_it_is_coming_but_not_when_it_stalls(
     engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,6 +300,7 @@ async def test_refusal_of_a_registry_is_told_in_the_middle_of_a_pull(
         await runtime.engine.pull("registry/large:1", b"")
 
 
+@pytest.mark.integration
 async def test_creation_and_disk_usage_may_take_longer_than_other_calls(
     engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -396,6 +400,7 @@ async def test_container_that_the_engine_could_not_describe_is_looked_at_again(
     await asyncio.wait_for(container.gone.wait(), 10)
 
 
+@pytest.mark.integration
 async def test_task_that_is_told_twice_to_stop_gets_one_grace_period(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
