@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import os
 import sys
 from pathlib import Path
@@ -38,8 +39,7 @@ def root(release: str = "") -> Path | None:
         fcntl.flock(lock, fcntl.LOCK_SH)
     if not directory.exists():
         raise FailedPrecondition(f"there is no {directory}; `tools/debian_root.sh {directory.name}` makes it")
-    # The first call installs packages, which may take longer than a test allows for `lab up`.
-    rootfs.prepare(directory)
+    _prepare(directory)
     return directory
 
 
@@ -57,6 +57,13 @@ def is_machine(release: str = "") -> bool:
 def python() -> str:
     """Returns the Python that has Swarmlet and its dependencies on hosts of the default root."""
     return sys.executable if is_machine() else f"{hostroot.INSTALLATION}/bin/python"
+
+
+@functools.cache
+def _prepare(directory: Path) -> None:
+    """The first time, this installs and compiles packages, which takes longer than a test gives `lab up`."""
+    rootfs.prepare(directory)
+    rootfs.compile_package(directory)
 
 
 def _directory(release: str) -> Path | None:

@@ -300,6 +300,7 @@ async def up(
     )
     if root is not None:
         await asyncio.to_thread(rootfs.prepare, root)
+        await asyncio.to_thread(rootfs.compile_package, root)
     lab = Lab(layout)
     with creating(layout):
         await lab.form_swarm()

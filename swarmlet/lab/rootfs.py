@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import swarmlet
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.install.wheels import dependencies
 from swarmlet.lab import hostroot
@@ -77,6 +78,14 @@ def prepare(directory: Path) -> Root:
     except OSError as error:
         raise FailedPrecondition(f"cannot make a Python environment for hosts: {error}") from error
     return Root(directory, environment)
+
+
+def compile_package(directory: Path) -> None:
+    """Caches the bytecode of this package for the root's Python, if the package is writable.
+
+    A host keeps its changes to itself, so otherwise each would compile the package again.
+    """
+    _run(directory, ["/usr/bin/python3", "-m", "compileall", "-q", str(Path(swarmlet.__file__).parent)])
 
 
 def _has(directory: Path, program: str) -> bool:
