@@ -12,9 +12,11 @@ import pytest
 import structlog
 
 from tests import lab_logs
-from tests.data_stories import DATA_STORIES
+
+pytest_plugins = ["tests.scheduling"]
 
 UNIT = Path(__file__).with_name("unit")
+QUICK_STORY = Path(__file__).with_name("e2e") / "test_story.py"
 SIMULATION = Path(__file__).with_name("sim")
 SIMULATION_TIMEOUT_SECONDS = 900
 """Beside labs of many processes its share of a processor can be very small. A timeout ends whatever runs at
@@ -50,6 +52,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # For daemons outside of labs too: a route must never lead to a public authority, or to a lookup of its name.
 os.environ["SWARMLET_ACME_DIRECTORY"] = "none"
+# aiohttp would parse this bundle at every start of a daemon. OpenSSL still has its directory of certificates.
+os.environ["SSL_CERT_FILE"] = os.devnull
 # The user's current context may be a real swarm.
 os.environ["SWARMLET_CONFIG"] = os.devnull
 os.environ.pop("SWARMLET_CONTEXT", None)
@@ -63,7 +67,14 @@ structlog.configure(
 )
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--without-quick-tier", action="store_true", help="leave out what tools/check.sh runs")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.option.without_quick_tier:
+        config.hook.pytest_deselected(items=list(filter(_is_quick, items)))
+        items[:] = [item for item in items if not _is_quick(item)]
     unasked = [name for name in ON_DEMAND if name not in config.option.markexpr]
     for item in items:
         for name in unasked:
@@ -77,14 +88,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # hundreds of examples: ordinary ones beside them cover the same.
         if not _is_covering(item.path) or hasattr(getattr(item, "obj", None), "hypothesis"):
             item.add_marker("no_cover")
-    items.sort(key=_start_order)
     gc.freeze()
 
 
-def _start_order(item: pytest.Item) -> int:
-    """Long stories come first, so that none of them runs alone at the end. All else keeps its order."""
-    places = (place for place, path in enumerate(DATA_STORIES) if item.nodeid.startswith(path))
-    return next(places, len(DATA_STORIES))
+def _is_quick(item: pytest.Item) -> bool:
+    is_unit = item.path.is_relative_to(UNIT)
+    return item.path == QUICK_STORY or (is_unit and not item.get_closest_marker("integration"))
 
 
 @functools.cache

@@ -1,6 +1,6 @@
 """The stories that guard data on real engines, and run at every change.
 
-They are long, so their files start first. `tools/check_suites.py` fails a run of CI that skipped one.
+`tools/check_suites.py` fails a run of CI that skipped one.
 """
 
 DATA_STORIES = (
@@ -9,4 +9,4 @@ DATA_STORIES = (
     "tests/twin",
     "tests/deploy/test_migration.py",
 )
-"""Files or directories, the longest first. Tests in them that are marked `slow` do not count."""
+"""Files or directories. Tests in them that are marked `slow` do not count."""

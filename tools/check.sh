@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # Checks a change. Run it from anywhere, as any user; tests that need root or a Docker Engine skip and say so.
 #
-#   tools/check.sh               generated code, style, types, layers, unit tests, and one story with real daemons
+#   tools/check.sh               the quick tier: generated code, style, types, layers, the unit tests without
+#                                the marker `integration`, and one scenario with real daemons
 #   tools/check.sh --first       the same
 #   tools/check.sh --rest        all other default tests; with names after it, such as `network`, those suites
 #   tools/check.sh --all         both, with coverage, and every on-demand suite: as root, after `.ci/run --all`
 #   tools/check.sh ARGUMENT...   pytest with these arguments, and nothing else
 #
-#   PYTHON=...       the interpreter of the environment to use (default: .venv/bin/python)
-#   CHECK_JOBS=...   how many files of tests run side by side (default: processors + 2)
-#   CHECK_COVERAGE=1 fail if the unit tests cover too little of the core packages
-#   CHECK_REPORT=... where --rest keeps its JUnit report
-#   CHECK_SUITES=1   fail if a suite runs no test or a story on data is skipped: for fully equipped machines
+#   PYTHON=...        the interpreter of the environment to use (default: .venv/bin/python)
+#   CHECK_JOBS=...    how many files of tests run side by side (default: processors + 1)
+#   CHECK_COVERAGE=1  run all unit tests, and fail if they cover too little of the core packages
+#   CHECK_REPORTS=... a directory in which to keep the JUnit reports
+#   CHECK_SUITES=1    fail if a suite runs no test or a story on data is skipped: for fully equipped machines
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -22,7 +23,7 @@ if [ ! -x "$python" ]; then
 fi
 bin=$(dirname "$python")
 lint_imports=()
-jobs=${CHECK_JOBS:-$(($(nproc) + 2))}
+jobs=${CHECK_JOBS:-$(($(nproc) + 1))}
 scratch=$(mktemp -d /tmp/swarmlet-check.XXXXXX)
 trap 'rm -rf "$scratch"' EXIT
 
@@ -54,7 +55,7 @@ fi
 
 step() { printf '== %s\n' "$*"; }
 
-# Each of these keeps one processor busy, so they run side by side; what they say is shown in order.
+# These run side by side; what they say is shown in order.
 names=() running=()
 beside() {
   "${@:2}" >"$scratch/$1.log" 2>&1 &
@@ -76,10 +77,37 @@ finish() {
   return "$failed"
 }
 
-# Tests of real daemons mostly wait; by file, because those of one share what they start. The long
-# stories of tests/data_stories.py come first, and the others in the order of their names.
-by_file=(--dist loadfile --no-loadscope-reorder)
+# Makes $reports an empty directory for the JUnit reports of a tier.
+begin_reports() {
+  reports=${CHECK_REPORTS:-$scratch}/$1
+  mkdir -p "$reports"
+  rm -f "$reports"/*.xml
+}
+
+summarize() {
+  step "the slowest files"
+  "$python" -m tools.durations "$reports"/*.xml
+}
+
+# See tests/scheduling.py.
+by_file=(--dist loadgroup --no-loadscope-reorder)
 story=tests/e2e/test_story.py
+
+# Each process gets files of its own. With xdist, every worker would compile and import all of them.
+start_quick_tests() {
+  local shard files
+  for ((shard = 1; shard <= jobs; shard++)); do
+    mapfile -t files < <(find tests/unit -name 'test_*.py' | LC_ALL=C sort | sed -n "$shard~${jobs}p")
+    beside "unit tests $shard of $jobs" "${pytest[@]}" -q -m 'not integration' \
+      --basetemp="$scratch/$shard" --junitxml="$reports/$shard.xml" "${files[@]}"
+  done
+}
+
+start_covered_tests() {
+  beside "unit tests" "${pytest[@]}" -q -n "$jobs" "${by_file[@]}" --junitxml="$reports/unit.xml" \
+    tests/unit tests/sim/stories/services/test_rollout_scenarios.py --cov-report= \
+    --cov=swarmlet.{api,rules,convergence,databases,restic,util,store,manager,raft,ca,agent,network}
+}
 
 first() {
   step "generated code is current"
@@ -99,13 +127,15 @@ first() {
   step "no parallel assignment in code that decides over data"
   "$python" tools/check_statements.py
 
-  local covered=()
-  [ -z "${CHECK_COVERAGE:-}" ] ||
-    covered=(tests/sim/stories/services/test_rollout_scenarios.py --cov-report= --cov=swarmlet.{api,rules,convergence,databases,restic,util,store,manager,raft,ca,agent,network})
+  begin_reports first
   beside mypy "$bin/mypy"
   beside layers "$bin/lint-imports" "${lint_imports[@]}"
-  beside tests "${pytest[@]}" -q -n "$((jobs > 3 ? jobs - 1 : jobs))" "${by_file[@]}" "$story" tests/unit "${covered[@]}"
-  finish
+  if [ -n "${CHECK_COVERAGE:-}" ]; then start_covered_tests; else start_quick_tests; fi
+  beside "an update and a failover with real daemons" "${pytest[@]}" -q --junitxml="$reports/story.xml" "$story"
+  local status=0
+  finish || status=$?
+  summarize
+  [ "$status" = 0 ] || exit "$status"
 
   [ -n "${CHECK_COVERAGE:-}" ] || return 0
   # Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
@@ -117,6 +147,10 @@ first() {
 }
 
 lint_deployment() {
+  if [ ! -x "$bin/ansible-lint" ]; then
+    echo "not installed: ansible-lint; run \`$bin/pip install -c requirements.lock -e '.[dev,ci]'\`" >&2
+    exit 1
+  fi
   # It looks for Ansible's other commands in PATH, and repeats the warnings of what Ansible imports.
   beside ansible env -C ansible PATH="$(cd "$bin" && pwd):$PATH" PYTHONWARNINGS=ignore \
     ansible-lint -q --offline --profile production
@@ -130,20 +164,37 @@ lint_deployment() {
 }
 
 rest() {
-  case " ${suites[*]:-deploy} " in
-    *' deploy '*) lint_deployment ;;
-  esac
+  local all suite computing=() waiting=()
+  read -ra all < <("$python" -c 'from tools.check_suites import expected_suites; print(*sorted(expected_suites()))')
+  [ "${#suites[@]}" = 0 ] || all=("${suites[@]}")
+  for suite in "${all[@]}"; do
+    case $suite in
+      fuzz | sim) computing+=("tests/$suite") ;;
+      unit) mapfile -tO "${#waiting[@]}" waiting < <(grep -rl --include='test_*.py' mark.integration tests/unit) ;;
+      *) waiting+=("tests/$suite") ;;
+    esac
+    [ "$suite" != deploy ] || lint_deployment
+  done
 
-  step "other tests"
+  begin_reports rest
+  # Tests on a virtual clock take the time that the labs leave. Labs are cheaper when they are not kept
+  # waiting, because their idle daemons need processors too.
+  [ "${#computing[@]}" = 0 ] ||
+    beside "${computing[*]//tests\//}" nice -n 10 "${pytest[@]}" -q -n "$(nproc)" "${by_file[@]}" \
+      --junitxml="$reports/computing.xml" "${computing[@]}"
   local status=0
-  "${pytest[@]}" -n "$jobs" "${by_file[@]}" --ignore tests/unit --ignore "$story" "${suites[@]/#/tests/}" \
-    --junitxml="${CHECK_REPORT:-$scratch/report.xml}" --durations=25 || status=$?
-  finish
+  if [ "${#waiting[@]}" != 0 ]; then
+    step "other tests"
+    "${pytest[@]}" -n "$jobs" "${by_file[@]}" --without-quick-tier --junitxml="$reports/waiting.xml" \
+      "${waiting[@]}" || status=$?
+  fi
+  finish || status=$?
+  summarize
   [ "$status" = 0 ] || exit "$status"
 
   if [ -n "${CHECK_SUITES:-}" ]; then
     step "every suite and every story on data ran"
-    "$python" -m tools.check_suites "${CHECK_REPORT:-$scratch/report.xml}" "${suites[@]}"
+    "$python" -m tools.check_suites "$reports" "${suites[@]}"
   fi
 }
 

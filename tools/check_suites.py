@@ -1,8 +1,8 @@
 """Fails if a suite that CI is meant to run passed no test, or a story on data was skipped.
 
-    python -m tools.check_suites REPORT [SUITE...]
+    python -m tools.check_suites REPORTS [SUITE...]
 
-REPORT is pytest's JUnit report of these suites, by default of all.
+REPORTS is a directory with pytest's JUnit reports of these suites, by default of all.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from tests.data_stories import DATA_STORIES
+from tools.durations import cases_in
 
 TESTS = Path(__file__).resolve().parent.parent / "tests"
-ELSEWHERE = frozenset({"unit", "vagrant", "vm", "vms"})
-"""The README's test command runs the first, and the others run only on demand."""
+ELSEWHERE = frozenset({"vagrant", "vm", "vms"})
+"""These run only on demand."""
 ON_DEMAND = "only with -m "
 """How `tests/conftest.py` begins the reason for a test that nobody asked for."""
 
@@ -27,8 +28,8 @@ def expected_suites(tests: Path = TESTS) -> set[str]:
     return {path.parts[0] for path in files} - ELSEWHERE
 
 
-def main(report: Path, suites: Sequence[str] = ()) -> int:
-    cases = list(ElementTree.parse(report).iter("testcase"))
+def main(reports: Path, suites: Sequence[str] = ()) -> int:
+    cases = cases_in(reports.glob("*.xml"))
     problems = list(_problems(cases, suites or sorted(expected_suites())))
     for problem in problems:
         sys.stderr.write(f"{problem}\n")

@@ -97,7 +97,7 @@ def parts_of(suite: str) -> list[Part]:
 
 
 def content_id() -> str:
-    """Returns git's id of the checkout's files, with uncommitted changes. It stays if only history changes."""
+    """Returns git's id of the checkout's files, with uncommitted changes."""
     with tempfile.TemporaryDirectory() as scratch:
         environment = os.environ | {"GIT_INDEX_FILE": f"{scratch}/index"}
         git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
@@ -109,7 +109,9 @@ def content_id() -> str:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="tools/on_demand.sh", description=__doc__)
-    parser.add_argument("suites", nargs="*", metavar="SUITE", help=f"{', '.join(SUITES)}; default: all but longrun")
+    parser.add_argument(
+        "suites", nargs="*", metavar="SUITE", help=f"{', '.join(SUITES)}; default: all but longrun"
+    )
     parser.add_argument("--only", default="", metavar="TEXT", help="only parts with this in their names")
     parser.add_argument("--list", action="store_true", help="show the parts and which have passed")
     parser.add_argument("--again", action="store_true", help="forget what has passed")

@@ -14,7 +14,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  style-types-unit:
+  quick-tier:
     uses: ./.github/workflows/job.yml
     with:
       command: bash .ci/run --first
@@ -28,7 +28,7 @@ jobs:
           - deploy
           - e2e torture
           - examples
-          - fuzz sim
+          - fuzz sim unit
           - ipvs
           - network
           - twin

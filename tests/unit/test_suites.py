@@ -2,11 +2,14 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 import yaml
 
 from tests.data_stories import DATA_STORIES
+from tests.scheduling import sort_longest_first
+from tools import durations
 from tools.check_suites import TESTS, expected_suites, main
 
 STORY = "tests/network/test_data_safety.py"
@@ -18,13 +21,13 @@ def a_case(path, outcome=""):
 
 
 def a_report(directory, *cases, without=()):
-    """With these cases, and one that passed in each suite and each story."""
+    """Returns a directory with a report of these cases, and of one that passed per suite and story."""
     paths = {*(f"tests/{suite}" for suite in expected_suites()), *DATA_STORIES} - set(without)
     report = directory / "report.xml"
     report.write_text(
         f"<testsuites><testsuite>{''.join([*map(a_case, paths), *cases])}</testsuite></testsuites>"
     )
-    return report
+    return directory
 
 
 def test_a_run_in_which_every_suite_passed_a_test_is_accepted(tmp_path):
@@ -71,6 +74,7 @@ def test_every_suite_has_a_job_in_the_workflow():
     assert expected_suites() <= set(" ".join(jobs).split())
 
 
+@pytest.mark.integration
 def test_some_tests_of_ipvs_are_selected_by_default():
     listing = subprocess.run(
         [
@@ -92,3 +96,28 @@ def test_some_tests_of_ipvs_are_selected_by_default():
     )
 
     assert listing.returncode == 0, listing.stdout
+
+
+def test_a_run_ends_with_its_slowest_files_and_its_totals(tmp_path, capsys):
+    cases = [
+        '<testcase classname="tests.e2e.test_quick" time="1"><skipped/></testcase>',
+        '<testcase classname="tests.e2e.test_slow" time="20"/>',
+        '<testcase classname="tests.e2e.test_slow.TestMore" time="10"><failure/></testcase>',
+    ]
+    (report := tmp_path / "report.xml").write_text(f"<testsuite>{''.join(cases)}</testsuite>")
+
+    durations.main([str(report)])
+
+    assert capsys.readouterr().out.splitlines() == [
+        "    30 s  tests/e2e/test_slow.py",
+        "     1 s  tests/e2e/test_quick.py",
+        "1 passed, 1 failed, 1 skipped",
+    ]
+
+
+def test_the_longest_groups_and_files_start_first_and_keep_the_order_of_their_tests():
+    items = [SimpleNamespace(nodeid=name) for name in ("new::a", "x::b", "x::a", "long::a", "y::a")]
+
+    sort_longest_first(items, {"x": "lab", "y": "lab"}, {"long": 50, "x": 30, "y": 30})
+
+    assert [item.nodeid for item in items] == ["x::b", "x::a", "y::a", "long::a", "new::a"]
