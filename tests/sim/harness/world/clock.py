@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import itertools
-import selectors
+from asyncio import base_events
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 from unittest import mock
@@ -27,22 +28,92 @@ class NumberedTask(asyncio.Task[Any]):
         return self._number
 
 
-def number_tasks(loop: asyncio.AbstractEventLoop) -> None:
-    numbers = itertools.count()
-    loop.set_task_factory(lambda of, main, **options: NumberedTask(next(numbers), main, loop=of, **options))
+class LeanLoop(asyncio.BaseEventLoop):
+    """asyncio's loop without files and debug checks, which took a third of a simulation's time.
+
+    It runs the same callbacks in the same order.
+    """
+
+    get_debug = bool
+    """asyncio calls this for every handle and future; `bool()` is False, and needs no frame."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        numbers = itertools.count()
+        self.set_task_factory(
+            lambda of, main, **options: NumberedTask(next(numbers), main, loop=of, **options)
+        )
+
+    def call_soon(self, callback, *args, context=None):
+        if self._closed:
+            raise RuntimeError("Event loop is closed")
+        handle = asyncio.Handle(callback, args, self, context)
+        self._ready.append(handle)
+        self._wake()
+        return handle
+
+    def call_at(self, when, callback, *args, context=None):
+        if self._closed:
+            raise RuntimeError("Event loop is closed")
+        timer = _Timer(when, callback, args, self, context)
+        heapq.heappush(self._scheduled, timer)
+        timer._scheduled = True
+        self._wake()
+        return timer
+
+    def _wake(self) -> None:
+        """Called when there is something new to run."""
+
+    def _write_to_self(self) -> None:
+        self._wake()
+
+    def _wait(self) -> None:
+        """Called before each round, in the place of the selector."""
+
+    def _run_once(self) -> None:
+        scheduled, ready = self._scheduled, self._ready
+        if self._timer_cancelled_count:
+            self._drop_cancelled_timers()
+        self._wait()
+        end = self.time() + self._clock_resolution
+        while scheduled and scheduled[0]._when < end:
+            timer = heapq.heappop(scheduled)
+            timer._scheduled = False
+            ready.append(timer)
+        for _ in range(len(ready)):
+            handle = ready.popleft()
+            if not handle._cancelled:
+                handle._run()
+
+    def _drop_cancelled_timers(self) -> None:
+        scheduled = self._scheduled
+        is_large = len(scheduled) > base_events._MIN_SCHEDULED_TIMER_HANDLES
+        if is_large and self._timer_cancelled_count > len(scheduled) / 2:
+            scheduled[:] = [timer for timer in scheduled if not timer._cancelled]
+            heapq.heapify(scheduled)
+            self._timer_cancelled_count = 0
+        while scheduled and scheduled[0]._cancelled:
+            self._timer_cancelled_count -= 1
+            heapq.heappop(scheduled)._scheduled = False
+
+
+class _Timer(asyncio.TimerHandle):
+    __slots__ = ()
+
+    def __lt__(self, other):
+        return self._when < other._when
 
 
 class NothingLeft(Exception):
     """Every task waits for something that nobody will do."""
 
 
-class VirtualLoop(asyncio.SelectorEventLoop):
+class VirtualLoop(LeanLoop):
     """No real time passes in it. Only for programs without sockets and processes."""
 
     def __init__(self) -> None:
         self._now = 1000.0
-        super().__init__(_JumpingSelector(self._advance))
-        number_tasks(self)
+        super().__init__()
 
     def time(self) -> float:
         return self._now
@@ -59,22 +130,20 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Time passes in which nothing runs here: what was due meanwhile comes late."""
         self._now += seconds
 
+    def _wait(self) -> None:
+        if self._ready or self._stopping:
+            self._advance(0)
+        elif self._scheduled:
+            seconds = max(0, self._scheduled[0]._when - self.time())
+            self._advance(min(seconds, base_events.MAXIMUM_SELECT_TIMEOUT))
+        else:
+            self._advance(None)
+
     def _advance(self, seconds: float | None) -> None:
         if seconds is None:
             raise NothingLeft
         # Time passes while code runs: loops that end by the clock must end.
         self._now += seconds + STEP_SECONDS
-
-
-class _JumpingSelector(selectors.SelectSelector):
-    def __init__(self, advance: Callable[[float | None], None]) -> None:
-        super().__init__()
-        self._advance = advance
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        # Nothing real is waited for, so nothing real is asked.
-        self._advance(timeout)
-        return []
 
 
 def run_virtually(main: Callable[[], Coroutine[Any, Any, R]]) -> R:

@@ -16,49 +16,33 @@ from asyncio import events
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from tests.sim.harness.world.clock import number_tasks
+from tests.sim.harness.world.clock import LeanLoop
 
 THREAD_SECONDS_MAX = 0.02
 CLEANUP_ROUNDS_MAX = 200
 
 
-class _Nothing:
-    """A selector without files."""
-
-    def select(self, timeout: float | None) -> list[Any]:
-        return []
-
-
-class ProcessLoop(asyncio.BaseEventLoop):
+class ProcessLoop(LeanLoop):
     """Runs when the world's loop calls it, and asks to be called when it has something to run."""
 
     def __init__(self, world: asyncio.AbstractEventLoop, rng: random.Random) -> None:
         super().__init__()
-        self._selector = _Nothing()
         self._world = world
+        self.time = world.time  # type: ignore[method-assign]
+        self._hooks = (self._asyncgen_firstiter_hook, self._asyncgen_finalizer_hook)  # type: ignore[attr-defined]
         self._rng = rng
         self._call: asyncio.Handle | None = None
         self._call_at = 0.0
         self._is_stepping = False
-        number_tasks(self)
         self._made: weakref.WeakSet[asyncio.Task[Any]] = weakref.WeakSet()
         """asyncio only knows the tasks of all loops together, which are many in a large cluster."""
         self.frozen = False
         self.slow_seconds = 0.0
         """How long the process waits at most each time for its turn on the processor."""
 
-    def time(self) -> float:
-        return self._world.time()
-
-    def call_soon(self, *args: Any, **kwargs: Any) -> asyncio.Handle:  # type: ignore[override]
-        handle = super().call_soon(*args, **kwargs)
-        self._send_request()
-        return handle
-
-    def call_at(self, *args: Any, **kwargs: Any) -> asyncio.TimerHandle:  # type: ignore[override]
-        handle = super().call_at(*args, **kwargs)
-        self._send_request()
-        return handle
+    def _wake(self) -> None:
+        if not self._is_stepping:
+            self._send_request()
 
     def create_task(self, *args: Any, **kwargs: Any) -> asyncio.Task[Any]:  # type: ignore[override]
         task = super().create_task(*args, **kwargs)
@@ -116,10 +100,7 @@ class ProcessLoop(asyncio.BaseEventLoop):
             return
         world, hooks = events._get_running_loop(), sys.get_asyncgen_hooks()
         events._set_running_loop(self)
-        sys.set_asyncgen_hooks(
-            firstiter=self._asyncgen_firstiter_hook,  # type: ignore[attr-defined]
-            finalizer=self._asyncgen_finalizer_hook,  # type: ignore[attr-defined]
-        )
+        sys.set_asyncgen_hooks(*self._hooks)
         self._is_stepping = True
         try:
             self._run_once()  # type: ignore[attr-defined]
@@ -141,12 +122,6 @@ class ProcessLoop(asyncio.BaseEventLoop):
             self.step()
         self.frozen = True
         self.close()
-
-    def _process_events(self, event_list: list[Any]) -> None:
-        pass
-
-    def _write_to_self(self) -> None:
-        self._send_request()
 
 
 class Process:
