@@ -266,6 +266,9 @@ class SimulatedController:
         await task.ended.wait()
         raise_for_exit(task.exit_code)
 
+    async def confirm_health(self, listens: asyncio.Event) -> None:
+        return
+
     async def until_unhealthy(self) -> str:
         task = self._existing()
         while not task.health_error:

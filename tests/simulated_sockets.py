@@ -15,6 +15,11 @@ class SimulatedSockets:
         self.ports = set()
         self.loopback_ports = set()
         self.called = set()
+        """The addresses, with ports, to which the task has connected."""
+        self.refusing = set()
+        """Those at which it keeps being refused."""
+        self.failures = 0
+        self.watches_refusals = False
         self.accepts = True
         self.probes = []
         self.queue = []
@@ -39,14 +44,25 @@ class SimulatedSockets:
     def is_queued(self, probe):
         return not self.accepts and probe in self.queue
 
+    def finish(self, probe):
+        return self.accepts
+
     async def queued(self, listener):
         return set(self.queue)
 
-    def connection_count(self):
-        return len(self.called)
+    def connection_counts(self):
+        self.failures += len(self.refusing)
+        return len(self.called) + self.failures, self.failures
 
-    async def called_ports(self):
-        return self.called
+    async def called_addresses(self):
+        return set(self.called)
+
+    async def refused_addresses(self):
+        was_watching, self.watches_refusals = self.watches_refusals, True
+        return set(self.refusing) if was_watching else set()
+
+    def ignore_refusals(self):
+        self.watches_refusals = False
 
 
 def simulate_sockets(monkeypatch, sockets_of):

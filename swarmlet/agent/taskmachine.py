@@ -25,11 +25,12 @@ from datetime import datetime
 import structlog
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from swarmlet.agent.ports.calls import Services
 from swarmlet.agent.ports.watcher import PortWatcher
 from swarmlet.api import pb, taskstate
 from swarmlet.api.pb import TaskState
 from swarmlet.network.table import ServiceProxy
-from swarmlet.rules.closed_ports import describe_closed
+from swarmlet.rules.closed_ports import describe_closed, describe_fatal_probe
 from swarmlet.rules.readiness import route_timeout_seconds, routed_ports
 from swarmlet.rules.stop_settings import grace_period_ns, request_wait_ns
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
@@ -72,6 +73,7 @@ class TaskMachine:
         has_session: asyncio.Event,
         has_older_leader: asyncio.Event,
         hostname: str,
+        services: Services = tuple,
     ) -> None:
         """`make_controller` is passed the callback for progress; `changed` is called after every new status.
 
@@ -93,7 +95,7 @@ class TaskMachine:
         self._last_return = Timestamp()
         self._wait_reason: Callable[[], str] = str
         self.controller = make_controller(self._progress)
-        self._ports = PortWatcher(task, now, self._report_ports)
+        self._ports = PortWatcher(task, services, now, self._report_ports)
         self._network = network
         self._now = now
         self._changed = changed
@@ -241,8 +243,13 @@ class TaskMachine:
                 await running.enter_async_context(self._running(self.task, self.controller))
             self._has_run = True
             await running.enter_async_context(self._ports.watching(self.controller))
+            if self.status.state < pb.TASK_STATE_RUNNING and not self._ports.listens.is_set():
+                with self._explaining(self.controller.wait_reason):
+                    await self.controller.confirm_health(self._ports.listens)
             if self.status.state == pb.TASK_STATE_RUNNING or await self._opens_ports():
                 await self._serve()
+        if self._ports.port_closed_by_probe:
+            raise TaskFailed("task: ended", 0)
         self._enter(pb.TASK_STATE_COMPLETE, "finished")
 
     def _why_not_started(self) -> str:
@@ -258,8 +265,13 @@ class TaskMachine:
     async def _serve(self) -> None:
         """Reports RUNNING, and watches the task's health until it exits. Raises TaskFailed."""
         self._enter(pb.TASK_STATE_RUNNING, "started", await self._expose())
-        first, *_ = await first_of(self.controller.wait(), self._watch_health())
-        first.result()
+        first, *_ = await first_of(
+            self.controller.wait(), self._watch_health(), self._ports.has_lost_port.wait()
+        )
+        if first.result():
+            # Only its server has ended, as under a supervisor. Its replacement gets no probe.
+            await self._stop()
+            raise TaskFailed("task: stopped, because it no longer listens")
 
     async def _watch_health(self) -> None:
         """Reports each time that the task becomes unhealthy or recovers, until cancelled.
@@ -479,6 +491,9 @@ class TaskMachine:
         # As in Docker, the message still names the step that failed.
         status = self._next_status(state, self.status.message)
         status.err = err
+        if failure is not None and (port := self._ports.port_closed_by_probe):
+            status.err = f"{err}; {describe_fatal_probe(port)}"
+            status.ended_after_probe = True
         status.interrupted = isinstance(failure, TaskInterrupted)
         if failure is not None and failure.exit_code is not None:
             status.container_status.exit_code = failure.exit_code

@@ -241,6 +241,7 @@ class Worker:
             has_session=self.has_had_session,
             has_older_leader=self.has_older_leader,
             hostname=self._description.hostname,
+            services=lambda: self._services.values(),
         )
         was_started = pb.TASK_STATE_STARTING <= task.status.state <= pb.TASK_STATE_RUNNING
         is_here = task.id in self._leftovers

@@ -369,7 +369,8 @@ class Convergence:
         if wait is None or not wait.hostname:
             return state_of(task)
         word, _, reported = state_of(task).partition(" ")
-        return f"{word} on {wait.hostname} {reported if wait.is_routine else f'({wait.cause})'}".rstrip()
+        step = f"{word} on {wait.hostname} {reported if wait.is_routine else f'({wait.cause})'}".rstrip()
+        return f"{step}. {wait.remedy}" if wait.remedy else step
 
     def _is_too_slow(self, task: pb.Task) -> bool:
         """Whether the wait timeout applies to this task even though it reports no error."""

@@ -19,10 +19,11 @@ from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.backups.coverage import data_volumes
+from swarmlet.rules.callers import names_at
 from swarmlet.rules.closed_ports import describe_closed
 from swarmlet.rules.copies import describe_copies
 from swarmlet.rules.departure import down_cause, is_silent
-from swarmlet.rules.readiness import stall_seconds
+from swarmlet.rules.readiness import PORTS_MAX, SLOW_SECONDS, published_ports, stall_seconds
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.volumes import describe_mark, volume_names
@@ -127,6 +128,7 @@ def service_row(service: pb.Service) -> Row:
             "output": update.output,
             "failure": update.failure,
             "opened": list(update.opened_paths),
+            "failedPortCheck": update.failed_port_check,
             "failedImage": update.failed_image,
             "stage": _STAGES.get(service.gate.stage, ""),
         },
@@ -140,6 +142,7 @@ def service_row(service: pb.Service) -> Row:
             }
             for port in (service.endpoint.ports or spec.endpoint_spec.ports)
         ],
+        "usedPorts": _used_ports(service),
         "routes": [
             {"name": route_name(each), "port": each.target_port, "options": option_texts(each)}
             for each in spec.endpoint_spec.routes
@@ -241,15 +244,35 @@ def task_row(task: pb.Task) -> Row:
         row["notReady"] = {
             "reason": status.not_ready.reason,
             "since": seconds(in_state_since(task) if status.not_ready.is_starting else task.updated_at),
-            "graceSeconds": stall_seconds(task)
-            if status.not_ready.is_starting and not status.not_ready.is_overdue
-            else 0,
+            "graceSeconds": _grace_seconds(task),
         }
     if task.left_volumes_on:
         row.update(leftOn=task.left_volumes_on, leftVolumes=row["volumes"])
     if task.HasField("job_iteration"):
         row["iteration"] = task.job_iteration.index
     return {key: value for key, value in row.items() if value or key in ("iteration", "state")}
+
+
+def _grace_seconds(task: pb.Task) -> float:
+    """Returns how long a task may be not ready before that is a problem."""
+    not_ready = task.status.not_ready
+    if not_ready.is_starting:
+        return 0 if not_ready.is_overdue else stall_seconds(task)
+    # A server that only leaves connections waiting may be busy with a long request.
+    return 0 if task.status.closed_ports.ports or not_ready.is_slow else SLOW_SECONDS
+
+
+def _used_ports(service: pb.Service) -> list[Row]:
+    """Returns the TCP ports that are published or called, each with the services that are refused there."""
+    if service.spec.no_port_check or service.spec.endpoint_spec.is_router:
+        return []
+    refused = [caller for caller in service.callers if caller.is_refused]
+    published = published_ports(service.spec.endpoint_spec)
+    ports = sorted(published.union(caller.port for caller in service.callers))[:PORTS_MAX]
+    return [
+        {"port": port, "isPublished": port in published, "refused": names_at(refused, [port])}
+        for port in ports
+    ]
 
 
 def network_row(network: pb.Network) -> Row:

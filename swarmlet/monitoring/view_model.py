@@ -27,6 +27,7 @@ from swarmlet.monitoring.problems.images import image_problems, mixed_builds_pro
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.problems.memory import OomProblems, memory_problem
+from swarmlet.monitoring.problems.unserved_ports import port_activity, unserved_ports, with_unserved_ports
 from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
 from swarmlet.monitoring.problems.work import WorkProblems
 from swarmlet.monitoring.rollouts import Rollouts, is_under_way
@@ -231,6 +232,8 @@ class ViewModel:
         slots = self._rollouts.slots(service_id)
         health = problems.health_of(service, slots, now, moved)
         health.draining_nodes = self._rollouts.draining_nodes(service_id)
+        unserved = unserved_ports(service, slots)
+        health.port_activity = port_activity(service, tasks, unserved)
         if health != self._health.get(service_id):
             self._health[service_id] = health
             self._changed["service"].add(service_id)
@@ -239,6 +242,7 @@ class ViewModel:
         elif service["iteration"] is None:
             found = problems.service_problem(service, health, now, self._rollouts.waits(service_id))
             found = with_closed_ports(found, service, tasks, now)
+            found = with_unserved_ports(found, service, unserved, now)
         else:
             found = job_problem(service, health, slots, now)
         before = self._service_problems.pop(service_id, None)

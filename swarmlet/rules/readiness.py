@@ -1,8 +1,8 @@
 """Which TCP ports a task must serve to be ready, and how long it may take. Pure.
 
 A port is expected if it is routed, or if all replicas of the last good revision listened on it and it is in
-use: published, or called by other tasks. Nothing else is expected, so workers, UDP servers, standbys and
-unused ports never hold a task back.
+use: published, or called by a service (`rules.callers`). Nothing else is expected, so workers, UDP servers,
+standbys and unused ports never hold a task back.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ STALL_SECONDS = 120.0
 """How long an update waits for a new task's ports before it is listed as stalled."""
 TIMEOUT_SECONDS = 600.0
 """How long an update waits for a task's ports before it fails, unless the task's start period is longer."""
-LOOPBACK_SECONDS = 60.0
-"""Replaces TIMEOUT_SECONDS while an awaited port is bound to loopback only."""
-MOVED_SECONDS = 30.0
-"""How long an unpublished port is awaited while the task listens elsewhere."""
+ELSEWHERE_SECONDS = 60.0
+"""Replaces TIMEOUT_SECONDS while a port is bound to loopback only, or a called port seems to have moved."""
+SLOW_SECONDS = 30.0
+"""After this wait for a port, users are told how to turn the check off, and a busy task is a problem."""
 ROUTE_TIMEOUT_SECONDS, ROUTE_TIMEOUT_SECONDS_MIN = 120.0, 30.0
 PORTS_MAX = 64
 """How many ports of a task are observed."""
@@ -63,7 +63,7 @@ def is_overdue(task: pb.Task, service: pb.Service) -> bool:
 def learn_ports(
     known: pb.KnownPorts, digest: bytes, endpoint: pb.EndpointSpec, replicas: Sequence[pb.ObservedPorts]
 ) -> pb.KnownPorts:
-    """Returns `known` updated with the ports that all replicas listen on, and which of them get connections.
+    """Returns `known` updated with the ports that all replicas listen on.
 
     `replicas` are one or more observations of the last good revision, whose digest is `digest`. Within a
     revision no port is forgotten: a replica that closes one has a fault.
@@ -76,7 +76,7 @@ def learn_ports(
     listening = set(sorted(common | earlier)[:PORTS_MAX])
     if not listening:
         return pb.KnownPorts()
-    called = listening & set(known.called).union(*(replica.called for replica in replicas))
+    called = earlier.intersection(known.called).union(*(replica.called for replica in replicas)) & listening
     published = {port.target_port: port for port in _tcp_ports(endpoint) if port.target_port in listening}
     is_confirmed = (len(replicas) > 1 and listening <= common) or (bool(earlier) and not known.is_tentative)
     other = max((set(replica.listening) - listening for replica in replicas), key=len)
@@ -93,36 +93,57 @@ def learn_ports(
 def expected_ports(service: pb.Service, endpoint: pb.EndpointSpec) -> pb.ExpectedPorts:
     """Returns the ports, learned from earlier replicas, that a task with this endpoint must open to be ready.
 
-    Another revision may have other ports. So ports that only other tasks call are `movable`, not `required`,
-    until they are confirmed for this revision: the task may listen elsewhere instead.
+    A called port is `required` while one of its callers stays as it is. If a release comes together with new
+    revisions of all of them, the port is `movable`: the task may listen on a new one instead.
     """
     if service.spec.no_port_check:
         return pb.ExpectedPorts(is_disabled=True)
-    known = service.known_ports
-    if not known.listening:
+    if not (service.known_ports.listening or service.fatal_probe_digest or service.skips_probe):
         return pb.ExpectedPorts()
+    known, digest = service.known_ports, revision_digest(service.spec)
     targets = published_ports(endpoint)
     required = targets.intersection(known.listening)
-    called = set(known.called) - targets - set(target_ports(endpoint.routes))
+    callable_ports = set(known.listening) - targets - set(target_ports(endpoint.routes))
     for old in (port for port in known.published if port.target_port not in targets):
         new = {port.target_port for port in _tcp_ports(endpoint) if port.published_port == old.published_port}
         if len(new) == 1:
             required |= new
-            called.discard(old.target_port)
-    if called and (known.is_tentative or known.revision_digest != revision_digest(service.spec)):
-        unused = {*known.listening, *known.other} - required - called
-        return pb.ExpectedPorts(required=sorted(required), movable=sorted(called), unused=sorted(unused))
-    return pb.ExpectedPorts(required=sorted(required | called))
+            callable_ports.discard(old.target_port)
+    callers = [caller for caller in _callers_of(service) if caller.port in callable_ports]
+    is_release = known.revision_digest != digest
+    staying = [caller for caller in callers if not (is_release and _is_changing(caller, service))]
+    required.update(caller.port for caller in staying)
+    movable = {caller.port for caller in callers} - required
+    return pb.ExpectedPorts(
+        required=sorted(required),
+        movable=sorted(movable),
+        unused=sorted({*known.listening, *known.other} - required - movable) if callers else (),
+        callers=[pb.ServiceCaller(name=caller.name, port=caller.port) for caller in staying if caller.name],
+        skips_probe=service.skips_probe or service.fatal_probe_digest == digest,
+    )
 
 
 def listens_elsewhere(expected: pb.ExpectedPorts, listening: Set[int]) -> bool:
-    """Whether `listening` has a non-ephemeral port outside of `expected.unused`, or more ports than that.
+    """Whether `listening` has a port that the last good revision did not have.
 
-    The unused ports do not count because a program may open them early, as for JMX.
+    Its other ports do not count because a program may open them early, as for metrics.
     """
-    has_new_port = any(port < EPHEMERAL_PORT_MIN and port not in expected.unused for port in listening)
+    new = listening - {*expected.required, *expected.movable, *expected.unused}
     # Random ports differ in every task, so they can only be counted.
-    return has_new_port or len(listening) > len(expected.unused)
+    random = [port for port in expected.unused if port >= EPHEMERAL_PORT_MIN and port not in listening]
+    return any(port < EPHEMERAL_PORT_MIN for port in new) or len(new) > len(random)
+
+
+def _callers_of(service: pb.Service) -> Sequence[pb.ServiceCaller]:
+    """Returns the service's callers. Nodes of 0.8 name none, so any release may move the ports they saw."""
+    return service.callers or [
+        pb.ServiceCaller(port=port, is_outdated=True) for port in service.known_ports.called
+    ]
+
+
+def _is_changing(caller: pb.ServiceCaller, called: pb.Service) -> bool:
+    """Whether the caller has a new revision, or is about to get one in the called service's deployment."""
+    return caller.is_outdated or caller.name in called.later_services
 
 
 def _tcp_ports(endpoint: pb.EndpointSpec) -> list[pb.PortConfig]:

@@ -288,7 +288,8 @@ def may_follow(ended: pb.Task, slot: Sequence[pb.Task]) -> bool:
     """
     policy = ended.spec.restart_policy
     if policy.condition == pb.RESTART_CONDITION_NONE:
-        return False
+        # Swarmlet itself has ended it, if the probe was the cause.
+        return ended.status.ended_after_probe
     if not ended_by_itself(ended):
         return True
     if policy.condition == pb.RESTART_CONDITION_ON_FAILURE and ended.status.state == pb.TASK_STATE_COMPLETE:

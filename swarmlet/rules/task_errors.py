@@ -42,6 +42,8 @@ def describe_outcome(failed: pb.Task, *, is_given_up: bool) -> str:
     """Says how a task ended and whether it is restarted, such as "failed, tried again every 5s"."""
     word = "ended" if failed.status.state == pb.TASK_STATE_COMPLETE else "failed"
     policy = failed.spec.restart_policy
+    if failed.status.ended_after_probe:
+        return f"{word}, tried again without the port check's connection"
     if is_given_up or policy.condition == pb.RESTART_CONDITION_NONE:
         return f"{word} and is not restarted"
     delay_ns = policy.delay_ns if policy.HasField("delay_ns") else RESTART_DELAY_NS

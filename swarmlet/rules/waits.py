@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import awaits_ports, in_state_since, is_desired_up, is_occupying
+from swarmlet.rules.closed_ports import advise_no_check
 from swarmlet.rules.dependencies import awaited_service_of
 from swarmlet.rules.slot_tasks import Key, is_awaited, slot_of
 
@@ -34,10 +35,13 @@ class Wait(NamedTuple):
     """Whether this is an ordinary step of a start, for which no error or wait reason was reported."""
     stalled_at: float = math.inf
     """The Unix time from which the wait counts as stalled, because it may not end by itself."""
+    remedy: str = ""
+    """A sentence that says how to end the wait."""
 
     def sentence(self, name: str) -> str:
         """Returns a sentence like "web.1 on node1 is starting.", for the task called `name`."""
-        return f"{name}{f' on {self.hostname}' if self.hostname else ''} {self.cause.rstrip('.')}."
+        place = f" on {self.hostname}" if self.hostname else ""
+        return f"{name}{place} {self.cause.rstrip('.')}. {self.remedy}".rstrip()
 
 
 def is_stopping(task: pb.Task) -> bool:
@@ -69,7 +73,8 @@ def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -
         from swarmlet.rules import readiness
 
         stalled_at = in_state_since(task).seconds + readiness.stall_seconds(task)
-        return Wait(NOT_READY + status.not_ready.reason, host, stalled_at=stalled_at)
+        remedy = advise_no_check(task.service_name) if status.not_ready.is_slow else ""
+        return Wait(NOT_READY + status.not_ready.reason, host, stalled_at=stalled_at, remedy=remedy)
     if status.wait_reason:
         return Wait(status.wait_reason, host, stalled_at=stalled_at)
     if status.state == pb.TASK_STATE_STARTING:

@@ -17,6 +17,7 @@ Coroutines, on the daemon's event loop; nothing may block it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -135,6 +136,13 @@ class TaskController(Protocol):
 
         Returns at once for a task that already runs. Raises TaskFailed when it
         ends or turns unhealthy before that, and TaskRejected if one of its volumes is superseded.
+        """
+
+    async def confirm_health(self, listens: asyncio.Event) -> None:
+        """Waits for a second health check of a started task that has passed only an early one.
+
+        That check runs once `listens` is set, or when Docker would run its first: see `runtime.early_checks`.
+        Raises TaskFailed like `start`.
         """
 
     async def wait(self) -> None:

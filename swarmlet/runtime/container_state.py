@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
+from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.rules.stop_settings import grace_period_ns
-from swarmlet.runtime.base import TaskFailed, TaskResources
+from swarmlet.runtime.base import Execution, TaskFailed, TaskResources
+from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.util.quantities import format_duration
 from swarmlet.util.task_set import first_of
 
@@ -70,6 +72,13 @@ class Controller:
         self._wait_reasons: list[str] = []
         self._was_running = task.status.state == pb.TASK_STATE_RUNNING
         """Whether an earlier daemon has seen the task become healthy."""
+        self._checked_since = 0.0
+        """When the wait for the first health check began, by the loop's clock."""
+
+    async def confirm_health(self, listens: asyncio.Event) -> None:
+        life = await self._state()
+        if life.health and life.is_alive and (check := await self._early_check()):
+            await self._until_passed(life, check.until_confirmed(self.execute, listens, self._checked_since))
 
     async def until_unhealthy(self) -> str:
         await (await self._state()).unhealthy.wait()
@@ -98,6 +107,13 @@ class Controller:
     async def shutdown(self) -> None:
         raise NotImplementedError
 
+    async def execute(self, spec: pb.ExecSpec) -> Execution:
+        raise NotImplementedError
+
+    async def _early_check(self) -> EarlyCheck | None:
+        """Returns the task's health check, if it runs earlier than under Docker. Raises TaskFailed."""
+        raise NotImplementedError
+
     async def _state(self) -> ContainerState:
         """Returns the state of the task's container or program. Raises TaskFailed if there is none."""
         raise NotImplementedError
@@ -113,9 +129,14 @@ class Controller:
     async def _until_healthy(self, life: ContainerState) -> None:
         if self._was_running:
             return
+        self._checked_since = asyncio.get_running_loop().time()
+        await self._until_passed(life, life.healthy.wait())
+
+    async def _until_passed(self, life: ContainerState, passed: Coroutine[Any, Any, object]) -> None:
+        """Waits for `passed`. Raises TaskFailed if the task fails, is stopped or turns unhealthy before."""
         with self._waiting_for("its health check to pass"):
-            events = (life.healthy, life.unhealthy, life.ended, self._stopping)
-            await first_of(*(event.wait() for event in events))
+            events = (life.unhealthy, life.ended, self._stopping)
+            await first_of(passed, *(event.wait() for event in events))
         if life.ended.is_set():
             await self._raise_for_end()
         elif self._stopping.is_set():

@@ -284,6 +284,9 @@ class Deployment:
         return options | {"deployment": record}
 
     async def _update(self, change: ServiceChange, spec: pb.ServiceSpec, planned: pb.Service) -> Any:
+        # A port may move if its callers change too, also if they wait for this service first.
+        later = [other.spec.name for other in self.pending.values() if other.starts_rollout]
+
         async def attempt() -> Any:
             # It may have changed since the plan, while other services were waited for.
             current = (await self._cluster("get_service", reference=planned.id)).service
@@ -292,7 +295,7 @@ class Deployment:
             requested = merged(planned.spec, spec, current.spec) if is_merged else spec
             keep_scale(requested.mode, current.spec.mode)
             fields = {"service_id": current.id, "version": current.version.index, **self._options(change)}
-            return await self._cluster("update_service", spec=requested, **fields)
+            return await self._cluster("update_service", spec=requested, later_services=later, **fields)
 
         for _ in range(_ATTEMPTS - 1):
             with suppress(Conflict):

@@ -260,6 +260,7 @@ class Tables:
                 "budget_group": lambda s: [group] if (group := budget_group(s.spec)) else [],
                 "key": lambda s: [(s.dependencies.stack, s.dependencies.key)] if s.dependencies.key else [],
                 "needs": lambda s: [(s.dependencies.stack, key) for key in s.dependencies.needs],
+                "caller": lambda s: dict.fromkeys(caller.service_id for caller in s.callers),
                 "routed": lambda s: [True] if s.spec.endpoint_spec.routes else [],
                 "route": lambda s: [route_name(route) for route in s.spec.endpoint_spec.routes],
                 "password_secret": lambda s: password_secrets(s.spec),

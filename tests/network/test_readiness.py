@@ -73,7 +73,7 @@ def play(commands: Commands, board: Board, address: str) -> None:
 
     run_in("web.1", "kill -STOP $(busybox cat /tmp/pids)")
     commands.until(lambda: answers() == [{"2", "3"}] * 2, "the frozen replica is avoided")
-    assert "web.1: the task listens on port" in commands.binary("status").stdout.decode()
+    assert "1 busy task of web" in commands.swarmlet("status")
 
     run_in("web.1", "kill -CONT $(busybox cat /tmp/pids)")
     run_in("web.2", "kill $(busybox cat /tmp/pids)")

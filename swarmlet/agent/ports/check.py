@@ -2,10 +2,12 @@
 
 A new task gets one probe connection, since a server may listen long before it accepts. After that, the check
 is passive: servers log connections without a request, and MySQL blocks an address that makes many.
+Some servers do not survive even one, so the check notes if the port closes right after the probe.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -15,6 +17,8 @@ from swarmlet.network.netlink.listeners import SocketEntry
 STALL_SECONDS, STALL_SECONDS_MAX = 2.5, 60.0
 """How long an accept queue may stand still. A server that has proved to be slow gets more time."""
 RECONNECT_SECONDS = 0.5
+FATAL_PROBE_SECONDS = 1.0
+"""A port that closes this soon after the program has accepted the probe may have been closed by it."""
 
 
 class PortState(Enum):
@@ -36,6 +40,10 @@ class PortCheck:
     ) -> None:
         self.state = state
         self.queue_length = 0
+        self.is_closed_by_probe = False
+        """Whether the port closed right after the probe, and has stayed closed."""
+        self._accepted_at: float | None = None
+        """When the probe was accepted, for as long as that is recent."""
         self._sockets = sockets
         self._port = port
         self._needs_probe = needs_probe
@@ -53,6 +61,7 @@ class PortCheck:
         if self._is_hidden:
             return
         listener = self._sockets.listener(self._port)
+        self._follow_probe(now, is_listening=listener is not None)
         if listener is None:
             self.state, self.queue_length = PortState.CLOSED, 0
             self._snapshot = self._moved_at = None
@@ -72,8 +81,37 @@ class PortCheck:
             self.state = PortState.STALLED
         else:
             # The probe also leaves the queue if the program crashes.
-            self.state = PortState.OPEN if self._sockets.listener(self._port) else PortState.CLOSED
-            self._probe = None
+            is_listening = self._sockets.listener(self._port) is not None
+            self.state = PortState.OPEN if is_listening else PortState.CLOSED
+            self._finish_probe(now)
+            self._follow_probe(now, is_listening=is_listening)
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the probe was accepted only just now, so that the port must be watched closely."""
+        return self._accepted_at is not None
+
+    def end(self, now: float) -> None:
+        """Updates `is_closed_by_probe` for a task that has ended, perhaps since the last poll."""
+        with suppress(OSError):
+            if self._probe is None or not self._sockets.is_queued(self._probe):
+                self._follow_probe(now, is_listening=False)
+
+    def _finish_probe(self, now: float) -> None:
+        if self._probe is not None and self._sockets.finish(self._probe):
+            self._accepted_at = now
+        self._probe = None
+
+    def _follow_probe(self, now: float, *, is_listening: bool) -> None:
+        """Updates `is_closed_by_probe`. A late poll counts too, if the one before it was in time."""
+        if is_listening:
+            self.is_closed_by_probe = False
+            if self._accepted_at is not None and now - self._accepted_at > FATAL_PROBE_SECONDS:
+                self._accepted_at = None
+            return
+        self._finish_probe(now)
+        self.is_closed_by_probe |= self._accepted_at is not None
+        self._accepted_at = None
 
     async def _try_hidden_listener(self, now: float) -> None:
         """Connects to a port without a visible listener, and updates `state` if that succeeds."""
@@ -83,6 +121,9 @@ class PortCheck:
             self._needs_probe = False
             self._is_hidden = self._sockets.listener(self._port) is None
             self.state = PortState.OPEN if self._is_hidden else PortState.STALLED
+            if self._is_hidden:
+                self._sockets.finish(self._probe)
+                self._probe = None
 
     async def _follow_queue(self, listener: SocketEntry, now: float) -> None:
         """Updates `state` by whether the listener's accept queue is empty, moving or stuck."""

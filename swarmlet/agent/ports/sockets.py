@@ -6,7 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
-from ipaddress import ip_interface
+from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -17,6 +17,7 @@ from swarmlet.api.errors import NotFound
 from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
 from swarmlet.network.netlink.listeners import WILDCARDS, Address, SocketEntry, SocketTable
 from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.network.refusals import Refusals
 from swarmlet.rules.readiness import routed_ports
 from swarmlet.runtime.base import TaskController
 from swarmlet.runtime.procfs import OWN_NAMESPACE
@@ -24,6 +25,7 @@ from swarmlet.util.listeners import sockets_at
 from swarmlet.util.task_set import run_to_completion
 
 CONNECT_SECONDS = 1.0
+_GREETING_BYTES_MAX = 1 << 16
 _UNBOUND_ADDRESS = "127.255.255.254"
 """A lookup of this address finds only a listener on all addresses."""
 _COUNTERS = Path("/proc/thread-self/net/snmp")
@@ -75,6 +77,8 @@ class TaskSockets:
         self._ingress_ports = routed_ports(task) | {
             port.target_port for port in ports if port.publish_mode == pb.PUBLISH_MODE_INGRESS
         }
+        self._probes: dict[Probe, socket.socket] = {}
+        self._refusals: Refusals | None = None
         self.has_table = False
         """Whether the socket table can be read. Without sock_diag, only `connect` can check a port."""
 
@@ -91,6 +95,7 @@ class TaskSockets:
                 self._table.listeners()
                 self.has_table = True
 
+        files.callback(self._close)
         try:
             await self._in_namespace(open_files)
         except OSError as error:
@@ -128,10 +133,10 @@ class TaskSockets:
         }
 
     async def connect(self, port: int) -> Probe | None:
-        """Opens a connection and closes it at once. Returns None if that fails.
+        """Opens a connection and ends its output at once. Returns None if that fails; else call `finish`.
 
-        The connection stays in the accept queue until the program takes it. Closing it also queues it on a
-        listener with TCP_DEFER_ACCEPT, and keeps no worker waiting for a request.
+        The connection stays in the accept queue until the program takes it. The end of output also queues it
+        on a listener with TCP_DEFER_ACCEPT, and keeps no worker waiting for a request.
         """
         host = self._addresses(port)[0]
         if not self._own_address and (listener := self.listener(port)):
@@ -144,8 +149,27 @@ class TaskSockets:
                 await asyncio.get_running_loop().sock_connect(connection, (host, port))
             probe = Probe((host, port), connection.getsockname())
             # If the kernel chooses the same number for the source port, the socket connects to itself.
-            return probe if probe.client != probe.server else None
+            if probe.client != probe.server:
+                # A program that has reset the connection already has accepted it too.
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_WR)
+                self._probes[probe] = connection
+                opened.pop_all()
+                return probe
         return None
+
+    def finish(self, probe: Probe) -> bool:
+        """Closes a probe that has left the accept queue, and returns whether the program has accepted it.
+
+        The kernel resets the connections that are still queued when their listener is closed.
+        """
+        with self._probes.pop(probe) as connection:
+            try:
+                # Closing it with an unread greeting would send a reset, which some servers do not survive.
+                connection.recv(_GREETING_BYTES_MAX)
+            except OSError as error:
+                return isinstance(error, BlockingIOError)
+        return True
 
     def is_queued(self, probe: Probe) -> bool:
         """Whether the probe connection still waits in the accept queue."""
@@ -156,26 +180,49 @@ class TaskSockets:
         """Returns an id for each connection in the listener's accept queue."""
         return await run_to_completion(asyncio.to_thread(self._table.queued, listener))
 
-    def connection_count(self) -> int:
-        """Returns how many connections the task has received; 0 if other tasks cannot call it."""
+    def connection_counts(self) -> tuple[int, int]:
+        """Returns how many connections the task has begun, and how many have failed; 0 without overlays."""
         if self._own_address or not self._packed:
-            return 0
+            return 0, 0
         self._counters.seek(0)
-        tcp_counters = self._counters.read(8192).rpartition(b"\nTcp: ")[2]
-        return int(tcp_counters.split(maxsplit=6)[5])  # PassiveOpens
+        counters = self._counters.read(8192).rpartition(b"\nTcp: ")[2].split(maxsplit=7)
+        return int(counters[4]), int(counters[6])  # ActiveOpens, AttemptFails
 
-    async def called_ports(self) -> set[int]:
-        """Returns the ports to which others have recently connected over the task's networks."""
+    async def called_addresses(self) -> set[Address]:
+        """Returns the addresses to which the task has recently connected."""
 
-        def read() -> set[int]:
+        def read() -> set[Address]:
             # Slow to import, and a node without an engine never needs it.
             from swarmlet.network.netlink import conntrack
 
-            return conntrack.called_ports(self._packed)
+            return {(str(ip_address(host)), port) for host, port in conntrack.destinations(self._packed)}
 
         with suppress(OSError, NotFound):
             return await self._in_namespace(read)
         return set()
+
+    async def refused_addresses(self) -> set[Address]:
+        """Returns the addresses that have refused the task since the last call. The first begins to watch."""
+
+        def watch() -> None:
+            self._refusals = Refusals()
+
+        if self._refusals is not None:
+            return self._refusals.read()
+        with suppress(OSError, NotFound):
+            await self._in_namespace(watch)
+        return set()
+
+    def ignore_refusals(self) -> None:
+        """Ends the watch of `refused_addresses`, which costs a little for every packet."""
+        if self._refusals is not None:
+            self._refusals.close()
+            self._refusals = None
+
+    def _close(self) -> None:
+        self.ignore_refusals()
+        while self._probes:
+            self._probes.popitem()[1].close()
 
     def _addresses(self, port: int) -> Sequence[str]:
         """Returns the task's IP addresses at which to look for a listener on `port`."""

@@ -14,12 +14,14 @@ from typing import Final
 
 import structlog
 
+from swarmlet.agent.ports.calls import CallDiscovery, Services
 from swarmlet.agent.ports.check import PortCheck, PortState
 from swarmlet.agent.ports.discovery import PortDiscovery
 from swarmlet.agent.ports.sockets import TaskSockets, open_sockets
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
 from swarmlet.rules import readiness
+from swarmlet.rules.callers import names_at
 from swarmlet.rules.closed_ports import describe_closed, describe_stalled
 from swarmlet.runtime.base import TaskController
 from swarmlet.util.task_set import cancel
@@ -30,18 +32,27 @@ POLL_SECONDS_MIN = 0.05
 POLL_SECONDS_ALERT = 0.25
 POLL_SECONDS_IDLE = 1.5
 QUICK_START_SECONDS = 30.0
+REOPEN_SECONDS = 30.0
+"""How long a task that keeps running has to listen again, after its port has closed right after the probe."""
 
 log = structlog.get_logger(__name__)
 
 
 class PortWatcher:
-    def __init__(self, task: pb.Task, now: Callable[[], datetime], changed: Callable[[], None]) -> None:
+    def __init__(
+        self, task: pb.Task, services: Services, now: Callable[[], datetime], changed: Callable[[], None]
+    ) -> None:
         """`task.expected_ports` may change at any time. `changed` is called after `report` has changed."""
         self.report = pb.TaskStatus()
         """Has only the `STATUS_FIELDS`."""
         self.routes_listen = asyncio.Event()
         """Set once the task has listened on all its routed ports, or if that cannot be observed."""
+        self.listens = asyncio.Event()
+        """Set once others could reach the task at some port, or if it is no server."""
+        self.has_lost_port = asyncio.Event()
+        """Set if `port_closed_by_probe` has stayed closed while the task kept running."""
         self._task = task
+        self._services = services
         self._now = now
         self._changed = changed
         self._routed = readiness.routed_ports(task)
@@ -50,8 +61,12 @@ class PortWatcher:
         self._findings: object = None
         self._since: dict[str, float] = {}
         self._is_starting = task.status.state < pb.TASK_STATE_RUNNING or task.status.not_ready.is_starting
-        self._abandoned = set(task.status.observed_ports.abandoned)
         _copy_fields(task.status, self.report)
+
+    @property
+    def port_closed_by_probe(self) -> int:
+        """The port that closed right after its probe, and has stayed closed; 0 if there is none."""
+        return next((port for port, check in self._checks.items() if check.is_closed_by_probe), 0)
 
     def fill(self, status: pb.TaskStatus) -> None:
         """Copies the task's closed ports, observed ports and readiness into `status`, if that is RUNNING.
@@ -68,6 +83,8 @@ class PortWatcher:
         """Watches a started task. `report` is current when the block begins."""
         task = self._task
         is_server = not (task.one_off or task.HasField("job_iteration") or task.endpoint.spec.is_router)
+        if not is_server:
+            self.listens.set()
         if not (is_server or self._routed) or controller.network_namespace() is None:
             self._assume_ready()
             yield
@@ -83,18 +100,10 @@ class PortWatcher:
 
     async def _run(self, controller: TaskController, has_polled: asyncio.Event) -> None:
         """Polls the task's ports until cancelled. A task that cannot be observed counts as ready."""
-        loop = asyncio.get_running_loop()
-        began_at = loop.time()
         try:
             async with open_sockets(self._task, controller) as sockets:
                 if sockets is not None:
-                    discovery = PortDiscovery(sockets, self._task, self.report.observed_ports, began_at)
-                    while True:
-                        await self._poll(sockets, discovery, loop.time())
-                        has_polled.set()
-                        seconds = self._interval_seconds(discovery, loop.time() - began_at)
-                        # All tasks poll at the same moments, so that an idle daemon wakes only once.
-                        await asyncio.sleep(seconds - (loop.time() + 0.01) % seconds + 0.01)
+                    await self._keep_polling(sockets, has_polled)
         except NotFound:
             # The container is gone. The task controller is about to report why.
             if self._task.expected_ports.required or self._task.expected_ports.movable:
@@ -105,24 +114,41 @@ class PortWatcher:
             log.exception("cannot check the ports of a task", task=self._task.id)
         self._assume_ready()
 
+    async def _keep_polling(self, sockets: TaskSockets, has_polled: asyncio.Event) -> None:
+        loop = asyncio.get_running_loop()
+        began_at = loop.time()
+        discovery = PortDiscovery(sockets, self._task, self.report.observed_ports, began_at)
+        calls = CallDiscovery(sockets, self._services, self.report.observed_ports.calls, began_at)
+        try:
+            while True:
+                await self._poll(sockets, discovery, calls, loop.time())
+                has_polled.set()
+                seconds = self._interval_seconds(loop.time() - began_at)
+                # All tasks poll at the same moments, so that an idle daemon wakes only once.
+                await asyncio.sleep(seconds - (loop.time() + 0.01) % seconds + 0.01)
+        finally:
+            for check in self._checks.values():
+                check.end(loop.time())
+
     def _assume_ready(self) -> None:
         """Reports the task as ready without a check: clears the port report, and ends the port wait."""
         self.report = pb.TaskStatus()
         self.routes_listen.set()
         self._changed()
 
-    def _interval_seconds(self, discovery: PortDiscovery, age_seconds: float) -> float:
-        """Returns the polling interval: short while the task starts or connections are queued."""
-        if age_seconds < QUICK_START_SECONDS:
-            if self._is_starting:
-                return POLL_SECONDS_MIN
-            if discovery.listening != discovery.published | discovery.called:
-                return POLL_SECONDS_ALERT
-        is_alert = self._is_starting or any(check.queue_length for check in self._checks.values())
+    def _interval_seconds(self, age_seconds: float) -> float:
+        """Returns the polling interval: short while the task is new or connections are queued."""
+        is_new = age_seconds < QUICK_START_SECONDS
+        checks = self._checks.values()
+        if (is_new and self._is_starting) or any(check.is_urgent for check in checks):
+            return POLL_SECONDS_MIN
+        is_alert = is_new or self._is_starting or any(check.queue_length for check in checks)
         return POLL_SECONDS_ALERT if is_alert else POLL_SECONDS_IDLE
 
-    async def _poll(self, sockets: TaskSockets, discovery: PortDiscovery, now: float) -> None:
-        """Runs the port checks and the discovery once, and updates `report` if needed."""
+    async def _poll(
+        self, sockets: TaskSockets, discovery: PortDiscovery, calls: CallDiscovery, now: float
+    ) -> None:
+        """Runs the port checks and both discoveries once, and updates `report` if needed."""
         if self._expected != self._task.expected_ports:
             self._update_checks(sockets)
         has_changed = self._findings is None
@@ -132,13 +158,20 @@ class PortWatcher:
             has_changed |= check.state is not before
         if has_changed:
             discovery.scan(now)
-        if not self._task.expected_ports.is_disabled or not self.routes_listen.is_set():
-            await discovery.poll(now)
-        findings = discovery.listening, discovery.called
+        if not (
+            self._task.expected_ports.is_disabled and self.routes_listen.is_set() and self.listens.is_set()
+        ):
+            discovery.poll(now)
+        if discovery.listening:
+            self.listens.set()
+        if self._duration("probed", now, holds=bool(self.port_closed_by_probe)) >= REOPEN_SECONDS:
+            self.has_lost_port.set()
+        await calls.poll(now)
+        findings = discovery.listening, discovery.on_loopback, calls.findings
         is_waiting = self.report.HasField("closed_ports") or self.report.HasField("not_ready")
         if has_changed or is_waiting or findings != self._findings:
             self._findings = findings
-            self._update_report(discovery, now, has_table=sockets.has_table)
+            self._update_report(discovery, calls, now, has_table=sockets.has_table)
 
     def _update_checks(self, sockets: TaskSockets) -> None:
         """Rebuilds the set of port checks for the task's current routed and expected ports."""
@@ -155,25 +188,29 @@ class PortWatcher:
         The check makes a probe connection only if the task is starting and was not yet seen to listen there.
         """
         state = PortState.STALLED if port in self.report.not_ready.stalled_ports else PortState.CLOSED
-        needs_probe = self._is_starting and port not in self.report.observed_ports.listening
+        expected = self._task.expected_ports
+        may_probe = not (expected.skips_probe or expected.is_disabled)
+        needs_probe = may_probe and self._is_starting and port not in self.report.observed_ports.listening
         return PortCheck(sockets, port, state, needs_probe=needs_probe, is_routed=port in self._routed)
 
-    def _update_report(self, discovery: PortDiscovery, now: float, *, has_table: bool) -> None:
+    def _update_report(
+        self, discovery: PortDiscovery, calls: CallDiscovery, now: float, *, has_table: bool
+    ) -> None:
         """Rebuilds the readiness report from the port checks, and calls the `changed` callback if it differs.
 
         `has_table` says whether the task's socket table is readable; only then are observed ports reported.
         """
         expected = self._task.expected_ports
         closed = self._ports_in(PortState.CLOSED)
-        self._abandoned -= discovery.listening
-        moved = closed.intersection(expected.movable)
-        has_moved = bool(moved) and readiness.listens_elsewhere(expected, discovery.listening)
-        if self._duration("moved", now, holds=has_moved) >= readiness.MOVED_SECONDS:
-            self._abandoned |= moved
-        closed -= self._abandoned
+        has_moved = readiness.listens_elsewhere(expected, discovery.listening)
+        abandoned = closed.intersection(expected.movable) if has_moved else set()
+        closed -= abandoned
+        callers = names_at(expected.callers, closed)
         stalled = set() if expected.is_disabled else self._ports_in(PortState.STALLED)
         self._is_starting &= bool(closed or stalled)
-        is_overdue = self._is_overdue(closed | stalled, closed & discovery.on_loopback, now)
+        waited = self._duration("awaited", now, holds=bool(closed or stalled))
+        is_elsewhere = bool(closed & discovery.on_loopback) or (has_moved and bool(callers))
+        is_overdue = self._is_overdue(waited, self._duration("elsewhere", now, holds=is_elsewhere))
 
         report = pb.TaskStatus()
         if closed:
@@ -183,14 +220,20 @@ class PortWatcher:
         if has_table and not expected.is_disabled:
             report.observed_ports.SetInParent()
             report.observed_ports.listening.extend(sorted(discovery.listening))
-            report.observed_ports.called.extend(sorted(discovery.called))
-            report.observed_ports.abandoned.extend(sorted(self._abandoned))
+            report.observed_ports.on_loopback.extend(sorted(discovery.on_loopback))
+            report.observed_ports.abandoned.extend(sorted(abandoned))
+        # The services that it calls may have the check, even if this one has not.
+        for call in calls.calls():
+            report.observed_ports.calls.append(call)
         if (closed or stalled) and not expected.is_disabled:
             not_ready = report.not_ready
             not_ready.CopyFrom(self.report.not_ready)
             not_ready.stalled_ports[:] = sorted(stalled)
-            not_ready.reason = describe_closed(report.closed_ports) if closed else describe_stalled(stalled)
+            not_ready.reason = (
+                describe_closed(report.closed_ports, callers) if closed else describe_stalled(stalled)
+            )
             not_ready.is_starting = self._is_starting
+            not_ready.is_slow |= waited >= readiness.SLOW_SECONDS
             not_ready.is_overdue |= is_overdue
             if not not_ready.HasField("since"):
                 not_ready.since.FromDatetime(self._now())
@@ -203,13 +246,12 @@ class PortWatcher:
     def _ports_in(self, state: PortState) -> set[int]:
         return {port for port, check in self._checks.items() if check.state is state}
 
-    def _is_overdue(self, awaited: set[int], only_on_loopback: set[int], now: float) -> bool:
-        """Whether the wait for ports has timed out, which is sooner for a port bound to loopback."""
-        start_period = readiness.start_period_seconds(self._task)
-        on_loopback = self._duration("loopback", now, holds=bool(only_on_loopback))
-        waited = self._duration("awaited", now, holds=bool(awaited))
-        is_late = on_loopback >= readiness.LOOPBACK_SECONDS or waited >= readiness.TIMEOUT_SECONDS
-        return is_late and waited >= start_period
+    def _is_overdue(self, waited_seconds: float, elsewhere_seconds: float) -> bool:
+        """Whether the wait for ports has timed out, which is sooner while the task listens elsewhere."""
+        is_late = (
+            elsewhere_seconds >= readiness.ELSEWHERE_SECONDS or waited_seconds >= readiness.TIMEOUT_SECONDS
+        )
+        return is_late and waited_seconds >= readiness.start_period_seconds(self._task)
 
     def _duration(self, condition: str, now: float, *, holds: bool) -> float:
         """Returns for how many seconds the named condition has held without a break."""

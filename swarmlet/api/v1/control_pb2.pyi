@@ -673,6 +673,7 @@ class UpdateServiceRequest(_message.Message):
     PROMOTE_FIELD_NUMBER: _builtins.int
     LOSSES_SHOWN_FIELD_NUMBER: _builtins.int
     MOVING_ROUTES_FIELD_NUMBER: _builtins.int
+    LATER_SERVICES_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     WORK_ID_FIELD_NUMBER: _builtins.int
     operation_id: _builtins.str
@@ -697,6 +698,10 @@ class UpdateServiceRequest(_message.Message):
         """
 
     @_builtins.property
+    def later_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the services whose tasks the same deployment replaces once this service is up."""
+
+    @_builtins.property
     def deployment(self) -> _history_pb2.Deployment:
         """For the revision that the update makes."""
 
@@ -713,12 +718,13 @@ class UpdateServiceRequest(_message.Message):
         promote: _builtins.bool = ...,
         losses_shown: _builtins.bool = ...,
         moving_routes: _abc.Iterable[_builtins.str] | None = ...,
+        later_services: _abc.Iterable[_builtins.str] | None = ...,
         deployment: _history_pb2.Deployment | None = ...,
         work_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version", "work_id", b"work_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "later_services", b"later_services", "losses_shown", b"losses_shown", "moving_routes", b"moving_routes", "operation_id", b"operation_id", "promote", b"promote", "rebalance", b"rebalance", "revision", b"revision", "rollback", b"rollback", "service_id", b"service_id", "spec", b"spec", "version", b"version", "work_id", b"work_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

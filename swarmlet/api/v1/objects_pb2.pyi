@@ -2748,7 +2748,15 @@ class Service(_message.Message):
     ABSENCE_FIELD_NUMBER: _builtins.int
     LAST_GOOD_FIELD_NUMBER: _builtins.int
     KNOWN_PORTS_FIELD_NUMBER: _builtins.int
+    CALLERS_FIELD_NUMBER: _builtins.int
+    LATER_SERVICES_FIELD_NUMBER: _builtins.int
+    FATAL_PROBE_DIGEST_FIELD_NUMBER: _builtins.int
+    SKIPS_PROBE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
+    fatal_probe_digest: _builtins.bytes
+    """The revision of which a task has ended just after its probe. Its further tasks get none."""
+    skips_probe: _builtins.bool
+    """That revision has proved to be good without probes, so no revision gets them."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -2825,6 +2833,12 @@ class Service(_message.Message):
 
     @_builtins.property
     def known_ports(self) -> Global___KnownPorts: ...
+    @_builtins.property
+    def callers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceCaller]: ...
+    @_builtins.property
+    def later_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The callers among UpdateServiceRequest.later_services, from the update that made the present revision."""
+
     def __init__(
         self,
         *,
@@ -2854,10 +2868,14 @@ class Service(_message.Message):
         absence: Global___ServiceAbsence | None = ...,
         last_good: Global___LastGoodRevision | None = ...,
         known_ports: Global___KnownPorts | None = ...,
+        callers: _abc.Iterable[Global___ServiceCaller] | None = ...,
+        later_services: _abc.Iterable[_builtins.str] | None = ...,
+        fatal_probe_digest: _builtins.bytes = ...,
+        skips_probe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "callers", b"callers", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "fatal_probe_digest", b"fatal_probe_digest", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "later_services", b"later_services", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "skips_probe", b"skips_probe", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3044,6 +3062,7 @@ class TaskStatus(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
     OBSERVED_PORTS_FIELD_NUMBER: _builtins.int
+    ENDED_AFTER_PROBE_FIELD_NUMBER: _builtins.int
     HEALTH_ERROR_FIELD_NUMBER: _builtins.int
     KILLED_AFTER_GRACE_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
@@ -3059,6 +3078,8 @@ class TaskStatus(_message.Message):
     """Of a pre_start step that has not succeeded: its last lines."""
     wait_reason: _builtins.str
     """Why the task's node has not got on with it for some seconds."""
+    ended_after_probe: _builtins.bool
+    """Of a failed task: its program accepted the probe connection, and closed its port right afterwards."""
     health_error: _builtins.str
     """Set while a running task fails its health check: the error that it ends with if it is evicted."""
     killed_after_grace: _builtins.bool
@@ -3114,12 +3135,13 @@ class TaskStatus(_message.Message):
         cause: Global___TaskCause | None = ...,
         not_ready: Global___TaskNotReady | None = ...,
         observed_ports: Global___ObservedPorts | None = ...,
+        ended_after_probe: _builtins.bool = ...,
         health_error: _builtins.str = ...,
         killed_after_grace: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "port_status", b"port_status", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checked_after", b"checked_after", "closed_ports", b"closed_ports", "container_status", b"container_status", "ended_after_probe", b"ended_after_probe", "endpoint_addresses", b"endpoint_addresses", "err", b"err", "health_error", b"health_error", "interrupted", b"interrupted", "killed_after_grace", b"killed_after_grace", "message", b"message", "not_ready", b"not_ready", "observed_ports", b"observed_ports", "output", b"output", "pending_reason", b"pending_reason", "port_status", b"port_status", "state", b"state", "timestamp", b"timestamp", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3165,12 +3187,15 @@ class TaskNotReady(_message.Message):
     IS_OVERDUE_FIELD_NUMBER: _builtins.int
     STALLED_PORTS_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
+    IS_SLOW_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     """A clause for users, such as "nothing accepts connections on port 80 (the task listens on 8080)"."""
     is_starting: _builtins.bool
     """The task has never been ready."""
     is_overdue: _builtins.bool
     """This has lasted so long that the task's update fails."""
+    is_slow: _builtins.bool
+    """This has lasted so long that users are told how to turn the check off."""
     @_builtins.property
     def stalled_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ports on which it listens, but leaves connections in the accept queue."""
@@ -3187,10 +3212,11 @@ class TaskNotReady(_message.Message):
         is_overdue: _builtins.bool = ...,
         stalled_ports: _abc.Iterable[_builtins.int] | None = ...,
         since: _timestamp_pb2.Timestamp | None = ...,
+        is_slow: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_overdue", b"is_overdue", "is_starting", b"is_starting", "reason", b"reason", "since", b"since", "stalled_ports", b"stalled_ports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_overdue", b"is_overdue", "is_slow", b"is_slow", "is_starting", b"is_starting", "reason", b"reason", "since", b"since", "stalled_ports", b"stalled_ports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3205,17 +3231,27 @@ class ObservedPorts(_message.Message):
     LISTENING_FIELD_NUMBER: _builtins.int
     CALLED_FIELD_NUMBER: _builtins.int
     ABANDONED_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    ON_LOOPBACK_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def listening(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Without those that other tasks cannot reach."""
 
     @_builtins.property
     def called(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Unpublished ports to which other tasks have connected."""
+        """Unpublished ports to which other tasks have connected. Only from nodes of 0.8: newer ones report `calls`."""
 
     @_builtins.property
     def abandoned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Expected ports that are no longer awaited, because the task listens elsewhere."""
+        """Movable ports that are not awaited, because the task listens on a new one."""
+
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceCall]:
+        """The task's own connections to the names of services."""
+
+    @_builtins.property
+    def on_loopback(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports on which it listens only on loopback, without random ones."""
 
     def __init__(
         self,
@@ -3223,14 +3259,80 @@ class ObservedPorts(_message.Message):
         listening: _abc.Iterable[_builtins.int] | None = ...,
         called: _abc.Iterable[_builtins.int] | None = ...,
         abandoned: _abc.Iterable[_builtins.int] | None = ...,
+        calls: _abc.Iterable[Global___ServiceCall] | None = ...,
+        on_loopback: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned", b"abandoned", "called", b"called", "listening", b"listening"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned", b"abandoned", "called", b"called", "calls", b"calls", "listening", b"listening", "on_loopback", b"on_loopback"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ObservedPorts: _TypeAlias = ObservedPorts  # noqa: Y015
+
+@_typing.final
+class ServiceCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    IS_REFUSED_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    port: _builtins.int
+    is_refused: _builtins.bool
+    """A connection has been refused within the last minute."""
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        port: _builtins.int = ...,
+        is_refused: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_refused", b"is_refused", "port", b"port", "service_id", b"service_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServiceCall: _TypeAlias = ServiceCall  # noqa: Y015
+
+@_typing.final
+class ServiceCaller(_message.Message):
+    """A service whose tasks have called a port of another one, by its name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    REVISION_DIGEST_FIELD_NUMBER: _builtins.int
+    IS_OUTDATED_FIELD_NUMBER: _builtins.int
+    IS_REFUSED_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    name: _builtins.str
+    port: _builtins.int
+    revision_digest: _builtins.bytes
+    """Of the caller's revision that made the call."""
+    is_outdated: _builtins.bool
+    """The caller has another revision now, which has not called the service yet."""
+    is_refused: _builtins.bool
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        port: _builtins.int = ...,
+        revision_digest: _builtins.bytes = ...,
+        is_outdated: _builtins.bool = ...,
+        is_refused: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_outdated", b"is_outdated", "is_refused", b"is_refused", "name", b"name", "port", b"port", "revision_digest", b"revision_digest", "service_id", b"service_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServiceCaller: _TypeAlias = ServiceCaller  # noqa: Y015
 
 @_typing.final
 class ExpectedPorts(_message.Message):
@@ -3242,17 +3344,25 @@ class ExpectedPorts(_message.Message):
     MOVABLE_FIELD_NUMBER: _builtins.int
     UNUSED_FIELD_NUMBER: _builtins.int
     IS_DISABLED_FIELD_NUMBER: _builtins.int
+    CALLERS_FIELD_NUMBER: _builtins.int
+    SKIPS_PROBE_FIELD_NUMBER: _builtins.int
     is_disabled: _builtins.bool
     """A copy of ServiceSpec.no_port_check."""
+    skips_probe: _builtins.bool
+    """The task gets no probe connection, because that has ended an earlier task."""
     @_builtins.property
     def required(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def movable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """These are abandoned if the task listens elsewhere for some time."""
+        """Their callers change too. They are abandoned once the task listens on a new port."""
 
     @_builtins.property
     def unused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """With `movable`: the other ports of the last good revision. Listening on them is no sign of a move."""
+        """With `callers` or `movable`: the other ports of the last good revision. They are no sign of a move."""
+
+    @_builtins.property
+    def callers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceCaller]:
+        """Of the ports that are required only because they are called. Only names and ports are set."""
 
     def __init__(
         self,
@@ -3261,10 +3371,12 @@ class ExpectedPorts(_message.Message):
         movable: _abc.Iterable[_builtins.int] | None = ...,
         unused: _abc.Iterable[_builtins.int] | None = ...,
         is_disabled: _builtins.bool = ...,
+        callers: _abc.Iterable[Global___ServiceCaller] | None = ...,
+        skips_probe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_disabled", b"is_disabled", "movable", b"movable", "required", b"required", "unused", b"unused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callers", b"callers", "is_disabled", b"is_disabled", "movable", b"movable", "required", b"required", "skips_probe", b"skips_probe", "unused", b"unused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3291,7 +3403,7 @@ class KnownPorts(_message.Message):
 
     @_builtins.property
     def called(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Those of `listening` to which other tasks have connected."""
+        """Those of `listening` that nodes of 0.8 have seen called. They count if Service.callers is empty."""
 
     @_builtins.property
     def published(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:

@@ -34,6 +34,7 @@ from swarmlet.control.resources.revisions import (
 )
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
+from swarmlet.control.revision_changes import is_same_revision
 from swarmlet.control.validation import backups
 from swarmlet.control.validation.import_guard import (
     check_import_guard,
@@ -175,6 +176,9 @@ class Services(ControlBase):
                     changed.dependencies.CopyFrom(dependencies)
             if changed == current:
                 return
+            if not is_same_revision(changed.spec, current.spec):
+                callers = {caller.name for caller in current.callers}
+                changed.later_services[:] = sorted(callers.intersection(request.later_services))
             if is_job(changed.spec.mode) and changed.spec != current.spec:
                 _update_runs(changed, self.now())
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:

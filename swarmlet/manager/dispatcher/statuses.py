@@ -21,6 +21,7 @@ from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.api.taskcause import has_cause
 from swarmlet.manager.dispatcher.session import Session
 from swarmlet.rules.rejections import is_excused
+from swarmlet.rules.revision import Revision, revision_digest
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.util.histogram import SIZES, Histogram
@@ -217,13 +218,30 @@ def _unit(node_id: str, task_id: str, status: pb.TaskStatus, now: datetime) -> C
                 changed.ready_since.FromDatetime(now)
             if not taskstate.is_terminal(task.status.state) and _is_excused(transaction.view, changed):
                 changed.status.interrupted = True
+        if status.ended_after_probe and not taskstate.is_terminal(task.status.state):
+            _remember_fatal_probe(transaction, task)
 
     return edit
 
 
 def _is_excused(view: Tables, task: pb.Task) -> bool:
-    """Whether the task was rejected by its node while another node is left to try."""
+    """Whether the task ended after its probe, or was rejected while another node is left to try."""
+    if task.status.ended_after_probe:
+        return True
     service = view.services.get(task.service_id) if task.status.err else None
     return service is not None and is_excused(
         task, service, view.tasks.find("slot", slot_key(task)), view.nodes
     )
+
+
+def _remember_fatal_probe(transaction: Transaction, task: pb.Task) -> None:
+    """Stores that the task's revision gets no more probes, before anything creates its replacement."""
+    service = transaction.get(pb.Service, task.service_id)
+    if service is None:
+        return
+    with transaction.edit(service) as changed:
+        # An outdated task that has only just started is of the last good revision.
+        if Revision(service, transaction.view.nodes.get).is_outdated(task):
+            changed.skips_probe = True
+        else:
+            changed.fatal_probe_digest = revision_digest(service.spec)

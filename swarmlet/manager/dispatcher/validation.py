@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.rules.callers import CALLS_MAX
 from swarmlet.rules.error_redaction import redact_error
 from swarmlet.rules.readiness import PORTS_MAX
 from swarmlet.store.tables import Table
@@ -113,8 +114,12 @@ def _bound_readiness(status: pb.TaskStatus) -> None:
         status.not_ready.reason = status.not_ready.reason[:TEXT_LENGTH_MAX]
     observed = status.observed_ports
     # Other nodes are told to check these ports.
-    for ports in filter(None, (observed.listening, observed.called, observed.abandoned)):
+    for ports in filter(
+        None, (observed.listening, observed.called, observed.abandoned, observed.on_loopback)
+    ):
         ports[:] = [port for port in ports[:PORTS_MAX] if 0 < port < 1 << 16]
+    if observed.calls:
+        del observed.calls[CALLS_MAX:]
 
 
 def _redacted(error: str, task: pb.Task) -> str:

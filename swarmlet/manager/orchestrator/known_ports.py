@@ -67,12 +67,18 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
         if is_desired(task) and not task.one_off:
             (outdated if revision.is_outdated(task) else current).append(task)
         yield None
+    if service.spec.no_port_check and (service.skips_probe or service.fatal_probe_digest):
+        yield _store_skips_probe(service, False)
+    elif service.fatal_probe_digest and is_verified(service):
+        # The probe was the cause only if the revision has run well without it.
+        is_confirmed = service.fatal_probe_digest == revision_digest(service.spec)
+        yield _store_skips_probe(service, service.skips_probe or is_confirmed)
     if service.spec.no_port_check:
         known = pb.KnownPorts()
     elif is_verified(service) and not outdated:
         known = _learn(service, current)
     else:
-        known = _with_calls(service.known_ports, outdated)
+        known = service.known_ports
     if known != service.known_ports:
         yield _store_known(service, known)
         return
@@ -101,17 +107,8 @@ def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:
         # The service was scaled up from one replica. Added replicas that never open its port are standbys.
         overdue = (task.status for task in placed if task.status.not_ready.is_overdue)
         closed = {port for status in overdue for port in status.closed_ports.ports}
-        closed.update(port for replica in observed for port in replica.abandoned)
         known.listening[:] = [port for port in known.listening if port not in closed]
     return learn_ports(known, digest, service.spec.endpoint_spec, observed)
-
-
-def _with_calls(known: pb.KnownPorts, old_tasks: Sequence[pb.Task]) -> pb.KnownPorts:
-    """Returns a copy of `known`, adding to `called` its listening ports where old tasks got connections."""
-    called = set(known.called).union(*(task.status.observed_ports.called for task in old_tasks))
-    updated = deepcopy(known)
-    updated.called[:] = sorted(called.intersection(known.listening))
-    return updated
 
 
 @edit
@@ -121,6 +118,16 @@ def _store_known(tx: Transaction, planned: pb.Service, known: pb.KnownPorts) -> 
     if service is not None and service.spec_version == planned.spec_version:
         with tx.edit(service) as changed:
             changed.known_ports.CopyFrom(known)
+
+
+@edit
+def _store_skips_probe(tx: Transaction, planned: pb.Service, skips_probe: bool) -> None:
+    """Stores whether the service's tasks get no probe, and forgets which revision was suspected."""
+    service = tx.get(pb.Service, planned.id)
+    if service is not None and service.fatal_probe_digest == planned.fatal_probe_digest:
+        with tx.edit(service) as changed:
+            changed.skips_probe = skips_probe
+            changed.fatal_probe_digest = b""
 
 
 @edit

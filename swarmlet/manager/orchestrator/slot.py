@@ -212,7 +212,7 @@ def _follow(
     if is_due:
         restarts = restart.restarts_after(ended)
         delay = restart.delay_before(restarts, ended.spec.restart_policy)
-        start_after = context.now if lost_its_node else context.now + delay
+        start_after = context.now if lost_its_node or ended.status.ended_after_probe else context.now + delay
     else:
         # The ended task's restart delay is not over, so its successor waits for the remainder.
         restarts, start_after = ended.restarts, time_of(ended.start_after)

@@ -20,6 +20,7 @@ from swarmlet.api.taskcause import cause_of
 from swarmlet.api.taskstate import has_completed, in_state_since, is_desired_up, is_server
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.placement.filters import VOLUME
+from swarmlet.rules.closed_ports import advise_no_check
 from swarmlet.rules.copies import REMEDY
 from swarmlet.rules.dependencies import awaited_service_of
 from swarmlet.rules.memory import NO_ROOM, is_oom_error
@@ -115,6 +116,10 @@ class Health:
     starting: int = 0
     not_ready: int = 0
     """Slots that count as running, but whose newest task has not been ready yet."""
+    awaits_port_long: bool = False
+    """Whether such a task has awaited a port for so long that users are told how to end the wait."""
+    port_activity: str = ""
+    """What its running tasks do not serve, while that is not a problem yet."""
     draining_nodes: list[str] = field(default_factory=list)
     """The hostnames of the drained nodes on which a task has yet to end."""
     failed: int = 0
@@ -206,6 +211,7 @@ def health_of(
         is_completed = _is_completed(slot, now)
         health.running += slot.phase is Phase.RUNNING
         health.not_ready += slot.phase is Phase.RUNNING and slot.awaited is not None
+        health.awaits_port_long |= slot.awaited is not None and slot.awaited.status.not_ready.is_slow
         health.completed += is_completed
         health.wanted += is_completed or bool(slot.current or (is_job and slot.failures))
         health.given_up += slot.phase is Phase.GIVEN_UP and not is_job
@@ -278,8 +284,9 @@ def _first_in_a_row(failures: Iterable[float], last: float) -> float:
 
 def describe_activity(service: Row, health: Health) -> str:
     """Says what keeps a service from being at rest, if anything does. For a job, only a drain counts."""
+    remedy = f". {advise_no_check(service['name'])}" if health.awaits_port_long else ""
     if health.draining_nodes:
-        return f"the drain of {', '.join(health.draining_nodes)}, where {service['name']} still runs"
+        return f"the drain of {', '.join(health.draining_nodes)}, where {service['name']} still runs{remedy}"
     if service["iteration"] is not None:
         return ""
     state, backup = service["update"]["state"], service["backup"]
@@ -288,9 +295,9 @@ def describe_activity(service: Row, health: Health) -> str:
     elif health.not_ready or health.running + health.completed < health.wanted:
         what = "backup" if backup and backup["stoppedUntil"] else "start"
     else:
-        return ""
+        return health.port_activity
     not_ready = f", {counted(health.not_ready, 'new task')} not ready yet" if health.not_ready else ""
-    return f"the {what} of {service['name']}, {health.running} of {health.wanted} running{not_ready}"
+    return f"the {what} of {service['name']}, {health.running} of {health.wanted} running{not_ready}{remedy}"
 
 
 def is_caused_by_update(service: Row, health: Health, now: float) -> bool:
@@ -358,7 +365,8 @@ def service_problem(
         what = "rollback" if update["state"] == "rollback_paused" else "update"
         title = f"The {what} of {name} is paused, {count}"
         reason = _failure(service["image"], update["message"])
-        found = problem(severity, title, update["started"], reason, deploy_advice)
+        override = f" {advise_no_check(name)}" if update["failedPortCheck"] else ""
+        found = problem(severity, title, update["started"], reason, deploy_advice + override)
         return replace(found, cause_id=f"{update['state']} {update['started']}", evidence=Evidence.FAILED)
     if update.get("stage") == "pre_start" and not health.running and not health.starting:
         # A first deployment: its tasks are not due yet.

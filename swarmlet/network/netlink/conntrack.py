@@ -112,8 +112,8 @@ def connections_with(addresses: Collection[bytes]) -> list[Connection]:
     return found
 
 
-def called_ports(own: Collection[bytes]) -> set[int]:
-    """Returns the TCP ports of these packed addresses to which other addresses have connected.
+def destinations(own: Collection[bytes]) -> set[tuple[bytes, int]]:
+    """Returns the packed addresses and ports of TCP connections, as their clients named them, but for `own`.
 
     Unlike the socket table, conntrack remembers closed connections. Of a large table, a sample is read.
     """
@@ -121,8 +121,8 @@ def called_ports(own: Collection[bytes]) -> set[int]:
         return set()
     with RouteSocket(NETLINK_NETFILTER) as kernel:
         entries = kernel.sample(_GET, encode(nfct_msg, _ASSURED, nfgen_family=socket.AF_UNSPEC), _SAMPLE_MAX)
-    replies = (_tcp_ends(attributes(entry, start=4)[_REPLY]) for entry in entries)
-    return {ends.own_port for ends in replies if ends and ends.own in own and ends.peer not in own}
+    requests = (_tcp_ends(attributes(entry, start=4)[_ORIGINAL]) for entry in entries)
+    return {(ends.peer, ends.peer_port) for ends in requests if ends and ends.peer not in own}
 
 
 def forget(inactive: Mapping[Address, Collection[Address]]) -> None:

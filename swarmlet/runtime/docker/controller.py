@@ -48,7 +48,7 @@ from swarmlet.runtime.docker.config import (
 from swarmlet.runtime.docker.containers import Container, Containers
 from swarmlet.runtime.docker.errors import cause_first, without_passwords
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
-from swarmlet.runtime.docker.health import with_health_check
+from swarmlet.runtime.docker.health import early_check_of, with_health_check
 from swarmlet.runtime.docker.host_ports import naming_programs
 from swarmlet.runtime.docker.images.fingerprint import image_fingerprint
 from swarmlet.runtime.docker.images.pulls import lacks_image
@@ -56,6 +56,7 @@ from swarmlet.runtime.docker.networks.engine_networks import NetworkEndpoint, on
 from swarmlet.runtime.docker.networks.hosts_file import hidden
 from swarmlet.runtime.docker.volumes.checks import other_writer, reconcile_volumes, reject_superseded
 from swarmlet.runtime.docker.volumes.unnamed_volumes import inside_project_files, reported, with_inherited
+from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.util.task_set import first_of, run_to_completion
 
 T = TypeVar("T")
@@ -333,6 +334,11 @@ class DockerController(Controller):
 
     async def _state(self) -> Container:
         return await self._known()
+
+    async def _early_check(self) -> EarlyCheck | None:
+        container = await self._known()
+        with _engine_errors(TaskFailed):
+            return await early_check_of(self._runtime.engine, container.inspected, self._task)
 
     async def _health_output(self) -> str:
         return await docker_exits.health_output(self._runtime.engine, await self._known())

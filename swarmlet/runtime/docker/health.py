@@ -7,16 +7,42 @@ from docker import APIClient
 from swarmlet.api import docker_json, pb
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.config import Json
-from swarmlet.runtime.early_checks import with_early_checks
+from swarmlet.runtime.early_checks import (
+    DEFAULT_INTERVAL_NS,
+    DEFAULT_TIMEOUT_NS,
+    EarlyCheck,
+    with_early_checks,
+)
 
 _START_INTERVAL_API = (1, 44)
 
 
 async def with_health_check(engine: Engine, config: Json, task: pb.Task) -> Json:
     """Returns a container's configuration with early health checks. Raises the engine's errors."""
+    early = await _early_settings(engine, config["Image"], task)
+    return config if early is None else config | {"Healthcheck": docker_json.to_docker(early)}
+
+
+async def early_check_of(engine: Engine, inspected: Json, task: pb.Task) -> EarlyCheck | None:
+    """Returns the check of a container that `with_health_check` has changed. Raises the engine's errors."""
+    if await _early_settings(engine, inspected["Image"], task) is None:
+        return None
+    # The engine has merged the image's settings into these.
+    check = inspected["Config"]["Healthcheck"]
+    kind, *words = check["Test"]
+    shell = inspected["Config"].get("Shell") or ["/bin/sh", "-c"]
+    return EarlyCheck(
+        [*shell, *words] if kind == "CMD-SHELL" else words,
+        interval_seconds=(check.get("Interval") or DEFAULT_INTERVAL_NS) / 1e9,
+        timeout_seconds=(check.get("Timeout") or DEFAULT_TIMEOUT_NS) / 1e9,
+    )
+
+
+async def _early_settings(engine: Engine, image_name: str, task: pb.Task) -> pb.HealthConfig | None:
+    """Returns the task's health settings with early checks; None if it gets none."""
     if await engine.version() < _START_INTERVAL_API:
-        return config
-    image = await engine.find(APIClient.inspect_image, config["Image"]) or {}
+        return None
+    image = await engine.find(APIClient.inspect_image, image_name) or {}
     check = (image.get("Config") or {}).get("Healthcheck") or {}
     inherited = pb.HealthConfig(
         test=check.get("Test"),
@@ -26,4 +52,4 @@ async def with_health_check(engine: Engine, config: Json, task: pb.Task) -> Json
     )
     own = task.spec.container_spec.healthcheck
     early = with_early_checks(own, inherited)
-    return config if early == own else config | {"Healthcheck": docker_json.to_docker(early)}
+    return None if early == own else early

@@ -13,7 +13,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.container_state import ContainerState
-from swarmlet.runtime.early_checks import with_early_checks
+from swarmlet.runtime.early_checks import EarlyCheck, with_early_checks
 
 
 @dataclass(frozen=True)
@@ -51,6 +51,14 @@ class HealthCheck:
             "retries": config.retries,
         }
         return HealthCheck(tuple(words), **{name: value for name, value in given.items() if value})
+
+
+def early_check_of(config: pb.HealthConfig) -> EarlyCheck | None:
+    """Returns the spec's health check, if it runs earlier than under Docker."""
+    check = HealthCheck.from_spec(config)
+    if check is None or with_early_checks(config, pb.HealthConfig()) == config:
+        return None
+    return EarlyCheck(check.command, check.interval_seconds, check.timeout_seconds)
 
 
 async def monitor_health(

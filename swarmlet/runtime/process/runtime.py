@@ -55,6 +55,7 @@ from swarmlet.runtime.container_state import (
     Controller,
     exit_message,
 )
+from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.runtime.process import supervisor
 from swarmlet.runtime.process.cgroups import ControlGroups
 from swarmlet.runtime.process.config import (
@@ -65,7 +66,7 @@ from swarmlet.runtime.process.config import (
     stop_signal_of,
 )
 from swarmlet.runtime.process.execution import NEWS, Attachment, ProgramConnection, execute
-from swarmlet.runtime.process.health import HealthCheck, monitor_health
+from swarmlet.runtime.process.health import HealthCheck, early_check_of, monitor_health
 from swarmlet.runtime.process.logs import LogClock, read_logs
 from swarmlet.runtime.process.supervisor import Program, Redirection, SupervisedProgram, run_briefly
 from swarmlet.runtime.process.usage import machine_memory_bytes, size_of, usage_of
@@ -501,6 +502,9 @@ class ProcessController(Controller):
 
     async def _state(self) -> SupervisedProgram:
         return self._existing()
+
+    async def _early_check(self) -> EarlyCheck | None:
+        return early_check_of(self._task.spec.container_spec.healthcheck)
 
     async def _health_output(self) -> str:
         return self._check_output.decode(errors="replace")

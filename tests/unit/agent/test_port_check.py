@@ -59,6 +59,20 @@ async def test_a_port_is_open_once_its_only_probe_was_accepted(sockets, listener
     assert await poll() is PortState.CLOSED
 
 
+@pytest.mark.parametrize("program", ["accepts", "greets", "never accepts"])
+async def test_only_a_program_that_has_accepted_the_probe_may_have_ended_by_it(sockets, listener, program):
+    check = PortCheck(sockets, listener.getsockname()[1], PortState.CLOSED, needs_probe=True, is_routed=False)
+    await check.poll(0)
+
+    if program != "never accepts":
+        with listener.accept()[0] as connection:
+            connection.sendall(b"hello" if program == "greets" else b"")
+    listener.close()
+    check.end(60)
+
+    assert check.is_closed_by_probe is (program != "never accepts")
+
+
 async def test_a_listener_on_another_address_does_not_count(sockets):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         assert await poller(sockets, listener)() is PortState.CLOSED

@@ -18,6 +18,7 @@ from tests.simulated_sockets import SimulatedSockets, simulate_sockets
 from tests.unit.agent.exact_time import in_exact_time
 
 STARTING, RUNNING = pb.TASK_STATE_STARTING, pb.TASK_STATE_RUNNING
+BACK = pb.ServiceEndpoints(service_id="back", networks=[{"virtual_ip": "10.0.0.2/24"}])
 STALL = "the task listens on port 80, but does not accept connections"
 
 
@@ -66,7 +67,9 @@ class Watcher(PortWatcher):
         loop = asyncio.get_running_loop()
         began_at = loop.time()
         self.announced = []
-        super().__init__(task, lambda: NOW + timedelta(seconds=loop.time() - began_at), self._announce)
+        super().__init__(
+            task, lambda: [BACK], lambda: NOW + timedelta(seconds=loop.time() - began_at), self._announce
+        )
 
     def _announce(self):
         self.announced.append(pb.TaskStatus.FromString(self.report.SerializeToString()))
@@ -133,13 +136,13 @@ async def test_a_task_without_listeners_is_ready_and_known_to_be_observed(server
 
 
 @in_exact_time
-async def test_unexpected_ports_are_reported_when_they_open_are_called_or_close(server):
+async def test_calls_and_unexpected_ports_are_reported_when_they_change(server):
     async with watching(a_server_task()) as watcher:
         server.ports.update([5432, 9010])
         assert (await watcher.after(2)).observed_ports == pb.ObservedPorts(listening=[5432, 9010])
 
-        server.called.add(5432)
-        assert (await watcher.after(2)).observed_ports.called == [5432]
+        server.called.add(("10.0.0.2", 80))
+        assert (await watcher.after(2)).observed_ports.calls == [pb.ServiceCall(service_id="back", port=80)]
 
         server.ports.remove(9010)
         assert (await watcher.after(2)).observed_ports.listening == [5432]
@@ -165,7 +168,7 @@ async def test_a_stall_is_reported_by_the_poll_that_finds_it(server):
     async with watching(a_server_task(published=[80], required=[80])) as watcher:
         server.accepts, server.queue = False, ["a client"]
 
-        assert not (await watcher.after(3.2)).HasField("not_ready")
+        assert not (await watcher.after(2.7)).HasField("not_ready")
         assert (await watcher.after(0.1)).not_ready.reason == STALL
 
 
@@ -246,8 +249,9 @@ async def test_a_restarted_daemon_probes_only_what_a_starting_task_had_not_opene
 @in_exact_time
 async def test_a_restarted_daemon_repeats_no_report(server):
     not_ready = {"reason": STALL, "stalled_ports": [80], "is_overdue": True, "since": NOW - timedelta(1)}
-    findings = {"not_ready": not_ready, "observed_ports": {"listening": [80], "abandoned": [81]}}
-    server.ports, server.accepts, server.queue = {80}, False, ["a client"]
+    observed = {"listening": [80, 82], "abandoned": [81], "calls": [{"service_id": "back", "port": 80}]}
+    findings = {"not_ready": not_ready, "observed_ports": observed}
+    server.ports, server.accepts, server.queue = {80, 82}, False, ["a client"]
     task = a_server_task(required=[80], movable=[81], status={"state": RUNNING, **findings})
 
     async with watching(task) as watcher:
@@ -297,28 +301,98 @@ async def test_the_time_until_a_failure_begins_again_after_the_task_was_ready(se
         assert (await watcher.after(4)).not_ready.is_overdue
 
 
-@pytest.mark.parametrize("delay", [0.07, 0.22])
 @in_exact_time
-async def test_a_movable_port_is_abandoned_after_30_seconds_elsewhere_until_it_opens(server, delay):
-    async with watching(a_server_task(required=[443], movable=[80])) as watcher:
-        await asyncio.sleep(delay)
+async def test_a_movable_port_is_abandoned_at_once_for_a_new_one_until_a_caller_needs_it(server):
+    task = a_server_task(required=[443], movable=[80])
+    async with watching(task) as watcher:
         server.ports.add(8080)
-        assert (await watcher.after(29.99)).closed_ports.ports == [80, 443]
-        for _ in range(3):
-            report = await watcher.after(0.2)
-            assert (report.closed_ports.ports, report.observed_ports.abandoned) == ([443], [80])
+        report = await watcher.after(0.2)
+        assert (report.closed_ports.ports, report.observed_ports.abandoned) == ([443], [80])
 
-        server.ports.add(80)
+        task.expected_ports.CopyFrom(pb.ExpectedPorts(required=[80, 443]))
 
-        assert (await watcher.after(1)).observed_ports.abandoned == []
+        report = await watcher.after(0.2)
+        assert (report.closed_ports.ports, report.observed_ports.abandoned) == ([80, 443], [])
 
 
 @in_exact_time
-async def test_a_movable_port_is_awaited_for_as_long_as_the_task_listens_nowhere_else(server):
-    server.ports.add(9010)
+async def test_a_movable_port_is_awaited_for_as_long_as_the_task_has_no_new_one(server):
+    server.ports.update([443, 9010])
 
-    async with watching(a_server_task(movable=[80], unused=[9010])) as watcher:
+    async with watching(a_server_task(required=[443], movable=[80], unused=[9010])) as watcher:
         assert (await watcher.after(35)).closed_ports.ports == [80]
+
+
+@pytest.mark.parametrize(("port", "is_overdue"), [(3000, True), (9010, False)])
+@in_exact_time
+async def test_a_called_port_is_overdue_after_a_minute_if_the_task_has_a_new_one(server, port, is_overdue):
+    server.ports.add(port)
+    task = a_server_task(required=[80], unused=[9010], callers=[{"name": "front", "port": 80}])
+
+    async with watching(task) as watcher:
+        assert not (await watcher.after(29)).not_ready.is_slow
+        assert (await watcher.after(30)).not_ready.is_slow and not watcher.report.not_ready.is_overdue
+        assert (await watcher.after(2)).not_ready.is_overdue is is_overdue
+
+    assert "on port 80, which front calls (the task listens on" in watcher.report.not_ready.reason
+
+
+@pytest.mark.parametrize(
+    ("accepts", "closes_after", "port"), [(True, 0.01, 80), (True, 0.9, 80), (True, 1.5, 0), (False, 0.5, 0)]
+)
+@pytest.mark.parametrize("ends_at_once", [False, True])
+@in_exact_time
+async def test_the_probe_is_suspected_only_if_the_port_closes_right_after_the_program_took_it(
+    server, accepts, closes_after, port, ends_at_once
+):
+    server.ports, server.accepts = {80}, accepts
+
+    async with watching(a_server_task(required=[80])) as watcher:
+        await asyncio.sleep(closes_after)
+        server.ports.clear()
+        server.queue.clear()
+        await asyncio.sleep(0 if ends_at_once else 3)
+
+    assert watcher.port_closed_by_probe == port
+
+
+@pytest.mark.parametrize("reopens", [False, True])
+@in_exact_time
+async def test_a_task_that_outlives_its_probed_server_has_lost_the_port_unless_it_listens_again(
+    server, reopens
+):
+    server.ports.add(80)
+    async with watching(a_server_task(required=[80])) as watcher:
+        server.ports.clear()
+        await asyncio.sleep(25)
+        server.ports = {80} if reopens else set()
+        await asyncio.sleep(10)
+
+    assert (watcher.has_lost_port.is_set(), watcher.port_closed_by_probe) == (
+        not reopens,
+        0 if reopens else 80,
+    )
+
+
+@pytest.mark.parametrize("expected", [{"skips_probe": True}, {"is_disabled": True}])
+@in_exact_time
+async def test_a_task_gets_no_probe_if_the_leader_says_so(server, expected):
+    server.ports.add(80)
+
+    async with watching(a_server_task(routed=[80], **expected)) as watcher:
+        assert server.probes == [] and not watcher.report.HasField("not_ready")
+
+
+@in_exact_time
+async def test_a_task_listens_only_once_others_can_reach_it(server):
+    server.loopback_ports.add(5432)
+    async with watching(a_server_task(is_disabled=True)) as watcher:
+        await asyncio.sleep(5)
+        assert not watcher.listens.is_set()
+
+        server.ports.add(5432)
+
+        await asyncio.wait_for(watcher.listens.wait(), 1)
 
 
 @in_exact_time
@@ -433,23 +507,14 @@ async def test_a_starting_task_is_polled_quickly_for_30_seconds_and_then_four_ti
         assert await server.intervals_within(2) == {0.25}
 
 
-@pytest.mark.parametrize(
-    ("listening", "published", "called", "interval"),
-    [
-        ([80], [80], [], 1.5),
-        ([80, 81], [80], [81], 1.5),
-        ([80, 81], [80], [], 0.25),
-        ([80], [80, 81], [], 0.25),
-    ],
-)
 @in_exact_time
-async def test_a_ready_task_is_polled_rarely_once_the_use_of_its_ports_is_known_or_after_30_seconds(
-    server, listening, published, called, interval
-):
-    server.ports, server.called = set(listening), set(called)
+async def test_a_ready_task_is_watched_closely_after_its_probe_and_rarely_after_30_seconds(server):
+    server.ports.add(80)
 
-    async with watching(a_server_task(published=published, required=[80])):
-        assert await server.intervals_within(29.9) == {interval}
+    async with watching(a_server_task(published=[80], required=[80])):
+        assert await server.intervals_within(0.99) == {0.05}
+        await asyncio.sleep(0.51)
+        assert await server.intervals_within(28.4) == {0.25}
         await asyncio.sleep(0.2)
         assert await server.intervals_within(10) == {1.5}
 
@@ -458,18 +523,19 @@ async def test_a_ready_task_is_polled_rarely_once_the_use_of_its_ports_is_known_
 async def test_a_task_with_queued_connections_is_polled_four_times_a_second(server):
     server.ports.add(80)
     async with watching(a_server_task(published=[80], required=[80])):
+        await asyncio.sleep(40)
         server.accepts, server.queue = False, ["a client"]
 
         assert await server.intervals_within(5) == {0.25}
 
 
-@pytest.mark.parametrize(("delay", "polls"), [(0.3, [10.5, 12]), (0.495, [12]), (0.6, [12]), (1.2, [12])])
+@pytest.mark.parametrize("delay", [0.3, 0.495, 0.6, 1.2])
 @in_exact_time
-async def test_all_tasks_poll_at_the_same_moments_but_none_twice_in_a_row(server, delay, polls):
+async def test_all_idle_tasks_poll_at_the_same_moments(server, delay):
     server.ports.add(80)
     await asyncio.sleep(delay)
 
     async with watching(a_server_task(published=[80], required=[80])):
-        await asyncio.sleep(3 - delay)
+        await asyncio.sleep(39 - delay)
 
-    assert server.read_at[1:] == polls
+    assert server.read_at[-3:] == [45, 46.5, 48]

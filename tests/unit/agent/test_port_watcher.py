@@ -232,7 +232,6 @@ def test_an_unpublished_port_is_abandoned_only_for_a_new_one(server, tmp_path, p
     async def main():
         server.ports.update(ports)
         async with watched(expecting(movable=[80], unused=[9010, 40000]), tmp_path) as after:
-            assert (await after(28)).HasField("not_ready")
             status = await after(4)
             assert (status.observed_ports.abandoned, status.HasField("not_ready")) == (
                 abandoned,

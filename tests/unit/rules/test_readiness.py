@@ -27,10 +27,14 @@ def learned(*replicas, known=None, ports=(), digest=GOOD):
     return readiness.learn_ports(known or pb.KnownPorts(), digest, endpoint(*ports), replicas)
 
 
-def expected(known, *ports, routed=(), digest=None):
+def caller(port, name="front", **fields):
+    return pb.ServiceCaller(name=name, port=port, **fields)
+
+
+def expected(known, *ports, routed=(), digest=None, **fields):
     """`digest` is that of another revision, from which the ports were learned."""
     service = a_service()
-    service.known_ports.CopyFrom(known)
+    service.MergeFrom(pb.Service(known_ports=known, **fields))
     service.known_ports.revision_digest = digest or revision_digest(service.spec)
     return readiness.expected_ports(service, endpoint(*ports, routed=routed))
 
@@ -117,7 +121,7 @@ def test_at_most_64_ports_are_learned():
 
 @pytest.mark.parametrize(
     ("digest", "listening", "called"),
-    [(GOOD, [80, 81, 82], [80, 81]), (EARLIER, [80, 82], [80]), (LATER, [80, 82], [80])],
+    [(GOOD, [80, 81, 82], [80, 81]), (EARLIER, [80, 82], []), (LATER, [80, 82], [])],
     ids=["same revision", "rollback", "release"],
 )
 def test_a_port_is_forgotten_only_with_its_revision(digest, listening, called):
@@ -197,19 +201,45 @@ def test_a_called_port_is_required_of_further_replicas_of_its_revision():
     ports = [published(8080, 80)]
     known = learned(*[replica(80, 5432, 9010, called=[5432])] * 2, ports=ports)
 
-    assert expected(known, *ports) == pb.ExpectedPorts(required=[80, 5432])
+    assert expected(known, *ports) == pb.ExpectedPorts(required=[80, 5432], unused=[9010])
+
+
+@pytest.mark.parametrize("digest", [None, EARLIER], ids=["same revision", "release"])
+def test_a_port_is_required_while_one_of_its_callers_stays_as_it_is(digest):
+    known = learned(replica(5432, 9010, 40000))
+    callers = [caller(5432), caller(5432, "worker", is_outdated=True), caller(7000)]
+
+    ports = expected(known, digest=digest, callers=callers)
+
+    assert (ports.required, ports.movable, ports.unused) == ([5432], [], [9010, 40000])
+    assert ports.callers == [caller(5432), caller(5432, "worker")][: 1 if digest else 2]
 
 
 @pytest.mark.parametrize(
-    ("replicas", "digest"), [(2, EARLIER), (2, LATER), (1, None)], ids=["release", "rollback", "one replica"]
+    "fields",
+    [{"callers": [caller(80, is_outdated=True)]}, {"callers": [caller(80)], "later_services": ["front"]}],
+    ids=["changed already", "waits for it"],
 )
-def test_a_called_port_may_move_in_a_release_or_if_one_replica_alone_had_it(replicas, digest):
-    ports = [published(8080, 80)]
-    known = learned(*[replica(80, 5432, 9010, 40000, called=[5432])] * replicas, ports=ports)
+def test_a_release_may_move_a_port_together_with_its_callers(fields):
+    known = learned(replica(80, 9010))
 
-    assert expected(known, *ports, digest=digest) == pb.ExpectedPorts(
-        required=[80], movable=[5432], unused=[9010, 40000]
-    )
+    assert expected(known, digest=EARLIER, **fields) == pb.ExpectedPorts(movable=[80], unused=[9010])
+    assert expected(known, **fields).required == [80]
+
+
+def test_calls_that_nodes_of_the_last_release_saw_count_only_while_no_caller_is_known():
+    known = learned(replica(80, 9010, called=[80, 9010]))
+
+    assert expected(known, digest=EARLIER) == pb.ExpectedPorts(movable=[80, 9010])
+    assert expected(known, digest=EARLIER, callers=[caller(80)]).unused == [9010]
+
+
+def test_a_release_gets_no_probe_if_that_was_fatal_to_itself_or_to_a_good_revision():
+    known, own = learned(replica(80)), revision_digest(a_service().spec)
+
+    assert expected(known, fatal_probe_digest=own).skips_probe
+    assert expected(known, skips_probe=True).skips_probe
+    assert not expected(known, fatal_probe_digest=EARLIER).skips_probe
 
 
 def test_a_routed_port_is_left_to_the_node_which_always_awaits_it():
@@ -240,6 +270,7 @@ def test_a_published_port_with_one_new_target_is_expected_there(ports, ports_exp
     [
         (set(), False),
         ({9010}, False),
+        ({443, 9010}, False),
         ({9010, 40000}, False),
         ({9010, 41000}, False),
         ({32768}, False),
@@ -249,6 +280,6 @@ def test_a_published_port_with_one_new_target_is_expected_there(ports, ports_exp
     ],
 )
 def test_a_task_listens_elsewhere_with_a_new_fixed_port_or_more_random_ones(listening, has_moved):
-    ports = pb.ExpectedPorts(movable=[80], unused=[9010, 40000])
+    ports = pb.ExpectedPorts(required=[443], movable=[80], unused=[9010, 40000])
 
     assert readiness.listens_elsewhere(ports, listening) is has_moved

@@ -24,7 +24,7 @@ class Site:
         self.operator, self.world, self.run = operator, operator.world, operator.run
         self.sockets = {}
         self.unobserved_nodes = set()
-        self.is_called = False
+        self.web_address = ""
         self.fewest = math.inf
         """How many replicas have listened at least, since the service was created."""
 
@@ -35,9 +35,12 @@ class Site:
             ports = {
                 "moved": [8080],
                 "worker": [],
+                "front": [],
+                "metrics": [80, 9090],
                 "standby": [80] if task.slot == 1 else [],
                 "random": [40000 + len(self.sockets)],
             }.get(name, [80])
+            sockets.task, sockets.is_fragile = task, name == "fragile"
             sockets.opening = (self.world.time() + int(seconds), name == "loopback", ports)
         return None if task.node_id in self.unobserved_nodes else self.sockets[task.id]
 
@@ -47,9 +50,25 @@ class Site:
                 if sockets.opening and self.world.time() >= sockets.opening[0]:
                     (_, on_loopback, ports), sockets.opening = sockets.opening, None
                     (sockets.loopback_ports if on_loopback else sockets.ports).update(ports)
-                    sockets.called.update(ports if self.is_called else ())
+                if sockets.is_fragile and sockets.probes and sockets.ports:
+                    sockets.ports.clear()
+                    self.world.hosts[sockets.task.node_id].engine.end_task(sockets.task.id, 1)
+                self.call(sockets)
             self.fewest = min(self.fewest, len(self.listening()))
             await asyncio.sleep(0.5)
+
+    def call(self, sockets):
+        """Lets a task call the port of web that its variable CALLS names, and scrape the tasks of web."""
+        variables = dict(text.split("=", 1) for text in sockets.task.spec.container_spec.env)
+        if "CALLS" not in variables or not self.web_address:
+            return
+        address = (self.web_address, int(variables["CALLS"]))
+        is_served = any(address[1] in server.ports for server in self.listening())
+        sockets.refusing = set() if is_served else {address}
+        sockets.called |= {address} if is_served else set()
+        for server in self.listening():
+            own = (text for attachment in server.task.networks_attachments for text in attachment.addresses)
+            sockets.called |= {(text.partition("/")[0], 9090) for text in own}
 
     def listening(self):
         running = (
@@ -61,12 +80,30 @@ class Site:
             if task_id in self.sockets and self.sockets[task_id].ports
         ]
 
-    async def create(self, flags="-p 8000:80", image="web:0", replicas=3):
+    async def find_address(self, name):
+        template = "{{range .Endpoint.VirtualIPs}}{{.Addr}} {{end}}"
+        addresses = await self.output(f"service inspect -f '{template}' {name}")
+        self.web_address = addresses.split()[-1].partition("/")[0]
+
+    async def add_caller(self, port=80):
+        """Creates the service front, which calls web by its name."""
+        await self.find_address("web")
+        await self.run(
+            f"service create -d --no-resolve-image --name front --network net -e CALLS={port} front:0"
+        )
+        await asyncio.sleep(10)
+
+    async def create(self, flags="-p 8000:80", image="web:0", replicas=3, is_called=False):
+        if is_called:
+            await self.run("network create -d overlay net")
+            flags += " --network net"
         result = await self.run(
             f"service create -d --no-resolve-image --name web --replicas {replicas} {flags} {image}"
         )
         assert result.status == 0
         await asyncio.sleep(15 + int(image.partition(":")[2]))
+        if is_called:
+            await self.add_caller()
         self.fewest = math.inf
 
     async def update(self, image, flags=""):
@@ -81,7 +118,7 @@ class Site:
 async def site(_name, directory, managers=1, **case):
     async with operating(directory, managers=managers, workers=1) as operator:
         made = Site(operator)
-        made.case = case
+        made.case, made.directory = case, directory
         programs = asyncio.create_task(made.run_programs())
         with pytest.MonkeyPatch.context() as patch:
             simulate_sockets(patch, made.sockets_of)
@@ -102,8 +139,7 @@ async def site(_name, directory, managers=1, **case):
     {"flags": "-p 8000:80 --no-port-check", "fewest": 0},
 )
 async def test_an_update_and_its_rollback_wait_for_slow_starters(site):
-    site.is_called = True
-    await site.create(site.case["flags"], "web:35")
+    await site.create(site.case["flags"], "web:35", is_called=True)
 
     result = await site.update("web:40")
     assert result.status == (await site.run("service rollback web")).status == 0
@@ -220,8 +256,7 @@ async def test_a_drain_and_a_rebalance_wait_for_slow_starters(site):
     {"old": "standby:0", "new": "standby:1", "flags": "-p 8000:80", "is_called": True},
 )
 async def test_nothing_is_expected_of_workers_udp_unused_or_random_ports_and_standbys(site):
-    site.is_called = site.case["is_called"]
-    await site.create(site.case["flags"], site.case["old"])
+    await site.create(site.case["flags"], site.case["old"], is_called=site.case["is_called"])
     began = site.world.time()
 
     assert (await site.update(site.case["new"])).status == 0
@@ -248,15 +283,151 @@ async def test_a_new_target_of_a_published_port_is_awaited(site):
     assert site.fewest == 2
 
 
-@story(site)
-async def test_an_unpublished_service_that_listens_elsewhere_goes_on_with_a_warning(site):
-    site.is_called = True
-    await site.create("")
+@story(
+    site, {"image": "moved:0", "cause": "listens on 8080"}, {"image": "loopback:0", "cause": "127.0.0.1:80"}
+)
+async def test_a_release_that_leaves_a_called_port_stops_after_one_replica_and_names_the_caller(site):
+    await site.create("", "metrics:0", is_called=True)
+    began = site.world.time()
 
+    result = await site.update(site.case["image"])
+
+    assert result.status == 1 and site.world.time() - began < 75
+    for words in ("port 80, which front calls", site.case["cause"], "--no-port-check web"):
+        assert words in result.stderr and words in await site.output("status")
+    assert sum(80 in server.ports for server in site.listening()) == 2
+
+
+@story(site)
+async def test_a_port_that_is_only_scraped_may_be_dropped_without_a_wait(site):
+    await site.create("", "metrics:0", is_called=True)
+    began = site.world.time()
+
+    result = await site.update("web:0")
+
+    assert (result.status, "Warning" in result.stderr) == (0, False) and site.world.time() - began < 25
+
+
+@story(site, {"depends_on": ""}, {"depends_on": ", depends_on: [web]"})
+async def test_a_port_moves_at_once_in_a_deployment_that_also_changes_its_caller(site):
+    async def deploy(image, port):
+        file = site.directory / "stack.yml"
+        front = f"image: 'front:0', environment: {{CALLS: '{port}'}}{site.case['depends_on']}"
+        file.write_text(
+            f"services:\n  web: {{image: '{image}', deploy: {{replicas: 3}}}}\n  front: {{{front}}}"
+        )
+        return await site.run(f"stack deploy --resolve-image never --detach=false -c {file} shop")
+
+    await deploy("web:0", 80)
+    await site.find_address("shop_web")
+    await asyncio.sleep(10)
+    assert all(task.expected_ports.required == [80] for task in site.operator.running() if "web" in task.name)
+    began = site.world.time()
+
+    assert (await deploy("moved:0", 8080)).status == 0
+    assert site.world.time() - began < 30
+
+
+@story(site)
+async def test_a_release_is_stopped_once_the_new_revision_of_its_caller_calls_the_old_port(site):
+    await site.create("", is_called=True)
+
+    await site.run("service update -d --force front")
     result = await site.update("moved:0")
 
-    assert result.status == 0 and "no longer on port 80" in result.stderr
-    assert "Warning" not in (await site.update("moved:1")).stderr
+    assert result.status == 1 and sum(80 in server.ports for server in site.listening()) == 2
+
+
+@story(site)
+async def test_a_port_is_free_once_its_last_caller_is_removed(site):
+    await site.create("", is_called=True)
+
+    await site.run("service rm front")
+
+    assert (await site.update("worker:0")).status == 0
+
+
+@story(
+    site,
+    {"flags": "-p 8000:80", "image": "loopback:0", "is_called": False, "cause": "127.0.0.1:80"},
+    {"flags": "-p 8000:80", "image": "moved:0", "is_called": False, "cause": "listens on 8080"},
+    {"flags": "", "image": "loopback:0", "is_called": True, "cause": "which front calls"},
+)
+async def test_status_names_a_first_deployment_that_does_not_serve_a_used_port(site):
+    await site.create(site.case["flags"], site.case["image"], is_called=site.case["is_called"])
+    assert (await site.output("status")).startswith("No problem so far")
+
+    await asyncio.sleep(120)
+
+    status = await site.run("status")
+    assert status.status == 1 and "web does not answer at port 80" in status.stdout
+    assert site.case["cause"] in status.stdout
+    await site.run("service update --no-port-check web")
+    assert (await site.output("status")).startswith("All is well")
+
+
+@story(site)
+async def test_status_and_progress_name_the_off_switch_after_30_seconds(site):
+    await site.create(replicas=1)
+
+    await site.update("web:50", "-d")
+    await asyncio.sleep(25)
+    assert "--no-port-check" not in await site.output("status")
+    await asyncio.sleep(10)
+
+    assert "--no-port-check web" in await site.output("status")
+    assert "--no-port-check web" in await site.output("service update web")
+
+
+@story(site)
+async def test_a_busy_server_is_a_problem_only_if_it_accepts_nothing_for_30_seconds(site):
+    await site.create(replicas=1)
+    (busy,) = site.listening()
+    busy.accepts, busy.queue = False, [object()]
+
+    await asyncio.sleep(25)
+    assert (await site.output("status")).startswith("No problem so far")
+    await asyncio.sleep(15)
+    assert "web no longer answers" in await site.output("status")
+
+
+@story(site, {"flags": ""}, {"flags": "--restart-condition none"}, {"flags": "--update-order start-first"})
+async def test_a_server_that_the_probe_ends_is_updated_rolled_back_and_drained_and_crashes_once(site):
+    await site.create(site.case["flags"], "fragile:0", is_called=True)
+
+    assert (await site.update("fragile:1")).status == 0
+    assert (await site.run("service rollback web")).status == 0
+    assert (await site.update("fragile:2")).status == 0
+    if "none" not in site.case["flags"]:
+        await site.run("node update --availability drain w0")
+    await asyncio.sleep(30)
+
+    assert len(site.listening()) == 3 and (await site.run("status")).status == 0
+    assert sum(bool(server.probes) for server in site.sockets.values()) == 1
+
+
+@story(site)
+async def test_the_error_of_a_task_that_the_probe_may_have_ended_says_so(site):
+    await site.create("", "fragile:0", replicas=1, is_called=True)
+
+    await site.run("service update --force web")
+
+    assert "the empty connection that the port check" in await site.output("service ps --no-trunc web")
+
+
+@story(site)
+async def test_a_release_that_crashes_with_and_without_the_probe_fails_and_later_ones_get_probes(site):
+    await site.create()
+    await site.update("fragile:0", "-d")
+    assert await site.world.until(lambda: len(site.sockets) == 5, seconds=30)
+    await asyncio.sleep(1)
+    second = [*site.sockets.values()][-1].task
+    site.world.hosts[second.node_id].engine.end_task(second.id, 1)
+    await asyncio.sleep(2)
+    assert "The update of web is paused" in await site.output("status")
+
+    assert (await site.update("web:1")).status == 0
+    assert all(server.probes for server in site.listening())
 
 
 @story(site)
@@ -304,15 +475,14 @@ async def test_an_update_begins_with_the_replica_that_is_not_ready(site):
 
 @story(site)
 async def test_a_port_that_is_first_called_during_the_update_is_awaited(site):
-    await site.create("")
-    old = site.listening()
+    await site.run("network create -d overlay net")
+    await site.create("--network net")
 
     await site.update("web:30", "-d")
-    for sockets in old:
-        sockets.called.add(80)
+    await site.add_caller()
     await asyncio.sleep(120)
 
-    assert (site.fewest, len(site.sockets)) == (2, 6)
+    assert (site.fewest, len(site.sockets)) == (2, 7)
 
 
 @story(site)

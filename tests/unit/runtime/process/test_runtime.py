@@ -17,7 +17,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from swarmlet.api import pb
-from swarmlet.runtime import procfs
+from swarmlet.runtime import early_checks, procfs
 from swarmlet.runtime.base import Runtime, TaskFailed, TaskInterrupted, TaskRejected
 from swarmlet.runtime.process import runtime as process
 from swarmlet.runtime.process.logs import LogClock
@@ -546,6 +546,25 @@ async def test_start_returns_once_the_task_is_healthy(daemon: Daemon) -> None:
 
     assert (daemon().directory_of("t1") / "work" / "ok").exists()
     assert pid_of(controller) > 0
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("interval_ms", "listens"), [(600_000, True), (2000, False)])
+async def test_an_early_pass_is_confirmed_once_the_task_listens_or_dockers_first_check_is_due(
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch, interval_ms: int, listens: bool
+) -> None:
+    monkeypatch.setattr(early_checks, "START_INTERVAL_NS", 10_000_000)
+    check = pb.HealthConfig(test=["CMD-SHELL", "echo >>checks"], interval_ns=interval_ms * 10**6)
+    controller = await started(daemon(), make_task("t1", "sleep", "600", healthcheck=check))
+    listening = asyncio.Event()
+
+    confirming = asyncio.create_task(controller.confirm_health(listening))
+    assert not (await asyncio.wait([confirming], timeout=0.1))[0]
+    if listens:
+        listening.set()
+    await confirming
+
+    assert len((daemon().directory_of("t1") / "work" / "checks").read_text()) >= 2
 
 
 async def test_health_checks_go_on_although_the_daemon_could_once_open_no_files(
