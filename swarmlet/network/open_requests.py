@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.05
 QUICK_RESPONSE_SECONDS = 0.1
 """Busy kept connections always have a request in flight. Those that get responses this often are awaited only
-for this long, because no later moment would be better."""
+for this long, because no later moment would be better. It must exceed `pingpong.SETTLE_SECONDS`."""
 REQUEST_AGE_SECONDS_MAX = 60.0
 """Older data needed no response, like the acknowledgement of an HTTP/2 frame."""
 
@@ -63,8 +63,8 @@ def has_request(connection: ServerConnection, silent_seconds: float = 0.0) -> bo
     """Whether a response is being sent, or is due on a connection that has had none for `silent_seconds`."""
     if connection.has_unsent_data:
         return True
-    received, sent = connection.received_seconds_ago, connection.sent_seconds_ago
-    return received < min(sent, REQUEST_AGE_SECONDS_MAX) and sent >= silent_seconds
+    is_recent = connection.received_seconds_ago < REQUEST_AGE_SECONDS_MAX
+    return connection.has_received_last and is_recent and connection.sent_seconds_ago >= silent_seconds
 
 
 def _other_replicas(table: EndpointTable, task: pb.Task) -> list[pb.TaskEndpoint]:

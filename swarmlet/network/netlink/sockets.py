@@ -6,7 +6,9 @@ import errno
 import math
 import socket
 import struct
+import sys
 from collections.abc import Iterable
+from functools import cache
 from typing import NamedTuple
 
 from pyroute2.netlink import NETLINK_SOCK_DIAG, nlmsg
@@ -19,6 +21,7 @@ from pyroute2.netlink.diag import (
     SS_SYN_SENT,
 )
 
+from swarmlet.network.netlink.pingpong import SETTLE_SECONDS, inodes_outside_pingpong_mode
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, attributes, encode
 
 _SOCK_DESTROY = 21
@@ -29,8 +32,8 @@ _ID_BYTES = 48
 _MESSAGE_BYTES = 72
 """The size of `struct inet_diag_msg`, which attributes follow."""
 _INET_DIAG_INFO = 2
-_TCP_INFO = struct.Struct("=44xI4xI88xI4xII")
-"""Of `struct tcp_info`: last_data_sent, last_data_recv, notsent_bytes, data_segs_in and data_segs_out."""
+_TCP_INFO = struct.Struct("=24xI16xI4xI88xI4xII")
+"""Of `struct tcp_info`: the fields of `_TcpInfo`."""
 _MAPPED = bytes(10) + b"\xff\xff"
 """How an IPv4 address begins in a socket of IPv6."""
 
@@ -65,6 +68,17 @@ class ServerConnection(NamedTuple):
     idle_seconds: float
     """Since data last moved in either direction, or else since the handshake."""
     has_unsent_data: bool
+    has_received_last: bool
+    """Whether the client's data came after the server's. Also True while that cannot be told yet."""
+
+
+class _TcpInfo(NamedTuple):
+    unacked_segments: int
+    sent_ms: int
+    received_ms: int
+    unsent_bytes: int
+    data_segments_in: int
+    data_segments_out: int
 
 
 class _Request(nlmsg):  # type: ignore[misc]
@@ -96,16 +110,24 @@ def server_connections() -> list[ServerConnection]:
     """Returns the connections of the namespace's servers, accepted or still queued. Raises OSError."""
     entries = _dump(extensions=1 << (_INET_DIAG_INFO - 1))
     listening = {entry[4:6] for entry in entries if entry[1] == SS_LISTEN}
+    outside_pingpong_mode = cache(inodes_outside_pingpong_mode)
     connections = []
     for entry in entries:
         if entry[1] != SS_ESTABLISHED or entry[4:6] not in listening:
             continue
-        info = attributes(entry, _MESSAGE_BYTES).get(_INET_DIAG_INFO, b"").ljust(_TCP_INFO.size, b"\0")
-        sent_ms, received_ms, unsent_bytes, segments_in, segments_out = _TCP_INFO.unpack_from(info)
-        received = received_ms / 1000 if segments_in else math.inf
-        sent = sent_ms / 1000 if segments_out else math.inf
-        idle = min(sent_ms, received_ms) / 1000
-        connections.append(ServerConnection(_ends(entry), received, sent, idle, unsent_bytes > 0))
+        packed = attributes(entry, _MESSAGE_BYTES).get(_INET_DIAG_INFO, b"").ljust(_TCP_INFO.size, b"\0")
+        info = _TcpInfo(*_TCP_INFO.unpack_from(packed))
+        received = info.received_ms / 1000 if info.data_segments_in else math.inf
+        sent = info.sent_ms / 1000 if info.data_segments_out else math.inf
+        idle = min(info.sent_ms, info.received_ms) / 1000
+        has_received_last = received < sent
+        # The kernel keeps both times in ticks of up to 10 ms. A request would have acknowledged the response.
+        if received == sent != math.inf and not info.unacked_segments:
+            inode = int.from_bytes(entry[68:72], sys.byteorder)
+            has_received_last = received < SETTLE_SECONDS or inode in outside_pingpong_mode()
+        connections.append(
+            ServerConnection(_ends(entry), received, sent, idle, info.unsent_bytes > 0, has_received_last)
+        )
     return connections
 
 
