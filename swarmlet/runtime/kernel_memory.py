@@ -1,10 +1,11 @@
-"""Reads from the kernel how much memory the host has left, and how much a container holds.
+"""Reads from the kernel how much memory the host has left and a container holds, and sets OOM scores.
 
 Supports both versions of control groups. All calls block, so make them in a thread.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +15,7 @@ PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
 HEADROOM_BYTES: Final = 64 << 20
 """The kernel counts the code of the daemon and the engine as reclaimable, but they cannot run without it."""
+_PROCESS_SIZES: Final = re.compile(rb"^(?:RssAnon|RssShmem|VmSwap):\s+(\d+) kB$", re.MULTILINE)
 
 
 class MemorySample(NamedTuple):
@@ -28,6 +30,7 @@ class HostMemory(NamedTuple):
     available_bytes: int
     """Free memory and caches."""
     free_swap_bytes: int
+    total_swap_bytes: int
 
     @property
     def spare_bytes(self) -> int:
@@ -38,6 +41,16 @@ class HostMemory(NamedTuple):
 class GroupMemory(NamedTuple):
     used_bytes: int
     oom_kills: int
+    parent: Path
+    """The directory of the enclosing group, which outlasts the container's."""
+
+
+class NestedOoms(NamedTuple):
+    """What has happened in the groups below a control group."""
+
+    kills: int
+    limits_reached: int
+    """How often one of them has run out of memory at its own limit."""
 
 
 def host_memory() -> HostMemory:
@@ -48,7 +61,7 @@ def host_memory() -> HostMemory:
     for limit, used in _enclosing_limits():
         if limit < total:
             total, available = limit, min(available, limit - used)
-    return HostMemory(total, available, info.get("SwapFree", 0) << 10)
+    return HostMemory(total, available, info.get("SwapFree", 0) << 10, info.get("SwapTotal", 0) << 10)
 
 
 def swappiness() -> int:
@@ -68,17 +81,56 @@ def unreclaimable_bytes(group: Path) -> int:
 def container_memory(pid: int, container_id: str) -> GroupMemory | None:
     """Measures the container that has this process; None if it has ended, or has no group of its own."""
     with suppress(OSError, KeyError):
-        # The process may be in a subgroup, as systemd is in a container.
-        for group in _groups_of(str(pid)):
-            if container_id not in group.name:
-                continue
-            stat = _counters(group / "memory.stat")
-            if "anon" in stat:
-                used, events = stat["anon"] + stat["shmem"], "memory.events"
-            else:
-                used, events = stat["total_rss"] + stat["total_shmem"], "memory.oom_control"
-            return GroupMemory(used, _counters(group / events)["oom_kill"])
+        group = _container_group(pid, container_id)
+        stat = _counters(group / "memory.stat")
+        if "anon" in stat:
+            used, events = stat["anon"] + stat["shmem"], "memory.events"
+        else:
+            used, events = stat["total_rss"] + stat["total_shmem"], "memory.oom_control"
+        return GroupMemory(used, _counters(group / events)["oom_kill"], group.parent)
     return None
+
+
+def nested_ooms(group: Path) -> NestedOoms | None:
+    """Returns the counters of the groups below this one; None with control groups v1, which have none."""
+    with suppress(OSError, KeyError):
+        nested, own = _counters(group / "memory.events"), _counters(group / "memory.events.local")
+        return NestedOoms(nested["oom_kill"] - own["oom_kill"], nested["oom"] - own["oom"])
+    return None
+
+
+def largest_process_bytes(pid: int, container_id: str) -> int:
+    """Returns the size of the container's largest process, without caches; 0 if the container has ended."""
+    largest_kib = 0
+    for process in _processes_of(pid, container_id):
+        with suppress(OSError):
+            sizes = _PROCESS_SIZES.findall((process / "status").read_bytes())
+            largest_kib = max(largest_kib, sum(map(int, sizes)))
+    return largest_kib << 10
+
+
+def set_oom_score_adj(pid: int, container_id: str, adjustment: int) -> None:
+    """Sets the adjustment of all processes of the container. Raises OSError if the kernel refuses it."""
+    for process in _processes_of(pid, container_id):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            (process / "oom_score_adj").write_text(str(adjustment))
+
+
+def _processes_of(pid: int, container_id: str) -> list[Path]:
+    """Returns the directories in /proc of the container's processes; none if it has ended."""
+    with suppress(OSError):
+        lists = _container_group(pid, container_id).rglob("cgroup.procs")
+        return [PROC / member for path in lists for member in path.read_text().split()]
+    return []
+
+
+def _container_group(pid: int, container_id: str) -> Path:
+    """Returns the control group of the container that has this process. Raises OSError."""
+    # The process may be in a subgroup, as systemd is in a container.
+    for group in _groups_of(str(pid)):
+        if container_id in group.name:
+            return group
+    raise FileNotFoundError(f"container {container_id} has no control group")
 
 
 def _enclosing_limits() -> Iterator[tuple[int, int]]:

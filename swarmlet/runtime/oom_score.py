@@ -1,8 +1,9 @@
-"""Decides which task the kernel kills first when its node runs out of memory.
+"""Decides which task the kernel kills first when its node runs out of memory. Pure.
 
 The kernel kills the process with the highest score: its share of the memory in thousandths, plus its
-adjustment. No adjustment here is negative. That would need a privilege that some engines lack, and would
-sacrifice the host's own programs to a task.
+adjustment. A positive adjustment also ranks a task before the host's own programs, so each task gets only as
+much as it takes to rank it before the largest protected process of its node. No adjustment is negative. That
+would need a privilege that some engines lack, and would sacrifice the host's programs to a task.
 """
 
 from __future__ import annotations
@@ -14,21 +15,26 @@ from swarmlet.api import pb
 from swarmlet.rules.routes.router import is_router
 from swarmlet.store.tables import data_of
 
-UNPROTECTED: Final = 900
-"""Outweighs nearly any size, and leaves higher values to users."""
+ADJUSTMENT_MAX: Final = 900
+"""Leaves higher values to users."""
+_STEP: Final = 10
+"""Keeps small changes of size from being written to every process."""
 
 
-def oom_score_adj(task: pb.Task, capacity_bytes: int, *, image_has_volumes: bool) -> int:
-    """Returns the adjustment for the task's processes. `capacity_bytes` is what all tasks together can use.
-
-    Subtracting the reservation makes the kernel compare what tasks use beyond their reservations.
-    """
-    if task.spec.container_spec.oom_score_adj:
-        return task.spec.container_spec.oom_score_adj
+def protection_bytes(task: pb.Task, *, image_has_volumes: bool) -> float:
+    """Returns up to which size the task's processes are protected: any size if the task has data."""
     if is_router(task) or ((image_has_volumes or _mounts_data(task)) and not task.one_off):
-        return 0
-    reserved_share = task.spec.resources.reservations.memory_bytes / max(capacity_bytes, 1)
-    return max(0, UNPROTECTED - math.ceil(1000 * reserved_share))
+        return math.inf
+    return task.spec.resources.reservations.memory_bytes
+
+
+def oom_score_adj(protection: float, largest_protected_bytes: float, total_bytes: int) -> int:
+    """Returns the adjustment of a task with this protection, on a node with this much memory and swap.
+
+    Subtracting the protection makes the kernel compare what tasks use beyond their reservations.
+    """
+    share = max(0, largest_protected_bytes - protection) / total_bytes
+    return min(ADJUSTMENT_MAX, _STEP * round(1000 * share / _STEP))
 
 
 def _mounts_data(task: pb.Task) -> bool:

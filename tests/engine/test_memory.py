@@ -8,6 +8,7 @@ import pytest
 from docker import APIClient
 
 from swarmlet.api import pb
+from swarmlet.runtime import kernel_memory
 from tests.engine.daemons import make_task, started, status_of
 from tests.engine.engine import root_file_system
 from tests.unit.runtime.builders import eventually
@@ -16,30 +17,47 @@ pytestmark = [pytest.mark.engine]
 MIB = 1 << 20
 
 
-async def kernel_value(runtime, task: pb.Task, name: str) -> int:
-    controller = await started(runtime, task)
-    return int(Path(f"/proc/{status_of(controller).pid}/{name}").read_text())
+async def adjustments(runtime, *tasks: pb.Task) -> list[int]:
+    pids = [status_of(await started(runtime, task)).pid for task in tasks]
+    await runtime.measure_memory()
+    return [int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in pids]
 
 
-async def test_the_kernel_prefers_to_kill_a_task_with_neither_a_reservation_nor_data(runtime):
+@pytest.fixture
+def large_processes(monkeypatch):
+    """Makes each protected process count as half of the host, which no test can afford to take."""
+    host = kernel_memory.host_memory()
+    total = host.total_bytes + host.total_swap_bytes
+    measure = kernel_memory.largest_process_bytes
+    monkeypatch.setattr(kernel_memory, "largest_process_bytes", lambda *where: measure(*where) and total // 2)
+    return total
+
+
+async def test_tasks_without_protected_neighbours_rank_like_programs_of_the_host(runtime):
+    assert await adjustments(runtime, make_task("sleep", "600")) == [0]
+
+
+async def test_the_kernel_prefers_to_kill_a_task_with_neither_a_reservation_nor_data(
+    runtime, large_processes
+):
     plain, reserved, with_data = (make_task("sleep", "600") for _ in range(3))
-    reserved.spec.resources.reservations.memory_bytes = (await runtime.describe()).resources.memory_bytes // 4
+    reserved.spec.resources.reservations.memory_bytes = large_processes // 5
     with_data.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, target="/data")
 
-    scores = [await kernel_value(runtime, task, "oom_score") for task in (plain, reserved, with_data)]
-
-    assert scores[0] > scores[1] > scores[2]
+    assert await adjustments(runtime, plain, reserved, with_data) == [500, 300, 0]
 
 
-async def test_a_volume_of_the_image_counts_as_data_and_the_users_own_score_wins(runtime):
+async def test_a_volume_of_the_image_counts_as_data_and_the_users_own_score_wins(runtime, large_processes):
     image = "memory.invalid/database"
     await runtime.engine.call(
         APIClient.import_image_from_data, root_file_system(), repository=image, changes=["VOLUME /data"]
     )
+    plain, database = make_task("sleep", "600"), make_task("/bin/sleep", "600", image=image)
     try:
-        assert (await runtime.memory_settings(make_task(), image))["OomScoreAdj"] == 0
-        assert (await runtime.memory_settings(make_task(oom_score_adj=7), image))["OomScoreAdj"] == 7
+        own = make_task("sleep", "600", oom_score_adj=7)
+        assert await adjustments(runtime, plain, database, own) == [500, 0, 7]
     finally:
+        await runtime.remove(database.id)
         await runtime.engine.call(APIClient.remove_image, image)
 
 

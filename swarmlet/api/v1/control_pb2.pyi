@@ -4921,6 +4921,7 @@ class ListProblemsResponse(_message.Message):
     WANTED_TASKS_FIELD_NUMBER: _builtins.int
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
     UNDER_WAY_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     is_current: _builtins.bool
     """Whether the leader has confirmed the state that was judged. If not, problems may be missing."""
     nodes: _builtins.int
@@ -4936,6 +4937,10 @@ class ListProblemsResponse(_message.Message):
     def under_way(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Describes the commands of several steps that still run."""
 
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What users should know, although it is no problem."""
+
     def __init__(
         self,
         *,
@@ -4946,10 +4951,11 @@ class ListProblemsResponse(_message.Message):
         wanted_tasks: _builtins.int = ...,
         running_tasks: _builtins.int = ...,
         under_way: _abc.Iterable[_builtins.str] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_current", b"is_current", "nodes", b"nodes", "problems", b"problems", "ready_nodes", b"ready_nodes", "running_tasks", b"running_tasks", "under_way", b"under_way", "wanted_tasks", b"wanted_tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_current", b"is_current", "nodes", b"nodes", "notes", b"notes", "problems", b"problems", "ready_nodes", b"ready_nodes", "running_tasks", b"running_tasks", "under_way", b"under_way", "wanted_tasks", b"wanted_tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1062,6 +1062,7 @@ class EngineDescription(_message.Message):
     SUBNETS_FIELD_NUMBER: _builtins.int
     CONFIG_NETWORKS_FIELD_NUMBER: _builtins.int
     INGRESS_IPV6_FIELD_NUMBER: _builtins.int
+    IGNORES_MEMORY_LIMITS_FIELD_NUMBER: _builtins.int
     engine_version: _builtins.str
     runtime: _builtins.str
     """Which runtime::Runtime runs the tasks: "docker", "process" or "simulated"."""
@@ -1079,6 +1080,8 @@ class EngineDescription(_message.Message):
     """
     ingress_ipv6: _builtins.bool
     """Tasks here can take connections over IPv6 on the ingress network."""
+    ignores_memory_limits: _builtins.bool
+    """The engine discards memory limits, because the kernel's memory controller is off."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -1106,10 +1109,11 @@ class EngineDescription(_message.Message):
         subnets: _abc.Iterable[_builtins.str] | None = ...,
         config_networks: _abc.Iterable[_builtins.str] | None = ...,
         ingress_ipv6: _builtins.bool = ...,
+        ignores_memory_limits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "config_networks", b"config_networks", "engine_version", b"engine_version", "ingress_ipv6", b"ingress_ipv6", "labels", b"labels", "overlay_key", b"overlay_key", "plugins", b"plugins", "runtime", b"runtime", "subnets", b"subnets", "without_encryption", b"without_encryption", "without_overlays", b"without_overlays", "worn_overlay_key", b"worn_overlay_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "config_networks", b"config_networks", "engine_version", b"engine_version", "ignores_memory_limits", b"ignores_memory_limits", "ingress_ipv6", b"ingress_ipv6", "labels", b"labels", "overlay_key", b"overlay_key", "plugins", b"plugins", "runtime", b"runtime", "subnets", b"subnets", "without_encryption", b"without_encryption", "without_overlays", b"without_overlays", "worn_overlay_key", b"worn_overlay_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1610,7 +1614,10 @@ class OomKills(_message.Message):
 
     COUNT_FIELD_NUMBER: _builtins.int
     LAST_AT_FIELD_NUMBER: _builtins.int
+    USED_BYTES_FIELD_NUMBER: _builtins.int
     count: _builtins.int
+    used_bytes: _builtins.int
+    """The container's size within seconds before the last kill; 0 if that is not known."""
     @_builtins.property
     def last_at(self) -> _timestamp_pb2.Timestamp:
         """By the node's clock."""
@@ -1620,10 +1627,11 @@ class OomKills(_message.Message):
         *,
         count: _builtins.int = ...,
         last_at: _timestamp_pb2.Timestamp | None = ...,
+        used_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["last_at", b"last_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "last_at", b"last_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "last_at", b"last_at", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,7 @@ from swarmlet.runtime.docker.images.pushed_images import PushedImages
 from swarmlet.runtime.docker.info import Confinement, confinement_of
 from swarmlet.runtime.docker.log_limit import LogLimit
 from swarmlet.runtime.docker.networks.engine_networks import EngineNetworks
+from swarmlet.runtime.docker.oom_adjuster import OomAdjuster
 from swarmlet.runtime.docker.oom_watch import OomWatch
 from swarmlet.runtime.docker.socket import ApiSockets
 from swarmlet.runtime.docker.task_slice import TaskSlice
@@ -37,7 +38,6 @@ from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.project_folders import ProjectFolders
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.docker.write_check import WriteCheck
-from swarmlet.runtime.oom_score import oom_score_adj
 from swarmlet.runtime.task_files import TaskFiles
 from swarmlet.util.task_set import TaskSet
 
@@ -121,6 +121,7 @@ class Containers:
         self.pushed_images = PushedImages(self.engine, self.disk, self.cleanup)
         self.log_limit = LogLimit(self.engine, owner)
         self.task_slice = TaskSlice()
+        self.oom_adjuster = OomAdjuster()
         self._containers: dict[str, Container] = {}
         self._info: Mapping[str, Any] | None = None
         """The engine's last description."""
@@ -155,26 +156,20 @@ class Containers:
         """Where the engine writes the container's /etc/hosts when it starts. Raises EngineUnavailable."""
         return Path((await self._described()).get("DockerRootDir", ""), "containers", container.id, "hosts")
 
-    async def memory_settings(self, task: pb.Task, image: str) -> Json:
+    async def memory_settings(self, task: pb.Task) -> Json:
         """Returns a new container's control group and OOM score adjustment. Raises the engine's errors."""
-        inspected = await self.engine.find(APIClient.inspect_image, image) or {}
-        has_volumes = bool((inspected.get("Config") or {}).get("Volumes"))
-        info = await self._described()
-        parent = await self.task_slice.parent_for(info)
-        # The kernel scores a process by its share of the limit that was reached.
-        capacity = (await self.task_slice.adjust() if parent else None) or info.get("MemTotal", 0)
-        return {
-            "CgroupParent": parent,
-            "OomScoreAdj": oom_score_adj(task, capacity, image_has_volumes=has_volumes),
-        }
+        parent = await self.task_slice.parent_for(await self._described())
+        return {"CgroupParent": parent, "OomScoreAdj": task.spec.container_spec.oom_score_adj}
 
     async def measure_memory(self) -> kernel_memory.MemorySample:
         """Measures the host and the running containers, and counts their OOM kills. Raises OSError.
 
-        Also keeps the tasks' common limit current.
+        Also keeps the tasks' common limit and their OOM score adjustments current.
         """
         await self.task_slice.adjust()
         running = {task_id: container for task_id, container in self._containers.items() if container.pid}
+        self.oom_adjuster.keep_only(running)
+        await self.oom_adjuster.adjust()
         host_kills = procfs.out_of_memory_kills()
         host, groups = await asyncio.to_thread(
             lambda: (
@@ -185,11 +180,13 @@ class Containers:
                 ],
             )
         )
+        parents = {group.parent for group in groups if group is not None}
+        nested = await asyncio.to_thread(lambda: {path: kernel_memory.nested_ooms(path) for path in parents})
         used = {}
         for (task_id, container), group in zip(running.items(), groups, strict=True):
             if group is not None:
                 used[task_id] = group.used_bytes
-                container.oom.note_sample(group.oom_kills, host_kills)
+                container.oom.note_sample(group, host_kills, nested[group.parent])
         return kernel_memory.MemorySample(host.total_bytes, host.spare_bytes, used)
 
     async def _described(self) -> Mapping[str, Any]:

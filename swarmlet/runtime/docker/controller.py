@@ -143,6 +143,7 @@ class DockerController(Controller):
                     image_id = container.inspected.get("Image", "")
                     self._image_fingerprint = await image_fingerprint(self._runtime.engine, image_id)
         self._runtime.watch_data(container)
+        await self._runtime.oom_adjuster.add(self._task, container.inspected)
         if container.health:
             await self._until_healthy(container)
 
@@ -169,6 +170,8 @@ class DockerController(Controller):
 
     async def wait(self) -> None:
         container = await self._known()
+        # A task that is taken over from an earlier daemon is not started.
+        await self._runtime.oom_adjuster.add(self._task, container.inspected)
         if await self._has_lost_its_socket(container):
             await self.shutdown()
             raise TaskFailed("task: the socket that it had mounted was replaced", container.exit_code)
@@ -399,7 +402,7 @@ class DockerController(Controller):
     async def _created(self, config: Json) -> Container:
         name = container_name(self._task)
         config = await self._runtime.log_limit.applied_to(config)
-        config["HostConfig"] |= await self._runtime.memory_settings(self._task, config["Image"])
+        config["HostConfig"] |= await self._runtime.memory_settings(self._task)
         config = await with_health_check(self._runtime.engine, config, self._task)
         try:
             made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)

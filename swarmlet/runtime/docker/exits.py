@@ -39,7 +39,9 @@ async def raise_for_end(engine: Engine, container: Container) -> None:
     if _stop_signal(container) in container.signals:
         raise TaskInterrupted(exit_message(code, "stopped by its engine, or with `docker stop`"), code)
     if code:
-        raise TaskFailed(exit_message(code, _memory_cause(container, await _state(engine, container))), code)
+        if cause := _memory_cause(container, await _state(engine, container)):
+            container.oom.note_fatal_kill(cause)
+        raise TaskFailed(exit_message(code, cause), code)
 
 
 async def health_output(engine: Engine, container: Container) -> str:
@@ -50,15 +52,17 @@ async def health_output(engine: Engine, container: Container) -> str:
 
 def _memory_cause(container: Container, state: Json) -> str:
     """Returns the cause if the container has ended for lack of memory, or seems to have; else empty."""
-    has_limit = container.inspected.get("HostConfig", {}).get("Memory")
-    if signal.SIGKILL in container.signals:
-        return ""
+    if container.oom.exit_cause or signal.SIGKILL in container.signals:
+        return container.oom.exit_cause
+    limit = container.inspected.get("HostConfig", {}).get("Memory")
+    is_of_node = not limit or container.oom.was_killed_below_its_limit()
     if container.oom.explains(container.exit_code or 0, is_flagged=bool(state.get("OOMKilled"))):
-        return memory.OUT_OF_MEMORY if has_limit else memory.NODE_OUT_OF_MEMORY
+        return memory.NODE_OUT_OF_MEMORY if is_of_node else memory.OUT_OF_MEMORY
     # containerd misses the kernel's notice now and then, most often right after the start. With control
     # groups v1 it never hears of a kill for the whole host's lack of memory.
     if state.get("ExitCode") == KILLED_EXIT_CODE and container.oom.has_host_just_killed():
-        return memory.PROBABLY_OUT_OF_MEMORY if has_limit else memory.PROBABLY_NODE_OUT_OF_MEMORY
+        is_of_node = is_of_node or 0 < container.oom.used_bytes() < limit / 2
+        return memory.PROBABLY_NODE_OUT_OF_MEMORY if is_of_node else memory.PROBABLY_OUT_OF_MEMORY
     return ""
 
 

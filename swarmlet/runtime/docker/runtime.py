@@ -120,6 +120,7 @@ class DockerRuntime(Containers):
                 without_overlays=self.networks.why_no_overlays,
                 balancer=self.balancer,
                 ingress_ipv6=self.ingress_ipv6,
+                ignores_memory_limits=info.get("MemoryLimit") is False,
                 without_encryption=self.networks.why_no_encryption,
                 overlay_key=overlay_key,
                 worn_overlay_key=worn_overlay_key,

@@ -43,18 +43,17 @@ class TaskSlice:
             return ""
         return TASK_SLICE if await asyncio.to_thread(_can_hold_containers) else ""
 
-    async def adjust(self) -> int | None:
-        """Sets the limit from the host's present memory, and returns it; None if there is no limit."""
+    async def adjust(self) -> None:
+        """Sets the limit from the host's present memory, if the slice can have one."""
         async with self._adjusting:
             try:
-                limit = await asyncio.to_thread(_write_limit)
+                await asyncio.to_thread(_write_limit)
             except (OSError, KeyError, ValueError) as error:
                 if repr(error) != self._last_error:
                     _log.warning("cannot limit the memory of tasks", slice=TASK_SLICE, error=repr(error))
                 self._last_error = repr(error)
-                return None
-        self._last_error = ""
-        return limit
+            else:
+                self._last_error = ""
 
 
 def next_limit(current: int | None, *, used: int, spare: int) -> int:
@@ -81,13 +80,13 @@ def _can_hold_containers() -> bool:
     return _is_writable() and EngineSettings().cgroup_parent() in ("", _ENGINE_SLICE)
 
 
-def _write_limit() -> int | None:
+def _write_limit() -> None:
     """Writes the control group's file directly: systemd would keep a drop-in, and log each change.
 
     `systemctl daemon-reload` removes the limit, until the next call.
     """
     if not _is_writable():
-        return None
+        return
     group = _directory()
     before = kernel_memory.unreclaimable_bytes(group)
     host = kernel_memory.host_memory()
@@ -102,4 +101,3 @@ def _write_limit() -> int | None:
         spare=host.available_bytes + swap - HEADROOM_BYTES,
     )
     (group / "memory.max").write_text(str(limit))
-    return limit

@@ -38,5 +38,5 @@ def test_a_container_is_measured_with_its_subgroups_and_never_by_a_reused_pid(ke
     kernel.write({"cgroup/docker-abc.scope/memory.stat": "anon 10\nfile 500\nshmem 5"})
     kernel.write({"cgroup/docker-abc.scope/memory.events": "oom 9\noom_kill 2"})
 
-    assert container_memory(7, "abc") == (15, 2)
+    assert container_memory(7, "abc") == (15, 2, kernel.root / "cgroup")
     assert container_memory(7, "other") is container_memory(8, "abc") is None

@@ -1,5 +1,6 @@
 """The cause that a task's error gives when its container was killed."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from swarmlet.runtime.base import TaskFailed
 from swarmlet.runtime.docker import oom_watch
 from swarmlet.runtime.docker.containers import Container
 from swarmlet.runtime.docker.exits import raise_for_end
+from swarmlet.runtime.kernel_memory import GroupMemory, nested_ooms
 
 LIMIT = 16 << 20
 OWN, NODE = ": killed because it ran out of memory", ": killed because its node ran out of memory"
@@ -59,7 +61,7 @@ async def test_an_exit_is_blamed_on_the_kill_of_a_child_only_right_after_it(code
     container.oom.note_event()
     host.kills, host.seconds = 1, seconds
     for _ in range(seconds // 5):
-        container.oom.note_sample(1, host.kills)
+        container.oom.note_sample(GroupMemory(0, 1, Path()), host.kills, None)
 
     assert await cause_of(container, {"ExitCode": code, "OOMKilled": True}) == cause
 
@@ -67,6 +69,42 @@ async def test_an_exit_is_blamed_on_the_kill_of_a_child_only_right_after_it(code
 def test_a_restarted_daemon_does_not_report_old_kills_as_new():
     watch, reported = oom_watch.OomWatch(), pb.OomKills(count=2, last_at={"seconds": 5})
 
-    watch.note_sample(2, 2)
+    watch.note_sample(GroupMemory(0, 2, Path()), 2, None)
 
     assert watch.kills(reported) == reported
+
+
+def sampled(*sizes, limit=LIMIT, parent=Path("/nonexistent")):
+    container = Container("id", {"HostConfig": {"Memory": limit}}, is_watched=True, exit_code=137)
+    for size in sizes:
+        container.oom.note_sample(GroupMemory(size, 0, parent), 0, nested_ooms(parent))
+    return container
+
+
+@pytest.mark.parametrize(
+    ("events", "own_events", "cause"),
+    [
+        ("oom 0\noom_kill 1", "oom 0\noom_kill 0", NODE),
+        ("oom 1\noom_kill 1", "oom 1\noom_kill 0", NODE),
+        ("oom 1\noom_kill 1", "oom 0\noom_kill 0", OWN),
+        ("oom 0\noom_kill 0", "oom 0\noom_kill 0", OWN),
+    ],
+    ids=["host", "slice", "own limit", "mounted with memory_localevents"],
+)
+async def test_a_task_is_blamed_for_its_limit_unless_no_limit_was_reached(kernel, events, own_events, cause):
+    kernel.write(dict.fromkeys(("slice/memory.events", "slice/memory.events.local"), "oom 0\noom_kill 0"))
+    container = sampled(1000, parent=kernel.root / "slice")
+    kernel.write({"slice/memory.events": events, "slice/memory.events.local": own_events})
+
+    assert [await cause_of(container, {"ExitCode": 137, "OOMKilled": True}) for _ in range(2)] == [cause] * 2
+
+
+@pytest.mark.parametrize(
+    ("sizes", "used", "cause"), [((900, 10), 900, NODE), ((900,), 0, OWN), ((900, LIMIT), LIMIT, OWN)]
+)
+async def test_a_kill_without_an_event_is_judged_and_reported_by_the_tasks_size(host, sizes, used, cause):
+    container = sampled(*sizes)
+    host.kills = 1
+
+    assert await cause_of(container, {"ExitCode": 137}) == cause.replace("killed", "killed, probably")
+    assert container.oom.kills(pb.OomKills()).used_bytes == used

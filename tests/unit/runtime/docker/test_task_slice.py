@@ -11,7 +11,6 @@ from swarmlet.rules.memory import TASK_SLICE
 from swarmlet.runtime.docker.containers import Containers
 from swarmlet.runtime.docker.task_slice import TaskSlice
 from swarmlet.runtime.kernel_memory import HEADROOM_BYTES
-from swarmlet.runtime.oom_score import UNPROTECTED
 from swarmlet.util import enginesettings
 from tests.mockengine import mock_engine
 from tests.unit.runtime.kernel_files import MIB, meminfo
@@ -40,9 +39,8 @@ def host(kernel, monkeypatch):
 
 async def limit_with(host, files):
     host.write(files)
-    limit = await TaskSlice().adjust()
-    assert (host.root / GROUP / "memory.max").read_text() == str(limit)
-    return limit // MIB
+    await TaskSlice().adjust()
+    return int((host.root / GROUP / "memory.max").read_text()) // MIB
 
 
 async def test_a_growing_task_and_its_page_cache_do_not_move_the_limit(host):
@@ -83,9 +81,10 @@ async def test_a_host_without_the_slice_gets_neither_a_limit_nor_a_warning(host)
     (host.root / GROUP / "memory.max").unlink()
 
     with capture_logs() as logged:
-        found = (await TaskSlice().adjust(), await TaskSlice().parent_for(SYSTEMD))
+        await TaskSlice().adjust()
+        parent = await TaskSlice().parent_for(SYSTEMD)
 
-    assert (found, logged) == ((None, ""), [])
+    assert (parent, logged) == ("", [])
 
 
 async def test_a_failure_to_set_the_limit_is_logged_once(host):
@@ -93,9 +92,9 @@ async def test_a_failure_to_set_the_limit_is_logged_once(host):
     task_slice = TaskSlice()
 
     with capture_logs() as logged:
-        limits = [await task_slice.adjust() for _ in range(2)]
+        for _ in range(2):
+            await task_slice.adjust()
 
-    assert limits == [None, None]
     assert [entry["event"] for entry in logged] == ["cannot limit the memory of tasks"]
 
 
@@ -123,20 +122,17 @@ async def test_containers_stay_where_they_are_if_the_engines_settings_cannot_be_
     assert await TaskSlice().parent_for(SYSTEMD) == ""
 
 
-async def test_reservations_and_free_memory_are_counted_against_the_limit(host, tmp_path_factory):
-    task = pb.Task()
-    task.spec.resources.reservations.memory_bytes = (700 - HEADROOM) * MIB // 2
-
+async def test_a_container_starts_in_the_slice_and_ranks_like_a_program_of_the_host(host, tmp_path_factory):
     with mock_engine(tmp_path_factory.mktemp("e") / "s") as engine:
         engine.info.update(SYSTEMD)
         containers = Containers(engine.url, owner="node")
         try:
-            settings = await containers.memory_settings(task, "image")
+            settings = await containers.memory_settings(pb.Task())
             sample = await containers.measure_memory()
         finally:
             await containers.close()
 
-    assert settings == {"CgroupParent": TASK_SLICE, "OomScoreAdj": UNPROTECTED - 500}
+    assert settings == {"CgroupParent": TASK_SLICE, "OomScoreAdj": 0}
     assert sample.available_bytes == (700 - HEADROOM) * MIB
 
 
