@@ -21,6 +21,7 @@ from typing import Any
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.install import host, requirements
 from swarmlet.install.host import DOCKER_SOCKET, SEARCH_PATH, SETTINGS, DaemonFlags
+from swarmlet.rules.memory import ENABLE_LIMITS_ADVICE
 from swarmlet.runtime.docker.api.connection import EngineUnusable
 from swarmlet.runtime.docker.support import examine
 from swarmlet.runtime.engine_address import DEFAULT_URL, socket_path
@@ -113,6 +114,11 @@ def check_engine(flags: DaemonFlags, url: str) -> Engine:
         if flags.runtime != "docker" and not (flags.state_dir / "node.json").exists():
             raise FailedPrecondition(requirements.SNAP_ENGINE)
         engine.warnings.append(requirements.SNAP_ENGINE)
+    if info.get("MemoryLimit") is False:
+        engine.warnings.append(
+            "the engine cannot limit memory, so the limits of services are ignored, and a task that leaks "
+            f"can stall this host. {ENABLE_LIMITS_ADVICE}"
+        )
     if engine.needs_forwarding:
         engine.warnings.append(
             "with its firewall backend nftables, the engine needs IP forwarding turned on at boot, and does "

@@ -37,6 +37,7 @@ async def report(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
         problems=map(_message, view_model.problems),
         is_current=is_current,
         under_way=view_model.under_way(now),
+        notes=view_model.notes(),
         **view_model.totals()._asdict(),
     )
 

@@ -75,6 +75,7 @@ def node_row(node: pb.Node) -> Row:
             "largestService": _consumer(disk.largest_service) if disk.largest_service.name else None,
         },
         "memoryPressure": _memory_pressure(described.memory_pressure),
+        "ignoresMemoryLimits": described.engine.ignores_memory_limits,
         "runtime": described.engine.runtime,
         "engine": described.engine.engine_version,
         "version": described.swarmlet_version,

@@ -26,7 +26,12 @@ from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.images import image_problems, mixed_builds_problem
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
-from swarmlet.monitoring.problems.memory import OomProblems, memory_problem
+from swarmlet.monitoring.problems.memory import (
+    OomProblems,
+    ignored_limits_problems,
+    limits_notes,
+    memory_problem,
+)
 from swarmlet.monitoring.problems.unserved_ports import port_activity, unserved_ports, with_unserved_ports
 from swarmlet.monitoring.problems.volumes import move_ends, volume_problems
 from swarmlet.monitoring.problems.work import WorkProblems
@@ -190,6 +195,10 @@ class ViewModel:
             running_tasks=sum(health.running for health in counted),
         )
 
+    def notes(self) -> list[str]:
+        """Returns what users should know although it is no problem, as of the last `changes`."""
+        return limits_notes(self._rows["node"].values(), self.problems)
+
     def under_way(self, now: float) -> list[str]:
         """Describes what is neither at rest nor a problem, as of the last `changes`."""
         silent = (node["name"] for node in self._rows["node"].values() if node["state"] != "ready")
@@ -276,6 +285,7 @@ class ViewModel:
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *filter(None, map(problems.port_problem, nodes.values())),
                 *filter(None, map(memory_problem, nodes.values())),
+                *ignored_limits_problems(nodes, services, self._tasks_of),
                 *disks,
                 *volumes,
                 *filter(None, map(problems.opened_path_problem, services)),
@@ -284,6 +294,6 @@ class ViewModel:
                 *self._backups.problems(now, self._service_problems),
                 *filter(None, certificates),
                 *self.work.problems(now),
-                *self._oom.added_to(self._service_problems, self._rows["service"], names, now),
+                *self._oom.added_to(self._service_problems, self._rows["service"], nodes, now),
             ]
         )

@@ -15,6 +15,10 @@ NO_ROOM: Final = "not enough free memory"
 """Part of the error of a task that is pending because nodes have measured too little free memory."""
 TASK_SLICE: Final = "system-swarmlet_tasks.slice"
 """The systemd slice whose limit applies to all tasks of a node together."""
+ENABLE_LIMITS_ADVICE: Final = (
+    "Turn on the kernel's memory controller: on Raspberry Pi OS, add cgroup_enable=memory to the line in "
+    "/boot/firmware/cmdline.txt, then reboot."
+)
 
 _CAUSES: Final = (OUT_OF_MEMORY, PROBABLY_OUT_OF_MEMORY, NODE_OUT_OF_MEMORY, PROBABLY_NODE_OUT_OF_MEMORY)
 _OOM_ERROR: Final = re.compile(rf"task: non-zero exit \(\d+\): ({'|'.join(_CAUSES)})")
@@ -23,6 +27,12 @@ _OOM_ERROR: Final = re.compile(rf"task: non-zero exit \(\d+\): ({'|'.join(_CAUSE
 def is_oom_error(error: str) -> bool:
     """Whether a task's error says that an OOM kill has ended it. Nodes of all releases use these words."""
     return _OOM_ERROR.match(error) is not None
+
+
+def is_node_oom_error(error: str) -> bool:
+    """Whether a task's error says that it was killed for its node's memory, and not at its own limit."""
+    match = _OOM_ERROR.match(error)
+    return match is not None and match[1] in (NODE_OUT_OF_MEMORY, PROBABLY_NODE_OUT_OF_MEMORY)
 
 
 def oom_kill_count(task: pb.Task) -> int:

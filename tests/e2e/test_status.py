@@ -23,7 +23,7 @@ def test_status_names_each_cause_once_and_never_says_that_all_is_well_in_doubt()
 
         lab.host = f"unix://{lab.directory / follower / 'swarmlet.sock'}"
         assert lab.swarmlet("status") == "All is well: 4 of 4 nodes ready, 1 of 1 task running.\n"
-        assert report() == {"Healthy": True, "Current": True, "Problems": []}
+        assert report() == {"Healthy": True, "Current": True, "Problems": [], "Notes": []}
         assert "All is well" not in lab.swarmlet("--stale", "status", fails=True)
         assert "run this command on a manager" in lab.swarmlet("status", node="worker1", fails=True)
 

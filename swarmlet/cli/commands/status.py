@@ -46,7 +46,10 @@ def status(ctx: click.Context, template: str | None) -> None:
         from swarmlet.cli.output.format_template import Fields, Template
 
         shown = Fields(
-            Healthy=is_well, Current=report.is_current, Problems=[_fields(each) for each in report.problems]
+            Healthy=is_well,
+            Current=report.is_current,
+            Problems=[_fields(each) for each in report.problems],
+            Notes=list(report.notes),
         )
         echo_rendered(Template(template).render(shown), template)
     elif report.problems:
@@ -60,6 +63,8 @@ def status(ctx: click.Context, template: str | None) -> None:
         )
         for line in report.under_way:
             click.echo(f"Under way: {one_line(line)}")
+    for note in () if template else report.notes:
+        click.echo(f"\nNote: {one_line(note)}")
     if not report.is_current:
         click.echo(f"{'' if report.problems else 'No problem is known. '}{_NOT_CURRENT}", err=True)
     ctx.exit(0 if is_well else 1)

@@ -69,6 +69,7 @@ REPLACE_ADVICE: Final = (
     '"swarmlet node rm --uninstall NODE" removes it'
 )
 LATE_REASON: Final = f"A task has not started within {START_SECONDS:.0f} s, and reports no error."
+STATS_ADVICE: Final = '"swarmlet service stats" shows what the tasks use.'
 _DEPLOY_ADVICE: Final = "Deploy a version that works."
 _NO_ROOM_ADVICE: Final = (
     "Add a node, free memory on one, or run fewer replicas. "
@@ -415,13 +416,6 @@ def task_advice(name: str, health: Health) -> str:
     return _first_step(name, health) + (again if health.given_up else "")
 
 
-def memory_advice(name: str) -> str:
-    return (
-        f'"swarmlet service stats" shows what the tasks use. If {name} leaks, or its limit is too low, run '
-        f'"swarmlet service update --limit-memory SIZE {name}".'
-    )
-
-
 def _first_step(name: str, health: Health) -> str:
     if health.inactive_nodes:
         commands = (f'"swarmlet node update --availability active {each}"' for each in health.inactive_nodes)
@@ -432,7 +426,8 @@ def _first_step(name: str, health: Health) -> str:
     if health.unplaced and NO_ROOM in health.reason:
         return _NO_ROOM_ADVICE
     if is_oom_error(health.reason):
-        return memory_advice(name)
+        # `problems.memory` adds the remedy, since it knows the task's size and its node.
+        return STATS_ADVICE
     if health.unplaced:
         return "Provide a node that meets what the task needs, or change those needs."
     if health.dependency:

@@ -42,6 +42,21 @@ def test_an_unsupported_engine_is_refused_by_name_unless_it_is_asked_for(engine,
     assert name in describe_choice(asyncio.run(decide(replace(config, runtime="docker"))))
 
 
+@pytest.mark.parametrize("can_limit", [True, False])
+async def test_an_engine_that_cannot_limit_memory_is_warned_of_and_described(engine, can_limit):
+    engine.info["MemoryLimit"] = can_limit
+    runtime = DockerRuntime(engine.url, owner="node", hostname="pi")
+
+    found = await asyncio.to_thread(checks.check_engine, FLAGS, engine.url)
+    try:
+        description = await runtime.describe()
+    finally:
+        await runtime.close()
+
+    assert any("cgroup_enable=memory" in warning for warning in found.warnings) != can_limit
+    assert description.engine.ignores_memory_limits != can_limit
+
+
 def test_the_snaps_engine_is_refused_unless_the_host_is_a_node_already(engine, tmp_path):
     engine.info["DockerRootDir"] = "/var/snap/docker/common/var-lib-docker"
     flags = replace(FLAGS, state_dir=tmp_path)
