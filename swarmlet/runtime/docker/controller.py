@@ -143,7 +143,7 @@ class DockerController(Controller):
                     image_id = container.inspected.get("Image", "")
                     self._image_fingerprint = await image_fingerprint(self._runtime.engine, image_id)
         self._runtime.watch_data(container)
-        await self._runtime.oom_adjuster.add(self._task, container.inspected)
+        await self._runtime.oom_adjuster.add(self._task, container.id, container.inspected)
         if container.health:
             await self._until_healthy(container)
 
@@ -171,7 +171,7 @@ class DockerController(Controller):
     async def wait(self) -> None:
         container = await self._known()
         # A task that is taken over from an earlier daemon is not started.
-        await self._runtime.oom_adjuster.add(self._task, container.inspected)
+        await self._runtime.oom_adjuster.add(self._task, container.id, container.inspected)
         if await self._has_lost_its_socket(container):
             await self.shutdown()
             raise TaskFailed("task: the socket that it had mounted was replaced", container.exit_code)

@@ -36,14 +36,14 @@ class OomAdjuster:
         self._largest_protected_bytes = 0.0
         self._writing = asyncio.Lock()
 
-    async def add(self, task: pb.Task, inspected: Mapping[str, Any]) -> None:
+    async def add(self, task: pb.Task, container_id: str, inspected: Mapping[str, Any]) -> None:
         """Adjusts a running container from now on, unless its task has an adjustment of its own."""
         pid = inspected.get("State", {}).get("Pid")
         if not pid or task.id in self._entries or task.spec.container_spec.oom_score_adj:
             return
         # The engine merges the image's volumes into the container's configuration.
         has_volumes = bool((inspected.get("Config") or {}).get("Volumes"))
-        entry = _Entry(pid, inspected["Id"], protection_bytes(task, image_has_volumes=has_volumes))
+        entry = _Entry(pid, container_id, protection_bytes(task, image_has_volumes=has_volumes))
         self._entries[task.id] = entry
         if self._largest_protected_bytes > entry.protection_bytes:
             async with self._writing:

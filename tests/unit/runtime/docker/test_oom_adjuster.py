@@ -29,7 +29,7 @@ class Node:
         task.spec.resources.reservations.memory_bytes = reserved_mib * MIB
         task.spec.container_spec.oom_score_adj = own_adjustment
         config = {"Volumes": {"/data": {}} if has_data else None}
-        await self.adjuster.add(task, {"Id": name, "State": {"Pid": first}, "Config": config})
+        await self.adjuster.add(task, name, {"State": {"Pid": first}, "Config": config})
 
     def resize(self, name, *sizes_mib, swapped_mib=0):
         for pid, mib in zip(self.pids[name], sizes_mib, strict=True):
