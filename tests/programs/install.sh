@@ -19,7 +19,10 @@ debian() {
   mkdir "$1" && (cd "$1" && apt-get download -qq "${@:2}" 2>/dev/null &&
     for package in *.deb; do dpkg -x "$package" . && rm "$package" || exit; done)
 }
-pypi() { /usr/bin/python3 /usr/share/python-wheels/pip-*.whl/pip install -q --root-user-action=ignore --target "$@"; }
+pypi() {
+  local pip=(/usr/share/python-wheels/pip-*.whl)
+  /usr/bin/python3 "${pip[0]}/pip" install -q --root-user-action=ignore --target "$@"
+}
 conda() { micromamba create -y -q -c conda-forge -p "$@" >/dev/null; }
 java_runtime() { jlink --add-modules jdk.httpserver --no-header-files --no-man-pages --output "$1"; }
 

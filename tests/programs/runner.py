@@ -26,7 +26,7 @@ _SERVED_SECONDS = 3.0
 """A step ends when its requests have succeeded for this long after the command."""
 _RECOVERY_TIMEOUT_SECONDS = 30.0
 _DATABASE_RECOVERY_TIMEOUT_SECONDS = 90.0
-"""Docker's first health check comes after 30 s."""
+"""After a drain, no command waits for the database. Docker's first health check comes after 30 s."""
 _STABLE_POLLS = 3
 """A task that crashes soon after its start does not run in so many listings in a row."""
 
@@ -92,9 +92,10 @@ class _Run:
         ended, stack = time.monotonic(), self.case.name
         if expect.alarms is Alarms.REQUIRED:
             await self._status.until_alarm(stack, began, began + CUT_OFF_SECONDS - ended)
+        awaits_volume = self.case.volumes and expect is self.case.drain
         serves = expect.serves and await self.client.until_served(
             _SERVED_SECONDS if self.results else _WARM_UP_SECONDS,
-            _DATABASE_RECOVERY_TIMEOUT_SECONDS if self.case.volumes else _RECOVERY_TIMEOUT_SECONDS,
+            _DATABASE_RECOVERY_TIMEOUT_SECONDS if awaits_volume else _RECOVERY_TIMEOUT_SECONDS,
         )
         await self._status.until_polled_after(ended)
         alarms = self._status.alarms(stack, began), self._status.alarms(stack, ended)
