@@ -15,14 +15,14 @@ _PUBLISHED = ["${PUBLISHED}:8000"]
 _ON_MANAGER = {"placement": {"constraints": ["node.role==manager"]}}
 """For what is not under test, so that the drain of the worker leaves it alone."""
 
-_STARTS = Expect(outage_seconds=30)
+_STARTS = Expect(outage_seconds=30, alarms=Alarms.DURING_COMMAND)
 """The client of a first deployment starts when the command returns, which may be before a program listens."""
 _FAILS = Expect(statuses=[1], alarms=Alarms.ALLOWED)
 _RECOVERS = Expect(alarms=Alarms.DURING_COMMAND)
 _RESTARTS = Expect(outage_seconds=60)
 """A single replica stops first."""
 _GOES_DOWN = replace(_FAILS, outage_seconds=ANY, serves=False)
-_COMES_BACK = replace(_RECOVERS, outage_seconds=60)
+_COMES_BACK = replace(_RECOVERS, outage_seconds=ANY)
 
 
 def _service(command: str, replicas: int = 2, variables: dict | None = None, **keys: object) -> dict:

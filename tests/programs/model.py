@@ -21,6 +21,7 @@ class Alarms(enum.Enum):
     DURING_COMMAND = enum.auto()
     ALLOWED = enum.auto()
     REQUIRED = enum.auto()
+    """After the command. An earlier one may only say that a task is slow to start."""
 
 
 @dataclass(frozen=True)

@@ -68,7 +68,7 @@ class Result:
             yield "requests still fail afterwards"
         if self.false_alarms:
             yield f"{len(self.false_alarms)} false alarms, such as {self.false_alarms[0]!r}"
-        if expect.alarms is Alarms.REQUIRED and not self.alarms:
+        if expect.alarms is Alarms.REQUIRED and not self.alarms_after_command:
             yield "status does not name the service"
         if self.old_replicas != expect.old_replicas:
             yield f"{self.old_replicas} old replicas still run, not {expect.old_replicas}"

@@ -18,7 +18,7 @@ from tests.programs.model import CUT_OFF_SECONDS, Alarms, Case, Expect, Step
 from tests.programs.results import Result
 from tests.released.sources import ROOT
 
-JOBS = 8
+JOBS = 6
 _FIRST_PORT = 8100
 _WARM_UP_SECONDS = 10.0
 """How long a new deployment serves before its first release, so that Swarmlet can see who calls it."""
@@ -91,7 +91,7 @@ class _Run:
         """Observes the case after a command, and adds the result of the step."""
         ended, stack = time.monotonic(), self.case.name
         if expect.alarms is Alarms.REQUIRED:
-            await self._status.until_alarm(stack, began, began + CUT_OFF_SECONDS - ended)
+            await self._status.until_alarm(stack, ended, CUT_OFF_SECONDS)
         awaits_volume = self.case.volumes and expect is self.case.drain
         serves = expect.serves and await self.client.until_served(
             _SERVED_SECONDS if self.results else _WARM_UP_SECONDS,
