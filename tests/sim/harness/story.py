@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+from unittest import mock
 
 import pytest
 
+from swarmlet.manager.dispatcher import liveness
 from tests.sim.harness.scenario import cluster
 from tests.sim.harness.world.clock import run_virtually
 
+R = TypeVar("R")
 Setting = Callable[..., AbstractAsyncContextManager[Any]]
 """Makes the swarm, yields the story's argument, and makes the final checks.
 
@@ -34,15 +37,24 @@ def story(
         @pytest.mark.parametrize("case", cases, ids=_case_id)
         @_named_after(tell)
         def test_each(tmp_path: Path, case: Mapping[str, Any]) -> None:
-            run_virtually(lambda: play(tmp_path, case))
+            run_story(lambda: play(tmp_path, case))
 
         @_named_after(tell)
         def test_once(tmp_path: Path) -> None:
-            run_virtually(lambda: play(tmp_path, {}))
+            run_story(lambda: play(tmp_path, {}))
 
         return test_each if cases else test_once
 
     return decorate
+
+
+def run_story(main: Callable[[], Coroutine[Any, Any, R]]) -> R:
+    """Runs `main` in virtual time, in which the leader looks less often whether it has stood still.
+
+    Those polls were a quarter of all events. Random schedules, which freeze leaders at any moment, keep them.
+    """
+    with mock.patch.object(liveness, "POLL_SECONDS", 0.5):
+        return run_virtually(main)
 
 
 def _named_after(tell: Story) -> Callable[[Callable[..., None]], Callable[..., None]]:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.sim.harness.operators.project_operator import deployed
 from tests.sim.harness.runs.search import without_collection
-from tests.sim.harness.world.clock import run_virtually
+from tests.sim.harness.story import run_story
 
 PLACES = {
     "pinned": {"mount": "data"},
@@ -228,6 +228,6 @@ def test_an_act_keeps_the_data_or_says_so_before_any_change(act, place, expected
     files = {**PLACES[place], **(GLOBAL if act.startswith("global") else {})}
 
     with without_collection():
-        verdict, story = run_virtually(lambda: play(ACTS[act][1:], files, tmp_path))
+        verdict, story = run_story(lambda: play(ACTS[act][1:], files, tmp_path))
 
     assert verdict == expected, "\n".join(story)

@@ -12,7 +12,7 @@ import pytest
 from swarmlet.manager.orchestrator import budget
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.runs.search import play, schedule_of, without_collection
-from tests.sim.harness.world.clock import run_virtually
+from tests.sim.harness.story import run_story
 
 ONE_SERVICE, A_GROUP = (3,), (1, 1, 1)
 both_forms = pytest.mark.parametrize("replicas", [ONE_SERVICE, A_GROUP], ids=["one service", "a group"])
@@ -35,7 +35,7 @@ def tell(tmp_path):
                     sys.stdout.write("\n".join(operator.world.invariants.history))
 
         with without_collection():
-            run_virtually(main)
+            run_story(main)
 
     return run
 
