@@ -239,7 +239,11 @@ def power_off(pids: frozenset[int]) -> None:
     """Kills first processes of hosts; returns when all processes on the hosts have ended."""
     import psutil
 
-    dying = [process for process in psutil.process_iter() if process.pid in pids]
+    # Not from `psutil.process_iter`: its cache may still have an earlier process with the same pid.
+    dying = []
+    for pid in pids:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            dying.append(psutil.Process(pid))
     # All in one moment: no host sees another's death.
     for process in dying:
         with contextlib.suppress(psutil.NoSuchProcess):

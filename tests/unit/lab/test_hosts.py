@@ -16,6 +16,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable
@@ -206,3 +207,17 @@ def test_hosts_are_refused_without_root_or_programs(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(FailedPrecondition, match=r"apt-get install .*docker\.io.*iproute2"):
         hosts.require()
+
+
+@pytest.mark.integration
+def test_a_host_loses_power_although_its_pid_was_seen_before_as_another_process(monkeypatch) -> None:
+    monkeypatch.setattr(hosts, "_DEATH_TIMEOUT_SECONDS", 5)
+    with subprocess.Popen(["sleep", "60"]) as first:
+        (cached,) = (process for process in psutil.process_iter() if process.pid == first.pid)
+        monkeypatch.setattr(cached, "_pid_reused", True)
+        try:
+            hosts.power_off(frozenset({first.pid}))
+
+            assert not psutil.pid_exists(first.pid)
+        finally:
+            first.kill()
