@@ -25,6 +25,8 @@ POLL_SECONDS = 0.05
 QUICK_RESPONSE_SECONDS = 0.1
 """Busy kept connections always have a request in flight. Those that get responses this often are awaited only
 for this long, because no later moment would be better. It must exceed `pingpong.SETTLE_SECONDS`."""
+_TICK_SECONDS_MAX = 0.01
+"""The kernel counts in ticks, so a response from just before the wait can seem to be younger than it."""
 REQUEST_AGE_SECONDS_MAX = 60.0
 """Older data needed no response, like the acknowledgement of an HTTP/2 frame."""
 
@@ -52,8 +54,8 @@ async def wait_for_requests(
             addresses = location
         began = loop.time()
         while _is_serving(_other_replicas(table(), task)):
-            silent_seconds = min(loop.time() - began, QUICK_RESPONSE_SECONDS)
-            check = partial(_has_requests, addresses, peers, round(silent_seconds, 2))
+            silent_seconds = min(loop.time() - began, QUICK_RESPONSE_SECONDS) - _TICK_SECONDS_MAX
+            check = partial(_has_requests, addresses, peers, silent_seconds)
             if not await (namespace.run(check) if namespace else asyncio.to_thread(check)):
                 return
             await asyncio.sleep(POLL_SECONDS)

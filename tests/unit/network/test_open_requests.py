@@ -79,6 +79,7 @@ async def test_a_kept_connection_is_awaited_only_between_request_and_response(re
         assert not await replica.is_awaited()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("age_seconds", [0, 0.3])
 @pytest.mark.parametrize("senders", ["csc", "cssc", "cscscsc", "sc", "scsc"])
 async def test_a_request_right_after_a_response_is_awaited(replica, senders, age_seconds):
@@ -88,6 +89,7 @@ async def test_a_request_right_after_a_response_is_awaited(replica, senders, age
     assert await replica.is_awaited()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("age_seconds", [0, 0.3])
 @pytest.mark.parametrize("senders", ["cs", "ccs", "cscscs", "s", "scs"])
 async def test_a_response_right_after_its_request_leaves_the_connection_idle(replica, senders, age_seconds):
