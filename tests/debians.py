@@ -71,3 +71,9 @@ def _directory(release: str) -> Path | None:
         return None if release == MACHINE else ROOTS / release
     named = os.environ.get(VARIABLE, str(ROOTS / CURRENT))
     return Path(named) if named else None
+
+
+if __name__ == "__main__":
+    # So that no test spends its timeout on the first preparation of a root.
+    for name in sys.argv[1:]:
+        root(name)

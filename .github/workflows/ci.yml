@@ -31,6 +31,7 @@ jobs:
           - fuzz sim unit
           - ipvs
           - network
+          - programs
           - twin
     uses: ./.github/workflows/job.yml
     with:

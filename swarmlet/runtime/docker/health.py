@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from docker import APIClient
 
 from swarmlet.api import docker_json, pb
@@ -23,7 +26,7 @@ async def with_health_check(engine: Engine, config: Json, task: pb.Task) -> Json
     return config if early is None else config | {"Healthcheck": docker_json.to_docker(early)}
 
 
-async def early_check_of(engine: Engine, inspected: Json, task: pb.Task) -> EarlyCheck | None:
+async def early_check_of(engine: Engine, inspected: Mapping[str, Any], task: pb.Task) -> EarlyCheck | None:
     """Returns the check of a container that `with_health_check` has changed. Raises the engine's errors."""
     if await _early_settings(engine, inspected["Image"], task) is None:
         return None
