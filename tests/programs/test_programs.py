@@ -55,8 +55,8 @@ def _run_selected(request):
         debians.root()
     except SwarmletError as reason:
         pytest.skip(str(reason))
-    tests = (test for test in request.session.items if request.fixturename in test.fixturenames)
-    selected = (test.callspec.params["case"] for test in tests if test.path == request.path)
+    tests = (test for test in request.session.items if test.path == request.path)
+    selected = (test.callspec.params["case"] for test in tests if request.fixturename in test.fixturenames)
     cases = [case for case in selected if not runner.why_not(case)]
     return runner.run(cases) if cases else []
 
