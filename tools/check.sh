@@ -118,7 +118,7 @@ first() {
   "$bin/ruff" format --check
 
   step "no file over 600 lines"
-  long=$(find swarmlet -name '*.py' -not -path 'swarmlet/api/v1/*' -exec awk 'END { if (NR > 600) print FILENAME ": " NR }' {} \;)
+  long=$(find swarmlet -name '*.py' -not -path 'swarmlet/api/v1/*' -exec awk 'FNR == 601 { print FILENAME }' {} +)
   if [ -n "$long" ]; then
     printf 'split these files:\n%s\n' "$long" >&2
     exit 1

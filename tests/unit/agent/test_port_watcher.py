@@ -39,6 +39,7 @@ def status_after(seconds, task, directory, runtime=None):
     return run_virtually(main)
 
 
+@pytest.mark.integration
 def test_a_slow_starter_runs_once_all_its_ports_are_open_also_after_a_restart_of_the_daemon(server, tmp_path):
     async def main():
         manager, runtime, task = FakeManager(), SimulatedRuntime("h"), routed(80, 9000)
@@ -209,6 +210,7 @@ def test_a_fault_is_reported_within_five_seconds_and_so_is_its_end(server, tmp_p
     run_virtually(main)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("request_seconds", "arrivals", "stalls"), [(0.1, 1, 0), (2, 1, 0), (1, 3, 0), (8, 1, 1)]
 )

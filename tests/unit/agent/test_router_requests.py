@@ -254,6 +254,7 @@ def test_no_spelling_of_a_path_opens_a_guarded_page(router, count):
     assert opened == {}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "target", ["http://{}/admin", "x:http://{}/admin", "x:admin", "x:%2Fadmin?a", "http:http://{}//admin"]
 )

@@ -187,6 +187,7 @@ def test_an_identity_with_an_intermediate_and_two_roots_is_kept(tmp_path: Path) 
     assert len(split_certificates(identity.certificate_pem)) == 2
 
 
+@pytest.mark.integration
 async def test_a_machine_joins_at_every_step_with_the_token_that_is_then_shown() -> None:
     cluster = a_cluster()
     cluster.join_tokens.worker = token_for(OLD)

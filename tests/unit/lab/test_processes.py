@@ -50,6 +50,7 @@ def test_processes_are_found_by_the_whole_marker_only(marker: bytes) -> None:
             process.wait()
 
 
+@pytest.mark.integration
 def test_processes_are_found_as_soon_as_they_run(marker: bytes) -> None:
     """The kernel sets a program's environment last, a moment after its parent goes on."""
     for _ in range(50):

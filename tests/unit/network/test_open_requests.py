@@ -109,6 +109,7 @@ async def test_a_client_that_never_pauses_is_not_awaited(replica):
     assert not awaited.result()
 
 
+@pytest.mark.integration
 @pytest.mark.root
 @pytest.mark.skipif(not PINGPONG_THRESHOLD.exists(), reason="needs Linux 6.7")
 @pytest.mark.parametrize(("threshold", "senders", "expected"), [(1, "csc", True), (3, "cs", False)])
@@ -130,6 +131,7 @@ def test_in_a_tasks_namespace_pingpong_mode_counts_only_if_one_response_starts_i
     scratch(check)
 
 
+@pytest.mark.integration
 async def test_a_download_is_awaited(replica):
     replica.server.setblocking(False)
     with suppress(BlockingIOError):

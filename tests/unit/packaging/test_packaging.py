@@ -77,6 +77,7 @@ def test_every_command_has_a_man_page_that_groff_can_read(manual: Path) -> None:
         assert subprocess.run(command, capture_output=True, text=True, check=False).stderr == ""
 
 
+@pytest.mark.integration
 def test_completions_are_what_their_shells_can_read(manual: Path) -> None:
     bash = manual / "bash-completion" / "completions" / "swarmlet"
     subprocess.run(["bash", "-n", bash], check=True)

@@ -232,6 +232,7 @@ def test_pull_policy_never_is_said_to_hold_only_in_part(cluster):
     assert "nodes still try to pull" in cluster.run("compose", "up").stderr
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "words",
     [

@@ -58,6 +58,7 @@ def requests(monkeypatch):
     return sent
 
 
+@pytest.mark.integration
 def test_run_gets_the_data_read_only_only_if_it_starts_the_running_server_again(shop, requests):
     beside = shop.run("compose", "run", "--rm", "db", "serve", "--again")
     shop.run("compose", "run", "db", "chown", "-R", "postgres", "/state")

@@ -41,6 +41,7 @@ def test_a_reinstalled_manager_joins_after_its_former_node_has_lost_its_vote(ser
     assert servers.context() == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "address"), [("node3", "10.0.0.9"), ("node9", "10.0.0.3")])
 @pytest.mark.parametrize("changes", range(1, 6))
 def test_a_replacement_by_name_or_address_finishes_after_any_interruption(

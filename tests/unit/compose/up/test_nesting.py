@@ -67,6 +67,7 @@ def mount_at(translation, key, target):
     return next(mount for mount in container_of(translation, key).mounts if mount.target == target)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", ["", ":ro"])
 @pytest.mark.parametrize("files", [{}, {"data/exports/test": "from this computer"}])
 def test_a_subfolder_of_a_data_folder_is_one_volume(tmp_path, mode, files):

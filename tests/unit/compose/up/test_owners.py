@@ -201,6 +201,7 @@ class TestAnUntrackedFile:
         assert translation.stack.configs == first.stack.configs
         assert "NOT sent, since the deployed files are newer: users." in said(translation)
 
+    @pytest.mark.integration
     def test_replaces_and_is_named_if_it_is_newer_although_others_have_deployed_since(
         self, shop, mount, first
     ):
@@ -214,6 +215,7 @@ class TestAnUntrackedFile:
         assert "users" not in said(between)
         assert "replacing files that git does not track: users." in said(translation)
 
+    @pytest.mark.integration
     def test_is_sent_although_it_is_older_if_it_is_listed(self, shop, mount, first):
         aged(shop / "d/users", "older", days=7)
 

@@ -416,6 +416,7 @@ async def test_an_update_of_a_version_that_never_was_is_out_of_sequence() -> Non
         )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [800_000, 1_499_000])
 async def test_a_large_service_that_was_accepted_can_be_scaled_and_rolled_back(size: int) -> None:
     desk, spec = make_desk(), a_spec()

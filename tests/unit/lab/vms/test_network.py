@@ -69,6 +69,7 @@ def test_a_machine_that_has_spoken_alone_is_heard_by_those_that_boot_later(plan)
     assert two.hears_from(one) == []
 
 
+@pytest.mark.integration
 def test_a_cut_machine_neither_sends_nor_receives_even_after_a_boot(plan):
     hub = switch.Switch(plan)
     one, two, three = (Wire(hub.plug(node)) for node in plan.nodes)

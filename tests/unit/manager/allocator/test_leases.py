@@ -55,6 +55,7 @@ def request(cluster, hostname, *addresses):
     return node(cluster, hostname).leases[known:]
 
 
+@pytest.mark.integration
 def test_a_node_gets_all_free_addresses_and_tasks_get_them_when_it_gives_them_back(cluster):
     leases = request(cluster, "a", *[""] * 238)
     assert sum(bool(lease.address) for lease in leases) == 253 - 16

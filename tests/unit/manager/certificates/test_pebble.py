@@ -124,6 +124,7 @@ async def test_failed_challenge_is_explained_in_the_authority_s_words(leader, pe
     assert not leader.certificate("shop.example.com").HasField("order")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("form", ["seconds", "date"])
 async def test_rate_limit_is_kept_for_as_long_as_the_authority_says(leader, pebble, form):
     until = datetime.now(UTC) + timedelta(days=2)

@@ -128,6 +128,7 @@ async def test_a_session_is_not_moved_while_it_carries_logs_or_a_command(tmp_pat
         assert (await swarm.next_session(session)).transport == STREAM
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("nodes", "options", "transport"),
     [

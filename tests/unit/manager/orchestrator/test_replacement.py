@@ -189,6 +189,7 @@ def test_an_image_that_cannot_be_had_is_rolled_back_without_a_trace() -> None:
         assert {task.id for task in cluster.wanted()} == before
 
 
+@pytest.mark.integration
 def test_an_image_that_comes_back_takes_down_no_more_than_the_parallelism(monkeypatch: Any) -> None:
     config = {"parallelism": 1, "failure_action": pb.FAILURE_ACTION_CONTINUE}
     with settled(a_web(6, **config)) as cluster:

@@ -95,6 +95,7 @@ def test_a_backup_opens_with_the_unlock_key_that_sealed_it_and_with_nothing_else
         sealed.open("passphrase")
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(right=st.text(min_size=1), wrong=st.text(min_size=1))
 def test_a_wrong_passphrase_is_called_so(right: str, wrong: str) -> None:

@@ -382,6 +382,7 @@ def test_a_crash_at_any_moment_of_a_promotion_leaves_a_worker_or_a_manager(tmp_p
     assert 5 < crashed < 60
 
 
+@pytest.mark.integration
 def test_a_crash_at_any_moment_of_a_demotion_leaves_a_worker_or_a_manager(tmp_path: Path) -> None:
     crashed = 0
     for moment in range(60):

@@ -93,6 +93,7 @@ def test_a_service_that_changes_its_mode_is_told_before_others_are_updated(clust
     assert cluster.versions() == before
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("needs", ["", ", depends_on: {db: {condition: service_healthy}}"])
 def test_a_port_passes_from_one_service_to_another(cluster: Cluster, needs: str) -> None:
     """As when a proxy is put before a service."""

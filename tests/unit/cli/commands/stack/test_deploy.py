@@ -32,6 +32,7 @@ def deploy(cluster: Cluster, files: Sequence[Path]) -> Result:
     return cluster.run("stack", "deploy", "--detach", *flags, "shop", env=VARIABLES)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stack", STACKS, ids=lambda path: path.name)
 def test_a_stack_is_deployed_and_deployed_again_without_a_change(cluster: Cluster, stack: Path) -> None:
     files = [path for path in files_of(stack) if path.name != WINDOWS]
