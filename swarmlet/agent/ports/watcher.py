@@ -233,7 +233,8 @@ class PortWatcher:
                 describe_closed(report.closed_ports, callers) if closed else describe_stalled(stalled)
             )
             not_ready.is_starting = self._is_starting
-            not_ready.is_slow |= waited >= readiness.SLOW_SECONDS
+            # A port that closes later is a problem at once, so that would be a write for nothing.
+            not_ready.is_slow |= waited >= readiness.SLOW_SECONDS and (self._is_starting or not closed)
             not_ready.is_overdue |= is_overdue
             if not not_ready.HasField("since"):
                 not_ready.since.FromDatetime(self._now())

@@ -493,7 +493,7 @@ async def test_a_release_that_closes_its_port_again_replaces_no_second_replica(s
     assert await site.world.until(
         lambda: len(site.sockets) == 4 and [*site.sockets.values()][-1].probes, seconds=30
     )
-    await asyncio.sleep(1)
+    await asyncio.sleep(2)
     [*site.sockets.values()][-1].ports.clear()
     await asyncio.sleep(610)
 
