@@ -81,7 +81,8 @@ def test_the_same_objects_are_created(stack: Path, recorder: Recorder, tmp_path:
 
 def test_docker_takes_files_with_what_only_swarmlet_has(recorder: Recorder, tmp_path: Path) -> None:
     service = "image: a, x-swarmlet: {sticky_volumes: true, restart_max_delay: 5m}"
-    (tmp_path / "stack.yml").write_text(f"services: {{web: {{{service}}}}}")
+    # Clients before version 23 need the key `version`.
+    (tmp_path / "stack.yml").write_text(f"version: '3.9'\nservices: {{web: {{{service}}}}}")
 
     ask_docker(tmp_path, "deploy", "--resolve-image", "never", "shop", socket=tmp_path / "d.sock")
 
