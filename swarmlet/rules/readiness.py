@@ -134,6 +134,26 @@ def listens_elsewhere(expected: pb.ExpectedPorts, listening: Set[int]) -> bool:
     return any(port < EPHEMERAL_PORT_MIN for port in new) or len(new) > len(random)
 
 
+def misses_called_ports(task: pb.Task, service: pb.Service) -> bool:
+    """Whether an update moves the service's port, and the task listens on none that callers use now.
+
+    That is true of new tasks until the callers have followed, and then of the old ones. Clients of published
+    ports and routes may need every replica, so their services are exempt.
+    """
+    endpoint = service.spec.endpoint_spec
+    is_updating = service.update_status.state in (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+    if not (is_updating and service.callers) or endpoint.ports or endpoint.routes:
+        return False
+    offered = ports_for_callers(task)
+    return bool(offered) and not any(caller.port in offered for caller in service.callers)
+
+
+def ports_for_callers(task: pb.Task) -> Sequence[int]:
+    """Returns the ports on which the task listens; none unless it is expected to serve other services."""
+    is_called = task.expected_ports.callers or task.expected_ports.movable
+    return task.status.observed_ports.listening if is_called else ()
+
+
 def _callers_of(service: pb.Service) -> Sequence[pb.ServiceCaller]:
     """Returns the service's callers. Nodes of 0.8 name none, so any release may move the ports they saw."""
     return service.callers or [

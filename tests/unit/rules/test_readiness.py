@@ -283,3 +283,28 @@ def test_a_task_listens_elsewhere_with_a_new_fixed_port_or_more_random_ones(list
     ports = pb.ExpectedPorts(required=[443], movable=[80], unused=[9010, 40000])
 
     assert readiness.listens_elsewhere(ports, listening) is has_moved
+
+
+@pytest.mark.parametrize(
+    ("service_fields", "expected_ports", "listening", "misses"),
+    [
+        ({}, {"movable": [80]}, [8080], True),
+        ({}, {"callers": [caller(8080)]}, [8080], True),
+        ({"update_status": {"state": pb.UPDATE_STATE_ROLLBACK_STARTED}}, {"movable": [80]}, [8080], True),
+        ({}, {"movable": [80]}, [80, 8080], False),
+        ({"callers": [caller(8080, "other")]}, {"movable": [80]}, [8080], False),
+        ({}, {}, [9090], False),
+        ({}, {"movable": [80]}, [], False),
+        ({"update_status": {"state": pb.UPDATE_STATE_HELD}}, {"movable": [80]}, [8080], False),
+        ({"spec": {"endpoint_spec": endpoint(published(1, 2))}}, {"movable": [80]}, [8080], False),
+        ({"spec": {"endpoint_spec": endpoint(routed=[2])}}, {"movable": [80]}, [8080], False),
+    ],
+)
+def test_a_task_is_avoided_only_while_an_update_moves_the_called_port_of_an_internal_service(
+    service_fields, expected_ports, listening, misses
+):
+    service = pb.Service(callers=[caller(80)], update_status={"state": pb.UPDATE_STATE_UPDATING})
+    service.MergeFrom(pb.Service(**service_fields))
+    task = pb.Task(expected_ports=expected_ports, status={"observed_ports": {"listening": listening}})
+
+    assert readiness.misses_called_ports(task, service) is misses

@@ -13,6 +13,7 @@ from swarmlet.manager.orchestrator.stand_ins import why_no_stand_in
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.rules.departure import is_silent
 from swarmlet.rules.port_targets import hide_ipv6_addresses, mesh_ports, targets_in_task
+from swarmlet.rules.readiness import misses_called_ports, ports_for_callers
 from swarmlet.rules.routes.older_nodes import task_routes, with_placeholders
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.routes.spec import target_ports
@@ -63,7 +64,7 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
         node_id=task.node_id,
         state=pb.ENDPOINT_STATE_STARTING if absence else _state_of(task, is_reachable=is_reachable),
         absence=absence,
-        readiness=_readiness_of(task),
+        readiness=_readiness_of(task, view.services.get(task.service_id)),
         addresses=task.status.endpoint_addresses,
         ports=_own_ports(task, entry.ports),
         networks=_task_networks(task),
@@ -229,11 +230,13 @@ def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueTyp
     return pb.ENDPOINT_STATE_ACTIVE if is_active else pb.ENDPOINT_STATE_DRAINING
 
 
-def _readiness_of(task: pb.Task) -> pb.Readiness.ValueType:
+def _readiness_of(task: pb.Task, service: pb.Service | None = None) -> pb.Readiness.ValueType:
     """Classifies the task as READY, NOT_READY, UNHEALTHY, or STALLED (it listens but does not accept)."""
     status = task.status
     if taskstate.is_unhealthy(task):
         return pb.READINESS_UNHEALTHY
+    if service is not None and misses_called_ports(task, service):
+        return pb.READINESS_NOT_READY
     if not status.HasField("not_ready"):
         return pb.READINESS_READY
     may_be_busy = not (status.not_ready.is_starting or status.closed_ports.ports)
@@ -258,6 +261,7 @@ def endpoint_facts(task: pb.Task) -> object:
         task.evicted,
         _has_begun(task),
         _readiness_of(task),
+        list(ports_for_callers(task)),
         [address.SerializeToString() for address in task.status.endpoint_addresses],
         [(attachment.network.id, list(attachment.addresses)) for attachment in task.networks_attachments],
     )

@@ -329,6 +329,24 @@ async def test_a_port_moves_at_once_in_a_deployment_that_also_changes_its_caller
 
 
 @story(site)
+async def test_while_a_port_moves_connections_go_to_the_replicas_that_have_the_called_one(site):
+    def balanced_ports():
+        active = site.world.hosts["w0"].daemon.proxy.active
+        return [port for server in site.listening() if server.task.id in active for port in server.ports]
+
+    await site.create("--update-delay 1m", is_called=True)
+    await site.run("service update -d --env-rm CALLS front")
+
+    await site.update("moved:0", "-d")
+    await asyncio.sleep(10)
+    assert balanced_ports() == [80, 80]
+
+    await site.run("service update -d --env-add CALLS=8080 front")
+    await asyncio.sleep(5)
+    assert balanced_ports() == [8080]
+
+
+@story(site)
 async def test_a_release_is_stopped_once_the_new_revision_of_its_caller_calls_the_old_port(site):
     await site.create("", is_called=True)
 
