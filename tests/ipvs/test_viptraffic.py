@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
+from contextlib import closing
 from ipaddress import IPv4Address
 
 import pytest
@@ -12,6 +14,8 @@ from swarmlet.network.balancer.ipvs import IpvsBalancer
 from swarmlet.network.desired_state import DesiredState
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
+from swarmlet.network.netlink import conntrack
+from swarmlet.network.refusals import Refusals
 from swarmlet.network.sandbox import Sandbox, SandboxSpec
 from swarmlet.network.sandboxes import VipTraffic
 from swarmlet.network.traffic import AtAddress, Traffic
@@ -82,3 +86,21 @@ async def test_a_services_total_is_that_of_all_callers_and_outlives_them() -> No
     assert [total.connections for total in (first, second, third)] == [3, 4, 4]
     assert first.received_bytes >= HEADERS_BYTES * first.received_packets
     assert first.sent_bytes >= HEADERS_BYTES * first.sent_packets
+
+
+async def test_the_callers_namespace_shows_calls_and_refusals_by_the_virtual_ip():
+    desired = read(make_table(make_service(make_endpoint("t1", "there", "10.99.0.1"), vip=f"{VIP}/24")))
+    with segment("server", "caller") as made:
+        server, caller = made.hosts.values()
+        made.serve(server, PORT)
+        sandbox, inside = await opened(caller, desired), caller.namespace.call
+        try:
+            with closing(inside(Refusals)) as refusals:
+                Client(caller).send_request(VIP, PORT)
+                with pytest.raises(ConnectionRefusedError):
+                    inside(lambda: socket.create_connection((VIP, PORT + 1), RESPONSE_TIMEOUT_SECONDS))
+
+                assert refusals.read() == {(VIP, PORT + 1)}
+                assert inside(lambda: conntrack.destinations(())) == {(IPv4Address(VIP).packed, PORT)}
+        finally:
+            await sandbox.close()
