@@ -29,6 +29,7 @@ from swarmlet.store.transaction import Transaction
 from swarmlet.store.unnamed_volumes import keeps_unnamed, unadopted
 from swarmlet.store.volumes import (
     CLAIMS_MAX,
+    claim_count,
     claim_of,
     claimable_keys,
     has_replicas,
@@ -143,7 +144,7 @@ def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
             if is_volume and is_pinned(view, placement_of(view, task)):
                 pinned.add(key)
     for key in sorted(pinned):
-        if len(nodes[key]) == 1 and claim_of(view, key) is None and len(view.volume_claims) < CLAIMS_MAX:
+        if len(nodes[key]) == 1 and claim_of(view, key) is None and claim_count(view) < CLAIMS_MAX:
             yield _claim(key, view.volume_claims.get(key.claim_id), nodes[key].pop())
 
 
@@ -162,7 +163,7 @@ def _path_adoptions(view: Tables, path: str) -> Iterator[Edit]:
             # A task that still runs takes a released path back, as it does a volume.
             is_in_use = is_serving(view, task) and view.volume_claims.get(key.claim_id) is not None
             node_id = task.node_id if is_in_use else locate_path(view, task, path, placement).node_id
-            if node_id and len(view.volume_claims) < CLAIMS_MAX:
+            if node_id and claim_count(view) < CLAIMS_MAX:
                 yield _claim(key, view.volume_claims.get(key.claim_id), node_id)
                 return
 
@@ -219,7 +220,7 @@ def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
     if claim is None:
         # Replicas that may write on several nodes each keep the folder of their own node.
         has_spread_writers = any(has_replicas(view, task) and _may_write(task, name) for task in elsewhere)
-        if not has_spread_writers and len(view.volume_claims) < CLAIMS_MAX:
+        if not has_spread_writers and claim_count(view) < CLAIMS_MAX:
             yield _claim(key, view.volume_claims.get(key.claim_id), node.id)
     elif claim.spec.node_id == node.id and not is_moving(claim):
         for task in elsewhere:
@@ -335,7 +336,7 @@ def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
     later = [other for other in view.tasks.find("slot", slot_key(task)) if rank(other) > rank(task)]
     replaced = {v.target for other in later for v in other.status.container_status.unnamed_volumes}
     for volume in volumes:
-        if node is None or volume.target in replaced or len(view.volume_claims) >= CLAIMS_MAX:
+        if node is None or volume.target in replaced or claim_count(view) >= CLAIMS_MAX:
             continue
         owner = pb.UnnamedVolume(service=task.service_name, slot=task.slot, target=volume.target)
         write_claim(tx, VolumeKey(volume.name), node, has_data=True, owner=owner)

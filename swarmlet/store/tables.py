@@ -320,6 +320,7 @@ class Tables:
                 "name": lambda c: [c.spec.name],
                 "node": lambda c: [c.spec.node_id],
                 "moving": lambda c: [True] if is_moving(c) else [],
+                "released": lambda c: [True] if c.spec.released else [],
                 "marks": lambda c: [True] if c.pending_marks or c.voided_marks else [],
                 "owner": lambda c: [(c.owner.service, c.owner.slot)] if c.HasField("owner") else [],
                 "use": lambda c: {(c.spec.name, use.service, use.slot) for use in c.uses},

@@ -152,6 +152,11 @@ def claim_of(view: Tables, key: VolumeKey) -> pb.VolumeClaim | None:
     return claim if claim is not None and not claim.spec.released else None
 
 
+def claim_count(view: Tables) -> int:
+    """Returns the number of claims that count towards CLAIMS_MAX: those that were not released."""
+    return len(view.volume_claims) - view.volume_claims.count("released", True)
+
+
 def claimed_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
     return [key for key in claimable_keys(view, task) if claim_of(view, key) is not None]
 

@@ -31,6 +31,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
     CLAIMS_MAX,
+    claim_count,
     claim_of,
     holders_of,
     is_pinned,
@@ -297,7 +298,7 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
     """
     hostname = view.hostname(node.id)
     claim = claim_of(view, key)
-    if claim is None and len(view.volume_claims) >= CLAIMS_MAX:
+    if claim is None and claim_count(view) >= CLAIMS_MAX:
         raise FailedPrecondition(f"there are {CLAIMS_MAX} claims already: remove volumes that nothing needs")
     for other in (
         stored.spec for stored in view.volume_claims.find("name", key.name) if not stored.spec.released

@@ -31,6 +31,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (
     CLAIMS_MAX,
+    claim_count,
     claim_of,
     claimable_keys,
     has_replicas,
@@ -214,7 +215,7 @@ class Bindings:
                 "choose one with a constraint, such as node.hostname==NODE"
             )
         if not location.claims:
-            if len(view.volume_claims) >= CLAIMS_MAX:
+            if claim_count(view) >= CLAIMS_MAX:
                 raise _Undecided(f"cannot claim its path {key.name}: there are {CLAIMS_MAX} claims already")
             # Services that only read the path may have started first.
             readers = (user for user in view.tasks.find("local_volume", key.name) if is_desired_up(user))
@@ -246,7 +247,7 @@ class Bindings:
         only if no other node can have the data. In case of doubt this raises _Undecided, and a user chooses.
         """
         view = self._view
-        if len(view.volume_claims) >= CLAIMS_MAX:
+        if claim_count(view) >= CLAIMS_MAX:
             raise _Undecided(f"cannot claim its volume {key.name}: there are {CLAIMS_MAX} claims already")
         users = [user for user in users_of(view, key) if is_occupying(user)]
         serving = {user.node_id for user in users if is_serving(view, user)}

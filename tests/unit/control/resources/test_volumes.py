@@ -218,6 +218,9 @@ async def test_at_the_limit_a_claim_can_be_changed_but_no_new_one_made(monkeypat
     with pytest.raises(FailedPrecondition, match="1 claims already"):
         await claim(desk, "a", "logs")
 
+    await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+    await claim(desk, "a", "logs")
+
 
 async def test_only_the_claim_of_a_path_records_that_a_user_chose_its_node():
     desk = desk_with(level=FEATURE_LEVEL)

@@ -155,8 +155,10 @@ def test_a_user_chooses_among_the_nodes_where_other_services_have_the_path(count
 @pytest.mark.parametrize(("count", "is_refused"), [(1, False), (2, True), (3, True)])
 def test_no_claim_is_made_beyond_the_limit(monkeypatch, service, name, count, is_refused):
     monkeypatch.setattr(volumes, "CLAIMS_MAX", 2)
+    released = claim("released", "n1")
+    released.spec.released = True
 
-    found = binding(service, *(claim(f"other{number}", "n1") for number in range(count)))
+    found = binding(service, released, *(claim(f"other{number}", "n1") for number in range(count)))
 
     assert found.problem == (f"cannot claim its {name}: there are 2 claims already" if is_refused else "")
 
