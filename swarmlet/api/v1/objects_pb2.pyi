@@ -234,6 +234,8 @@ class _TaskCauseKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskCau
     """It was stopped because its node no longer meets its constraints."""
     TASK_CAUSE_KIND_NEVER_ASSIGNED: _TaskCauseKind.ValueType  # 4
     """It was stopped before a node had room for it."""
+    TASK_CAUSE_KIND_SECOND_SERVER: _TaskCauseKind.ValueType  # 160
+    """It waits because another service's server uses its data, and is meant to keep running."""
 
 class TaskCauseKind(_TaskCauseKind, metaclass=_TaskCauseKindEnumTypeWrapper): ...
 
@@ -246,6 +248,8 @@ TASK_CAUSE_KIND_MISPLACED: TaskCauseKind.ValueType  # 3
 """It was stopped because its node no longer meets its constraints."""
 TASK_CAUSE_KIND_NEVER_ASSIGNED: TaskCauseKind.ValueType  # 4
 """It was stopped before a node had room for it."""
+TASK_CAUSE_KIND_SECOND_SERVER: TaskCauseKind.ValueType  # 160
+"""It waits because another service's server uses its data, and is meant to keep running."""
 Global___TaskCauseKind: _TypeAlias = TaskCauseKind  # noqa: Y015
 
 class _OneOff:
@@ -2062,6 +2066,7 @@ class Node(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     RENEWAL_GRACE_FIELD_NUMBER: _builtins.int
+    FORMER_HOSTNAMES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     certified_role: _specs_pb2.NodeRole.ValueType
     """Role of the certificate the node holds; spec.role is what it should hold."""
@@ -2101,6 +2106,10 @@ class Node(_message.Message):
     def renewal_grace(self) -> Global___RenewalGrace:
         """Counts only while the description names the same expiry."""
 
+    @_builtins.property
+    def former_hostnames(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Earlier names of its host, in lower case, by which constraints still find it."""
+
     def __init__(
         self,
         *,
@@ -2118,10 +2127,11 @@ class Node(_message.Message):
         leases: _abc.Iterable[Global___AddressLease] | None = ...,
         copies: _abc.Iterable[Global___NodeCaller] | None = ...,
         renewal_grace: Global___RenewalGrace | None = ...,
+        former_hostnames: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "former_hostnames", b"former_hostnames", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2957,11 +2967,14 @@ class ContainerStatus(_message.Message):
     UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
     OOM_KILLS_FIELD_NUMBER: _builtins.int
     IMAGE_FINGERPRINT_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
     image_fingerprint: _builtins.str
     """Equal for containers of the same build of an image. Only for images that are not pinned to a digest."""
+    hostname: _builtins.str
+    """Only if the spec's hostname is a template: the node may be renamed after it has expanded that."""
     @_builtins.property
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]: ...
     @_builtins.property
@@ -2975,10 +2988,11 @@ class ContainerStatus(_message.Message):
         unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
         oom_kills: Global___OomKills | None = ...,
         image_fingerprint: _builtins.str = ...,
+        hostname: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oom_kills", b"oom_kills"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "image_fingerprint", b"image_fingerprint", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hostname", b"hostname", "image_fingerprint", b"image_fingerprint", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
