@@ -6,14 +6,16 @@ settings would be lost, so they stay as they are; Swarmlet's own commands can ch
 
 from __future__ import annotations
 
+from copy import deepcopy
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.field_marks import leads_to_marks, marked_fields
+from swarmlet.rules.spec_changes import update_config_of
 from swarmlet.runtime.docker.api.connection import Version
 from swarmlet.transport.addresses import is_ip_address
 
@@ -65,17 +67,40 @@ def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version:
 
 
 def _preserve_equivalent_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec) -> None:
-    """Keeps the stored form of parts of the spec whose meaning has not changed.
+    """Keeps the stored form of each field whose meaning has not changed.
 
     Some clients read a spec with its defaults and send them back: tasks need not be replaced for that.
     """
     meant, before = _normalized(requested), _normalized(current)
-    for part in ("task_template", "update_config", "rollback_config", "endpoint_spec"):
+    stored = deepcopy(current)
+    for part in ("update_config", "rollback_config"):
         if getattr(meant, part) != getattr(before, part):
-            continue
-        requested.ClearField(part)
-        if current.HasField(part):
-            getattr(requested, part).CopyFrom(getattr(current, part))
+            # An absent one has the parallelism 1, and an empty one has no limit.
+            getattr(stored, part).CopyFrom(update_config_of(current, part))
+    for part in ("task_template", "update_config", "rollback_config", "endpoint_spec"):
+        _keep_if_equivalent(part, requested, stored, meant, before)
+
+
+def _keep_if_equivalent(
+    name: str, requested: Message, stored: Message, meant: Message, before: Message
+) -> None:
+    """Gives a field of `requested` its stored value if both mean the same; else does so for its subfields.
+
+    `meant` and `before` are the normalized forms of `requested` and `stored`.
+    """
+    if _value(meant, name) == _value(before, name):
+        requested.ClearField(name)
+        requested.MergeFrom(type(requested)(**{name: _value(stored, name)}))
+    elif isinstance(part := _value(requested, name), Message):
+        others = [getattr(message, name) for message in (stored, meant, before)]
+        for field in part.DESCRIPTOR.fields:
+            _keep_if_equivalent(field.name, part, *others)
+
+
+def _value(message: Message, name: str) -> Any:
+    """Returns the value of a field; None if the field is absent."""
+    is_absent = message.DESCRIPTOR.fields_by_name[name].has_presence and not message.HasField(name)
+    return None if is_absent else getattr(message, name)
 
 
 def _normalized(spec: pb.ServiceSpec) -> pb.ServiceSpec:
@@ -89,6 +114,17 @@ def _normalized(spec: pb.ServiceSpec) -> pb.ServiceSpec:
     if servers := task.container_spec.dns_config.nameservers:
         # Clients are not shown the others.
         servers[:] = [server for server in servers if is_ip_address(server)]
-    if not task.container_spec.dns_config.ByteSize():
-        task.container_spec.ClearField("dns_config")
+    # Docker's client adds empty parts, and sorts these lists, whatever it was asked to change.
+    container, resources = task.container_spec, task.resources
+    for part in (
+        container.dns_config,
+        container.privileges,
+        resources.limits,
+        resources.reservations,
+        task.placement,
+        meant.endpoint_spec,
+    ):
+        part.SetInParent()
+    container.mounts.sort(key=attrgetter("target"))
+    container.ulimits.sort(key=attrgetter("name"))
     return meant
