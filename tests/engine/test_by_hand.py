@@ -15,6 +15,7 @@ from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
 from swarmlet.runtime.docker.runtime import DockerRuntime
+from tests.builders import a_network
 from tests.engine.daemons import Daemon, daemon, make_task
 from tests.engine.engine import PrivateEngine
 from tests.simulated import MemoryJournal, NoProxy
@@ -220,3 +221,26 @@ async def test_task_waits_for_its_predecessor_when_the_engine_comes_back(
     await node.worker.remove_all()
     await runtime.close()
     client.close()
+
+
+@pytest.mark.parametrize("pruned", ["container", "network", "container and network"])
+async def test_a_task_starts_although_a_prune_has_removed_what_it_had_prepared(
+    node: Node, client: docker.APIClient, pruned: str
+) -> None:
+    task = node.task()
+    network = a_network(f"net-{task.id}", driver_configuration=pb.Driver(name="bridge"))
+    task.networks_attachments.add(network=network)
+    node.wish(task, pb.TASK_STATE_READY)
+    container = await node.reached(task, pb.TASK_STATE_READY)
+    if "container" in pruned:
+        await by_hand(lambda: client.remove_container(container))
+    if "network" in pruned:
+        await by_hand(lambda: client.remove_network(network.spec.name))
+
+    node.wish(task, pb.TASK_STATE_RUNNING)
+
+    await node.reached(task, pb.TASK_STATE_RUNNING)
+    assert await node.only(task)()
+    node.wish(task, pb.TASK_STATE_SHUTDOWN)
+    await node.reached(task, pb.TASK_STATE_SHUTDOWN)
+    await node.runtime.networks.leave()

@@ -212,15 +212,19 @@ class Containers:
             await self._resolve_uncertain()
             if task_id in self._unsure:
                 self._unsure[task_id] = True
+        await self.remove_container(task_id, keep_volumes=keep_volumes)
+        await asyncio.to_thread(self.files.remove, task_id)
+        self.ended.task_ids.discard(task_id)
+
+    async def remove_container(self, task_id: str, *, keep_volumes: bool = False) -> None:
+        """Removes and forgets the task's container, but keeps the task's files."""
         container = self._containers.get(task_id)
         if container is not None and not container.gone.is_set():
             await self.unnamed_volumes.remove_container(
                 container.id, container.inspected, keep_volumes=keep_volumes
             )
             container.vanished()
-        await asyncio.to_thread(self.files.remove, task_id)
         self._containers.pop(task_id, None)
-        self.ended.task_ids.discard(task_id)
 
     def watch_data(self, container: Container) -> None:
         """Reports the unnamed volumes that a running container has not written to."""

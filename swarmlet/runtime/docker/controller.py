@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -57,11 +57,14 @@ from swarmlet.runtime.docker.networks.hosts_file import hidden
 from swarmlet.runtime.docker.volumes.checks import other_writer, reconcile_volumes, reject_superseded
 from swarmlet.runtime.docker.volumes.unnamed_volumes import inside_project_files, reported, with_inherited
 from swarmlet.runtime.early_checks import EarlyCheck
+from swarmlet.runtime.task_files import TaskFile
 from swarmlet.util.task_set import first_of, run_to_completion
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 _OTHER_WRITER_POLL_SECONDS = 0.5
+_CREATIONS_MAX = 4
+"""One prune may remove a task's container, its network and its image, one after the other."""
 _KILL_SECONDS = 10.0
 """How long a killed container may take to end before it is looked at and killed again."""
 
@@ -85,10 +88,50 @@ class DockerController(Controller):
         self._renewed = inside_project_files(task)
         """The targets of unnamed volumes that are not passed on."""
         self._image_fingerprint = task.status.container_status.image_fingerprint
+        self._files: list[TaskFile] | None = None
+        self._is_replaceable = task.status.state < pb.TASK_STATE_STARTING
+        """Whether the container may be created again: it has never run, and no client is attached to it."""
 
     async def prepare(self) -> None:
         with self._waiting_for("the Docker Engine to create its container"):
-            await self._prepare()
+            await self._surviving_prunes(self._prepare)
+
+    async def _surviving_prunes(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Runs a step that precedes the program's start, with a new container if the first is unusable.
+
+        To the engine, a container that has not started is unused, and so are its networks.
+        """
+        for attempt in range(1, _CREATIONS_MAX + 1):
+            try:
+                if attempt > 1 or self._has_vanished():
+                    await self._create_again()
+                return await step()
+            except (TaskFailed, TaskRejected) as error:
+                is_missing = isinstance(error.__cause__, EngineRefused) and error.__cause__.status in (
+                    404,
+                    409,
+                )
+                is_pruned = self._is_replaceable and (is_missing or self._has_vanished())
+                # An interrupted start may have worked.
+                if not is_pruned or isinstance(error, TaskInterrupted) or attempt == _CREATIONS_MAX:
+                    raise
+        raise AssertionError("unreachable")
+
+    def _has_vanished(self) -> bool:
+        """Whether the engine has lost the container before its start."""
+        container = self._runtime.container(self._task.id)
+        return self._is_replaceable and container is not None and container.gone.is_set()
+
+    async def _create_again(self) -> None:
+        if self._stopping.is_set():
+            raise TaskFailed("task: stopped before it was started")
+        _log.info(
+            "creating a container again: it or its network was removed before its start", task=self._task.id
+        )
+        with _engine_errors(TaskFailed):
+            await self._runtime.remove_container(self._task.id)
+        await self._prepare()
+        self._progress("created its container again")
 
     async def _prepare(self) -> None:
         with _engine_errors(TaskFailed):
@@ -97,6 +140,7 @@ class DockerController(Controller):
             if container is not None:
                 container.update_from(await self._runtime.engine.inspect(container.id))
                 if container.is_running or container.ended.is_set():
+                    self._is_replaceable &= container.gone.is_set()
                     self._runtime.networks.use(self._task)
                     return
         with _engine_errors(TaskRejected):
@@ -114,23 +158,8 @@ class DockerController(Controller):
             await self._start()
 
     async def _start(self) -> None:
-        container = await self._known()
-        if self._stopping.is_set():
-            raise TaskFailed("task: stopped before it was started")
-        container.may_run = True
         try:
-            if not container.is_running and not container.ended.is_set():
-                with _engine_errors(TaskFailed):
-                    await self._until_only_writer()
-                    await reject_superseded(self._runtime.engine, volume_names(self._task))
-                    with self._waiting_for("its project's files to be copied"):
-                        await self._runtime.folders.start(self._task, container.inspected)
-                async with naming_programs(self._task):
-                    with _engine_errors(TaskFailed, "starting container failed: "):
-                        await self._act(self._started(container))
-            elif container.is_running:
-                with _engine_errors(TaskFailed):
-                    await self._runtime.folders.start(self._task, container.inspected)
+            container = await self._surviving_prunes(self._start_container)
         finally:
             self._begun.set()
         with _engine_errors(TaskFailed):
@@ -146,6 +175,27 @@ class DockerController(Controller):
         await self._runtime.oom_adjuster.add(self._task, container.id, container.inspected)
         if container.health:
             await self._until_healthy(container)
+
+    async def _start_container(self) -> Container:
+        container = await self._known()
+        if self._stopping.is_set():
+            raise TaskFailed("task: stopped before it was started")
+        container.may_run = True
+        if self._has_vanished():
+            raise TaskFailed("task: its container was removed before its start")
+        if not container.is_running and not container.ended.is_set():
+            with _engine_errors(TaskFailed):
+                await self._until_only_writer()
+                await reject_superseded(self._runtime.engine, volume_names(self._task))
+                with self._waiting_for("its project's files to be copied"):
+                    await self._runtime.folders.start(self._task, container.inspected)
+            async with naming_programs(self._task):
+                with _engine_errors(TaskFailed, "starting container failed: "):
+                    await self._act(self._started(container))
+        elif container.is_running:
+            with _engine_errors(TaskFailed):
+                await self._runtime.folders.start(self._task, container.inspected)
+        return container
 
     async def _until_only_writer(self) -> None:
         if not self._task.spec.placement.single_writer or self._task.one_off:
@@ -167,6 +217,7 @@ class DockerController(Controller):
             # A predecessor outside the slice may have freed its memory only just now.
             await self._runtime.task_slice.adjust()
             await self._runtime.engine.call_long(APIClient.start, container.id)
+            self._is_replaceable = False
 
     async def wait(self) -> None:
         container = await self._known()
@@ -314,7 +365,8 @@ class DockerController(Controller):
             return await attach(engine, container, tty=tty, stdin=spec.stdin)
 
     async def connect(self, spec: pb.ExecSpec) -> Execution:
-        container = await self._known()
+        container = await self._surviving_prunes(self._known)
+        self._is_replaceable = False
         with _engine_errors(TaskFailed):
             return await attach(self._runtime.engine, container, tty=spec.tty, stdin=spec.stdin)
 
@@ -365,14 +417,15 @@ class DockerController(Controller):
         confinement = await self._runtime.confinement()
         create = self._runtime.files.create
         # Awaited even if cancelled: otherwise the thread could write files after their removal.
-        files = await run_to_completion(
+        # They are written only once, because a router's routes are added to them.
+        self._files = self._files or await run_to_completion(
             asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
         )
         config = container_config(
             self._task,
             self._resources,
             owner=self._runtime.owner,
-            files=files,
+            files=self._files,
             with_labels=confinement.has_labels,
         )
         config = on_networks(config, endpoints)
