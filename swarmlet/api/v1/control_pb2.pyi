@@ -66,6 +66,8 @@ class _LossKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LossKind.Val
     """A disruption budget keeps replicas on a node that they are to leave."""
     LOSS_KIND_DOWNTIME: _LossKind.ValueType  # 110
     """An update stops all replicas of a published service before a new one serves."""
+    LOSS_KIND_OUTAGE: _LossKind.ValueType  # 150
+    """A service has no task for as long as a node is drained."""
 
 class LossKind(_LossKind, metaclass=_LossKindEnumTypeWrapper): ...
 
@@ -87,6 +89,8 @@ LOSS_KIND_BUDGET: LossKind.ValueType  # 8
 """A disruption budget keeps replicas on a node that they are to leave."""
 LOSS_KIND_DOWNTIME: LossKind.ValueType  # 110
 """An update stops all replicas of a published service before a new one serves."""
+LOSS_KIND_OUTAGE: LossKind.ValueType  # 150
+"""A service has no task for as long as a node is drained."""
 Global___LossKind: _TypeAlias = LossKind  # noqa: Y015
 
 class _FindingSeverity:
@@ -934,6 +938,7 @@ class PreviewLossesRequest(_message.Message):
     IS_ROLLBACK_FIELD_NUMBER: _builtins.int
     FOREIGN_SERVICE_NAMES_FIELD_NUMBER: _builtins.int
     OVERRIDDEN_STACK_FIELD_NUMBER: _builtins.int
+    FINDS_OUTAGES_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
     """Of a deployment. The stack's services that are named neither in `specs` nor below are orphans."""
     is_project: _builtins.bool
@@ -942,6 +947,8 @@ class PreviewLossesRequest(_message.Message):
     """The specs are rolled back to, so their rollback_config counts."""
     overridden_stack: _builtins.str
     """The name that the project's files give it, if the user has chosen another, as for a staging copy."""
+    finds_outages: _builtins.bool
+    """Also find LOSS_KIND_OUTAGE for `nodes`, which takes a trial of the whole swarm."""
     @_builtins.property
     def specs(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """A name that a service has means that service."""
@@ -975,10 +982,11 @@ class PreviewLossesRequest(_message.Message):
         is_rollback: _builtins.bool = ...,
         foreign_service_names: _abc.Iterable[_builtins.str] | None = ...,
         overridden_stack: _builtins.str = ...,
+        finds_outages: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["foreign_service_names", b"foreign_service_names", "is_project", b"is_project", "is_rollback", b"is_rollback", "nodes", b"nodes", "other_service_names", b"other_service_names", "overridden_stack", b"overridden_stack", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finds_outages", b"finds_outages", "foreign_service_names", b"foreign_service_names", "is_project", b"is_project", "is_rollback", b"is_rollback", "nodes", b"nodes", "other_service_names", b"other_service_names", "overridden_stack", b"overridden_stack", "removed_node_ids", b"removed_node_ids", "removed_service_ids", b"removed_service_ids", "specs", b"specs", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3581,6 +3581,7 @@ class Task(_message.Message):
     READY_SINCE_FIELD_NUMBER: _builtins.int
     EXPECTED_PORTS_FIELD_NUMBER: _builtins.int
     EVICTED_FIELD_NUMBER: _builtins.int
+    DRAIN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -3682,6 +3683,8 @@ class Task(_message.Message):
     def expected_ports(self) -> Global___ExpectedPorts:
         """The leader keeps this up to date while the task runs."""
 
+    @_builtins.property
+    def drain(self) -> Global___TaskDrain: ...
     def __init__(
         self,
         *,
@@ -3725,16 +3728,51 @@ class Task(_message.Message):
         ready_since: _timestamp_pb2.Timestamp | None = ...,
         expected_ports: Global___ExpectedPorts | None = ...,
         evicted: _builtins.bool = ...,
+        drain: Global___TaskDrain | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__rollback_image) -> _WhichOneofReturnType__rollback_image | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class TaskDrain(_message.Message):
+    """How far a running task is with leaving a node that is drained or shuts down. An older leader ignores it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TURN_AT_FIELD_NUMBER: _builtins.int
+    MAY_STOP_FIELD_NUMBER: _builtins.int
+    SHUTDOWN_AT_FIELD_NUMBER: _builtins.int
+    may_stop: _builtins.bool
+    """It has to stop before its successor starts, and may do so now."""
+    @_builtins.property
+    def turn_at(self) -> _timestamp_pb2.Timestamp:
+        """When its turn came. Until then it keeps running, and gets no successor."""
+
+    @_builtins.property
+    def shutdown_at(self) -> _timestamp_pb2.Timestamp:
+        """When the leader learned that its host shuts down."""
+
+    def __init__(
+        self,
+        *,
+        turn_at: _timestamp_pb2.Timestamp | None = ...,
+        may_stop: _builtins.bool = ...,
+        shutdown_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shutdown_at", b"shutdown_at", "turn_at", b"turn_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["may_stop", b"may_stop", "shutdown_at", b"shutdown_at", "turn_at", b"turn_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskDrain: _TypeAlias = TaskDrain  # noqa: Y015
 
 @_typing.final
 class Network(_message.Message):
