@@ -11,6 +11,7 @@ from swarmlet.manager.orchestrator.absences import Absences
 from swarmlet.manager.orchestrator.autoscale import Autoscaler
 from swarmlet.manager.orchestrator.callers import Callers
 from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported
+from swarmlet.manager.orchestrator.drain import Drainer
 from swarmlet.manager.orchestrator.jobs import JOBS
 from swarmlet.manager.orchestrator.known_ports import KnownPorts
 from swarmlet.manager.orchestrator.reaper import Reaper
@@ -33,6 +34,7 @@ def all_controllers(usage: UsageCache, has_reported: HasReported = assume_report
     return [
         *(replace(each, has_reported=has_reported) for each in (REPLICATED, GLOBAL, JOBS)),
         Absences(has_reported),
+        Drainer(),
         Callers(),
         KnownPorts(),
         ReturningTasks(),

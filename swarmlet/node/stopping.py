@@ -21,6 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_starting, is_to_run
 from swarmlet.node.swarm import SwarmNode
+from swarmlet.rules.departure import EVACUATE_SECONDS
 from swarmlet.rules.slot_tasks import age_order
 
 if TYPE_CHECKING:
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
 SHUTDOWN_SIGNAL = signal.SIGUSR1
 """Says that the host goes down, where systemd does not."""
 ANNOUNCE_SECONDS = 5.0
-EVACUATE_SECONDS = 90.0
-"""The service's stop timeout must be longer than this and the other limits together."""
 SYSTEMD_SECONDS = 3.0
 POLL_SECONDS = 0.05
 SHUT_DOWN = "the host was shut down"

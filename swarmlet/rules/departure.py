@@ -10,6 +10,8 @@ from swarmlet.util.quantities import format_duration
 REPORT_DELAY = timedelta(seconds=3)
 """How long an older agent whose node was Down is given to report which of its tasks have ended meanwhile."""
 RESTART_GRACE_TIMEOUT_SECONDS = 3600
+EVACUATE_SECONDS = 90.0
+"""How long a host's shutdown waits for its tasks to leave. The daemon's unit needs a longer stop timeout."""
 HEARTBEAT_FAILURE = "heartbeat failure"
 NOT_RESTARTED = "its daemon was stopped and has not come back"
 CERTIFICATE_EXPIRED = (

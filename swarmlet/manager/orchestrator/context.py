@@ -20,7 +20,15 @@ from swarmlet.manager.orchestrator.dependencies import (
     missing_services,
 )
 from swarmlet.manager.orchestrator.last_good import fallback_model
-from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, node_fit_for, node_fit_of, time_of
+from swarmlet.manager.orchestrator.tasks import (
+    NodeFit,
+    awaits_turn,
+    is_drained,
+    is_over,
+    node_fit_for,
+    node_fit_of,
+    time_of,
+)
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.revision import Revision, is_held_back
@@ -80,7 +88,19 @@ class PlanContext:
         return self._nodes[node_id]
 
     def node_fit(self, task: pb.Task) -> NodeFit:
-        """Returns whether the task can stay on its node, has to leave the node, or has lost it."""
+        """Returns whether the task can stay on its node, has to leave the node, or has lost it.
+
+        On a drained node, a task can stay until its turn comes.
+        """
+        fit = self._final_fit(task)
+        return NodeFit.FITS if fit is NodeFit.LEAVING and self.is_drained(task) and awaits_turn(task) else fit
+
+    def is_drained(self, task: pb.Task) -> bool:
+        """Whether the task's node is drained or shuts down."""
+        node = self.node(task.node_id)
+        return node is not None and is_drained(node, task.endpoint.spec)
+
+    def _final_fit(self, task: pb.Task) -> NodeFit:
         task_constraints = task.spec.placement.constraints
         if task_constraints and (task_constraints == self._constraints or self.revision.is_outdated(task)):
             return node_fit_of(task, self.node)

@@ -40,8 +40,13 @@ def missing_services(view: Tables, service: pb.Service, has_reported: HasReporte
     return [
         other
         for other in missing
-        if all(dependency.id != service.id for dependency in _reachable(view, other, lambda _: True))
+        if all(dependency.id != service.id for dependency in all_needed_by(view, other))
     ]
+
+
+def all_needed_by(view: Tables, service: pb.Service) -> Iterator[pb.Service]:
+    """Yields the service's direct and indirect dependencies."""
+    return _reachable(view, service, lambda _: True)
 
 
 def servers_needed_by(view: Tables, service: pb.Service) -> list[pb.Service]:

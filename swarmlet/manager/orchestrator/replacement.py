@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import timedelta
+from enum import Enum, auto
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_starting, is_unhealthy, ready_since
 from swarmlet.manager.allocator.requirements import is_allocated
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
-from swarmlet.manager.orchestrator.tasks import NodeFit, is_drained, is_over, time_of
+from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act
 from swarmlet.rules.slot_tasks import SlotTasks, age_order, ended_by_itself
@@ -24,6 +25,14 @@ OVERLAP_MAX = timedelta(seconds=10)
 """The longest time that an old task runs beside its ready successor, if no other slot awaits its update."""
 LEAVE_WAIT_MAX = timedelta(minutes=2)
 """How long a task that has to leave its node keeps serving while its successor is not ready."""
+
+
+class Handover(Enum):
+    """When an old task stops, by the state of its successor."""
+
+    AT_ONCE = auto()
+    WHEN_PREPARED = auto()
+    WHEN_READY = auto()
 
 
 def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | None]:
@@ -39,7 +48,7 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
             is_moved = context.is_viable(task) and not context.is_updating
             if not is_moved:
                 return moving, None
-            return task, (moving if context.is_up(moving) else None)
+            return task, (moving if context.is_up(moving) or context.serves_while_leaving(moving) else None)
     new, *others = slot.current or slot.outdated
     replaced = slot.outdated if slot.current else []
     serving = [task for task in replaced if context.is_up(task)]
@@ -74,10 +83,17 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
     if restart.is_finally_complete(new):
         return False
     is_leaving = context.node_fit(old) is NodeFit.LEAVING
-    if is_leaving and (new.takes_place_of or context.serves_while_leaving(new)):
-        # An old task that has to stop first leaves a drained node at once. If both tasks have to leave their
-        # nodes, the new task alone serves until its own successor runs.
+    if is_leaving and context.serves_while_leaving(new):
+        # Both tasks have to leave their nodes. The new task alone serves until its own successor runs.
         return False
+    if is_leaving and context.is_drained(old) and ended_by_itself(new) and _is_overdue(context, old):
+        # Otherwise each restart of a failing update would renew the wait.
+        return False
+    if is_leaving and new.takes_place_of:
+        # `drain` allows the stop once the new task is prepared.
+        is_held = context.is_drained(old) and not old.drain.may_stop
+        lacks_address = new.status.state == pb.TASK_STATE_NEW and new.status.err
+        return is_held and not lacks_address and _may_leave_later(context, new, plan)
     if not context.is_viable(new) or is_unhealthy(new):
         return not is_leaving or _may_leave_later(context, new, plan)
     if not is_starting(new):
@@ -118,10 +134,19 @@ def _may_leave_later(context: PlanContext, new: pb.Task, plan: ReconcilePlan) ->
     that deadline.
     """
     until = time_of(new.created_at) + LEAVE_WAIT_MAX
+    if is_over(until, LEAVE_WAIT_MAX, context.now):
+        return False
     plan.requeue_at(until)
     # A drained node is emptied even if no other node can run its tasks.
     has_no_node = new.status.state == pb.TASK_STATE_PENDING and new.status.err
-    return not has_no_node and not is_over(until, LEAVE_WAIT_MAX, context.now)
+    return not has_no_node
+
+
+def _is_overdue(context: PlanContext, old: pb.Task) -> bool:
+    """Whether the task's turn in a drain came more than LEAVE_WAIT_MAX ago."""
+    stored = context.view.tasks.get(old.id) or old
+    turn_at = context.clock.time_of(stored, stored.drain.turn_at)
+    return is_over(turn_at + LEAVE_WAIT_MAX, LEAVE_WAIT_MAX, context.now)
 
 
 def _is_prepared(context: PlanContext, task: pb.Task) -> bool:
@@ -148,18 +173,19 @@ def _is_changing(context: PlanContext, slot: SlotTasks) -> bool:
     return bool(new.takes_place_of) and _is_prepared(context, new) and is_starting(new)
 
 
-def can_overlap_successor(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> bool:
-    """Whether a task that has to leave its node runs until its successor does, as in an update.
+def handover_of(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> Handover:
+    """Returns when a task stops that has ended or cannot stay on its node, and gets a successor now.
 
-    False after a successor has failed: later successors are ordinary restarts. Also false while the leaving
-    task's own predecessor still serves.
+    It stops at once after a successor has failed: later successors are ordinary restarts. It also does while
+    its own predecessor still serves.
     """
     if not context.serves_while_leaving(leaving):
-        return False
-    node = context.view.nodes.get(leaving.node_id)
-    is_evacuated = node is not None and is_drained(node, leaving.endpoint.spec)
-    if context.stops_first(leaving, Act.MOVE if is_evacuated else Act.UPDATE):
-        return False
+        return Handover.AT_ONCE
     if any(task is not leaving and context.is_viable(task) for task in slot.outdated):
-        return False
-    return not any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks)
+        return Handover.AT_ONCE
+    if any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks):
+        return Handover.AT_ONCE
+    is_drained = context.is_drained(leaving)
+    if not context.stops_first(leaving, Act.MOVE if is_drained else Act.UPDATE):
+        return Handover.WHEN_READY
+    return Handover.WHEN_PREPARED if is_drained and leaving.drain.HasField("turn_at") else Handover.AT_ONCE

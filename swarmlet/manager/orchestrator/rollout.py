@@ -19,7 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import has_closed_port, is_ready, is_running, is_unhealthy
 from swarmlet.manager.orchestrator import first_batch, gate
 from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.replacement import can_overlap_successor
+from swarmlet.manager.orchestrator.replacement import Handover, handover_of
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.secret_rotation import plan_rotation
 from swarmlet.manager.orchestrator.slot import replace, retire
@@ -202,7 +202,10 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
     busy = 0
     waiting = [slot for slot in slots if slot.progress is Progress.OUTDATED]
     # Tasks of a superseded release, and unready ones, are replaced before those that are known to work.
-    waiting.sort(key=lambda slot: (context.is_good(slot.task), is_ready(slot.task)))
+    # Among equals, those come first that a drain would replace anyway.
+    waiting.sort(
+        key=lambda slot: (context.is_good(slot.task), is_ready(slot.task), not context.is_drained(slot.task))
+    )
     for slot in slots:
         pause = max(delay, context.overlap_min) if slot.replaced else delay
         if (
@@ -214,7 +217,8 @@ def _advance(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan)
         if slot.progress is Progress.IDLE:
             busy += 1
             # The slot's task may still be running, on a node that it has to leave.
-            if can_overlap_successor(context, slot.task, slot.slot) or context.budget.allows(slot.task):
+            overlaps = handover_of(context, slot.task, slot.slot) is Handover.WHEN_READY
+            if overlaps or context.budget.allows(slot.task):
                 plan.edits.append(_replace(context, slot))
         elif slot.progress is Progress.CHANGING or _awaits_readiness(slot):
             busy += 1
@@ -254,15 +258,17 @@ def _awaits_readiness(slot: SlotUpdate) -> bool:
 
 def _replace(context: PlanContext, slot: SlotUpdate) -> Edit:
     """Returns the edit that creates the slot's new task. An old task that is up is not stopped yet."""
-    if not context.is_up(slot.task):
-        return replace(
-            context,
-            slot.task,
-            is_canary=context.is_held_back,
-            stop_old=not can_overlap_successor(context, slot.task, slot.slot),
-        )
-    waits_for = slot.task.id if context.stops_first(slot.task) else ""
-    return replace(context, slot.task, is_canary=context.is_held_back, stop_old=False, waits_for=waits_for)
+    if context.is_up(slot.task):
+        handover = Handover.WHEN_PREPARED if context.stops_first(slot.task) else Handover.WHEN_READY
+    else:
+        handover = handover_of(context, slot.task, slot.slot)
+    return replace(
+        context,
+        slot.task,
+        is_canary=context.is_held_back,
+        stop_old=handover is Handover.AT_ONCE,
+        waits_for=slot.task.id if handover is Handover.WHEN_PREPARED else "",
+    )
 
 
 def _is_monitor_over(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> bool:

@@ -130,6 +130,7 @@ def _slot_inputs(task: pb.Task) -> object:
         task.node_id,
         bool(task.status.err),
         readiness,
+        task.drain,
     )
 
 
@@ -243,7 +244,9 @@ def _superfluous(
     order: list[tuple[bool, bool, int, int, SlotTasks]] = []
     for slot in sorted(slots, key=lambda slot: slot.number):
         running = [
-            task for task in (*slot.current, *slot.outdated) if is_ready(task) and context.is_viable(task)
+            task
+            for task in (*slot.current, *slot.outdated)
+            if is_ready(task) and context.is_viable(task) and not context.is_drained(task)
         ]
         position_on_node = 0
         if running:
@@ -299,7 +302,9 @@ def _slot_of_node(
         remove_all(context, tasks, plan)
         return None
     if not _may_run_on(context, node, tasks):
-        plan.edits.extend(retire(context, task) for task in tasks if is_desired_up(task))
+        # On a drained node, a running task is viable until its turn comes.
+        leaving = (task for task in tasks if not (context.is_drained(task) and context.is_viable(task)))
+        plan.edits.extend(retire(context, task) for task in leaving if is_desired_up(task))
         return None
     if any(task.may_return for task in tasks):
         # The node is back, and `manager.returning_tasks` is about to decide whether to reinstate its task.

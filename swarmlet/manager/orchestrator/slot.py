@@ -18,7 +18,7 @@ from swarmlet.manager.orchestrator import budget, restart
 from swarmlet.manager.orchestrator.context import REPORT_POLL, PlanContext
 from swarmlet.manager.orchestrator.dependencies import note_wait
 from swarmlet.manager.orchestrator.last_good import fallback_model
-from swarmlet.manager.orchestrator.replacement import can_overlap_successor, keeps_old_task, pair_of
+from swarmlet.manager.orchestrator.replacement import Handover, handover_of, keeps_old_task, pair_of
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until, leftovers, why_held
 from swarmlet.manager.orchestrator.tasks import (
     NodeFit,
@@ -203,8 +203,8 @@ def _follow(
         plan.requeue_at(time_of(ended.start_after))
         return
     is_followed = may_follow(ended, slot.tasks)
-    stop_old = not (is_followed and can_overlap_successor(context, ended, slot))
-    if stop_old and not context.budget.allows(ended):
+    handover = handover_of(context, ended, slot) if is_followed else Handover.AT_ONCE
+    if handover is not Handover.WHEN_READY and not context.budget.allows(ended):
         return
     if not is_followed:
         plan.edits.append(retire(context, ended))
@@ -216,6 +216,7 @@ def _follow(
     else:
         # The ended task's restart delay is not over, so its successor waits for the remainder.
         restarts, start_after = ended.restarts, time_of(ended.start_after)
+    waits_for = ended.takes_place_of if beside is not None else ""
     plan.edits.append(
         replace(
             context,
@@ -223,8 +224,8 @@ def _follow(
             start_after=start_after if start_after > context.now else None,
             restarts=restarts,
             keep_revision=is_spared,
-            stop_old=stop_old,
-            waits_for=ended.takes_place_of if beside is not None else "",
+            stop_old=handover is Handover.AT_ONCE,
+            waits_for=ended.id if handover is Handover.WHEN_PREPARED else waits_for,
         )
     )
 

@@ -15,7 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.features import CLOCK_STEPS_LEVEL
 from swarmlet.api.taskcause import has_cause, set_cause
-from swarmlet.api.taskstate import MISPLACED, is_desired_up, is_terminal
+from swarmlet.api.taskstate import MISPLACED, awaits_ports, is_desired_up, is_running, is_terminal
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
@@ -50,6 +50,15 @@ class NodeFit(Enum):
 def is_drained(node: pb.Node, endpoint: pb.EndpointSpec) -> bool:
     """Whether tasks with this endpoint must leave the node: it is drained, or its host shuts down."""
     return availability_for(node, endpoint) == pb.NODE_AVAILABILITY_DRAIN or is_shutting_down(node)
+
+
+def awaits_turn(task: pb.Task) -> bool:
+    """Whether a drain of its node leaves the task alone for now: see `drain`.
+
+    Tasks that have never served, and those of jobs, leave at once.
+    """
+    serves = is_running(task) and not awaits_ports(task)
+    return serves and not (task.one_off or task.HasField("job_iteration") or task.drain.HasField("turn_at"))
 
 
 def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:

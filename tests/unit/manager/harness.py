@@ -68,6 +68,9 @@ BEHAVIOURS = {
     "flaky": Behaviour(lifetime_seconds=20.0),
     "done": Behaviour(lifetime_seconds=1.0, ends_as=pb.TASK_STATE_COMPLETE),
     "slow": Behaviour(prepare_seconds=8.0),
+    "endless pull": Behaviour(prepare_seconds=3600.0),
+    "slow start": Behaviour(start_seconds=20.0),
+    "sluggish": Behaviour(prepare_seconds=2.9, start_seconds=2.9, stop_seconds=2.9),
     "stubborn": Behaviour(stop_seconds=3.0),
 }
 

@@ -38,6 +38,7 @@ from tests.unit.manager.plans.variants import (
 )
 
 WEB = a_service("web", id="web")
+ITS_TURN = {"drain": {"turn_at": NOW}}
 
 
 def context_of(service, *objects):
@@ -84,7 +85,10 @@ def test_a_task_is_rid_of_its_constraints_only_if_it_meets_all_that_is_required_
 )
 def test_a_task_is_judged_by_its_state_and_its_node(node_id, healthy, up, serving_while_leaving):
     context = context_of(WEB)
-    tasks = {state: a_task(WEB, 1, state, node_id=node_id) for state in (READY, STARTING, RUNNING, FAILED)}
+    tasks = {
+        state: a_task(WEB, 1, state, node_id=node_id, **ITS_TURN)
+        for state in (READY, STARTING, RUNNING, FAILED)
+    }
 
     assert [state for state, task in tasks.items() if context.is_viable(task)] == healthy
     assert [state for state, task in tasks.items() if context.is_up(task)] == up
@@ -147,9 +151,9 @@ def test_the_tasks_of_a_slot_are_sorted_by_age(count):
 @pytest.mark.parametrize(
     ("older", "newer", "best"),
     [
-        ({"state": PENDING}, {"node_id": "drained"}, "older"),
+        ({"state": PENDING}, {"node_id": "drained", **ITS_TURN}, "older"),
         (running_since(0), {"state": STARTING}, "older"),
-        ({"node_id": "drained", **running_since(0)}, {"state": FAILED}, "older"),
+        ({"node_id": "drained", **ITS_TURN, **running_since(0)}, {"state": FAILED}, "older"),
         (running_since(2), running_since(1.999), "older"),
         (running_since(9), running_since(2), "newer"),
         ({"state": READY}, {"state": READY, "desired": READY}, "older"),

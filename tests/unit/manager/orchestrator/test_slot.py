@@ -211,7 +211,8 @@ def test_a_task_that_a_budget_keeps_waiting_gives_its_node_to_a_missing_replica(
         "global": ([GLOBAL], [task("old", "failed")], "create, stop old"),
         "global, drained": ([GLOBAL], [task("old", on="drained")], "stop old"),
         "global, down": ([GLOBAL], [task("old", on="down")], "stop old"),
-        "drained": ([], [task("old", on="drained")], "create, stop old"),
+        "drained": ([], [task("old", on="drained")], "create"),
+        "drained, before its turn": ([], [task("old", on="drained", drain={})], ""),
         "drained, start first": ([START_FIRST], [task("old", on="drained")], "create"),
         "drained, start first, not restarted": (
             [START_FIRST, NO_RESTART],

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.orchestrator.replacement import can_overlap_successor
+from swarmlet.manager.orchestrator.replacement import Handover, handover_of
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
 from swarmlet.rules.project_files import FOLDER_LABEL
 from tests.unit.manager.plans.parameters import cases
@@ -92,11 +92,11 @@ def test_the_old_task_serves_until_the_new_one_needs_its_place(settings, new, ex
     ("new", "expected"),
     {
         "starting": (task("new", "starting", created_at=at(-119)), "wait 1s"),
-        "starting for two minutes": (task("new", "starting", created_at=at(-120)), "stop old, wait 0s"),
+        "starting for two minutes": (task("new", "starting", created_at=at(-120)), "stop old"),
         "failed": (task("new", "failed", created_at=at(-119)), "create, stop new, wait 1s"),
         "failed after two minutes": (
             task("new", "failed", created_at=at(-120)),
-            "create, stop old, stop new, wait 0s",
+            "create, stop old, stop new",
         ),
         "not scheduled yet": (task("new", "pending", on="", created_at=at(0)), "wait 120s"),
         "no node": (task("new", "pending", on="", created_at=at(0), **ERROR), "stop old, wait 120s"),
@@ -104,6 +104,10 @@ def test_the_old_task_serves_until_the_new_one_needs_its_place(settings, new, ex
         "slow pull": (task("new", "preparing", created_at=at(0), **ERROR), "wait 120s"),
         "cannot run beside it": (
             task("new", "preparing", created_at=at(0), takes_place_of="old"),
+            "wait 120s",
+        ),
+        "no address for both": (
+            task("new", "new", on="", created_at=at(0), takes_place_of="old", **ERROR),
             "stop old",
         ),
         "has to leave too": (running_for(0, on="drained", created_at=at(0)), "create, stop old"),
@@ -243,7 +247,8 @@ def test_a_leaving_task_runs_beside_its_successor_only_if_that_does_no_harm(sett
     state = SlotState(settings, tasks)
     leaving = state["leaving"]
 
-    assert can_overlap_successor(state.context, leaving, state.slot(leaving.slot)) is is_joined
+    handover = handover_of(state.context, leaving, state.slot(leaving.slot))
+    assert (handover is Handover.WHEN_READY) is is_joined
 
 
 NFS = {"driver_config": {"options": {"type": "nfs", "o": "addr=10.0.0.1,rw"}}}

@@ -29,9 +29,14 @@ _VERBS = {
 
 
 def task(name, state="running", desired="running", on="a", **fields):
-    """A task of slot 1 and of the present revision, unless `fields` say otherwise."""
+    """A task of slot 1 and of the present revision, unless `fields` say otherwise.
+
+    On the drained node, its turn has come.
+    """
     made = pb.Task(id=name, node_id=on, desired_state=f"TASK_STATE_{desired.upper()}", **fields)
     made.status.state = pb.TaskState.Value(f"TASK_STATE_{state.upper()}")
+    if on == "drained" and "drain" not in fields:
+        made.drain.turn_at.FromDatetime(NOW)
     return made
 
 

@@ -1,0 +1,274 @@
+"""Paces the drain of a node and the shutdown of its host: decides when each running task leaves.
+
+This controller only writes `Task.drain`. Until a task has its turn, the orchestrators treat it like a task on
+a paused node. Then `slot` gives it a successor, and `replacement` hands over as in a rebalance. A task that
+must stop first needs a second permission: successors that wait for one image all become prepared at once.
+
+Dependents leave before their dependencies, and global tasks last, like Nomad's system jobs. Everything is
+read from the tasks, so a new leader continues the drain. An older leader moves all tasks at once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired, is_occupying, is_ready, is_running
+from swarmlet.manager.orchestrator.dependencies import all_needed_by
+from swarmlet.manager.orchestrator.replacement import LEAVE_WAIT_MAX
+from swarmlet.manager.orchestrator.slot_updates import waits_for_node
+from swarmlet.manager.orchestrator.tasks import awaits_turn, is_drained, is_over
+from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
+from swarmlet.rules.departure import EVACUATE_SECONDS, is_shutting_down
+from swarmlet.rules.slot_tasks import age_order, grace_of, is_awaited
+from swarmlet.store.clock_steps import ClockSteps
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import SlotKey, Tables, slot_key
+from swarmlet.store.watch import ObjectChange
+
+KEY = "drains"
+MOVES_MAX = 4
+"""How many tasks leave one node at a time."""
+STEP_TIME_MAX = timedelta(seconds=3)
+"""A move does not count towards the limit while its preparation, stop or start has lasted longer."""
+MOVE_TIME = timedelta(seconds=5)
+"""The time per move with which a shutdown calculates how many tasks must leave at a time."""
+STOP_MARGIN = timedelta(seconds=15)
+"""The time that a shutdown leaves besides a task's grace period, for open requests and the successor."""
+PREPARE_MARGIN = timedelta(seconds=15)
+"""In a shutdown, a replica gets its successor at least this long before it has to stop."""
+
+
+class Drainer:
+    """Keys are KEY, for one pass over all drained nodes, and ("node", id) for a node that has changed."""
+
+    name = "drainer"
+
+    def __init__(self) -> None:
+        self._watched: set[str] = set()
+        """The ids of the services that the drains in progress concern."""
+
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Returns a node's key if its drain may have begun or ended, and KEY if a drain may continue."""
+        match change.current:
+            case pb.Node() as node if change.differs(_drain_inputs):
+                return [("node", node.id)]
+            case pb.Task() as task if task.service_id in self._watched:
+                return [KEY]
+        return []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        """Returns the keys of all nodes."""
+        return [("node", node.id) for node in view.nodes]
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans the next steps of all drains. A node's key first takes back the turns of a cancelled one."""
+        plan = ReconcilePlan()
+        match key:
+            case ("node", str(node_id)):
+                tasks = view.tasks.find("node", node_id)
+                plan.edits += (_cancel(task.id) for task in tasks if _is_cancelled(view, task))
+                if self._watched or _is_draining(view.nodes.get(node_id) or pb.Node()):
+                    plan.others.append(KEY)
+            case _:
+                plan.gradual = self._plan_all(view, plan, now)
+        return plan
+
+    def _plan_all(self, view: Tables, plan: ReconcilePlan, now: datetime) -> Iterator[None]:
+        stopping: set[str] = set()
+        watched: set[str] = set()
+        for node in filter(_is_draining, view.nodes):
+            tasks = view.tasks.find("node", node.id)
+            tasks = [task for task in tasks if not task.one_off and is_drained(node, task.endpoint.spec)]
+            if any(map(is_occupying, tasks)):
+                services = {task.service_id for task in tasks}
+                watched |= services
+                # The tasks may change while this pass pauses.
+                self._watched |= services
+                yield from _NodeDrain(view, node, plan, now, stopping).run(tasks)
+            yield
+        self._watched = watched
+
+
+class _Move(NamedTuple):
+    old: pb.Task
+    new: pb.Task | None
+    """The successor, until it has been ready."""
+
+
+class _NodeDrain:
+    """One pass over one node."""
+
+    def __init__(
+        self, view: Tables, node: pb.Node, plan: ReconcilePlan, now: datetime, stopping: set[str]
+    ) -> None:
+        """`stopping` collects the ids of the tasks, on all nodes, that the plan allows to stop."""
+        self._view = view
+        self._node = node
+        self._plan = plan
+        self._now = now
+        self._stopping = stopping
+        self._clock = ClockSteps(view)
+        self._needs: dict[str, set[str]] = {}
+        """By service id: the ids of its direct and indirect dependencies."""
+
+    def run(self, tasks: list[pb.Task]) -> Iterator[None]:
+        """Plans which of the node's tasks leave or stop now. `tasks` includes those that have ended."""
+        moves: dict[SlotKey, _Move] = {}
+        for task in sorted(tasks, key=age_order):
+            if is_shutting_down(self._node) and is_running(task) and not task.drain.HasField("shutdown_at"):
+                self._mark(task, pb.TaskDrain(shutdown_at=self._now))
+            if task.service_id not in self._needs:
+                service = self._view.services.get(task.service_id) or pb.Service()
+                self._needs[task.service_id] = {other.id for other in all_needed_by(self._view, service)}
+            if task.slot and task.drain.HasField("turn_at"):
+                others = self._view.tasks.find("slot", slot_key(task))
+                moves[slot_key(task)] = _Move(task, next(filter(is_awaited, others), None))
+            yield
+        waiting = list(filter(awaits_turn, tasks))
+        replicas = [task for task in waiting if task.slot]
+        limit = self._limit([task for task in tasks if task.slot and is_running(task)])
+        yield from self._allow_stops(list(moves.values()), limit)
+        self._give_turns(replicas, list(moves.values()), limit)
+        has_others = any(is_occupying(task) for task in tasks if task.slot or task.HasField("job_iteration"))
+        for task in waiting:
+            if not task.slot and (not has_others or self._is_urgent(task)):
+                self._mark(task, pb.TaskDrain(turn_at=self._now))
+
+    def _allow_stops(self, moves: list[_Move], limit: int) -> Iterator[None]:
+        """Lets tasks stop whose successors are prepared, and wait for that."""
+        places = limit - sum(move.old.drain.may_stop and self._is_busy(move) for move in moves)
+        for old, new in moves:
+            if new is None or not new.takes_place_of or old.drain.may_stop or not is_running(old):
+                continue
+            is_prepared = new.status.state == pb.TASK_STATE_READY and not new.awaited_service
+            if self._is_urgent(old) or (is_prepared and places > 0 and not self._serves_alone(old)):
+                places -= 1
+                self._stopping.add(old.id)
+                self._mark(old, pb.TaskDrain(may_stop=True))
+            yield
+
+    def _give_turns(self, waiting: list[pb.Task], moves: list[_Move], limit: int) -> None:
+        """Lets further replicas leave, as far as the limit and the order of dependencies allow."""
+        places = limit - sum(move.old.id in self._stopping or self._is_busy(move) for move in moves)
+        needed: set[str] = set()
+        for move in moves:
+            if self._needs[move.old.service_id] and self._is_yet_to_start(move):
+                needed |= self._needs[move.old.service_id]
+        # A service has more dependencies than each of these has, so it sorts before them.
+        for task in sorted(
+            waiting, key=lambda task: (-len(self._needs[task.service_id]), task.slot, task.name)
+        ):
+            if self._is_urgent(task, PREPARE_MARGIN) or (places > 0 and task.service_id not in needed):
+                places -= 1
+                self._mark(task, pb.TaskDrain(turn_at=self._now))
+            needed |= self._needs[task.service_id]
+
+    def _is_busy(self, move: _Move) -> bool:
+        """Whether the move counts towards the limit: it is in a step that has only just begun."""
+        old, new = move
+        if new is None and not is_running(old):
+            return False
+        if new is not None and (_is_blocked(new) or new.status.state == pb.TASK_STATE_RUNNING):
+            return False
+        if new is not None and new.desired_state != pb.TASK_STATE_READY:
+            return self._lasts(self._clock.time_of(new, new.updated_at), STEP_TIME_MAX)
+        slot = self._view.tasks.find("slot", slot_key(old))
+        if any(task.id != old.id and is_running(task) for task in slot):
+            return False
+        # Its turn, the permission to stop, the stop and its end each change the old task.
+        return self._lasts(self._clock.time_of(old, old.updated_at), STEP_TIME_MAX)
+
+    def _is_yet_to_start(self, move: _Move) -> bool:
+        """Whether the successor is on its way, so that a missing dependency would prolong the move."""
+        if move.new is None or move.new.desired_state != pb.TASK_STATE_READY:
+            return self._is_busy(move)
+        turn_at = self._clock.time_of(move.old, move.old.drain.turn_at)
+        is_restart = move.new.HasField("start_after")
+        return not (_is_blocked(move.new) or is_restart) and self._lasts(turn_at, LEAVE_WAIT_MAX)
+
+    def _serves_alone(self, old: pb.Task) -> bool:
+        """Whether the task is its service's last ready replica, while another is on its way back."""
+        is_other_coming = False
+        for task in self._view.tasks.find("service", old.service_id):
+            if task.slot == old.slot or not is_desired(task):
+                continue
+            if is_ready(task) and not task.drain.may_stop and task.id not in self._stopping:
+                return False
+            is_other_coming |= is_awaited(task) and bool(task.takes_place_of) and not _is_blocked(task)
+        return is_other_coming and is_ready(old)
+
+    def _limit(self, replicas: list[pb.Task]) -> int:
+        """Returns how many tasks may move at a time: in a shutdown, enough to meet its deadline."""
+        last = max(filter(None, map(self._deadline, replicas)), default=None)
+        if last is None:
+            return MOVES_MAX
+        rounds = max((last - PREPARE_MARGIN - self._now) / MOVE_TIME, 1)
+        return max(MOVES_MAX, math.ceil(len(replicas) / rounds))
+
+    def _deadline(self, task: pb.Task) -> datetime | None:
+        """Returns when the task must be told to stop, to end before its host does; None in a mere drain."""
+        if not is_shutting_down(self._node) or not task.drain.HasField("shutdown_at"):
+            return None
+        began = self._clock.time_of(task, task.drain.shutdown_at)
+        return began + timedelta(seconds=EVACUATE_SECONDS - grace_of(task)) - STOP_MARGIN
+
+    def _is_urgent(self, task: pb.Task, margin: timedelta = timedelta(0)) -> bool:
+        """Whether at most `margin` is left until the task's deadline."""
+        deadline = self._deadline(task)
+        longest = timedelta(seconds=EVACUATE_SECONDS)
+        return deadline is not None and not self._lasts(deadline - margin - longest, longest)
+
+    def _lasts(self, began: datetime, duration: timedelta) -> bool:
+        """Whether a wait still lasts. If so, requeues the plan for its end."""
+        if is_over(began + duration, duration, self._now):
+            return False
+        self._plan.requeue_at(began + duration)
+        return True
+
+    def _mark(self, task: pb.Task, drain: pb.TaskDrain) -> None:
+        self._plan.edits.append(_merge(task.id, drain))
+
+
+def _drain_inputs(node: pb.Node) -> object:
+    return _is_draining(node), is_shutting_down(node)
+
+
+def _is_draining(node: pb.Node) -> bool:
+    """Whether the node is drained or shuts down. A Down node's tasks are all replaced at once."""
+    return node.status.state != pb.NODE_STATE_DOWN and is_drained(node, pb.EndpointSpec())
+
+
+def _is_blocked(new: pb.Task) -> bool:
+    """Whether a successor waits for a node or for a dependency."""
+    return waits_for_node(new) or bool(new.awaited_service)
+
+
+def _has_to_leave(view: Tables, task: pb.Task) -> bool:
+    return is_drained(view.nodes.get(task.node_id) or pb.Node(), task.endpoint.spec)
+
+
+def _is_cancelled(view: Tables, task: pb.Task) -> bool:
+    """Whether the task has the marks of a drain that has ended, and runs or may return with its node."""
+    return task.HasField("drain") and (is_running(task) or task.may_return) and not _has_to_leave(view, task)
+
+
+@edit
+def _merge(tx: Transaction, task_id: str, drain: pb.TaskDrain) -> None:
+    """Adds the fields of `drain` to the task's, if it still runs and has to leave its node."""
+    task = tx.get(pb.Task, task_id)
+    if task is not None and is_running(task) and _has_to_leave(tx.view, task):
+        with tx.edit(task) as changed:
+            changed.drain.MergeFrom(drain)
+
+
+@edit
+def _cancel(tx: Transaction, task_id: str) -> None:
+    """Clears the task's marks, so that it waits for its turn in the next drain."""
+    task = tx.get(pb.Task, task_id)
+    if task is not None and _is_cancelled(tx.view, task):
+        with tx.edit(task) as changed:
+            changed.ClearField("drain")

@@ -1,0 +1,181 @@
+"""The pace and the order in which tasks leave a node that is drained or shuts down."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_occupying, is_running
+from swarmlet.manager.orchestrator.drain import MOVES_MAX
+from swarmlet.rules.departure import EVACUATE_SECONDS
+from tests.builders import a_global_service, a_node, a_service
+from tests.unit.manager.harness import Cluster
+
+DRAIN = {"availability": pb.NODE_AVAILABILITY_DRAIN}
+SHUTDOWN = {"departure": pb.Departure(is_shutdown=True)}
+ONLY_HERE = {"placement": {"constraints": ["node.hostname==full"]}}
+both_causes = pytest.mark.parametrize("cause", [DRAIN, SHUTDOWN], ids=["drain", "shutdown"])
+
+
+def service(name, image="image", replicas=1, needs=(), container=(), **template):
+    made = a_service(
+        name, replicas, task_template={"container_spec": dict(container, image=image), **template}
+    )
+    made.dependencies.stack, made.dependencies.key = "stack", name
+    made.dependencies.needs.extend(needs)
+    return made
+
+
+def services(count, image="image", **template):
+    return [service(f"a{number}", image, **template) for number in range(count)]
+
+
+class FullNode(Cluster):
+    """All services run on one node. A second node is empty."""
+
+    def __init__(self, *objects):
+        self.node = a_node("full")
+        super().__init__(self.node, *objects)
+        self.checks.clear()
+        self.run(4000)
+        self.add(a_node("other"))
+        self.run(5)
+        self.most_down = 0
+        self.stopped_after = {}
+        """By service: the seconds until its first task on the node was told to stop."""
+        self._began = self.now
+        self.checks.append(FullNode._observe)
+
+    def _observe(self):
+        up = {task.service_id for task in self.view.tasks if is_running(task)}
+        self.most_down = max(self.most_down, len(self.view.services) - len(up))
+        for task in self.left():
+            if not is_running(task):
+                self.stopped_after.setdefault(task.service_name, (self.now - self._began).total_seconds())
+
+    def left(self):
+        return list(filter(is_occupying, self.view.tasks.find("node", self.node.id)))
+
+    def empty(self, seconds, cause=DRAIN):
+        self.set_node(self.node, **cause)
+        self.run(seconds, until=lambda: not self.left())
+
+
+@both_causes
+def test_only_a_few_services_are_down_at_a_time(cause):
+    with FullNode(*services(10)) as cluster:
+        cluster.empty(2, cause)
+
+        assert cluster.most_down == MOVES_MAX
+
+
+def test_a_task_stops_only_when_its_successor_is_prepared():
+    with FullNode(service("web", "slow")) as cluster:
+        cluster.empty(9)
+
+        assert cluster.stopped_after["web"] >= 8
+
+
+def test_successors_that_are_prepared_together_take_over_in_turn():
+    with FullNode(*services(10, "endless pull")) as cluster:
+        cluster.set_node(cluster.node, **DRAIN)
+        cluster.run(10)
+
+        for task in cluster.view.tasks.find("state", pb.TASK_STATE_PREPARING):
+            cluster.report(task, pb.TASK_STATE_READY)
+        cluster.empty(2)
+
+        assert cluster.most_down == MOVES_MAX
+
+
+@pytest.mark.parametrize(
+    ("image", "template", "seconds"),
+    [("endless pull", {}, 4), ("slow start", {}, 4), ("image", ONLY_HERE, 1)],
+)
+def test_slow_or_unplaceable_tasks_hold_up_no_others(image, template, seconds):
+    with FullNode(*services(MOVES_MAX, image, **template), service("web")) as cluster:
+        cluster.empty(121)
+
+        assert cluster.stopped_after["web"] < seconds
+
+
+def test_of_two_replicas_that_stop_first_one_always_runs():
+    with FullNode(service("web", "slow start", 2, container={"hostname": "web{{.Task.Slot}}"})) as cluster:
+        cluster.empty(22)
+
+        assert cluster.most_down == 0
+
+
+@both_causes
+def test_a_global_task_stops_when_the_replicas_have_ended(cause):
+    with FullNode(a_global_service("logs"), service("web", "stubborn")) as cluster:
+        cluster.empty(4, cause)
+
+        assert cluster.stopped_after["logs"] >= cluster.stopped_after["web"] + 3
+
+
+def test_a_service_moves_while_its_dependency_still_runs():
+    with FullNode(service("db", **ONLY_HERE), service("web", "slow", needs=["db"])) as cluster:
+        cluster.empty(10)
+
+        assert cluster.running("web")
+
+
+def test_services_that_depend_on_each_other_leave():
+    with FullNode(service("a", needs=["b"]), service("b", needs=["a"])) as cluster:
+        cluster.empty(2)
+
+
+@pytest.mark.integration
+def test_a_shutdown_speeds_up_to_meet_its_deadline():
+    with FullNode(*services(50, "sluggish")) as cluster:
+        cluster.empty(EVACUATE_SECONDS - 15, SHUTDOWN)
+
+        assert MOVES_MAX < cluster.most_down < 25
+
+
+def test_a_shutdown_leaves_each_task_its_grace_period_under_a_new_leader_too():
+    database = service("db", "endless pull", container={"stop_grace_period_ns": 40 * 10**9})
+    with FullNode(database, service("web", "endless pull", 2), a_global_service("logs")) as cluster:
+        cluster.set_node(cluster.node, **SHUTDOWN)
+        cluster.run(30)
+        cluster.change_leader()
+        cluster.run(EVACUATE_SECONDS - 30)
+
+        assert cluster.stopped_after == pytest.approx({"db": 35, "logs": 65}, abs=0.1)
+
+
+def test_a_cancelled_drain_stops_nothing_more_and_leaves_no_marks():
+    with FullNode(*services(6, "slow"), a_global_service("logs")) as cluster:
+        cluster.set_node(cluster.node, **DRAIN)
+        cluster.run(1)
+
+        cluster.set_node(cluster.node, availability=pb.NODE_AVAILABILITY_ACTIVE)
+        cluster.run(30)
+
+        assert not cluster.stopped_after and len(cluster.wanted("a0")) == 1
+        assert not any(task.HasField("drain") for task in cluster.left())
+
+
+def test_the_tasks_of_a_node_that_dies_in_its_drain_are_all_replaced_at_once():
+    with FullNode(*services(10, "slow")) as cluster:
+        cluster.set_node(cluster.node, **DRAIN)
+        cluster.run(1)
+
+        cluster.unreachable.add(cluster.node.id)
+        cluster.set_node(cluster.node, state=pb.NODE_STATE_DOWN)
+        cluster.run(8.5)
+
+        assert [task.node_id != cluster.node.id for task in cluster.view.tasks if is_running(task)] == [
+            True
+        ] * 10
+
+
+@pytest.mark.parametrize("order", [pb.UPDATE_ORDER_START_FIRST, pb.UPDATE_ORDER_STOP_FIRST])
+def test_a_drain_ends_although_an_update_keeps_failing(order):
+    with FullNode(service("web")) as cluster:
+        config = {"order": order, "failure_action": pb.FAILURE_ACTION_CONTINUE}
+        cluster.update_service(image="missing", update_config=config)
+        cluster.run(1)
+
+        cluster.empty(130)
