@@ -23,8 +23,8 @@ from swarmlet.client.remote import session
 from swarmlet.client.requests import warn
 from swarmlet.provision import enroll, removal_checks
 from swarmlet.provision.destinations import HostFinder
+from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.host import RUN_AGAIN, Host, Refused, hosts_from
-from swarmlet.provision.rolling import reporter, why_not_empty
 from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.losses import describe_loss, loses_data
 from swarmlet.rules.slot_tasks import group_slots, is_awaited
@@ -218,8 +218,8 @@ def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
     _check_data(client, node, settings)
     warn([f"{name}: draining"])
     client.update(pb.Node, node.id, edit)
-    report = reporter(lambda text: warn([f"{name}: {text}"]))
-    wait_until(lambda: why_not_empty(client, node.id, report), settings.timeout_seconds)
+    drain = DrainProgress(client, node.id, lambda text: warn([f"{name}: {text}"]))
+    wait_until(drain.why_not_empty, settings.timeout_seconds, drain.tasks_left)
     wait_until(why_not_replaced, settings.timeout_seconds)
     warn(
         sorted({f"WARNING: a task of {task.service_name} waits: {task.status.err}" for task in not_running()})

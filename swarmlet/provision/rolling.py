@@ -14,21 +14,20 @@ from typing import Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
-from swarmlet.api.taskstate import is_occupying, is_ready, is_running
+from swarmlet.api.taskstate import is_ready, is_running
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.losses import losses_of_drain
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.stalled import not_running
 from swarmlet.client.work import CommandRecord, is_superseded
+from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
-from swarmlet.provision.waiting import wait_until
-from swarmlet.rules.budget import budget_group, describe_wait
+from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
+from swarmlet.rules.budget import budget_group
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.work import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
-
-_ELECTION_TIMEOUT_SECONDS = 90.0
 
 
 class Progress(Protocol):
@@ -52,8 +51,7 @@ class RollingRestart:
         # A swarm without a leader is reported in the usual time.
         options.connect().get(pb.Cluster)
         # Managers restart, and the connection goes to one of them.
-        seconds = max(options.timeout_seconds, _ELECTION_TIMEOUT_SECONDS)
-        self.client = options._replace(timeout_seconds=seconds, is_patient=True).connect()
+        self.client = connect_patiently(options)
         self._timeout_seconds = timeout_seconds
 
     def open_work(self, kind: str, names: Iterable[str], words: Sequence[str] = ()) -> CommandRecord:
@@ -156,7 +154,7 @@ class RollingRestart:
 
         self.client.update(pb.Node, node_id, edit)
 
-    def wait_until(self, why_not: Callable[[], str]) -> None:
+    def wait_until(self, why_not: Callable[[], str], work_left: Callable[[], int] = int) -> None:
         """Waits until `why_not` returns nothing. Raises CliError with its last text or error.
 
         Errors do not end the wait: the manager that is asked may be the one that restarts.
@@ -172,7 +170,7 @@ class RollingRestart:
                     raise
                 return f"{error}\nIt is still so"
 
-        wait_until(attempt, self._timeout_seconds)
+        wait_until(attempt, self._timeout_seconds, work_left)
 
     def _wait_for_turn(self, node: pb.Node, progress: Progress) -> None:
         report = reporter(progress.say)
@@ -192,8 +190,8 @@ class RollingRestart:
 
     def _empty(self, node: pb.Node, progress: Progress) -> None:
         self.client.update(pb.Node, node.id, _drain)
-        report = reporter(progress.say)
-        self.wait_until(lambda: why_not_empty(self.client, node.id, report))
+        drain = DrainProgress(self.client, node.id, progress.say)
+        self.wait_until(drain.why_not_empty, drain.tasks_left)
 
     def _exceeds_a_budget(self, node: pb.Node) -> bool:
         """Whether the node runs more replicas of a service or group than its budget lets stop at once."""
@@ -263,35 +261,6 @@ def unlock_notices(client: Client, hosts: Mapping[str, Host]) -> list[str]:
         for node_id, host in hosts.items()
         if node_id in managers
     ]
-
-
-def why_not_empty(client: Client, node_id: str, report: Callable[[list[str]], None]) -> str:
-    """Returns why the node is not drained yet; empty if all of its tasks but the router have ended.
-
-    `report` gets what their budgets wait for.
-    """
-    tasks = client.find(pb.Task, pb.Filter(key="node", values=[node_id]))
-    left = [task for task in tasks if is_occupying(task) and not is_router(task)]
-    if not left:
-        return ""
-    kept = {task.service_id for task in left if is_running(task)}
-    services = [each for each in client.find(pb.Service) if each.id in kept] if kept else []
-    waits = [describe_wait(each.budget_wait) for each in services if each.HasField("budget_wait")]
-    report(waits)
-    return "\n".join([*waits, f"{len(left)} of its tasks have not ended"])
-
-
-def reporter(say: Callable[[str], None]) -> Callable[[list[str]], None]:
-    """Returns a function that says each reason of a wait once."""
-    said: set[str] = set()
-
-    def report(waits: list[str]) -> None:
-        for text in waits:
-            if text not in said:
-                said.add(text)
-                say(f"waiting: {text}")
-
-    return report
 
 
 def _rank(node: pb.Node) -> tuple[bool, bool, bool, str]:

@@ -153,6 +153,12 @@ def inspect_node(options: GlobalOptions, /, args: tuple[str, ...], **given: Any)
     shell_complete=for_flag(words("active", "pause", "drain")),
     help='Availability of the node ("active", "pause", "drain")',
 )
+@BoolFlag.option(
+    "-d",
+    "--detach",
+    default=True,
+    help="Exit immediately instead of waiting for a drain to end (default true)",
+)
 @click.option("--label-add", multiple=True, metavar="list", help='Add or update a node label ("key=value")')
 @click.option("--label-rm", multiple=True, metavar="list", help="Remove a node label if exists")
 @click.option(
@@ -166,6 +172,7 @@ def update(
     options: GlobalOptions,
     args: tuple[str, ...],
     availability: str | None,
+    detach: bool,
     label_add: tuple[str, ...],
     label_rm: tuple[str, ...],
     role: str | None,
@@ -176,6 +183,8 @@ def update(
     roles = by_word(pb.NodeRole)
     if role is not None and role.lower() not in roles:
         raise CliError(f'invalid role "{role}", only worker and manager are supported')
+    if not detach and (availability is None or availability_of(availability) != pb.NODE_AVAILABILITY_DRAIN):
+        raise CliError("--detach=false waits for a drain: use it with --availability drain")
 
     def edit(found: pb.Node) -> None:
         spec = found.spec
@@ -194,8 +203,12 @@ def update(
     client = options.connect()
     if role is not None:
         _node_for_role(client, args[0], roles[role.lower()])
-    _change(client, args[0], edit)
+    _change(client, args[0], edit, finds_outages=not detach)
     click.echo(args[0])
+    if not detach:
+        from swarmlet.provision.drain import follow_drain
+
+        follow_drain(options, args[0])
 
 
 @node.command("promote", usage="NODE [NODE...]", completes=_complete)
@@ -245,12 +258,23 @@ def _node_for_role(client: Client, reference: str, role: pb.NodeRole.ValueType) 
     return client.only_node(reference) if role == pb.NODE_ROLE_WORKER else client.get(pb.Node, reference)
 
 
-def _change(client: Client, reference: str, edit: Callable[[pb.Node], None], *, force: bool = False) -> None:
+def _change(
+    client: Client,
+    reference: str,
+    edit: Callable[[pb.Node], None],
+    *,
+    force: bool = False,
+    finds_outages: bool = False,
+) -> None:
     warnings = Warnings()
 
     def announced(found: pb.Node) -> None:
         edit(found)
-        warnings.announce(losses_of(client, nodes=[found]))
+        losses = losses_of(client, nodes=[found], finds_outages=finds_outages)
+        explained = {loss.service for loss in losses if loss.kind in (pb.LOSS_KIND_WAIT, pb.LOSS_KIND_BUDGET)}
+        warnings.announce(
+            loss for loss in losses if loss.kind != pb.LOSS_KIND_OUTAGE or loss.service not in explained
+        )
 
     response = client.update(pb.Node, reference, announced, force=force, losses_shown=True)
     warn(response.warnings, f"WARNING: {reference}: ")

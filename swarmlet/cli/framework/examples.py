@@ -78,7 +78,7 @@ EXAMPLES: Final[Mapping[str, str]] = {
     "node ps": "--filter desired-state=running node2",
     "node reboot": "--all",
     "node rm": "--uninstall node3",
-    "node update": "--availability drain node2",
+    "node update": "--availability drain --detach=false node2",
     "node upgrade": "",
     "route": "ls",
     "route ls": "--format '{{.Name}}: {{.Certificate}}'",

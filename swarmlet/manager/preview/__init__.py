@@ -4,8 +4,8 @@
 state, and lets the real scheduler place the new tasks. No rule here predicts where a task goes: a second
 model of the scheduler would differ from it, and each difference would be a loss that nobody is told of.
 
-`losses` judges the data, `replicas` and `downtime` the availability, and `settings` the rest. The protocol
-calls each finding a `Loss`. Front ends ask through `stack.losses`.
+`losses` judges the data, `replicas`, `downtime` and `outages` the availability, and `settings` the rest. The
+protocol calls each finding a `Loss`. Front ends ask through `stack.losses`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from swarmlet.manager.preview.losses.comparison import compare
 from swarmlet.manager.preview.losses.leftovers import forgotten_data
 from swarmlet.manager.preview.losses.removed_nodes import claims_of_removed, unused_volumes
 from swarmlet.manager.preview.losses.writers import path_writers, volume_writers
+from swarmlet.manager.preview.outages import OutageTrial
 from swarmlet.manager.preview.outcome import LossTrial
 from swarmlet.manager.preview.replicas import DrainBudgets, fewer_replicas
 from swarmlet.manager.preview.settings import of_settings
@@ -52,6 +53,7 @@ def losses_in_steps(
     change = ProposedChange(view, request)
     trial = LossTrial(change, now)
     drains = DrainBudgets(view, change.nodes, now)
+    outages = OutageTrial(view, change.nodes, now).losses() if request.finds_outages else ()
     yield from [
         *claims_of_removed(change),
         *of_settings(change),
@@ -67,3 +69,4 @@ def losses_in_steps(
         yield from fewer_replicas(trial, outcome)
     yield from drains.losses(trial)
     yield from unused_volumes(trial)
+    yield from outages

@@ -43,7 +43,7 @@ def test_a_drain_does_not_wait_for_the_next_run_of_a_nightly_command(monkeypatch
     next_run = a_task(service, 1, pb.TASK_STATE_READY, desired=pb.TASK_STATE_READY)
     client = Mock(find=lambda *_: [an_ended_task(service, 1, DONE, 0), next_run])
     reasons = []
-    monkeypatch.setattr(remove, "why_not_empty", lambda *_: "")
+    monkeypatch.setattr(remove.DrainProgress, "why_not_empty", lambda *_: "")
     monkeypatch.setattr(remove, "wait_until", lambda why_not, _: reasons.append(why_not()))
 
     remove._drain(client, a_node(), Mock(force=True))
