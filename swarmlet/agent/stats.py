@@ -18,6 +18,8 @@ INTERVAL_SECONDS = 1.0
 """The time between two measurements. The CPU usage is computed from their difference."""
 METER_SECONDS = 15.0
 """The time between two measurements of `UsageMeter`, unless the manager sets an interval."""
+SCRAPE_SECONDS = 5.0
+"""How long `usages` waits for the runtime, so that a scrape still gets the other metrics."""
 TASKS_MAX = 1_000
 """The maximum number of tasks in one report."""
 
@@ -43,9 +45,19 @@ async def measured(worker: Worker, requested: pb.StatsCall) -> AsyncGenerator[li
 
 
 async def usages(worker: Worker) -> list[tuple[pb.Task, Usage]]:
-    """All tasks that run here, with what each has used so far."""
-    found = await measure_tasks(worker.machines())
-    return [(task, usage) for task, (_, usage) in found.values()]
+    """Returns the tasks that run here, with what each has used so far; omits those not measured in time."""
+    found: list[tuple[pb.Task, Usage]] = []
+
+    async def measure(machine: TaskMachine) -> None:
+        if sample := await _poll(machine):
+            found.append((machine.task, sample[1]))
+
+    try:
+        async with asyncio.timeout(SCRAPE_SECONDS):
+            await asyncio.gather(*map(measure, worker.machines()))
+    except TimeoutError:
+        log.warning("resource usage of some tasks is unknown: the runtime is slow", measured=len(found))
+    return found
 
 
 class UsageMeter:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from swarmlet.node.host.networks import NodeNetwork
     from swarmlet.node.swarm import SwarmNode
 
-MEASURING_TIMEOUT_SECONDS = 5.0
 DISK_TIMEOUT_SECONDS = 1.0
 
 REPAIR_KINDS = (
@@ -67,7 +66,7 @@ async def measured(state_dir: Path, swarm: SwarmNode | None) -> Samples:
         await collect_engine_disk(samples, swarm)
         await collect_traffic(samples, swarm.network)
         collect_routes(samples, await swarm.agent.route_traffic())
-        await collect_tasks(samples, swarm.task_usages)
+        collect_tasks(samples, await swarm.task_usages())
         if swarm.manager is not None:
             from swarmlet.node.metrics.managers import collect_manager
 
@@ -83,19 +82,8 @@ def collect_node(samples: Samples, swarm: SwarmNode) -> None:
     collect_network(samples, swarm.network)
 
 
-async def collect_tasks(
-    samples: Samples, usages: Callable[[], Awaitable[Iterable[tuple[pb.Task, Usage]]]]
-) -> None:
-    """Waits at most MEASURING_TIMEOUT_SECONDS for the runtime, so that the other metrics are still
-    reported.
-    """
-    try:
-        async with asyncio.timeout(MEASURING_TIMEOUT_SECONDS):
-            found = await usages()
-    except TimeoutError:
-        log.warning("resource usage of tasks is unknown: the runtime does not answer")
-        return
-    for task, usage in found:
+def collect_tasks(samples: Samples, usages: Iterable[tuple[pb.Task, Usage]]) -> None:
+    for task, usage in usages:
         labels = (task.service_name, name_of(task), task.id)
         samples.add(c.TASK_CPU, usage.cpu_seconds, *labels)
         samples.add(c.TASK_MEMORY, usage.memory_bytes, *labels)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
@@ -15,18 +16,25 @@ from swarmlet.rules.volumes import ANONYMOUS
 from swarmlet.runtime.base import Usage
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
+from swarmlet.runtime.docker.cgroup_usage import read_usage, without_cache
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.volumes.volume_files import is_pinned
 
+_reader = ThreadPoolExecutor(1, "usage")
+"""Not asyncio's default threads, which tasks need to start."""
 
-async def container_usage(engine: Engine, container_id: str) -> Usage:
-    """Returns the container's usage, counted as Docker's CLI does: memory without reclaimable file cache."""
-    stats = await engine.call(APIClient.stats, container_id, stream=False, one_shot=True)
+
+async def container_usage(engine: Engine, container_id: str, inspected: Json | None = None) -> Usage:
+    """Returns the container's usage: from the kernel if `inspected` allows, else from the engine."""
+    if inspected and (
+        usage := await asyncio.get_running_loop().run_in_executor(_reader, read_usage, inspected)
+    ):
+        return usage
+    stats = await engine.stats(container_id)
     memory = stats.get("memory_stats") or {}
     details = memory.get("stats") or {}
     cache = details.get("total_inactive_file", details.get("inactive_file", 0))
-    used = memory.get("usage", 0)
     networks = (stats.get("networks") or {}).values()
     moved = (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ()
 
@@ -35,7 +43,7 @@ async def container_usage(engine: Engine, container_id: str) -> Usage:
 
     return Usage(
         cpu_seconds=stats["cpu_stats"]["cpu_usage"]["total_usage"] / 1e9,
-        memory_bytes=used - cache if cache < used else used,
+        memory_bytes=without_cache(memory.get("usage", 0), cache),
         memory_limit_bytes=memory.get("limit", 0),
         pids=(stats.get("pids_stats") or {}).get("current", 0),
         received_bytes=sum(network["rx_bytes"] for network in networks),

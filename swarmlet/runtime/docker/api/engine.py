@@ -46,6 +46,7 @@ CALLS_MAX: Final = 8
 """How many run at once, each in a thread; the others wait."""
 LONG_CALLS_MAX: Final = 16
 PULLS_MAX: Final = 32
+STATS_MAX: Final = 16
 CALL_TIMEOUT_SECONDS: Final = 120.0
 LONG_CALL_TIMEOUT_SECONDS: Final = 3600.0
 """The timeout for slow requests, and between two progress messages of a pull."""
@@ -95,6 +96,7 @@ class Engine:
         self._calls = ThreadPoolExecutor(CALLS_MAX, "engine")
         self._long_calls = ThreadPoolExecutor(LONG_CALLS_MAX, "engine-long")
         self._pulls = ThreadPoolExecutor(PULLS_MAX, "engine-pull")
+        self._stats = ThreadPoolExecutor(STATS_MAX, "engine-stats")
         self._clients: set[Client] = set()
         """Of the calls that run or wait."""
         self._image_lookups: WeakValueDictionary[str, _Lookup] = WeakValueDictionary()
@@ -171,6 +173,13 @@ class Engine:
     async def inspect(self, container: str) -> Json | None:
         """Inspects a container by name or id; None if there is none."""
         return await self.find(APIClient.inspect_container, container)
+
+    async def stats(self, container: str) -> Json:
+        """The container's statistics. Older engines take a second, so no other call waits for these."""
+        stats: Json = await self._run(
+            self._stats, CALL_TIMEOUT_SECONDS, lambda api: api.stats(container, stream=False, one_shot=True)
+        )
+        return stats
 
     async def image_id(self, name: str) -> str:
         """The image's id; empty if the engine has no such image.
@@ -272,7 +281,7 @@ class Engine:
         self._is_closed = True
         for client in self._clients:
             client.abort()
-        for threads in (self._calls, self._long_calls, self._pulls):
+        for threads in (self._calls, self._long_calls, self._pulls, self._stats):
             threads.shutdown(wait=False)
         await cancel(self._reading_events)
         await self._streams.close()

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Mapping
 from typing import cast
-
-import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
@@ -16,7 +13,6 @@ from swarmlet.network.traffic import AtAddress, Traffic
 from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.node.host.networks import NodeNetwork
 from swarmlet.node.metrics import catalogue as c
-from swarmlet.node.metrics import values
 from swarmlet.node.metrics.catalogue import Metric, Samples, all_metrics
 from swarmlet.node.metrics.exposition import exposition
 from swarmlet.node.metrics.managers import collect_cluster
@@ -145,31 +141,13 @@ async def test_traffic_is_told_by_port_and_by_network_while_the_kernel_answers()
     assert not sheets[1].values
 
 
-async def test_tasks_are_told_by_their_service_and_name() -> None:
+def test_tasks_are_told_by_their_service_and_name() -> None:
     web, samples = a_service("web"), Samples()
 
-    async def usages() -> list[tuple[pb.Task, Usage]]:
-        return [(a_task(web, 2, id="t1"), Usage(1.5, 100, 200, 1, received_bytes=7))]
-
-    await collect_tasks(samples, usages)
+    collect_tasks(samples, [(a_task(web, 2, id="t1"), Usage(1.5, 100, 200, 1, received_bytes=7))])
 
     assert samples.values[c.TASK_CPU] == {("web", "web.2", "t1"): 1.5}
     assert samples.values[c.TASK_RECEIVED] == {("web", "web.2", "t1"): 7}
-
-
-async def test_an_engine_that_hangs_does_not_keep_the_rest_from_being_told(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(values, "MEASURING_TIMEOUT_SECONDS", 0.01)
-    samples = Samples()
-
-    async def usages() -> list[tuple[pb.Task, Usage]]:
-        await asyncio.Event().wait()
-        return []
-
-    await collect_tasks(samples, usages)
-
-    assert not samples.values
 
 
 def test_a_histogram_is_shown_as_prometheus_counts_it() -> None:
