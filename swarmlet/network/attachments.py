@@ -11,6 +11,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
+from functools import cached_property
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface
 from pathlib import Path
 from typing import Any
@@ -43,7 +44,7 @@ class Endpoint:
     service_id: str = ""
     """Of a task on the ingress network; empty if an earlier version started the task."""
 
-    @property
+    @cached_property
     def ip(self) -> IPv4Address:
         return IPv4Interface(self.address).ip
 

@@ -56,7 +56,8 @@ __all__ = [
     "remove_former_nodes",
 ]
 
-REPAIR_SECONDS = 5.0
+REPAIR_SECONDS = 4.0
+"""How often the kernel's events are collected. A burst of them causes one check."""
 DATA_PATH_SECONDS = 1.0
 UNTOLD = "no manager has told this node of its networks yet"
 
@@ -189,7 +190,7 @@ class KernelDataplane:
         self._reconciler.table = table
         await asyncio.gather(
             self._keep_addresses(self._addresses.update(table.networks)),
-            self._reconciler.sync(verify=False),
+            self._reconciler.sync(),
             self._ports.apply(table),
         )
         await self._sandboxes.wait_for_connections()
@@ -255,7 +256,7 @@ class KernelDataplane:
         table = self._reconciler.table or EndpointTable()
         with suppress(SwarmletError, OSError):
             # What the kernel refuses is reported with `errors`.
-            await self._reconciler.sync(verify=False)
+            await self._reconciler.sync()
         # Before anything is repaired, to find what clients have experienced.
         probe = partial(
             probe_published, table, self._ports, examination, node_id=self._node_id, address=self._address
@@ -266,7 +267,7 @@ class KernelDataplane:
             self._reservation.stop_waiting(each.port for each in ports.ports)
         if needs_another_probe(ports) or examination.network_ids:
             with suppress(SwarmletError, OSError):
-                await self._reconciler.sync(verify=True, faults=faults)
+                await self._reconciler.repair(faults=faults)
         if needs_another_probe(ports):
             again = await probe()
             ports = merge_after_repair(ports, again) if self.repaired["published_port"] > repaired else again
@@ -317,7 +318,7 @@ class KernelDataplane:
     async def rest(self) -> None:
         """Stops the repairs: from here on, changes are made by a successor."""
         await self._background.cancel()
-        await self._reconciler.resets.close()
+        await self._reconciler.close()
 
     async def close(self) -> None:
         await self.rest()
@@ -342,7 +343,7 @@ class KernelDataplane:
             try:
                 if await asyncio.to_thread(path.refresh):
                     self._changed()
-                    await self._reconciler.sync(verify=True)
+                    await self._reconciler.repair()
             except (SwarmletError, OSError) as error:
                 log.warning("cannot follow the data path, trying again soon", error=str(error))
 
@@ -356,7 +357,7 @@ class KernelDataplane:
                 if self._reconciler.table is not None:
                     await self._keep_addresses(self._addresses.release_unused())
                 await self._sandboxes.read_nameservers()
-                await self._reconciler.sync(verify=True)
+                await self._reconciler.repair_changed()
             except (SwarmletError, OSError) as error:
                 log.debug("repair failed, trying again soon", error=str(error))
             except Exception:

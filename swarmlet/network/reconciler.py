@@ -1,12 +1,19 @@
-"""Makes the node's kernel match the newest endpoint table: overlays, service addresses, published ports."""
+"""Makes the node's kernel match the newest endpoint table: overlays, service addresses, published ports.
+
+Tasks stop only once all nodes have updated their load balancers, so that work has a lock of its own:
+
+    update    peers of the overlays in use, then balancers, then names; `sync` waits for this alone
+    overlays  creates networks for containers that are yet to start, and removes unused ones
+    repair    checks the namespaces in which something has changed, one at a time
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -21,17 +28,23 @@ from swarmlet.network.diagnostics.report import Drift
 from swarmlet.network.dns.names import NameTable
 from swarmlet.network.ingress.namespace import Names
 from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachment, return_addresses
+from swarmlet.network.ingress.routing_mesh import IngressNetwork
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import NO_ADDRESS, DataPath
 from swarmlet.network.overlay.mtu import set_mtus
 from swarmlet.network.overlay.overlays import Overlays
-from swarmlet.network.overlay_spec import EncryptionKeys, OverlaySpec, mac_of
+from swarmlet.network.overlay_spec import OverlaySpec, mac_of
 from swarmlet.network.reattach import plug_in_again
 from swarmlet.network.sandboxes import Sandboxes, Synced
 from swarmlet.network.table import EndpointTable
+from swarmlet.network.threads import in_thread
+from swarmlet.network.watch import NamespaceWatch, poll_watches
 from swarmlet.util.histogram import Histogram
+from swarmlet.util.task_set import TaskSet
 
 log = structlog.get_logger(__name__)
+
+_Failures = list[SwarmletError | OSError]
 
 
 class Reconciler:
@@ -56,8 +69,6 @@ class Reconciler:
         """The newest table."""
         self.in_overlays: EndpointTable | None = None
         """The newest table whose peers have been written to the overlays, as far as the kernel took them."""
-        self.networks: set[str] = set()
-        """Ids of the networks whose overlays are in the kernel."""
         self.error = ""
         """What the kernel refuses at the moment."""
         self.without_encryption = without_encryption
@@ -76,7 +87,25 @@ class Reconciler:
         """The table that the kernel matches, as far as is known."""
         self.resets = Resets(node_id)
         self._table_synced = asyncio.Event()
-        self._syncing = asyncio.Lock()
+        self._updating = asyncio.Lock()
+        self._updates_begun = self._last_ended = 0
+        self._update_failures: _Failures = []
+        self._changing_overlays = asyncio.Lock()
+        self._repairing = asyncio.Lock()
+        self._needs_full_check = False
+        self._specs: Sequence[OverlaySpec] = ()
+        self._place: IngressNetwork | None = None
+        self._created: set[str] = set()
+        """Ids of the wanted networks whose overlays are in the kernel, unless it has refused them."""
+        self._named: set[str] = set()
+        """Ids of the networks whose names are answered."""
+        self._are_overlays_due = False
+        self._background = TaskSet()
+
+    @property
+    def networks(self) -> set[str]:
+        """Ids of the networks that containers can join."""
+        return self._created & self._named
 
     @property
     def address(self) -> IPv4Address:
@@ -86,56 +115,73 @@ class Reconciler:
     async def remember(self, table: EndpointTable) -> None:
         """Answers names from a predecessor's last table until there is a newer one."""
         self.resets.table = table
-        self._sandboxes.answer((await asyncio.to_thread(self._read, table)).names)
+        self._sandboxes.answer((await in_thread(self._read, table)).names)
 
-    async def sync(self, *, verify: bool, faults: Drift | None = None) -> None:
-        """Applies the newest table; with `verify`, also finds and repairs what other programs have changed.
+    async def sync(self) -> None:
+        """Applies the newest table. Tries everything before it raises the first failure.
 
-        Tries everything before it raises the first failure. `faults` collects what differed.
+        Calls that wait share the next update, so each waits for two at most, however fast tables arrive.
         """
-        async with self._syncing:
+        begun_before = self._updates_begun
+        async with self._updating:
             table = self.table
-            if table is None or (table is self._taken_up and not verify):
-                # If several tables came meanwhile, an earlier call has already applied the newest.
+            if table is None or table is self._taken_up:
+                return
+            if self._last_ended <= begun_before:
+                self._updates_begun += 1
+                self._update_failures = await self._update(table)
+                self._last_ended = self._updates_begun
+            if self._update_failures:
+                raise self._update_failures[0]
+
+    async def repair_changed(self) -> None:
+        """Like `repair`, for the namespaces in which something has changed; for all after a failure."""
+        if self.table is None:
+            return
+        watches = [sandbox.watch for sandbox in self._sandboxes.opened()]
+        changed = await poll_watches([*watches, *self._overlays.watches(), *self._ports.watches()])
+        self._overlays.forget_mtus()
+        if self._ports.has_waiting_ports:
+            changed.update(self._ports.watches())
+        if self._needs_full_check:
+            await self.repair()
+        # Keys wear out with the packets sent, which no event announces.
+        elif changed or any(spec.encrypted for spec in self._specs):
+            await self.repair(only=changed)
+
+    async def repair(
+        self, *, only: Collection[NamespaceWatch] | None = None, faults: Drift | None = None
+    ) -> None:
+        """Applies the newest table, and repairs what other programs have changed. Raises as `sync`.
+
+        `only`: the watches of the namespaces to check. `faults` collects what differed.
+        """
+        async with self._repairing:
+            failures: _Failures = []
+            with suppress(SwarmletError, OSError):
+                await self.sync()
+            if self.in_overlays is None:
                 return
             began = time.perf_counter()
-            matched = self._taken_up is table
-            self._taken_up = None
-            ending = await self.resets.find(table, self._holders(table))
-            desired = self._sandboxes.intended
-            if desired is None or desired.table is not table:
-                desired = self._sandboxes.intended = await asyncio.to_thread(self._read, table)
-            specs = await self._overlay_specs(desired)
-            # Containers that join a network that is removed now have to wait until it exists again.
-            self.networks &= {spec.network_id for spec in specs}
-            failures: list[SwarmletError | OSError] = []
-            try:
-                if faults is not None and matched:
-                    faults.overlays = await self._overlays.compare(specs)
-                await self._sync_overlays(specs, desired.encryption_keys(), verify=verify)
-            except (SwarmletError, OSError) as error:
-                failures.append(error)
-            self.in_overlays = table
-            (ports,), containers = await asyncio.gather(
-                asyncio.gather(self._ports.sync(table, verify=verify), return_exceptions=True),
-                self._sync_containers(desired.names, {spec.network_id for spec in specs}, verify=verify),
-            )
-            await self.resets.end(ending)
-            published = ports if isinstance(ports, BaseException) else {"published_port": ports}
-            for callers, outcome in (*containers, ({}, published)):
-                if isinstance(outcome, SwarmletError | OSError):
-                    failures.append(outcome)
-                elif isinstance(outcome, BaseException):
-                    raise outcome
-                else:
-                    self.repaired.update({kind: count for kind, count in outcome.items() if count})
-                    if faults is not None:
-                        faults.drift.append((callers, outcome))
+            self._needs_full_check &= only is not None
+            with self._collecting(failures):
+                if faults is not None and self._taken_up is self.table:
+                    async with self._changing_overlays:
+                        faults.overlays = await self._overlays.compare(self._current_specs())
+                await self._sync_overlays(verify=True, only=only)
+            checks_ports = only is None or any(watch in only for watch in self._ports.watches())
+            ports = {"published_port": await self._repair_ports(failures) if checks_ports else 0}
+            checked = [each for each in self._sandboxes.opened() if only is None or each.watch in only]
+            self._count([*await self._sandboxes.repair(checked), ({}, ports)], failures, faults)
             self.sync_seconds.observe(time.perf_counter() - began)
-            self._report(str(failures[0]) if failures else "")
+            if self._update_failures:
+                with self._collecting(failures):
+                    await self.sync()
             if failures:
+                self._report(str(failures[0]))
                 raise failures[0]
-            self._taken_up = table
+            if not self._needs_full_check:
+                self._report("")
 
     async def until(self, is_so: Callable[[], bool], seconds_max: float) -> bool:
         """Waits until `is_so`, checked whenever a table was applied; False if that takes too long."""
@@ -151,33 +197,131 @@ class Reconciler:
         desired = self._sandboxes.intended
         return desired is not None and desired.has(joined.network_id, self._node_id, joined.ip)
 
+    async def close(self) -> None:
+        """Ends the work in the background, after a change of overlays that is under way."""
+        async with self._changing_overlays:
+            await self._background.cancel()
+        await self.resets.close()
+
     async def clear(self) -> None:
         """Takes everything out of the kernel."""
-        async with self._syncing:
+        async with self._repairing, self._updating:
+            await self.close()
             self.table = self.in_overlays = self._taken_up = self._sandboxes.intended = None
-            self.resets.table = None
-            await self.resets.close()
-            self.networks.clear()
+            self.resets.table = self._place = None
+            self._specs, self._created, self._are_overlays_due = (), set(), False
             for joined in self._attachments.all():
                 await self._sandboxes.exit(joined)
             await self._attachments.remove([joined.endpoint for joined in self._attachments.all()])
             await self._ports.remove()
             await self._overlays.sync(())
 
+    async def _update(self, table: EndpointTable) -> _Failures:
+        began = time.perf_counter()
+        self._taken_up = None
+        failures: _Failures = []
+        ending = await self.resets.find(table, self._holders(table))
+        desired = await in_thread(self._read, table)
+        specs = await in_thread(desired.overlay_specs, self._node_id, {})
+        # If this kernel cannot encrypt, trying it would only hold up the other networks.
+        self._specs = [spec for spec in specs if not (self.without_encryption and spec.encrypted)]
+        self._sandboxes.intended = desired
+        with self._collecting(failures):
+            await self._update_overlays(desired)
+        self.in_overlays = table
+        await asyncio.gather(
+            self._update_ports(table, failures), self._update_containers(desired.names, failures)
+        )
+        await self.resets.end(ending)
+        self.sync_seconds.observe(time.perf_counter() - began)
+        if failures:
+            self._report(str(failures[0]))
+        else:
+            self._taken_up = table
+            if self.error in map(str, self._update_failures):
+                self._report("")
+        return failures
+
+    async def _update_overlays(self, desired: DesiredState) -> None:
+        """Updates the overlays that carry traffic, and leaves the others to the background."""
+        former, self._place = self._place, own_attachment(desired.table, self._node_id)
+        wanted = {spec.network_id for spec in self._specs}
+        is_same = wanted == self._created and not self._changing_overlays.locked()
+        # Containers that join a network that is removed now have to wait until it exists again.
+        self._created &= wanted
+        joined = {endpoint.network_id for endpoint in self._attachments.all() if endpoint.sandbox}
+        in_use = {desired.table.ingress_id, *self._created, *joined}
+        specs, keys = self._current_specs(), desired.encryption_keys()
+        try:
+            if self.in_overlays is None or not await self._overlays.update_peers(specs, in_use, keys):
+                await self._sync_overlays(verify=False)
+            elif not is_same and not self._are_overlays_due:
+                self._are_overlays_due = True
+                self._background.begin(self._create_and_remove_overlays())
+        finally:
+            if former is not None and former != self._place:
+                await self._release(former)
+
+    async def _release(self, place: IngressNetwork) -> None:
+        """Removes the overlay's port for a former address of this node, unless a container has it now."""
+        if place.address.ip not in self._attachments.addresses().get(place.network_id, ()):
+            await self._overlays.detach(place.network_id, mac_of(place.address.ip))
+
+    async def _create_and_remove_overlays(self) -> None:
+        failures: _Failures = []
+        with self._collecting(failures):
+            await self._sync_overlays(verify=False)
+        if failures:
+            self._report(str(failures[0]))
+
+    async def _update_ports(self, table: EndpointTable, failures: _Failures) -> None:
+        with self._collecting(failures):
+            await self._ports.sync(table, verify=False)
+
+    async def _repair_ports(self, failures: _Failures) -> int:
+        repaired = 0
+        with self._collecting(failures):
+            repaired += await self._ports.repair_host()
+        with self._collecting(failures):
+            async with self._updating:
+                assert self.in_overlays is not None
+                repaired += await self._ports.sync(self.in_overlays, verify=True)
+        return repaired
+
+    def _count(self, outcomes: Sequence[Synced], failures: _Failures, faults: Drift | None = None) -> None:
+        """Adds the outcomes to the counts of repairs and to `faults`, or else to `failures`."""
+        for callers, outcome in outcomes:
+            with self._collecting(failures):
+                if isinstance(outcome, BaseException):
+                    raise outcome
+                self.repaired.update({kind: count for kind, count in outcome.items() if count})
+                if faults is not None:
+                    faults.drift.append((callers, outcome))
+
+    @contextmanager
+    def _collecting(self, failures: _Failures) -> Iterator[None]:
+        """Collects what the kernel refuses instead of raising it. The next repair then checks everything."""
+        try:
+            yield
+        except Exception as error:
+            self._needs_full_check = True
+            if not isinstance(error, SwarmletError | OSError):
+                raise
+            failures.append(error)
+
     def _holders(self, table: EndpointTable) -> list[Holder]:
-        holders = [Holder(sandbox.run, list(sandbox.callers)) for sandbox in self._sandboxes.opened()]
+        holders = [Holder(sandbox.run, list(sandbox.callers)) for sandbox in self._sandboxes.established()]
         if self._ports.namespace is not None:
             holders.append(Holder(self._ports.run, [table.ingress_id]))
         return holders
 
-    async def _sync_containers(self, names: NameTable, networks: set[str], *, verify: bool) -> list[Synced]:
-        containers = await self._sandboxes.sync(verify=verify)
+    async def _update_containers(self, names: NameTable, failures: _Failures) -> None:
+        self._count(await self._sandboxes.sync(), failures)
         # Only now: conntrack would keep connections to an address that is not balanced yet as they are.
         self._sandboxes.answer(names)
         # Containers that join these networks from now on find their names.
-        self.networks = networks
+        self._named = {spec.network_id for spec in self._specs}
         self._table_synced.set()
-        return containers
 
     def _read(self, table: EndpointTable) -> DesiredState:
         desired = self._reader.read(table)
@@ -185,26 +329,40 @@ class Reconciler:
             replace(desired, return_addresses=return_addresses(table)) if self._ports.uses_kernel else desired
         )
 
-    async def _overlay_specs(self, desired: DesiredState) -> list[OverlaySpec]:
+    def _current_specs(self) -> list[OverlaySpec]:
+        """Returns the newest table's overlays, with what is attached to them now."""
         attached = self._attachments.addresses()
-        place = own_attachment(desired.table, self._node_id)
-        if place is not None:
-            attached.setdefault(place.network_id, set()).add(place.address.ip)
-        specs = await asyncio.to_thread(desired.overlay_specs, self._node_id, attached)
-        # If this kernel cannot encrypt, trying it would only hold up the other networks.
-        return [spec for spec in specs if not (self.without_encryption and spec.encrypted)]
+        if self._place is not None:
+            attached.setdefault(self._place.network_id, set()).add(self._place.address.ip)
+        return [
+            replace(spec, attachments=frozenset(map(mac_of, attached.get(spec.network_id, ()))))
+            for spec in self._specs
+        ]
 
-    async def _sync_overlays(
-        self, specs: Sequence[OverlaySpec], keys: EncryptionKeys | None, *, verify: bool
-    ) -> None:
-        if self._data_path is not None:
-            self._overlays.use_data_path(self._data_path.source, self._data_path.mtu)
-        repairs = await self._overlays.sync(specs, underlay=self.address, keys=keys, verify=verify)
-        self.repaired.update(repairs.drift)
-        again = await plug_in_again(self._overlays.attach, repairs.lost, self._attachments.all())
-        self.repaired.update({"interface": again} if again else {})
-        if self._data_path is not None and verify:
-            await self._follow_mtu(specs)
+    async def _sync_overlays(self, *, verify: bool, only: Collection[NamespaceWatch] | None = None) -> None:
+        async with self._changing_overlays:
+            self._are_overlays_due = False
+            assert self._sandboxes.intended is not None
+            specs, keys = self._current_specs(), self._sandboxes.intended.encryption_keys()
+            if self._data_path is not None:
+                self._overlays.use_data_path(self._data_path.source, self._data_path.mtu)
+            before = set(self._attachments.all())
+            try:
+                repairs = await self._overlays.sync(
+                    specs, underlay=self.address, keys=keys, verify=verify, only=only
+                )
+            finally:
+                self._created = {spec.network_id for spec in specs} & {
+                    spec.network_id for spec in self._specs
+                }
+                self._table_synced.set()
+            self.repaired.update(repairs.drift)
+            # A container that has joined meanwhile had no interface to lose.
+            unchanged = before.intersection(self._attachments.all())
+            again = await plug_in_again(self._overlays.attach, repairs.lost, unchanged)
+            self.repaired.update({"interface": again} if again else {})
+            if self._data_path is not None and verify:
+                await self._follow_mtu(specs)
 
     async def _follow_mtu(self, specs: Sequence[OverlaySpec]) -> None:
         """Updates the containers' MTUs: they may be older than the data path, or than its present MTU."""

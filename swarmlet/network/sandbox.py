@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address
 from pathlib import Path
@@ -18,13 +18,15 @@ from typing import TypeVar
 import structlog
 
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.network.balancer.forwarded import InterfaceWatch
+from swarmlet.network.balancer.forwarded import InterfaceWatch, has_forwarded
+from swarmlet.network.balancer.ipvs import CHAIN
 from swarmlet.network.dns.container import ContainerNames
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Nameserver, Upstream
 from swarmlet.network.ingress.ipv6_returns import Ipv6ReturnPaths
 from swarmlet.network.ingress.isolation import IptablesFilter, NftablesFilter, TargetPort, ingress_filter
 from swarmlet.network.ingress.policy_routing import ReturnPaths
+from swarmlet.network.netfilter.libnftables import priority
 from swarmlet.network.netlink.links import list_links
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.netlink.rtnetlink import RouteSocket
@@ -32,13 +34,16 @@ from swarmlet.network.netlink.sockets import server_connections
 from swarmlet.network.open_requests import has_request
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
+from swarmlet.network.threads import in_thread
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed, VirtualService
+from swarmlet.network.watch import NamespaceWatch, Scope
 
 _BALANCER_RETRY_SECONDS = 0.05
 _BALANCER_TRIES = 40
 _QUIET_SECONDS = 0.1
 _DRAIN_POLL_SECONDS = 0.03
+IPVS_SCOPE = Scope(has_ipvs=True, ipset=CHAIN, extra=has_forwarded)
 
 log = structlog.get_logger(__name__)
 
@@ -81,6 +86,7 @@ class Sandbox:
         """Network id -> the container's own address there."""
         self.callers6: dict[str, IPv6Address] = {}
         """The same for IPv6, on networks that have it."""
+        self.watch = NamespaceWatch(path, Scope())
         self._make_balancer = make_balancer
         self._names = ContainerNames(
             lambda: self.callers,
@@ -127,7 +133,7 @@ class Sandbox:
         """
         if self._namespace is not None:
             return
-        namespace = await asyncio.to_thread(Namespace, self.path)
+        namespace = await in_thread(Namespace, self.path)
         try:
             if self._make_balancer is not None:
                 self._balancer = await namespace.run(self._make_balancer)
@@ -136,6 +142,8 @@ class Sandbox:
         except BaseException:
             await self._leave(namespace)
             raise
+        has_ipvs = self._balancer is not None and self._balancer.name == "ipvs"
+        self.watch = NamespaceWatch(self.path, IPVS_SCOPE if has_ipvs else Scope())
         self._namespace = namespace
 
     async def watch_interfaces(self, made: Callable[[], object]) -> None:
@@ -163,7 +171,19 @@ class Sandbox:
         namespace, balancer = self._namespace, self._balancer
         if namespace is None or balancer is None:
             return {}
-        return await namespace.run(lambda: self._sync(balancer, desired(), verify=verify))
+
+        def write() -> Mapping[str, int]:
+            with nullcontext() if self.is_beginning else priority():
+                return self._sync(balancer, desired(), verify=verify)
+
+        try:
+            repaired = await namespace.run(write)
+        except BaseException:
+            self.watch.invalidate()
+            raise
+        if any(repaired.values()):
+            self.watch.invalidate()
+        return repaired
 
     async def begin(self, desired: Callable[[], SandboxSpec]) -> None:
         """Runs the first sync. Retries, since the balancer may need an interface that is not up yet."""
@@ -245,7 +265,7 @@ class Sandbox:
             self._interfaces.close()
         await self._names.close()
         await namespace.run(self._release)
-        await asyncio.to_thread(namespace.close)
+        await in_thread(namespace.close)
 
     # ---- in the namespace's thread
 
@@ -291,6 +311,7 @@ class Sandbox:
         return {vip: now.since(before.get(vip, Traffic())) for vip, now in self._counted.items()}
 
     def _release(self) -> None:
+        self.watch.close()
         if self._balancer is not None:
             self._balancer.close()
         self._balancer = self._return_paths = self._ipv6_paths = self._filter = None

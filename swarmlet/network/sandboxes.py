@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
 from itertools import product
@@ -77,6 +78,9 @@ class Sandboxes:
         """By sandbox that is not open yet: the deadline for its namespace, in the loop's time."""
         self._joined: dict[tuple[str, str], Endpoint] = {}
         """By sandbox and network id."""
+        self._of_new_tasks: set[str] = set()
+        """The sandboxes whose programs did not run before this process plugged them in."""
+        self._catching_up: dict[Sandbox, asyncio.Task[None]] = {}
         self._traffic = VipTraffic()
         self._drain_until: dict[IPv4Address, float] = {}
         self._background = TaskSet()
@@ -106,6 +110,8 @@ class Sandboxes:
             )
             self._by_path[joined.sandbox] = sandbox
             self._background.begin(self._begin(sandbox))
+            if not is_restored and not joined.is_guest:
+                self._of_new_tasks.add(joined.sandbox)
         self._joined[joined.sandbox, joined.network_id] = joined
         sandbox.admit(joined.network_id, joined.ip, joined.ip6)
         if sandbox.is_open:
@@ -124,6 +130,7 @@ class Sandboxes:
             self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
             return
         del self._by_path[joined.sandbox]
+        self._of_new_tasks.discard(joined.sandbox)
         self._expected_until.pop(joined.sandbox, None)
         if joined.is_guest:
             # The container may still be running, after "docker network disconnect".
@@ -138,9 +145,37 @@ class Sandboxes:
     def opened(self) -> list[Sandbox]:
         return [sandbox for sandbox in self._by_path.values() if sandbox.is_open]
 
-    async def sync(self, *, verify: bool) -> list[Synced]:
-        """Makes service addresses in all containers as intended."""
-        sandboxes = self.opened()
+    def established(self) -> list[Sandbox]:
+        """Returns the open sandboxes, except those of tasks that are just being plugged in or out."""
+        return [
+            sandbox
+            for path, sandbox in self._by_path.items()
+            if sandbox.is_open and not (sandbox.is_beginning and path in self._of_new_tasks)
+        ]
+
+    async def sync(self) -> list[Synced]:
+        """Makes service addresses in all containers as intended. Waits only for the `established` ones."""
+        established = self.established()
+        for sandbox in set(self.opened()).difference(established, self._catching_up):
+            self._catching_up[sandbox] = self._background.begin(self._catch_up(sandbox))
+        return await self._sync_all(established, verify=False)
+
+    async def repair(self, sandboxes: Iterable[Sandbox]) -> list[Synced]:
+        """Checks and repairs these containers one by one, so that a `sync` meets few of the checks."""
+        return [synced for sandbox in sandboxes for synced in await self._sync_all([sandbox], verify=True)]
+
+    async def _catch_up(self, sandbox: Sandbox) -> None:
+        """Syncs the sandbox until it has the newest table. A failure is left to the next repair."""
+        synced = None
+        try:
+            with suppress(SwarmletError, OSError):
+                while synced is not self.intended:
+                    synced = self.intended
+                    await self._sync_one(sandbox, verify=False)
+        finally:
+            del self._catching_up[sandbox]
+
+    async def _sync_all(self, sandboxes: Sequence[Sandbox], *, verify: bool) -> list[Synced]:
         sync_one = limited(partial(self._sync_one, verify=verify))
         outcomes = await asyncio.gather(*map(sync_one, sandboxes), return_exceptions=True)
         return [

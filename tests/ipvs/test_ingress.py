@@ -59,6 +59,7 @@ from tests.network.test_ingress_upkeep import (
     test_a_successor_takes_over_what_a_killed_daemon_left,
     test_the_same_again_changes_nothing,
 )
+from tests.network.watching import noticed
 
 __all__ = [
     "built",
@@ -169,11 +170,13 @@ async def test_what_somebody_else_broke_is_put_right(
     port = built.port(PORT, "red")
     await built.publish(port)
     node = built.nodes["one"]
-    if is_inside:
-        with closing(Namespace(built.names("one").namespace)) as inside:
-            inside.call(damage)
-    else:
-        node.host.run(damage)
+    ingress = built.nodes["one"].ingress
+    async with noticed([ingress.host_watch, ingress.inner_watch]):
+        if is_inside:
+            with closing(Namespace(built.names("one").namespace)) as inside:
+                inside.call(damage)
+        else:
+            node.host.run(damage)
 
     repaired = await built.publish(port, verify=True)
 

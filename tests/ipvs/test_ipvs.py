@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -22,9 +23,12 @@ from swarmlet.network.netlink.ipvs import (
     Service,
     idle_tcp_seconds,
 )
+from swarmlet.network.sandbox import IPVS_SCOPE
 from swarmlet.network.virtual_services import Balancer, BalancerFailed
+from swarmlet.network.watch import NamespaceWatch
 from tests.network.balancing import OTHER_VIP, VIP, BalancerConformance, Bench
 from tests.network.namespace_hosts import ip, segment
+from tests.network.watching import assert_unnoticed, noticed
 
 pytestmark = pytest.mark.root
 
@@ -150,12 +154,15 @@ class TestRepair:
             "address", "strange-address", "mark", "pings", "jump", "route", "timeout", "sysctl",
         ],
     )  # fmt: skip
-    def test_what_somebody_else_broke_is_put_right(
+    async def test_what_somebody_else_broke_is_put_right(
         self, bench: Bench, damage: Callable[[], object], services: int
     ) -> None:
         desired = [bench.service("caller", "one", "two"), bench.service(vip=OTHER_VIP)]
         bench.sync(*desired)
-        bench.caller.run(damage)
+        with closing(NamespaceWatch(bench.caller.namespace.path, IPVS_SCOPE)) as watch:
+            await assert_unnoticed([watch], lambda: bench.who(1))
+            async with noticed([watch]):
+                bench.caller.run(damage)
 
         repaired = bench.sync(*desired, verify=True)
 

@@ -202,8 +202,9 @@ class Mesh:
         repaired = {}
         for name, node in self.nodes.items():
             network = IngressNetwork(NETWORK_ID, node.address)
-            repaired[name] = await node.ingress.sync(
-                network, {str(port): port for port in ports}, verify=verify
+            repaired[name] = await node.ingress.repair_host() if verify else 0
+            repaired[name] += await node.ingress.sync(
+                network, {str(port): port for port in ports}, verify=verify, trusts_host=True
             )
         preserving = {
             address

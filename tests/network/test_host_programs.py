@@ -69,6 +69,7 @@ def table_of(built: Mesh, node_id: str) -> EndpointTable:
     endpoint.networks.add(network_id=NETWORK_ID, addresses=[f"{built.tasks['red'].address}/24"])
     own = pb.NodeAddress(ingress_address=str(built.nodes["one"].address))
     ingress = pb.Network(id=NETWORK_ID, spec=pb.NetworkSpec(ingress=True))
+    ingress.ipam_options.configs.add(subnet=str(built.nodes["one"].address.network))
     nodes = {node_id: own, "two": pb.NodeAddress()}
     return EndpointTable([service], {NETWORK_ID: ingress}, nodes, publish_ipv6=True)
 

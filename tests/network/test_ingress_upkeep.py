@@ -21,8 +21,9 @@ from swarmlet.network.ingress.routing_mesh import Ingress, IngressNetwork, choos
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import BalancerFailed
-from tests.network.mesh import NODES, Mesh, serving_mesh
+from tests.network.mesh import NETWORK_ID, NODES, Mesh, serving_mesh
 from tests.network.namespace_hosts import UDP, Client, again, can_make_namespaces, ip_batch, segment
+from tests.network.watching import noticed
 
 pytestmark = [
     pytest.mark.root,
@@ -101,11 +102,13 @@ async def test_what_somebody_else_broke_is_put_right(built: Mesh, damage: str, i
     await built.publish(port)
     names = built.names("one")
     command = damage.replace("LINK", names.link).replace("NAMESPACE", names.namespace.name).split()
-    if is_inside:
-        with closing(Namespace(names.namespace)) as inside:
-            inside.call(lambda: subprocess.run(command, check=True))
-    else:
-        built.nodes["one"].host.run(lambda: subprocess.run(command, check=True))
+    ingress = built.nodes["one"].ingress
+    async with noticed([ingress.host_watch, ingress.inner_watch]):
+        if is_inside:
+            with closing(Namespace(names.namespace)) as inside:
+                inside.call(lambda: subprocess.run(command, check=True))
+        else:
+            built.nodes["one"].host.run(lambda: subprocess.run(command, check=True))
 
     with capture_logs() as logged:
         repaired = await built.publish(port, verify=True)
@@ -184,6 +187,18 @@ async def test_without_the_ingress_network_callers_are_refused_and_with_another_
     assert built.client.send_request(node.host.address, PORT) == ("red", str(moved.ip))
     await built.publish(port)
     assert built.client.send_request(node.host.address, PORT) == ("red", str(node.address.ip))
+
+
+async def test_another_address_on_the_same_network_gets_another_interface(built: Mesh) -> None:
+    """An overlay forwards only the MAC address that an interface was made for."""
+    node, port = built.nodes["one"], built.port(PORT, "red")
+    await built.publish(port)
+    built.attached.clear()
+
+    await node.ingress.sync(IngressNetwork(NETWORK_ID, IPv4Interface("10.98.0.9/24")), {str(port): port})
+
+    assert built.attached == [NETWORK_ID]
+    assert built.client.send_request(node.host.address, PORT) == ("red", "10.98.0.9")
 
 
 async def test_a_network_that_cannot_be_attached_is_tried_again(built: Mesh) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -23,6 +24,7 @@ from tests.network.overlaying import (
     port_of,
     reaches,
 )
+from tests.network.watching import noticed
 
 pytestmark = [
     pytest.mark.root,
@@ -76,7 +78,8 @@ async def test_whatever_somebody_breaks_is_said_put_right_and_counted(pair: Clus
     outcome = []
 
     for (tool, *words), _ in DAMAGE:
-        one.run(tool, *[port if word == "PORT" else word for word in words])
+        async with noticed(one.overlays.watches()):
+            one.run(tool, *[port if word == "PORT" else word for word in words])
         output = (await one.overlays.compare([pair.spec("one")]))[NETWORK]
         repairs = await pair.sync("one")
         outcome.append((dict(repairs.drift), bool(output), one.tables() == desired, reaches(pair, A, B)))
@@ -205,3 +208,17 @@ async def test_a_container_can_join_a_network_whose_bridge_was_just_deleted(bare
         await bare.nodes[each.node].start(each)
 
     assert reaches(bare, A, B)
+
+
+async def test_new_peers_overtake_a_sync_and_are_not_undone_by_it(pair: Cluster) -> None:
+    overlays = pair.nodes["one"].overlays
+    async with overlays._networks[NETWORK].lock:
+        older = asyncio.create_task(pair.sync("one"))
+        await asyncio.sleep(0)
+
+        newer = pair.spec("one", peers=frozenset([pair.peer(C)]))
+        assert await overlays.update_peers([newer], {NETWORK}, None)
+
+    assert not (await older).drift
+    assert await overlays.compare([newer]) == {NETWORK: []}
+    assert not await overlays.update_peers([pair.spec("one", vni=VNI + 1)], {NETWORK}, None)

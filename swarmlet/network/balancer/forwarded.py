@@ -23,6 +23,7 @@ from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.rtnetlink import attributes
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, VirtualService
+from swarmlet.util.kernel_files import read_kernel_file
 
 _USUAL_INTERFACES = re.compile(
     r"lo|eth\d+|(veth|swl)[0-9a-f]{7,}|(tunl|sit|gre|gretap|erspan|ip_vti|ip6_vti|ip6tnl|ip6gre)0"
@@ -106,7 +107,10 @@ class InterfaceWatch:
 
 def _is_router() -> bool:
     """Whether the thread's namespace has an interface of its own, or has forwarded a packet."""
-    if not all(_USUAL_INTERFACES.fullmatch(name) for _, name in socket.if_nameindex()):
-        return True
-    names, values = (line.split() for line in _COUNTERS.read_text().splitlines()[:2])
-    return values[names.index("ForwDatagrams")] != "0"
+    return not all(_USUAL_INTERFACES.fullmatch(name) for _, name in socket.if_nameindex()) or has_forwarded()
+
+
+def has_forwarded() -> bool:
+    """Whether the thread's namespace has ever forwarded a packet."""
+    names, values = (line.split() for line in read_kernel_file(_COUNTERS).split(b"\n", 2)[:2])
+    return values[names.index(b"ForwDatagrams")] != b"0"

@@ -27,6 +27,7 @@ from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.sockets import Ends, TcpSocket, destroy, waiting_sockets
 from swarmlet.network.sandboxes import limited
 from swarmlet.network.table import EndpointTable
+from swarmlet.network.threads import in_thread
 from swarmlet.util.task_set import TaskSet
 
 REPEAT_SECONDS = (1.0, 2.0)
@@ -72,7 +73,7 @@ class Resets:
         before, self.table = self.table, table
         if before is None or before is table:
             return []
-        changed: Mapping[str, Peers] = await asyncio.to_thread(changed_peers, before, table, self._node_id)
+        changed: Mapping[str, Peers] = await in_thread(changed_peers, before, table, self._node_id)
         found = [Found(holder, on_networks(changed, holder.network_ids)) for holder in holders]
         await _in_each(_find, [each for each in found if each.peers.addresses])
         again = self._take_returned(changed)

@@ -54,6 +54,10 @@ _TIME_WAIT_SECONDS = 65
 The default is 120. Less than the server's own TIME_WAIT (60 s and its timer's slack) would give the port to
 a client whose SYN the server takes for an old duplicate. Random ports have the same effect on a busy proxy.
 """
+INNER_SETTINGS = tuple(
+    str(_SYSCTL / name) for name in (_TIME_WAIT, "conf/all/send_redirects", "icmp_ratelimit")
+)
+"""The sysctls of the ingress namespace whose changes cause no netlink event."""
 _NAME_BYTES = 8
 _FORWARDING_WAS_OFF = "forwarding was off"
 """Kept as the link's alias, so that forwarding can be turned off again when the link is removed."""
@@ -65,6 +69,11 @@ class Names:
 
     link: str
     namespace: Path
+
+    @property
+    def host_settings(self) -> tuple[str, ...]:
+        """The sysctls of the host whose changes cause no netlink event."""
+        return (str(_SYSCTL / f"conf/{self.link}/route_localnet"),)
 
     @staticmethod
     def of(owner: str) -> Names:
@@ -213,27 +222,27 @@ class NamespaceSide:
         namespaces.hold(_OWN_NAMESPACE, self._names.namespace)
         return 1
 
-    def plugged_into(self) -> str:
-        """The id of the network on which the namespace has an interface, "" without one."""
+    def is_plugged_into(self, network_id: str, mac: str) -> bool:
+        """Whether the namespace has an interface on this network, with this MAC address.
+
+        The overlay forwards only the address that the interface was made for, so another one needs a new one.
+        """
         link = _link(INGRESS_INSIDE)
-        return "" if link is None else link.alias
+        return link is not None and (link.alias, link.mac.hex(":")) == (network_id, mac)
 
     def unplug(self) -> None:
         with netlink(_WHAT) as kernel:
             _delete(kernel, INGRESS_INSIDE)
 
-    def settle_network(self, network_id: str, own: IPv4Interface, mac: str) -> int:
+    def settle_network(self, network_id: str, own: IPv4Interface) -> int:
         """Gives the plugged-in interface its address and sets it up. Returns how much was missing."""
         link = _link(INGRESS_INSIDE)
         if link is None:
             raise BalancerFailed(f"{INGRESS_INSIDE} was removed from the ingress namespace meanwhile")
-        missing = int(link.mac.hex(":") != mac)
         with netlink(_WHAT) as kernel:
-            if missing:
-                kernel.link("set", index=link.index, address=mac)
             if link.alias != network_id:
                 kernel.link("set", index=link.index, IFLA_IFALIAS=network_id)
-            return missing + _addressed(kernel, link.index, own)
+            return _addressed(kernel, link.index, own)
 
     def mtu(self) -> int:
         """The smaller MTU of the ingress network and of the link to the host, which has Ethernet's."""

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface, ip_network
 from typing import TypeVar
 
 import structlog
 
-from swarmlet.api import pb
+from swarmlet.api import networks, pb
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.ingress.backend import Forward, Forwards
@@ -43,6 +43,7 @@ from swarmlet.network.proxy.port_probes import (
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
 from swarmlet.network.traffic import Traffic
+from swarmlet.network.watch import NamespaceWatch
 from swarmlet.rules.port_targets import in_use_by, is_ipv6_only, mesh_ports
 
 NO_PLACE = "the node has no address on the ingress network yet"
@@ -55,7 +56,7 @@ T = TypeVar("T")
 
 
 class PublishedPorts:
-    """Only one `sync` at a time; `apply` at any time."""
+    """Only one `sync` at a time; `apply` and `repair_host` at any time."""
 
     def __init__(self, node_id: str, attach: Attach, embedded: PortProxy, reservation: Reservation) -> None:
         """`attach`: as for `Ingress`."""
@@ -78,6 +79,18 @@ class PublishedPorts:
     def namespace(self) -> Namespace | None:
         """The ingress namespace, if there is one; see `Ingress.namespace`."""
         return None if self._ingress is None else self._ingress.namespace
+
+    @property
+    def has_waiting_ports(self) -> bool:
+        """Whether a port could not be bound. No event announces that it has become free."""
+        return not self.reservation.is_complete or bool(self.ipv6.errors())
+
+    def watches(self) -> list[NamespaceWatch]:
+        return [] if self._ingress is None else [self._ingress.host_watch, self._ingress.inner_watch]
+
+    async def repair_host(self) -> int:
+        """Checks and repairs what `sync` leaves out; see `Ingress.repair_host`."""
+        return 0 if self._ingress is None else await self._ingress.repair_host()
 
     async def run(self, work: Callable[[], T]) -> T:
         """Runs something short in the ingress namespace. Raises NotFound when there is none."""
@@ -122,7 +135,9 @@ class PublishedPorts:
         forwards = self._forwards.read(services)
         ports = {key: port for each in forwards for key, port in each.items() if self._may_publish(port)}
         try:
-            return await self._ingress.sync(own_attachment(table, self._node_id), ports, verify=verify)
+            return await self._ingress.sync(
+                own_attachment(table, self._node_id), ports, verify=verify, trusts_host=True
+            )
         finally:
             await self._sync_ipv6(table, services, verify=verify)
 
@@ -241,9 +256,8 @@ async def probe_published(
 def own_attachment(table: EndpointTable, node_id: str) -> IngressNetwork | None:
     """The node's own place on the ingress network."""
     own = table.nodes.get(node_id)
-    if own is None or not own.ingress_address or not table.ingress_id:
-        return None
-    return IngressNetwork(table.ingress_id, IPv4Interface(own.ingress_address))
+    addresses = _ingress_addresses(table, [] if own is None else [own])
+    return IngressNetwork(table.ingress_id, addresses[0]) if addresses else None
 
 
 def in_kernel(table: EndpointTable) -> list[pb.ServiceEndpoints]:
@@ -267,7 +281,20 @@ def return_addresses(table: EndpointTable) -> list[IPv4Address] | None:
     ports = (port for service in table.services for port in service.ports)
     if all(port.source != pb.PORT_SOURCE_PRESERVE for port in ports):
         return None
-    return sorted(IPv4Interface(n.ingress_address).ip for n in table.nodes.values() if n.ingress_address)
+    return sorted(address.ip for address in _ingress_addresses(table, table.nodes.values()))
+
+
+def _ingress_addresses(table: EndpointTable, nodes: Iterable[pb.NodeAddress]) -> list[IPv4Interface]:
+    """Returns the nodes' addresses on the ingress network.
+
+    A node keeps its address from a removed ingress network until the leader has given it one on the new one.
+    """
+    network = table.networks.get(table.ingress_id)
+    if network is None:
+        return []
+    subnets = [ip_network(config.subnet) for config in networks.ipam_configs(network) if config.subnet]
+    addresses = (IPv4Interface(node.ingress_address) for node in nodes if node.ingress_address)
+    return [address for address in addresses if any(address.ip in subnet for subnet in subnets)]
 
 
 def _ports_of(services: Iterable[pb.ServiceEndpoints]) -> list[pb.PortConfig]:

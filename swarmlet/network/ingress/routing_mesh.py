@@ -7,7 +7,7 @@ One of two back ends, IPVS and nftables, makes the rules (`network.ingress.backe
 the other one, its rules are removed only when ours stand, so that no new connection is lost. Open ones
 survive a change to IPVS, because conntrack has them; a change to nftables resets them.
 
-Called with everything that is published, at every change and every few seconds; compares it with what the
+Called with everything that is published, at every change and for repairs; compares it with what the
 kernel has, and repairs that. Tasks whose service keeps the client's address (source=preserve) need the way
 back that `policy_routing` makes in their own namespace. The ingress network itself is an overlay, and ports
 published in host mode are the engine's. Clients that come over IPv6 are served by `ipv6_ports`.
@@ -16,6 +16,7 @@ published in host mode are the engine's. Clients that come over IPv6 are served 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -30,9 +31,10 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer.factory import AUTO
 from swarmlet.network.ingress.backend import Forward, Forwards, HostRules, InnerRules, PortBackend
-from swarmlet.network.ingress.ipvs import IPVS
-from swarmlet.network.ingress.namespace import INNER_END, HostSide, Names, NamespaceSide
+from swarmlet.network.ingress.ipvs import CHAIN, IPVS, LINGER_SECONDS
+from swarmlet.network.ingress.namespace import INNER_END, INNER_SETTINGS, HostSide, Names, NamespaceSide
 from swarmlet.network.ingress.nftables import NFTABLES
+from swarmlet.network.netfilter.libnftables import priority
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.namespaces import Namespace, scratch
 from swarmlet.network.overlay_spec import mac_of
@@ -40,6 +42,7 @@ from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.network.table import KEEPS_CONNECTIONS
 from swarmlet.network.traffic import Traffic, TrafficCount
 from swarmlet.network.virtual_services import BalancerFailed
+from swarmlet.network.watch import NamespaceWatch, Scope
 from swarmlet.rules.port_targets import is_ipv6_only, mesh_ports, with_targets
 
 _HEADERS_BYTES = 40
@@ -117,7 +120,7 @@ async def choose_backend(wanted: str = AUTO) -> tuple[PortBackend | None, str]:
 
 
 class Ingress:
-    """The published ports of one node. Needs root; one caller at a time."""
+    """The published ports of one node. Needs root; one caller at a time, except for `repair_host`."""
 
     def __init__(
         self,
@@ -147,16 +150,33 @@ class Ingress:
         self._is_alone = False
         """Whether the rules of other back ends are known to be gone."""
         self._traffic = TrafficCount()
+        self._on_host: Forwards | None = None
+        """The ports that the host's rules were last given."""
+        self._host_addresses: Mapping[str, IPv4Address | None] | None = None
+        """All that those rules depend on; None unless they were written without a failure."""
+        self._lingers_until = 0.0
+        ipset = CHAIN if backend is IPVS else ""
+        self.host_watch = NamespaceWatch(host, Scope(ipset=ipset, settings=names.host_settings))
+        self._inner_scope = Scope(has_ipvs=backend is IPVS, ipset=ipset, settings=INNER_SETTINGS)
+        self.inner_watch = NamespaceWatch(self._path, self._inner_scope)
 
-    async def sync(self, network: IngressNetwork | None, ports: Forwards, *, verify: bool = False) -> int:
+    async def sync(
+        self,
+        network: IngressNetwork | None,
+        ports: Forwards,
+        *,
+        verify: bool = False,
+        trusts_host: bool = False,
+    ) -> int:
         """Publishes these ports, and no others.
 
         Touches only what differs from the last call; `verify` also compares with what the kernel really has,
         and repairs that. Without a network every client is refused. Returns how much other programs had
         changed, at least 1 if anything. Raises BalancerFailed if the kernel refuses, and FailedPrecondition
         if something that the back end needs is not installed. The next call then starts from what the kernel
-        has.
+        has. With `trusts_host`, the check of the host's side is left to `repair_host`.
         """
+        began = time.monotonic()
         known = self._ports
         desired = {}
         for key, port in ports.items():
@@ -165,11 +185,18 @@ class Ingress:
             desired[key] = known[key] if known.get(key) == now else now
         repaired = 0
         if verify or self._inside is None:
-            repaired += await self._settle()
+            repaired += await self._settle(trusts_host=trusts_host)
         if verify or network != self._network:
             repaired += await self._plug(network, was_there=network == self._network)
         repaired += await self._namespace().run(partial(self._write_inner, network, desired, verify=verify))
-        repaired += await self._host.run(partial(self._write_host, desired, verify=verify))
+        checks_host = verify and not trusts_host
+        # A change of tasks does not concern the host, whose thread may be waiting for the engine's iptables.
+        addresses = {key: port.host_address for key, port in desired.items()}
+        if checks_host or addresses != self._host_addresses:
+            self._host_addresses = None
+            repaired += await self._host.run(partial(self._write_host, desired, verify=checks_host))
+            self._host_addresses = addresses
+            self.host_watch.invalidate()
         if not self._is_alone:
             await self._namespace().run(partial(self._remove_other_backends, inside=True))
             await self._host.run(partial(self._remove_other_backends, inside=False))
@@ -180,6 +207,17 @@ class Ingress:
         await self._forget_attempts(changed)
         await self._reset_connections(changed)
         self._ports = desired
+        if self._backend is IPVS and known.keys() - desired.keys():
+            self._lingers_until = time.monotonic() + LINGER_SECONDS
+        if repaired or changed or began < self._lingers_until:
+            self.inner_watch.invalidate()
+        return repaired
+
+    async def repair_host(self) -> int:
+        """Checks and repairs the host's side, also during a `sync`. Returns and raises as that does."""
+        repaired = await self._host.run(self._repair_host)
+        if repaired:
+            self.host_watch.invalidate()
         return repaired
 
     async def traffic(self, services: Mapping[str, str]) -> Mapping[tuple[str, str], Traffic]:
@@ -202,16 +240,18 @@ class Ingress:
         """Takes everything out of the kernel, including what a killed predecessor left. Idempotent."""
         await asyncio.to_thread(self._leave)
         await self._host.run(self._remove_host)
-        self._ports, self._network = {}, None
+        self._ports, self._network, self._host_addresses = {}, None, None
 
     def close(self) -> None:
         """Ends the threads. The ports stay published, for a successor to take over."""
         self._leave()
+        self.inner_watch.close()
+        self.host_watch.close()
         self._host.close()
 
     # ---- the place
 
-    async def _settle(self) -> int:
+    async def _settle(self, *, trusts_host: bool) -> int:
         """Makes the namespace and the link if missing. Returns how much was missing, 0 the first time."""
         first = self._inside is None
         missing = 0
@@ -225,11 +265,19 @@ class Ingress:
             await asyncio.to_thread(self._leave)
             await self._host.run(self._outside.make)
             self._inside = await asyncio.to_thread(Namespace, self._path)
-        missing += await self._host.run(self._outside.settle)
+        if first or missing or not trusts_host:
+            missing += await self._host.run(self._outside.settle)
         missing += await self._namespace().run(self._within.settle)
         if missing and not first:
             log.warning("repaired the rules for published ports", link=self._link, repairs=missing)
         return 0 if first else missing
+
+    def _repair_host(self) -> int:
+        missing = 0
+        # Only `sync` makes a missing link, since it needs a new namespace too.
+        if self._inside is not None and self._outside.exists() and (missing := self._outside.settle()):
+            log.warning("repaired the rules for published ports", link=self._link, repairs=missing)
+        return missing + (0 if self._on_host is None else self._write_host(self._on_host, verify=True))
 
     def _remove_other_backends(self, *, inside: bool) -> None:
         """Removes the rules of other back ends. A predecessor may have used one."""
@@ -240,21 +288,22 @@ class Ingress:
     async def _plug(self, network: IngressNetwork | None, *, was_there: bool) -> int:
         """Connects the namespace to the ingress network. Returns how much was missing if `was_there`."""
         inside = self._namespace()
-        plugged_into = await inside.run(self._within.plugged_into)
-        if network is None or not was_there or plugged_into != network.network_id:
-            # Not during a mere check, since paths are probed from `namespace` at any time.
-            self._network = None
         if network is None:
+            self._network = None
             await inside.run(self._within.unplug)
             return 0
         missing = 0
         mac = mac_of(network.address.ip)
-        if plugged_into != network.network_id:
+        is_plugged = await inside.run(partial(self._within.is_plugged_into, network.network_id, mac))
+        if not was_there or not is_plugged:
+            # Not during a mere check, since paths are probed from `namespace` at any time.
+            self._network = None
+        if not is_plugged:
             missing += 1
             await inside.run(self._within.unplug)
             interface = await self._attach(network.network_id, mac)
             await self._host.run(lambda: self._outside.plug(interface))
-        settle = partial(self._within.settle_network, network.network_id, network.address, mac)
+        settle = partial(self._within.settle_network, network.network_id, network.address)
         missing += await inside.run(settle)
         self._network = network
         return missing if was_there else 0
@@ -270,6 +319,8 @@ class Ingress:
         self._inner_rules = self._network = None
         if inside is not None:
             inside.close()
+        self.inner_watch.close()
+        self.inner_watch = NamespaceWatch(self._path, self._inner_scope)
 
     # ---- rules
 
@@ -278,15 +329,19 @@ class Ingress:
             self._inner_rules = self._backend.inside()
         own = None if network is None else network.address.ip
         segment_bytes_max = self._within.mtu() - _HEADERS_BYTES
-        return self._inner_rules.write(own, segment_bytes_max, ports, verify=verify)
+        with priority():
+            return self._inner_rules.write(own, segment_bytes_max, ports, verify=verify)
 
     def _write_host(self, ports: Forwards, *, verify: bool) -> int:
         if self._host_rules is None:
             self._host_rules = self._backend.on_host(self._link)
-        return self._host_rules.write(ports, verify=verify)
+        self._on_host = ports
+        with priority():
+            return self._host_rules.write(ports, verify=verify)
 
     def _remove_host(self) -> None:
         host_rules, self._host_rules = self._host_rules, None
+        self._on_host = None
         (host_rules or self._backend.on_host(self._link)).remove()
         self._remove_other_backends(inside=False)
         self._outside.remove()

@@ -9,7 +9,9 @@ import json
 import os
 import subprocess
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import Any
 
 from pyroute2.netlink import NETLINK_NETFILTER
@@ -23,22 +25,36 @@ from swarmlet.network.virtual_services import BalancerFailed
 _JSON_OUTPUT = 1 << 4
 _TERSE_OUTPUT = 1 << 11
 _ERROR_TEXT_MAX = 500
-_OPEN_FILES_MAX = 768
+FD_SETSIZE = 1024
+_OPEN_FILES_MAX = FD_SETSIZE - 256
 """The library calls select(), which aborts the process if its socket's number is 1,024 or more. The margin is
 for what other threads open meanwhile."""
 _PROGRAM_TIMEOUT_SECONDS = 30.0
 _TRIED = "ip6 swarmlet_tried"
-_GET_GENERATION = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN
+GET_GENERATION = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN
 _LIBRARY_LOCK = threading.Lock()
 """The library is not thread-safe, even with a context for each thread: two listings at once mix up the types
 of their sets, or abort the process."""
+_QUEUE_LOCK = threading.Lock()
+"""Calls without priority wait here first, so that at most one of them is ahead of a call with priority."""
+_has_priority = ContextVar("has_priority", default=False)
+
+
+@contextmanager
+def priority() -> Iterator[None]:
+    """Lets this thread's commands overtake the waiting ones of starting containers."""
+    token = _has_priority.set(True)
+    try:
+        yield
+    finally:
+        _has_priority.reset(token)
 
 
 def generation() -> int:
     """A number that rises with every transaction in the calling thread's namespace. Raises BalancerFailed."""
     try:
         with RouteSocket(NETLINK_NETFILTER) as kernel:
-            response = kernel.get(_GET_GENERATION, encode(nft_gen_msg))
+            response = kernel.get(GET_GENERATION, encode(nft_gen_msg))
     except OSError as error:
         raise BalancerFailed(f"nftables' generation cannot be read: {error}") from error
     if response is None:
@@ -139,8 +155,9 @@ class Nft:
 
     def _execute(self, commands: str, *, flags: int) -> tuple[bytes, str | None]:
         """Runs the commands. Returns the output, and the error if they failed."""
-        with _LIBRARY_LOCK:
-            is_safe = len(os.listdir("/proc/self/fd")) < _OPEN_FILES_MAX  # noqa: PTH208
+        with nullcontext() if _has_priority.get() else _QUEUE_LOCK, _LIBRARY_LOCK:
+            numbers = map(int, os.listdir("/proc/self/fd"))  # noqa: PTH208
+            is_safe = sum(number < FD_SETSIZE for number in numbers) < _OPEN_FILES_MAX
             result = self._in_library(commands, flags) if is_safe else None
         output, error = result or _in_program(commands, flags)
         if error is None:

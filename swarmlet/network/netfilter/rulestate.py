@@ -23,6 +23,7 @@ from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETCHAIN
 from swarmlet.network.netfilter.libnftables import generation
 from swarmlet.network.netlink.rtnetlink import RouteSocket, encode
 from swarmlet.network.virtual_services import BalancerFailed
+from swarmlet.util.kernel_files import read_kernel_file
 
 _TABLES = Path("/proc/thread-self/net/ip_tables_names")
 """Only existing tables: reading another one would create it."""
@@ -57,16 +58,23 @@ def rule_state() -> RuleState:
         number = generation()
     except BalancerFailed:
         number = 0
+    return RuleState(number, legacy_tables())
+
+
+def legacy_tables() -> tuple[bytes, ...]:
+    """Returns the tables of ip_tables, without their counters. Raises BalancerFailed."""
     try:
-        names = _TABLES.read_text().split()
+        names = read_kernel_file(_TABLES).split()
     except OSError:
         # The kernel has no ip_tables, or not yet.
-        return RuleState(number, ())
+        return ()
+    if not names:
+        return ()
     try:
         with socket.socket(
             socket.AF_INET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.IPPROTO_RAW
         ) as asking:
-            return RuleState(number, tuple(_rules(asking.fileno(), name.encode()) for name in names))
+            return tuple(_rules(asking.fileno(), name) for name in names)
     except OSError as error:
         raise BalancerFailed(f"iptables' rules cannot be read: {error}") from error
 

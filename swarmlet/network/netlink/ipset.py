@@ -14,7 +14,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network
 from typing import Generic, NamedTuple, TypeVar
 
-from pyroute2.netlink import NETLINK_NETFILTER
+from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_DUMP
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
 from swarmlet.api.errors import FailedPrecondition
@@ -127,6 +127,11 @@ class IpSet(Generic[K]):
             raise BalancerFailed(f"the set {self._name} cannot be changed: {error}") from error
         if refusals:
             raise BalancerFailed(f"the kernel refused to change the set {self._name}: {refusals[0]}")
+
+
+def list_request(name: str) -> NetlinkRequest:
+    """Returns the request for a set's entries."""
+    return NetlinkRequest(_LIST, NLM_F_DUMP, _message(_LIST, SETNAME=name), "listing it")
 
 
 def _message(command: int, **attrs: object) -> bytes:

@@ -37,7 +37,7 @@ from swarmlet.network.virtual_services import BalancerFailed
 SCHEDULER = "rr"
 MASQUERADE = "Masq"
 
-_LISTING = Path("/proc/thread-self/net/ip_vs")
+LISTING = Path("/proc/thread-self/net/ip_vs")
 _IDLE_TCP = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established")
 _SETTINGS_PLACE = Path("/proc/sys/net/ipv4/vs")
 _KERNEL_VERSION = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
@@ -50,6 +50,7 @@ _SETTINGS = {
     # A client that reuses a port is balanced anew. Before Linux 5.9, that delays its connection by a second.
     "conn_reuse_mode": int(_KERNEL_VERSION >= (5, 9)),
 }
+SETTING_PATHS = (*(str(_SETTINGS_PLACE / name) for name in _SETTINGS), str(_IDLE_TCP))
 _MASQUERADING = 0
 _DEST, _DEST_ADDR = 2, 1
 _CACHED_MAX = 1 << 14
@@ -130,10 +131,10 @@ def services() -> dict[Service, Listed]:
     """All IPv4 services of the calling thread's namespace. Raises BalancerFailed.
 
     Reads the kernel's listing: pyroute2 takes 8 s for 500 services of 10 backends instead of 0.1 s. They are
-    read in every container every few seconds, and changes wait meanwhile.
+    read at every check of a container, and its changes wait meanwhile.
     """
     try:
-        lines = _LISTING.read_text().splitlines()
+        lines = LISTING.read_text().splitlines()
     except OSError as error:
         raise BalancerFailed(f"IPVS cannot be read: {error}") from error
     found: dict[Service, Listed] = {}

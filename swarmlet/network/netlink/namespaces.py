@@ -13,6 +13,8 @@ import ctypes
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TypeVar
 
@@ -21,6 +23,7 @@ from swarmlet.api.errors import NotFound
 _CLONE_NEWNET = 0x40000000
 _MS_BIND, _MS_REC, _MS_SHARED, _MNT_DETACH = 4096, 16384, 1 << 20, 2
 _EINVAL = 22
+_OWN = Path("/proc/self/ns/net")
 
 T = TypeVar("T")
 
@@ -72,6 +75,13 @@ def enter(path: Path) -> None:
         os.close(fd)
 
 
+def leave() -> None:
+    """Moves the calling thread back into the process's own namespace."""
+    # Without the permission, it has not entered another one either.
+    with suppress(PermissionError):
+        enter(_OWN)
+
+
 def scratch(work: Callable[[], None]) -> None:
     """Runs `work` in a temporary namespace. Blocking. Raises what it raises, and OSError."""
 
@@ -121,9 +131,14 @@ def holds(path: Path, namespace_fd: int) -> bool:
 def is_sandbox(path: Path) -> bool:
     """Whether there is a network namespace at that path, not merely a file."""
     try:
-        return path.stat().st_dev == Path("/proc/self/ns/net").stat().st_dev
+        return path.stat().st_dev == _nsfs_device()
     except OSError:
         return False
+
+
+@cache
+def _nsfs_device() -> int:
+    return _OWN.stat().st_dev
 
 
 def _share(directory: Path) -> None:

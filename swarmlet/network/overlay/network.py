@@ -32,10 +32,13 @@ from swarmlet.network.overlay_spec import (
     OverlayUnsupported,
     Repairs,
 )
+from swarmlet.network.watch import NamespaceWatch, Scope
 
 _ROUNDS_MAX = 4
 _BRIDGE_SETTINGS = Path("/proc/sys/net/bridge")
 _IPV6_SETTINGS = Path("/proc/sys/net/ipv6/conf")
+_SCOPE = Scope(has_rules=False)
+"""Without settings: turning IPv6 off removes an address, and the others affect no traffic by themselves."""
 
 
 class Synced(NamedTuple):
@@ -77,6 +80,7 @@ class OverlayNetwork(LinkNamespace):
         self._id = network_id
         self.lock = asyncio.Lock()
         """For callers: while one holds it, the network is not removed."""
+        self.watch = NamespaceWatch(path, _SCOPE)
         self._host = host
         self._last: Synced | None = None
         self._attached: set[str] = set()
@@ -97,6 +101,19 @@ class OverlayNetwork(LinkNamespace):
         self._last = Synced(spec, desired)
         return repairs
 
+    def update_peers(self, spec: OverlaySpec) -> bool:
+        """Writes the peers that have changed since the last sync. Returns False if that is not enough."""
+        last, self._last = self._last, None
+        with failing_as(spec.network_id, "writing its peers"):
+            changed = None if last is None else self._change(spec, last)
+        if changed is not None:
+            self._last = Synced(spec, changed[1])
+        return changed is not None
+
+    def close(self) -> None:
+        self.watch.close()
+        super().close()
+
     def use_vxlan(self, vxlan: VxlanSettings) -> None:
         """Sets new VXLAN settings.
 
@@ -105,8 +122,9 @@ class OverlayNetwork(LinkNamespace):
         self.vxlan, self._last = vxlan, None
 
     def is_synced_to(self, spec: OverlaySpec) -> bool:
-        """Whether the last sync was the same, and succeeded. Any thread."""
-        return self._last is not None and self._last.spec == spec
+        """Whether the last sync had the same peers and gateways, and succeeded. Any thread."""
+        last = self._last
+        return last is not None and (last.spec.peers, last.spec.gateways) == (spec.peers, spec.gateways)
 
     def differences(self, spec: OverlaySpec) -> list[Difference]:
         """What a full sync would repair."""

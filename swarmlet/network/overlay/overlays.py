@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import hashlib
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from ipaddress import IPv4Address
@@ -36,6 +36,7 @@ from swarmlet.network.overlay_spec import (
     OverlayUnsupported,
     Repairs,
 )
+from swarmlet.network.watch import NamespaceWatch
 
 # By default, all containers of the machine share 1,024 neighbour entries; beyond that, connections fail.
 # Docker's swarm mode sets the same limits.
@@ -71,6 +72,16 @@ class Overlays:
         self._mtu_max = 0
         self._paths: dict[IPv4Address, int | None] = {}
         self._all = asyncio.Lock()
+        self._newest: dict[str, OverlaySpec] = {}
+        """By network id. `update_peers` may overtake a sync, which must not restore older peers or keys."""
+        self._keys: EncryptionKeys | None = None
+
+    def watches(self) -> list[NamespaceWatch]:
+        return [network.watch for network in self._networks.values()]
+
+    def forget_mtus(self) -> None:
+        """Has the underlay's MTUs read again when they are next needed."""
+        self._paths = {}
 
     def use_data_path(self, source: IPv4Address | None, mtu: int) -> None:
         """Sets the source address of all packets, and their MTU unless it is 0, from the next sync on."""
@@ -83,11 +94,12 @@ class Overlays:
         underlay: IPv4Address | None = None,
         keys: EncryptionKeys | None = None,
         verify: bool = True,
+        only: Collection[NamespaceWatch] | None = None,
     ) -> Repairs:
         """Makes these the overlays of this node, and no others.
 
-        With `verify` it compares everything with what the kernel has, and repairs it: for the start and every
-        few seconds. Without, it touches only what differs from the last call: for changes.
+        With `verify` it compares everything with what the kernel has, and repairs it; with `only` too, the
+        encryption and the networks of these watches. Otherwise it touches only what has changed.
         `netlink.underlay`: this node's own address for VXLAN packets. Its interface bounds the MTU while
         there are no peers; encrypted networks need it. `keys`: of encrypted networks; until they are known,
         only what a predecessor set up works.
@@ -96,29 +108,53 @@ class Overlays:
         which names the first; the next call completes what is missing. Raises OverlayUnsupported when the
         kernel or the permissions do not suffice.
         """
+        self._newest, self._keys = {spec.network_id: spec for spec in specs}, keys
         async with self._all:
             host = await self._opened()
             self._underlay = underlay
             failures: list[OverlayFailed] = []
             repairs = Repairs(changed=await self._remove_unwanted(specs, failures))
             if verify:
-                self._paths = {}
-            encrypted = await self._encrypt(host, specs, keys, failures, verify=verify)
+                self.forget_mtus()
+            encrypted = await self._encrypt(host, specs, failures, verify=verify)
             repairs += encrypted or Repairs()
             for spec in specs:
                 if spec.encrypted and encrypted is None:
                     continue
                 with _collecting(failures):
                     network = await self._network(host, spec)
-                    network.spec = spec
-                    if verify or not network.is_synced_to(spec):
-                        async with network.lock:
-                            repairs += await network.run(partial(network.sync, spec, verify=verify))
+                    is_checked = verify and (only is None or network.watch in only)
+                    repairs += await self._sync_network(network, spec, verify=is_checked)
             if repairs.drift:
                 log.warning("repaired overlays that another program had changed", **repairs.drift)
             if failures:
                 raise _combined_error(failures)
             return repairs
+
+    async def update_peers(
+        self, specs: Sequence[OverlaySpec], network_ids: Collection[str], keys: EncryptionKeys | None
+    ) -> bool:
+        """Writes the peers of these networks among `specs`. Returns False if one of them needs a `sync`.
+
+        Waits for no `sync`, and in each changed network only for the one call that is under way.
+        """
+        self._newest, self._keys = {spec.network_id: spec for spec in specs}, keys
+        wanted = [spec for spec in specs if spec.network_id in network_ids]
+        try:
+            if any(spec.encrypted for spec in wanted):
+                if self._host is None or self._underlay is None or not self._encryption.is_required:
+                    return False
+                await self._sync_keys(self._host, self._underlay, verify=False)
+            for spec in wanted:
+                network = self._networks.get(spec.network_id)
+                if network is None or network.vxlan != self._vxlan(spec):
+                    return False
+                network.spec = spec
+                if not (network.is_synced_to(spec) or await network.run(partial(network.update_peers, spec))):
+                    return False
+        except OverlayFailed:
+            return False
+        return True
 
     async def attach(self, network_id: str, mac: str) -> str:
         """Makes a veth pair with one end on the network's bridge. Returns the name of the other end, which is
@@ -212,7 +248,6 @@ class Overlays:
         self,
         host: LinkNamespace,
         specs: Sequence[OverlaySpec],
-        keys: EncryptionKeys | None,
         failures: list[OverlayFailed],
         *,
         verify: bool,
@@ -237,9 +272,22 @@ class Overlays:
             await self._silence(failures)
             return None
         with _collecting(failures):
-            others = frozenset(peer.vtep for spec in encrypted for peer in spec.peers)
-            repairs += await host.run(partial(encryption.sync, Peering(own, others, keys), verify=verify))
+            repairs += await self._sync_keys(host, own, verify=verify)
         return repairs
+
+    async def _sync_keys(self, host: LinkNamespace, own: IPv4Address, *, verify: bool) -> Repairs:
+        others = frozenset(
+            peer.vtep for spec in self._newest.values() if spec.encrypted for peer in spec.peers
+        )
+        return await host.run(partial(self._encryption.sync, Peering(own, others, self._keys), verify=verify))
+
+    async def _sync_network(self, network: OverlayNetwork, spec: OverlaySpec, *, verify: bool) -> Repairs:
+        network.spec = self._newest.get(spec.network_id, spec)
+        if not verify and network.is_synced_to(network.spec):
+            return Repairs()
+        async with network.lock:
+            # The spec is read in the thread, since `update_peers` may replace it until then.
+            return await network.run(lambda: network.sync(network.spec, verify=verify))
 
     async def _silence(self, failures: list[OverlayFailed]) -> None:
         for network in self._networks.values():

@@ -24,6 +24,7 @@ from swarmlet.network.sandbox import Sandbox
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, BalancerFailed
+from swarmlet.network.watch import NamespaceWatch, Scope
 from tests.unit.network.endpoints import make_endpoint, make_network, make_service
 
 T = TypeVar("T")
@@ -35,6 +36,7 @@ OPTIONS = {networks.ENGINE_TASK_OPTION: "t1"}
 @dataclass
 class FakeOverlays:
     refuses: str = ""
+    updates_peers: bool = False
     specs: Sequence[OverlaySpec] = ()
     keys: EncryptionKeys | None = None
     plugged: set[str] = field(default_factory=set)
@@ -48,6 +50,7 @@ class FakeOverlays:
         underlay: object = None,
         keys: EncryptionKeys | None = None,
         verify: bool = True,
+        only: object = None,
     ) -> Repairs:
         self.syncs.set()
         self.keys = keys
@@ -55,6 +58,16 @@ class FakeOverlays:
             raise OverlayFailed(self.refuses)
         self.specs = specs
         return Repairs(drift={"fdb": 1} if verify else {})
+
+    async def update_peers(self, specs: Sequence[OverlaySpec], network_ids: set[str], keys: object) -> bool:
+        return self.updates_peers
+
+    def watches(self) -> list[NamespaceWatch]:
+        """One without a namespace, which reports a change at every poll."""
+        return [NamespaceWatch(Path("/nonexistent"), Scope())]
+
+    def forget_mtus(self) -> None:
+        return
 
     def use_data_path(self, source: IPv4Address | None, mtu: int) -> None:
         self.data_path = source, mtu
@@ -82,6 +95,7 @@ class FakePorts:
     repaired = 0
     uses_kernel = True
     namespace = None
+    has_waiting_ports = False
 
     def __init__(self, node_id: str, attach: object, embedded: PortProxy, reservation: object) -> None:
         self.embedded = embedded
@@ -92,6 +106,12 @@ class FakePorts:
 
     async def resume(self, table: EndpointTable | None) -> None:
         return
+
+    def watches(self) -> list[NamespaceWatch]:
+        return []
+
+    async def repair_host(self) -> int:
+        return 0
 
     def errors(self) -> list[str]:
         return []

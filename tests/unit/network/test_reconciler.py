@@ -13,7 +13,7 @@ from dnslib import DNSRecord
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network import sandboxes
+from swarmlet.network import dataplane, sandboxes
 from swarmlet.network.dataplane import KernelDataplane
 from swarmlet.network.overlay_spec import EncryptionKeys, OverlayFailed
 from swarmlet.network.table import EndpointTable
@@ -51,9 +51,8 @@ async def test_few_containers_are_synced_at_once_however_many_there_are(node, mo
     (first,) = containers.opened()
     containers._by_path.update({str(n): copy.copy(first) for n in range(99)})
 
-    # As the reconciler calls it: never beside its periodic repair.
-    async with plane._reconciler._syncing:
-        assert len(await containers.sync(verify=True)) == 100
+    async with plane._reconciler._repairing:
+        assert len(await containers.sync()) == 100
 
     assert 1 < max(at_once) <= 4
 
@@ -105,8 +104,8 @@ async def test_what_the_kernel_refuses_is_told_and_tried_again(node: Node) -> No
 async def test_repairs_are_counted_by_kind(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     plane = await damaged(node, monkeypatch)
 
-    await plane._reconciler.sync(verify=True)
-    await plane._reconciler.sync(verify=True)
+    await plane._reconciler.repair()
+    await plane._reconciler.repair()
 
     assert plane.repaired == {"fdb": 2, "service": 4, "names": 2, "published_port": 6}
 
@@ -209,3 +208,88 @@ async def test_a_node_that_left_has_nothing_in_its_kernel(node: Node) -> None:
 
     assert node.overlays.specs == ()
     assert '"endpoint"' not in node.state.read_text()
+
+
+async def test_waiting_tables_share_one_update_while_newer_ones_keep_arriving(node, monkeypatch) -> None:
+    plane = await damaged(node, monkeypatch)
+    updated = []
+
+    async def sync(table, *, verify):
+        updated.append(table)
+        plane._reconciler.table = make_table()
+        return 0
+
+    monkeypatch.setattr(plane._ports, "sync", sync)
+
+    await asyncio.gather(*(plane.apply(make_table()) for _ in range(10)))
+
+    assert len(updated) == 2
+
+
+def block(monkeypatch, owner: object, method: str) -> tuple[asyncio.Event, asyncio.Event]:
+    """Makes the method set the first event, and wait for the second."""
+    entered, resume, original = asyncio.Event(), asyncio.Event(), getattr(owner, method)
+
+    async def blocked(*args, **options):
+        entered.set()
+        await asyncio.wait_for(resume.wait(), 20)
+        return await original(*args, **options)
+
+    monkeypatch.setattr(owner, method, blocked)
+    return entered, resume
+
+
+@pytest.mark.parametrize(("part", "method"), [("_overlays", "sync"), ("_ports", "repair_host")])
+async def test_a_table_does_not_wait_for_a_repair(node, monkeypatch, part, method) -> None:
+    plane = await damaged(node, monkeypatch)
+    node.overlays.updates_peers = True
+    entered, resume = block(monkeypatch, getattr(plane, part), method)
+    repair = asyncio.create_task(plane._reconciler.repair())
+    await entered.wait()
+
+    await plane.apply(make_table())
+
+    resume.set()
+    await repair
+
+
+async def test_only_its_containers_wait_for_a_new_network(node, monkeypatch) -> None:
+    plane, table = await damaged(node, monkeypatch), make_table()
+    node.overlays.updates_peers = True
+    _, resume = block(monkeypatch, node.overlays, "sync")
+
+    await plane.apply(replace(table, networks={**table.networks, "n2": make_network("n2", "back", vni=4097)}))
+
+    assert plane._reconciler.networks == {"n1"}
+    resume.set()
+    assert await plane._reconciler.until(lambda: plane._reconciler.networks == {"n1", "n2"}, 20)
+
+
+async def test_a_table_does_not_wait_for_a_starting_container_which_gets_it_later(node, monkeypatch) -> None:
+    resume, written = asyncio.Event(), []
+
+    class Slow(Container):
+        async def sync(self, desired, *, verify):
+            spec = desired()
+            await resume.wait()
+            written[:] = [str(service.address) for service in spec.services]
+            return {}
+
+    monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
+    plane = await joined(node, monkeypatch, Slow)
+
+    for vip in ("10.0.1.3/24", "10.0.1.4/24"):
+        await asyncio.wait_for(plane.apply(replace(make_table(), services=[make_service(vip=vip)])), 20)
+
+    resume.set()
+    await until(lambda: written == ["10.0.1.4"])
+
+
+async def test_a_container_is_checked_only_after_a_change_in_it(node, monkeypatch) -> None:
+    plane = await damaged(node, monkeypatch)
+    (sandbox,) = plane._sandboxes.opened()
+    monkeypatch.setattr(sandbox.watch, "poll", iter([False, True]).__next__)
+
+    for repaired in (0, 2):
+        await plane._reconciler.repair_changed()
+        assert plane.repaired["service"] == repaired

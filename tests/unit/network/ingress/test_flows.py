@@ -28,7 +28,6 @@ class Node:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         self.host, self.inside = Conntrack(), Conntrack()
         place = MagicMock()
-        place.plugged_into.return_value = NETWORK.network_id
         for name in ("hold", "settle", "settle_network"):
             getattr(place, name).return_value = 0
         node = self

@@ -97,7 +97,7 @@ class Kernel:
 
     published: Forwards
 
-    async def sync(self, network: IngressNetwork | None, ports: Forwards, *, verify: bool) -> int:
+    async def sync(self, network: IngressNetwork | None, ports: Forwards, **_: bool) -> int:
         self.published = ports
         return 0
 
@@ -177,3 +177,13 @@ async def test_the_kernel_keeps_its_ports_for_a_successor_unless_the_node_leaves
     assert reservation.method_calls == (
         [call.replace(()), call.check(verify=False)] if is_leaving else [call.close()]
     )
+
+
+@pytest.mark.parametrize(("address", "is_used"), [("10.0.1.7/24", True), ("10.255.0.7/16", False)])
+def test_an_address_from_a_removed_ingress_network_is_not_used(address: str, is_used: bool) -> None:
+    network = make_network()
+    network.spec.ingress = True
+    nodes = {"here": pb.NodeAddress(node_id="here", ingress_address=address)}
+    table = EndpointTable([pb.ServiceEndpoints(ports=[ASKS])], {network.id: network}, nodes)
+
+    assert bool(module.own_attachment(table, "here")) == bool(return_addresses(table)) == is_used

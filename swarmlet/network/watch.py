@@ -1,0 +1,197 @@
+"""Finds the network namespaces in which something has changed, so that only those are checked for repairs.
+
+    links, addresses, routes, rules, neighbours, FDB    netlink events; a lost one counts as a change
+    nftables, and iptables on top of it                 the generation, which counts all transactions
+    iptables-legacy, IPVS, ipsets, sysctls              have no events, so their raw listings are compared
+
+A watch does not know who made a change: most events name no sender, and ignoring those during our own writes
+would hide another program's. So a namespace that this process has written to is checked once. That check
+writes nothing, and causes no other.
+
+Messages are packed without pyroute2, which would take ten times as long for each idle namespace.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import socket
+import struct
+import threading
+import zlib
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from time import monotonic
+
+from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_DUMP, NLM_F_REQUEST, rtnl
+
+from swarmlet.api.errors import SwarmletError
+from swarmlet.network.netfilter.libnftables import FD_SETSIZE, GET_GENERATION
+from swarmlet.network.netfilter.rulestate import legacy_tables
+from swarmlet.network.netlink import ipset, ipvs, namespaces
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest
+from swarmlet.network.threads import in_thread
+from swarmlet.util.kernel_files import read_kernel_file
+
+FULL_CHECK_SECONDS = 300.0
+"""Every namespace counts as changed once in this time, as a safety net. Each has its own moment."""
+
+_RTNLGRP_IPV4_NETCONF, _RTNLGRP_IPV6_RULE = 24, 19
+_GROUPS = (
+    rtnl.RTMGRP_LINK
+    | rtnl.RTMGRP_NEIGH
+    | rtnl.RTMGRP_IPV4_IFADDR
+    | rtnl.RTMGRP_IPV4_ROUTE
+    | rtnl.RTMGRP_IPV4_RULE
+    | rtnl.RTMGRP_IPV6_IFADDR
+    | rtnl.RTMGRP_IPV6_ROUTE
+    | 1 << _RTNLGRP_IPV6_RULE - 1
+    # Forwarding and rp_filter.
+    | 1 << _RTNLGRP_IPV4_NETCONF - 1
+)
+_HEADER = struct.Struct("=IHHII")
+"""`struct nlmsghdr`."""
+_GENERATION = NetlinkRequest(GET_GENERATION, 0, bytes(4), "reading nftables' generation")
+_GENERATION_END = 28
+"""The rest of the reply names the thread that has asked."""
+_DATAGRAM_BYTES_MAX = 1 << 15
+_EVENTS_MAX = 1000
+"""More than a socket's buffer holds. A container that keeps causing events must not hold up the others."""
+_CONNECTION_COUNTS = re.compile(rb" \d+ +\d+ *\n")
+
+
+@dataclass(frozen=True)
+class Scope:
+    """What is watched in a namespace, besides its netlink events."""
+
+    has_rules: bool = True
+    """False for an overlay. It has no firewall, and all of its neighbours matter."""
+    has_ipvs: bool = False
+    ipset: str = ""
+    settings: Sequence[str] = ()
+    """The paths of sysctls."""
+    extra: Callable[[], object] = tuple
+    """Reads another value in the namespace."""
+
+
+class NamespaceWatch:
+    """For the namespace that `path` holds. From its first poll until `close`, it keeps that alive."""
+
+    def __init__(self, path: Path, scope: Scope) -> None:
+        self._path = path
+        self._scope = scope
+        self._settings = (*scope.settings, *(ipvs.SETTING_PATHS if scope.has_ipvs else ()))
+        self._list_set = ipset.list_request(scope.ipset) if scope.ipset else None
+        self._phase = zlib.crc32(bytes(path)) / 2**32
+        self._lock = threading.Lock()
+        self._sockets: list[socket.socket] = []
+        self._inode = 0
+        self._digest: int | None = None
+        self._is_invalid = False
+        self._is_closed = False
+
+    def invalidate(self) -> None:
+        """Makes the next poll report a change. After a repair, the same damage would look like none."""
+        self._is_invalid = True
+
+    def close(self) -> None:
+        """Closes the sockets. Any thread; idempotent."""
+        with self._lock:
+            self._is_closed = True
+            self._close_sockets()
+
+    def poll(self) -> bool:
+        """Whether anything may have changed since the last call. Leaves the thread in the namespace."""
+        with self._lock:
+            if self._is_closed:
+                return False
+            before, self._digest = self._digest, None
+            was_invalid, self._is_invalid = self._is_invalid, False
+            try:
+                self._enter()
+                has_events = self._drain_events()
+                self._digest = hash(tuple(self._listings()))
+            except (SwarmletError, OSError):
+                # Such as ENOBUFS for lost events. If the cause lasts, the namespace is checked at every poll.
+                self._close_sockets()
+                return True
+            return was_invalid or has_events or self._digest != before
+
+    def _enter(self) -> None:
+        namespaces.enter(self._path)
+        inode = self._path.stat().st_ino
+        if inode != self._inode:
+            self._close_sockets()
+            self._sockets.append(_netlink_socket(socket.NETLINK_ROUTE))
+            self._sockets[0].bind((0, _GROUPS))
+            if self._scope.has_rules:
+                self._sockets.append(_netlink_socket(NETLINK_NETFILTER))
+            self._inode = inode
+
+    def _close_sockets(self) -> None:
+        self._inode = 0
+        while self._sockets:
+            self._sockets.pop().close()
+
+    def _drain_events(self) -> bool:
+        """Reads the queued events, and returns whether one of them matters."""
+        matters = False
+        for _ in range(_EVENTS_MAX):
+            try:
+                _, kind, _, _, sender = _HEADER.unpack(self._sockets[0].recv(_HEADER.size))
+            except BlockingIOError:
+                return matters
+            is_learned = kind in (rtnl.RTM_NEWNEIGH, rtnl.RTM_DELNEIGH) and not sender
+            matters |= not (is_learned and self._scope.has_rules)
+        return True
+
+    def _listings(self) -> Iterable[object]:
+        yield self._inode, int(monotonic() / FULL_CHECK_SECONDS + self._phase)
+        yield self._scope.extra()
+        for setting in self._settings:
+            with suppress(FileNotFoundError):
+                yield read_kernel_file(setting)
+        if self._scope.has_rules:
+            yield self._query(_GENERATION)[:_GENERATION_END]
+            yield legacy_tables()
+        if self._list_set is not None:
+            yield self._query(self._list_set)
+        if self._scope.has_ipvs:
+            yield _CONNECTION_COUNTS.sub(b"\n", read_kernel_file(ipvs.LISTING))
+
+    def _query(self, request: NetlinkRequest) -> bytes:
+        """Returns netfilter's undecoded reply, which may be an error."""
+        kernel, size = self._sockets[1], _HEADER.size + len(request.payload)
+        kernel.send(_HEADER.pack(size, request.kind, NLM_F_REQUEST | request.flags, 0, 0) + request.payload)
+        parts = [kernel.recv(_DATAGRAM_BYTES_MAX)]
+        with suppress(BlockingIOError):
+            while request.flags & NLM_F_DUMP:
+                parts.append(kernel.recv(_DATAGRAM_BYTES_MAX))
+        return b"".join(parts)
+
+
+async def poll_watches(watches: Collection[NamespaceWatch]) -> set[NamespaceWatch]:
+    """Returns the watches whose namespaces may have changed. One thread visits them all."""
+
+    def poll() -> set[NamespaceWatch]:
+        try:
+            return {watch for watch in watches if watch.poll()}
+        finally:
+            namespaces.leave()
+
+    return await in_thread(poll)
+
+
+def _netlink_socket(protocol: int) -> socket.socket:
+    """Returns a non-blocking socket, if possible with a high number: libnftables needs the low ones."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as low:
+        try:
+            number = fcntl.fcntl(low, fcntl.F_DUPFD_CLOEXEC, FD_SETSIZE)
+        except OSError:
+            number = os.dup(low.fileno())
+    made = socket.socket(fileno=number)
+    made.setblocking(False)
+    return made

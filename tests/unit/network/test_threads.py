@@ -1,0 +1,19 @@
+"""The data plane's threads."""
+
+import threading
+
+from swarmlet.network import threads
+
+
+def test_no_call_waits_for_another_and_idle_threads_end(monkeypatch):
+    monkeypatch.setattr(threads, "IDLE_SECONDS", 0.001)
+    pool, together = threads.CachedThreadPool(), threading.Barrier(40)
+
+    def meet():
+        together.wait(20)
+        return threading.current_thread()
+
+    for future in [pool.submit(meet) for _ in range(40)]:
+        future.result().join(20)
+        assert not future.result().is_alive()
+    assert isinstance(pool.submit(int, "x").exception(20), ValueError)
