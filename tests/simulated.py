@@ -234,6 +234,7 @@ class SimulatedController:
     def __init__(self, runtime: SimulatedRuntime, task: pb.Task) -> None:
         self._runtime = runtime
         self._spec = task
+        self.start_permit = TaskResources().start_permit
 
     async def prepare(self) -> None:
         if self._runtime.task(self._spec.id) is not None:
@@ -253,7 +254,8 @@ class SimulatedController:
         task = self._existing()
         if task.exit_code is None:
             seconds = task.behaviour.start_seconds
-            await asyncio.sleep(self._runtime.start_seconds if seconds is None else seconds)
+            async with self.start_permit():
+                await asyncio.sleep(self._runtime.start_seconds if seconds is None else seconds)
             task = self._existing()
         if task.behaviour.fail_start:
             raise TaskFailed(task.behaviour.fail_start)

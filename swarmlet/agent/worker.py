@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -18,11 +19,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.router.routers import Routers
+from swarmlet.agent.start_queue import StartQueue, StartRank
 from swarmlet.agent.task_store import TaskStore
 from swarmlet.agent.taskmachine import TaskMachine, retry_until_done
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.api.taskstate import is_terminal
+from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.rules.port_targets import with_ipv6_addresses
 from swarmlet.rules.volumes import written_names
@@ -54,6 +56,8 @@ class Worker:
         self._description = pb.NodeDescription()
         self._tasks: dict[str, TaskMachine] = {}
         self._task_added = asyncio.Event()
+        self._starts = StartQueue()
+        self._arrivals = itertools.count()
         self.has_had_session = asyncio.Event()
         """Set by the agent when its first session begins. No task is started until then."""
         self.has_older_leader = asyncio.Event()
@@ -86,6 +90,7 @@ class Worker:
         with the managers. Raises what the runtime raises.
         """
         self._description = description
+        self._starts = StartQueue(description.resources.nano_cpus // 10**9)
         self._leftovers = set(await self._runtime.leftovers())
         for task in self._journal.load():
             if task.status.state >= pb.TASK_STATE_STARTING:
@@ -312,7 +317,7 @@ class Worker:
         self._journal.put(task)
 
     def _resources(self, task: pb.Task) -> TaskResources:
-        """Returns the secrets, configs and node details that the runtime needs for the task."""
+        """Returns the secrets, configs, node details and start permits for the task's controller."""
         container = task.spec.container_spec
         secret_ids = {reference.secret_id for reference in container.secrets}
         config_ids = {reference.config_id for reference in container.configs}
@@ -321,7 +326,32 @@ class Worker:
             configs={object_id: self._configs[object_id] for object_id in config_ids & self._configs.keys()},
             node_hostname=self._description.hostname,
             node_platform=self._description.platform,
+            start_permit=functools.partial(self._starts.permit, self._start_rank(task)),
         )
+
+    def _start_rank(self, task: pb.Task) -> Callable[[], StartRank]:
+        """Returns a function that gives a new task's present rank in the start queue.
+
+        Replicas on other nodes are known only if the service has an overlay network or a published port.
+        """
+        arrival = next(self._arrivals)
+        has_local_replica = any(
+            other.task.service_id == task.service_id
+            and other.task.slot != task.slot
+            and is_to_run(other.desired)
+            and not other.has_ended
+            for other in self._tasks.values()
+        )
+        return lambda: StartRank(
+            is_additional=has_local_replica or self._is_served(task.service_id),
+            is_held=self._tasks[task.id].desired < pb.TASK_STATE_RUNNING,
+            arrival=arrival,
+        )
+
+    def _is_served(self, service_id: str) -> bool:
+        """Whether the endpoint table has a task of the service that gets new connections."""
+        entry = self._services.get(service_id)
+        return entry is not None and any(task.state == pb.ENDPOINT_STATE_ACTIVE for task in entry.endpoints)
 
     # ---- tasks of an earlier daemon that are no longer assigned
 

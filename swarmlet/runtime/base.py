@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -64,6 +64,8 @@ class TaskResources:
     configs: Mapping[str, pb.Config] = field(default_factory=dict)
     node_hostname: str = ""
     node_platform: pb.Platform = field(default_factory=pb.Platform)
+    start_permit: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
+    """To be held while an engine creates or starts something for the task: see `agent.start_queue`."""
 
     def template_context(self, task: pb.Task, address: str | None = None) -> Fields:
         """The values for the templates of `task` on this node."""

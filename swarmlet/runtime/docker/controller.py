@@ -144,14 +144,26 @@ class DockerController(Controller):
                     self._runtime.networks.use(self._task)
                     return
         with _engine_errors(TaskRejected):
-            endpoints = await self._runtime.networks.endpoints(self._task)
+            async with self._start_permit():
+                endpoints = await self._runtime.networks.endpoints(self._task)
             if container is None:
                 with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
                     container = await self._create(endpoints)
                 container.update_from(await self._runtime.engine.inspect(container.id))
                 self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
             if len(endpoints) > 1:
-                await self._act(self._runtime.networks.connect(container.id, endpoints))
+                async with self._start_permit():
+                    await self._act(self._runtime.networks.connect(container.id, endpoints))
+
+    @contextlib.asynccontextmanager
+    async def _start_permit(self) -> AsyncIterator[None]:
+        """Waits in the node's start queue. Raises TaskFailed if the task is stopped meanwhile."""
+        async with contextlib.AsyncExitStack() as held:
+            with self._waiting_for("other tasks of its node to start"):
+                await held.enter_async_context(self._resources.start_permit())
+            if self._stopping.is_set():
+                raise TaskFailed("task: stopped before it was started")
+            yield
 
     async def start(self) -> None:
         with self._waiting_for("the Docker Engine to start its container"):
@@ -186,10 +198,11 @@ class DockerController(Controller):
         if not container.is_running and not container.ended.is_set():
             with _engine_errors(TaskFailed):
                 await self._until_only_writer()
-                await reject_superseded(self._runtime.engine, volume_names(self._task))
-                with self._waiting_for("its project's files to be copied"):
-                    await self._runtime.folders.start(self._task, container.inspected)
-            async with naming_programs(self._task):
+            async with self._start_permit(), naming_programs(self._task):
+                with _engine_errors(TaskFailed):
+                    await reject_superseded(self._runtime.engine, volume_names(self._task))
+                    with self._waiting_for("its project's files to be copied"):
+                        await self._runtime.folders.start(self._task, container.inspected)
                 with _engine_errors(TaskFailed, "starting container failed: "):
                     await self._act(self._started(container))
         elif container.is_running:
@@ -380,7 +393,7 @@ class DockerController(Controller):
         if container is None or not container.is_running:
             return None
         with _engine_errors(TaskFailed):
-            return await docker_usage.container_usage(self._runtime.engine, container.id)
+            return await docker_usage.container_usage(self._runtime.engine, container.id, container.inspected)
 
     async def _raise_for_end(self) -> None:
         container = await self._known()
@@ -444,13 +457,15 @@ class DockerController(Controller):
         with self._waiting_for(awaited):
             await self._runtime.cleanup.provide(self._task, config["Image"], pull)
         try:
-            return await self._act(self._created(config))
+            async with self._start_permit():
+                return await self._act(self._created(config))
         except EngineRefused as error:
             if not lacks_image(error):
                 raise
         with self._waiting_for(awaited):
             await images.replace(config["Image"], pull_auth, self._progress)
-        return await self._act(self._created(config))
+        async with self._start_permit():
+            return await self._act(self._created(config))
 
     async def _created(self, config: Json) -> Container:
         name = container_name(self._task)

@@ -255,7 +255,9 @@ class EngineNetworks:
         connected = (inspected.get("NetworkSettings") or {}).get("Networks") or {}
         for endpoint in endpoints:
             if endpoint.network not in connected:
-                await self._engine.call(connect_container, container, endpoint.network, endpoint.settings)
+                await self._engine.call_long(
+                    connect_container, container, endpoint.network, endpoint.settings
+                )
 
     async def host_address(self, container: str) -> str:
         """The address at which this host reaches a container that is only on overlays, or ""."""
@@ -330,12 +332,12 @@ class EngineNetworks:
         labels = {**network.spec.labels, NETWORK_LABEL: network.id, OWNER_LABEL: self._owner}
         config = _config(self.offered.get(network.id, network), with_ipam=self._uses_ipam(network))
         try:
-            await self._engine.call(APIClient.create_network, name, labels=labels, **config)
+            await self._engine.call_long(APIClient.create_network, name, labels=labels, **config)
         except EngineRefused as error:
             if "overlaps" not in str(error):
                 raise
             await self._free_subnet(network, error)
-            await self._engine.call(APIClient.create_network, name, labels=labels, **config)
+            await self._engine.call_long(APIClient.create_network, name, labels=labels, **config)
         _log.info("network made", network=name)
         if network.id in self.offered:
             self.offer_changed()

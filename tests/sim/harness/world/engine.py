@@ -177,7 +177,9 @@ class Engine(SimulatedRuntime):
     def controller(
         self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
     ) -> SimulatedController:
-        return _Controller(self, task)
+        controller = _Controller(self, task)
+        controller.start_permit = resources.start_permit
+        return controller
 
     # ---- tasks
 

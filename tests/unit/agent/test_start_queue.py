@@ -1,0 +1,70 @@
+"""How many tasks of a node hold a start permit at once, and which gets the next."""
+
+import asyncio
+
+import pytest
+
+from swarmlet.agent.start_queue import StartQueue, StartRank
+from tests.unit.agent.exact_time import in_exact_time
+
+
+def ranks(count):
+    return [StartRank(is_additional=False, is_held=False, arrival=number) for number in range(count)]
+
+
+def start_all(queue, ranked, seconds=1):
+    """Returns an asyncio task for each rank, whose result is the seconds that it waited for its permit."""
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+
+    async def start(index):
+        async with queue.permit(lambda: ranked[index]):
+            return await asyncio.sleep(seconds, loop.time() - began)
+
+    return [asyncio.create_task(start(index)) for index in range(len(ranked))]
+
+
+@pytest.mark.parametrize(("processors", "permits"), [(1, 4), (8, 8), (64, 12)])
+@in_exact_time
+async def test_the_number_of_permits_follows_the_processors(processors, permits):
+    waits = await asyncio.gather(*start_all(StartQueue(processors), ranks(permits + 1)))
+
+    assert waits == [0] * permits + [1]
+
+
+@in_exact_time
+async def test_additional_replicas_come_last_and_held_tasks_before_them():
+    ranked = [
+        rank._replace(is_additional=rank.arrival < 4, is_held=4 <= rank.arrival < 8) for rank in ranks(12)
+    ]
+
+    assert await asyncio.gather(*start_all(StartQueue(), ranked)) == [2] * 4 + [1] * 4 + [0] * 4
+
+
+@in_exact_time
+async def test_a_waiting_task_moves_up_when_its_service_loses_its_last_replica():
+    ranked = [rank._replace(is_additional=True) for rank in ranks(12)]
+    starts = start_all(StartQueue(), ranked)
+    await asyncio.sleep(0.5)
+
+    ranked[-1] = ranked[-1]._replace(is_additional=False)
+
+    assert (await asyncio.gather(*starts))[-1] == 1
+
+
+@in_exact_time
+async def test_a_slow_step_loses_its_permit_and_does_not_return_it_twice():
+    waits = await asyncio.gather(*start_all(StartQueue(), ranks(9), seconds=6))
+
+    assert waits == [0] * 4 + [5] * 4 + [10]
+
+
+@in_exact_time
+async def test_cancelled_holders_and_waiters_keep_no_permit():
+    starts = start_all(StartQueue(), ranks(12))
+    await asyncio.sleep(0.5)
+
+    for start in starts[:8]:
+        start.cancel()
+
+    assert await asyncio.gather(*starts[8:]) == [0.5] * 4
