@@ -19,9 +19,9 @@ def test_a_constraint_decides_the_node(calm: Commands) -> None:
 
 def test_a_drained_node_loses_its_tasks_and_gets_some_again_when_it_is_back(calm: Commands) -> None:
     calm.create("even", replicas=3)
-    calm.swarmlet("node", "update", "--availability", "drain", "manager2")
+    calm.swarmlet("node", "update", "--availability", "drain", "--detach=false", "manager2")
     try:
-        calm.until(lambda: sorted(_per_node(calm, "even").values()) == [1, 2], "all three elsewhere")
+        assert sorted(_per_node(calm, "even").values()) == [1, 2]
         assert "manager2" not in _per_node(calm, "even")
         calm.swarmlet("swarm", "update", "--rebalance", "on")
         before = {task["ID"] for task in calm.tasks("even")}

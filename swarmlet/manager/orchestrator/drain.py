@@ -15,6 +15,8 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_occupying, is_ready, is_running
 from swarmlet.manager.orchestrator.dependencies import all_needed_by
@@ -110,6 +112,8 @@ class _NodeDrain:
         self._node = node
         self._plan = plan
         self._now = now
+        self._stamp = Timestamp()
+        self._stamp.FromDatetime(now)
         self._stopping = stopping
         self._clock = ClockSteps(view)
         self._needs: dict[str, set[str]] = {}
@@ -120,7 +124,7 @@ class _NodeDrain:
         moves: dict[SlotKey, _Move] = {}
         for task in sorted(tasks, key=age_order):
             if is_shutting_down(self._node) and is_running(task) and not task.drain.HasField("shutdown_at"):
-                self._mark(task, pb.TaskDrain(shutdown_at=self._now))
+                self._mark(task, pb.TaskDrain(shutdown_at=self._stamp))
             if task.service_id not in self._needs:
                 service = self._view.services.get(task.service_id) or pb.Service()
                 self._needs[task.service_id] = {other.id for other in all_needed_by(self._view, service)}
@@ -136,7 +140,7 @@ class _NodeDrain:
         has_others = any(is_occupying(task) for task in tasks if task.slot or task.HasField("job_iteration"))
         for task in waiting:
             if not task.slot and (not has_others or self._is_urgent(task)):
-                self._mark(task, pb.TaskDrain(turn_at=self._now))
+                self._mark(task, pb.TaskDrain(turn_at=self._stamp))
 
     def _allow_stops(self, moves: list[_Move], limit: int) -> Iterator[None]:
         """Lets tasks stop whose successors are prepared, and wait for that."""
@@ -164,7 +168,7 @@ class _NodeDrain:
         ):
             if self._is_urgent(task, PREPARE_MARGIN) or (places > 0 and task.service_id not in needed):
                 places -= 1
-                self._mark(task, pb.TaskDrain(turn_at=self._now))
+                self._mark(task, pb.TaskDrain(turn_at=self._stamp))
             needed |= self._needs[task.service_id]
 
     def _is_busy(self, move: _Move) -> bool:

@@ -44,7 +44,7 @@ def test_a_drain_does_not_wait_for_the_next_run_of_a_nightly_command(monkeypatch
     client = Mock(find=lambda *_: [an_ended_task(service, 1, DONE, 0), next_run])
     reasons = []
     monkeypatch.setattr(remove.DrainProgress, "why_not_empty", lambda *_: "")
-    monkeypatch.setattr(remove, "wait_until", lambda why_not, _: reasons.append(why_not()))
+    monkeypatch.setattr(remove, "wait_until", lambda why_not, *_: reasons.append(why_not()))
 
     remove._drain(client, a_node(), Mock(force=True))
 
