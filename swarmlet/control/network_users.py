@@ -7,9 +7,10 @@ from contextlib import suppress
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.api.taskstate import is_to_run, needs_no_service
+from swarmlet.api.taskstate import is_to_run
 from swarmlet.api.wire import TASKS_STOPPING, TASKS_STOPPING_SECONDS
 from swarmlet.control.references import find_named
+from swarmlet.store.in_use import describe_other_user, describe_rollback, describe_task, name_of
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 
@@ -21,24 +22,30 @@ class TasksStopping(FailedPrecondition):
 
 
 def check_unused(view: Tables, network: pb.Network) -> None:
-    """Raises FailedPrecondition while a service, a task or a container needs the network."""
+    """Raises FailedPrecondition while a service, its rollback, a task or a container needs the network."""
     name = network.spec.name
     if network.spec.ingress:
         for service in view.services:
-            if networks.needs_ingress(service.spec.endpoint_spec):
+            if _needs_ingress(service.spec):
                 raise FailedPrecondition(
                     f"ingress network cannot be removed because service {service.spec.name} depends on it"
                 )
     users = sorted(service.spec.name for service in view.services.find("network", network.id))
     if users:
         raise FailedPrecondition(f"network {name} is in use by service {users[0]}")
+    if network.spec.ingress:
+        user = describe_rollback(view, view.services, _needs_ingress)
+    else:
+        user = describe_other_user(view, ("network", network.id))
+    if user:
+        raise FailedPrecondition(f"network {name} is in use by {user}")
     tasks = view.tasks.find("network", network.id)
     for task in tasks:
-        if obstacle := _why_it_stays(view, task):
-            raise FailedPrecondition(f"network {name} is in use by task {_name_of(view, task)}{obstacle}")
+        if user := _describe_lasting(view, task):
+            raise FailedPrecondition(f"network {name} is in use by {user}")
     for task in tasks:
         raise TasksStopping(
-            f"network {name} is in use by task {_name_of(view, task)}, which is still stopping"
+            f"network {name} is in use by task {name_of(view, task)}, which is still stopping"
         )
     for node in view.nodes.find("guest_network", network.id):
         standalone = next(g for g in node.description.guests if g.network_id == network.id)
@@ -64,19 +71,16 @@ def _awaits_tasks(view: Tables, reference: str) -> bool:
     return False
 
 
-def _why_it_stays(view: Tables, task: pb.Task) -> str:
-    """Ends the sentence about a task that waiting does not remove from the network; else empty."""
+def _describe_lasting(view: Tables, task: pb.Task) -> str:
+    """Names a task that waiting does not remove from the network, and the remedy; else empty."""
     node = view.nodes.get(task.node_id)
     if node is not None and node.status.state == pb.NODE_STATE_DOWN:
-        hostname = node.description.hostname
-        return f', which is down: bring that node back, or remove it with "swarmlet node rm {hostname}"'
-    has_service = view.services.get(task.service_id) is not None or needs_no_service(task.service_id)
-    if has_service and is_to_run(task.desired_state):
-        return ", which still runs" if task.one_off else f': see "swarmlet service ps {task.service_name}"'
-    return ""
+        return (
+            f"task {name_of(view, task)}, which is down: bring that node back, "
+            f'or remove it with "swarmlet node rm {node.description.hostname}"'
+        )
+    return describe_task(view, task) if is_to_run(task.desired_state) else ""
 
 
-def _name_of(view: Tables, task: pb.Task) -> str:
-    # The name of a global service's task has the id of its node.
-    name = task.name if task.slot or task.one_off or not task.service_name else task.service_name
-    return f"{name} on {view.hostname(task.node_id)}" if task.node_id else name
+def _needs_ingress(spec: pb.ServiceSpec) -> bool:
+    return networks.needs_ingress(spec.endpoint_spec)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from aiohttp import web
@@ -20,6 +21,9 @@ class Node(frontend.Node, Protocol):
 
     def known_networks(self) -> Mapping[str, pb.Network]:
         """The swarm's networks that the managers have sent to this node, by id."""
+
+    def protect_images(self, *, with_tagged: bool) -> AbstractAsyncContextManager[None]:
+        """Keeps the images that services need from a prune, until the end of the block."""
 
     async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse: ...
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse: ...

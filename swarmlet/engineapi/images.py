@@ -1,4 +1,4 @@
-"""Images that clients name: their credentials, and what a registry has under a name now."""
+"""Images that clients name: their credentials, what a registry has under a name now, and prunes."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from aiohttp import web
 
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.engineapi.daemon_interface import node_of
+from swarmlet.engineapi.engine import engine_of
+from swarmlet.engineapi.params import filters_of, is_true
+from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import json_response, refusal
 from swarmlet.engineapi.versions import version_of
 from swarmlet.registry import credentials
@@ -57,4 +60,12 @@ async def inspect(request: web.Request) -> web.Response:
     )
 
 
-ROUTES = (("GET", "/distribution/{name:.+}/json", inspect),)
+async def prune(request: web.Request) -> web.StreamResponse:
+    """Lets the engine prune its images, except those that services need."""
+    engine = engine_of(request, "images")
+    dangling = (value for each in filters_of(request) if each.key == "dangling" for value in each.values)
+    async with node_of(request).protect_images(with_tagged=not all(map(is_true, dangling))):
+        return await pass_on(request, engine)
+
+
+ROUTES = (("GET", "/distribution/{name:.+}/json", inspect), ("POST", "/images/prune", prune))

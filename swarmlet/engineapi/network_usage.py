@@ -9,17 +9,19 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.control.interface import ControlInterface
+from swarmlet.rules.in_use import rollback_specs
 
 REPORT_TIMEOUT_SECONDS: Final = 10.0
 """How long a removal waits until the managers know which containers have left the network."""
 
 
 async def networks_in_use(control: ControlInterface) -> set[str]:
-    """The ids of networks that a service, a task or another container uses."""
+    """The ids of networks that a service, its rollback, a task or another container uses."""
     services = (await control.list_services(pb.ListServicesRequest())).services
     tasks = (await control.list_tasks(pb.ListTasksRequest())).tasks
     nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
     specs = [*(service.spec.task_template for service in services), *(task.spec for task in tasks)]
+    specs += (spec.task_template for service in services for spec in rollback_specs(service))
     used = {attachment.target for spec in specs for attachment in spec.networks}
     return used | {standalone.network_id for node in nodes for standalone in node.description.guests}
 

@@ -22,6 +22,7 @@ from swarmlet.api.taskstate import is_desired
 from swarmlet.control.base import cooperatively
 from swarmlet.control.operations.pushed_images import ImageTransfers, candidates_for, holders_of
 from swarmlet.rules.disks import thresholds, used_percent
+from swarmlet.store.in_use import is_referenced
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange
@@ -147,8 +148,8 @@ class ImageReplicator:
 
     def _is_needed(self, name: str) -> bool:
         view = self._store.view
-        is_used = view.services.count("pushed_image", name) or view.tasks.count("pushed_image", name)
-        return bool(is_used) or view.history.refers_to(name) or name in self._transfers.pushing
+        is_used = is_referenced(view, ("pushed_image", name)) or view.tasks.count("pushed_image", name)
+        return bool(is_used) or name in self._transfers.pushing
 
     async def _remove(self, name: str, node_id: str) -> None:
         try:
@@ -179,7 +180,8 @@ def _is_relevant(change: ObjectChange) -> bool:
 
 
 def _is_preparing(task: pb.Task) -> bool:
-    return bool(task.node_id) and task.status.state <= pb.TASK_STATE_PREPARING and is_desired(task)
+    """Whether the task may yet create a container. A prepared one does so again after a prune."""
+    return bool(task.node_id) and task.status.state <= pb.TASK_STATE_STARTING and is_desired(task)
 
 
 def _awaited(view: Tables) -> Iterator[_Copy]:

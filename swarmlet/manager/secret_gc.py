@@ -1,7 +1,7 @@
 """Garbage collection of earlier versions of secrets and configs that no service can return to.
 
-`control.resources.secrets_configs` creates these versions. One is kept while a service's spec, its previous
-spec or a revision in its history refers to it. Keys: ("secret" or "config", id), and "all".
+`control.resources.secrets_configs` creates these versions. One is kept while it is in use, or a service's
+earlier revision refers to it. Keys: ("secret" or "config", id), and "all".
 """
 
 from __future__ import annotations
@@ -11,8 +11,11 @@ from datetime import datetime
 from typing import Any
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.in_use import Reference, references, stored_references
 from swarmlet.store.history import REVISIONS_SHOWN
+from swarmlet.store.in_use import is_referenced
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, kind_of
 from swarmlet.store.watch import ObjectChange
@@ -28,6 +31,8 @@ class SecretGarbageCollector:
                 return ["all"]
             case pb.Service():
                 return _references(change.old) - _references(change.new)
+            case pb.Task() as task if change.new is None or not is_desired(task):
+                return _references(change.old)
             case pb.Secret() | pb.Config() as found if change.new is not None and found.replaced_by:
                 return [(kind_of(found), found.id)]
         return []
@@ -68,19 +73,18 @@ def _forget(tx: Transaction, word: str, object_id: str) -> None:
 def _unused(view: Tables, word: str, object_id: str) -> Any:
     """The object, if it is an earlier version that no service uses or can go back to."""
     found = view.table_of_kind(word).get(object_id)
-    if found is None or not found.replaced_by or view.history.refers_to(object_id):
-        return None
-    users = view.services.count(word, object_id) + view.services.count(f"previous_{word}", object_id)
-    return None if users else found
+    return (
+        found
+        if found is not None and found.replaced_by and not is_referenced(view, (word, object_id))
+        else None
+    )
 
 
-def _references(service: object) -> set[Key]:
-    """What the service uses now, and what it would use again after a rollback."""
-    if not isinstance(service, pb.Service):
-        return set()
-    found: set[Key] = set()
-    for spec in (service.spec, service.previous_spec, service.last_good.spec):
-        container = spec.task_template.container_spec
-        found.update(("secret", secret.secret_id) for secret in container.secrets)
-        found.update(("config", config.config_id) for config in container.configs)
-    return found
+def _references(user: object) -> set[Key]:
+    """Returns the secrets and configs that a service or a task keeps."""
+    found: Iterable[Reference] = ()
+    if isinstance(user, pb.Service):
+        found = stored_references(user)
+    elif isinstance(user, pb.Task) and is_desired(user):
+        found = references(user.spec)
+    return {reference for reference in found if reference[0] in ("secret", "config")}

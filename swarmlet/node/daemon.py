@@ -9,6 +9,7 @@ import os
 import random
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -213,6 +214,10 @@ class Daemon:
     def engine_url(self) -> str:
         """The address of the engine that runs, or would run, this node's tasks; empty if there is none."""
         return engine_in_use(self._config, self._state)
+
+    def protect_images(self, *, with_tagged: bool) -> AbstractAsyncContextManager[None]:
+        cleanup = self.swarm.image_cleanup if self.swarm is not None else None
+        return nullcontext() if cleanup is None else cleanup.protected(with_tagged=with_tagged)
 
     def known_networks(self) -> dict[str, pb.Network]:
         """The swarm's networks that the managers have sent to this node, by id."""

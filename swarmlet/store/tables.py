@@ -15,9 +15,10 @@ from google.protobuf.message import Message
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
-from swarmlet.api.taskstate import is_starting, is_terminal
+from swarmlet.api.taskstate import is_desired, is_starting, is_terminal
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.budget import budget_group
+from swarmlet.rules.in_use import references, stored_references
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.storage import claimable_names, is_data_path
@@ -253,8 +254,7 @@ class Tables:
                 "network": lambda s: [a.target for a in (*s.spec.task_template.networks, *s.spec.networks)],
                 "secret": lambda s: _secrets_of(s.spec),
                 "config": lambda s: _configs_of(s.spec),
-                "previous_secret": lambda s: {*_secrets_of(s.previous_spec), *_secrets_of(s.last_good.spec)},
-                "previous_config": lambda s: {*_configs_of(s.previous_spec), *_configs_of(s.last_good.spec)},
+                "reference": stored_references,
                 "virtual_ip": lambda s: [(vip.network_id, vip.addr) for vip in s.endpoint.virtual_ips],
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
                 "budget_group": lambda s: [group] if (group := budget_group(s.spec)) else [],
@@ -287,6 +287,7 @@ class Tables:
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
                 "local_volume": claimable_names,
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
+                "reference": lambda t: references(t.spec) if is_desired(t) else [],
                 "may_return": lambda t: [t.service_id] if t.may_return else [],
                 "unhealthy": lambda t: [t.service_id] if t.status.health_error else [],
                 "moving": lambda t: [True] if t.moves_from and is_starting(t) else [],

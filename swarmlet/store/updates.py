@@ -17,7 +17,11 @@ from swarmlet.store.tables import Tables
 def after_event(view: Tables, current: pb.Service, event: updates.Event, now: datetime) -> pb.Service:
     """Returns the service after the event, without the fields that an older leader would not maintain."""
     is_submitted = isinstance(event, updates.SpecSubmitted)
-    if isinstance(event, updates.SpecSubmitted) and event.spec != current.spec and _is_due(view, current):
+    if (
+        isinstance(event, updates.SpecSubmitted)
+        and event.spec != current.spec
+        and is_update_due(view, current)
+    ):
         # The result must not depend on whether the orchestrator has already seen the last change.
         current = updates.transition(current, updates.Started(), now)
     service = updates.transition(current, event, now)
@@ -33,7 +37,7 @@ def after_event(view: Tables, current: pb.Service, event: updates.Event, now: da
     return service
 
 
-def _is_due(view: Tables, service: pb.Service) -> bool:
+def is_update_due(view: Tables, service: pb.Service) -> bool:
     """Whether the orchestrator is about to start an update of the service."""
     is_new = service.update_status.state == pb.UPDATE_STATE_NONE and service.HasField("previous_spec")
     if not is_new or is_job(service.spec.mode):

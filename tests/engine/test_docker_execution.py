@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import docker
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -119,3 +121,31 @@ async def test_pruning_spares_what_a_task_uses_and_volumes_with_names(private_en
     client.remove_volume("named")
     await controller.remove()
     await runtime.close()
+
+
+@pytest.mark.parametrize("is_tagged", [True])
+async def test_pruning_spares_the_image_of_a_rollback(
+    private_engine: PrivateEngine, tmp_path: Path, is_tagged: bool
+) -> None:
+    runtime = DockerRuntime(private_engine.url, owner="pruner", hostname="host1")
+    runtime.cleanup.load(tmp_path / "images.json")
+    client = docker.APIClient(base_url=private_engine.url, version="auto")
+    source = client.create_container(IMAGE, ["true"])
+    needed, unused = (
+        client.commit(
+            source, f"example.invalid/{name}" if is_tagged else None, changes=[f"LABEL release={name}"]
+        )["Id"]
+        for name in ("needed", "unused")
+    )
+    client.remove_container(source)
+    task = make_task("sleep", "60")
+    task.rollback_image = needed
+    controller = await started(runtime, task)
+
+    await runtime.prune(pb.PruneOptions(all_images=is_tagged, labels=["release"]))
+
+    left, holders = client.images(quiet=True), client.containers(all=True, filters={"ancestor": needed})
+    await controller.remove()
+    await runtime.close()
+    client.close()
+    assert needed in left and unused not in left and not holders

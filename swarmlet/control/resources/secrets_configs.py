@@ -33,6 +33,7 @@ from swarmlet.control.validation.secret_config_spec import (
 from swarmlet.rules import updates
 from swarmlet.rules.routes.passwords import read_passwords
 from swarmlet.rules.secret_variables import variable_value
+from swarmlet.store.in_use import describe_other_user
 from swarmlet.store.tables import Table, Tables, kind_of
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
 from swarmlet.store.updates import after_event
@@ -146,7 +147,7 @@ class Payloads(ControlBase):
     async def _remove_payload(self, table: Table[P], reference: str, operation_id: str) -> int:
         """Removes a secret or config with all its versions, and returns the commit index.
 
-        Refused while services refer to any version.
+        Refused while any version is in use.
         """
 
         def remove(transaction: Transaction) -> None:
@@ -157,7 +158,6 @@ class Payloads(ControlBase):
             versions = table.find("name", name)
             version_ids = {version.id for version in versions}
             users = [service.spec.name for service in _users(transaction.view, table.kind, version_ids)]
-            users += _held_back_users(transaction.view, table.kind, versions) - set(users)
             if table.kind == "secret":
                 routed = transaction.view.services.find("password_secret", name)
                 users += {service.spec.name for service in routed} - set(users)
@@ -167,6 +167,8 @@ class Payloads(ControlBase):
                     f"{', '.join(sorted(users))}"
                 )
             for version in versions:
+                if user := describe_other_user(transaction.view, (table.kind, version.id)):
+                    raise InvalidArgument(f"{table.kind} '{name}' is in use by {user}")
                 transaction.delete(type(version), version.id)
 
         return await self._commit(operation_id, remove)
@@ -273,12 +275,6 @@ def _users(view: Tables, kind: str, object_ids: Iterable[str]) -> list[pb.Servic
     """Returns the services that use any of these objects, whose `kind` is "secret" or "config"."""
     users = {user.id: user for object_id in object_ids for user in view.services.find(kind, object_id)}
     return [users[service_id] for service_id in sorted(users)]
-
-
-def _held_back_users(view: Tables, kind: str, versions: Iterable[pb.Secret | pb.Config]) -> set[str]:
-    """The names of services that still start tasks of their previous spec, which uses one of the versions."""
-    users = (user for version in versions for user in view.services.find(f"previous_{kind}", version.id))
-    return {user.spec.name for user in users if user.gate.HasField("stable")}
 
 
 def _with_latest(service: pb.Service, kind: str, earlier: set[str], latest_id: str) -> pb.ServiceSpec:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -178,7 +179,8 @@ class DockerRuntime(Containers):
         return self.pushed_images.answer(call, inputs)
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
-        return await docker_usage.prune(self.engine, options, self.pushed_images.protected, self.ended)
+        protected = partial(self.cleanup.protected, with_tagged=options.all_images)
+        return await docker_usage.prune(self.engine, options, protected, self.ended)
 
     async def close(self) -> None:
         await self.recovery.close()

@@ -73,11 +73,12 @@ async def test_one_off_tasks_get_no_privileges_that_the_cluster_does_not_allow()
 
 async def test_the_stable_revision_keeps_its_secrets_and_hides_its_credentials():
     secret, web = a_secret("key"), a_service("web")
-    web.previous_spec.task_template.container_spec.secrets.add(secret_id=secret.id, secret_name="key")
+    web.gate.stage = pb.ROLLOUT_STAGE_PRE_START
+    web.gate.stable.spec.container_spec.secrets.add(secret_id=secret.id, secret_name="key")
     web.gate.stable.spec.container_spec.pull_auth = b"password"
     desk = desk_with(secret, web, level=DEPLOYMENTS_LEVEL)
 
-    with pytest.raises(InvalidArgument, match="in use by the following service: web"):
+    with pytest.raises(InvalidArgument, match="in use by service web"):
         await desk.control.remove_secret(pb.RemoveSecretRequest(secret_id="key"))
     shown = await desk.control.get_service(pb.GetServiceRequest(reference="web"))
     assert b"password" not in shown.SerializeToString()

@@ -8,6 +8,7 @@ import json
 import socket
 import threading
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -374,6 +375,22 @@ async def test_no_named_volume_is_pruned_that_the_client_means_to_keep(engine: M
 
     assert pruned == {"VolumesDeleted": ["a" * 64], "SpaceReclaimed": 5}
     assert all_unused == older == {"VolumesDeleted": ["v"]}
+
+
+@pytest.mark.parametrize(("filters", "is_all"), [("{}", False), ('{"dangling":{"false":true}}', True)])
+async def test_the_images_of_services_are_protected_during_a_prune(engine, api, filters, is_all):
+    protections = []
+
+    @asynccontextmanager
+    async def protect_images(*, with_tagged):
+        protections.append(with_tagged)
+        yield
+        protections.clear()
+
+    api.node.protect_images = protect_images
+    engine.answers["POST /images/prune"] = lambda request: request.say(200, protections)
+
+    assert await api.post("/v1.41/images/prune", None, filters=filters) == [is_all]
 
 
 async def test_a_prune_says_why_the_engine_cannot_count_its_volumes(engine: MockEngine, api: Api) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
-from swarmlet.api.features import PUSHED_IMAGES_LEVEL
+from swarmlet.api.features import LAST_GOOD_LEVEL, PUSHED_IMAGES_LEVEL
 from swarmlet.api.pushed_images import pushed_name
 from swarmlet.control.operations import pushed_images
 from swarmlet.control.operations.pushed_images import ImageTransfers, holders_of
@@ -36,7 +36,7 @@ def a_push(version):
 class Swarm:
     """Nodes a to d, and one of another platform. A node with any image has the lowest layer."""
 
-    def __init__(self, level=PUSHED_IMAGES_LEVEL):
+    def __init__(self, level=LAST_GOOD_LEVEL):
         nodes = [an_engine("arm", "aarch64"), *map(an_engine, "abcd")]
         self.desk = make_desk(a_cluster(feature_level=level), *nodes)
         self.store, self.view = self.desk.store, self.desk.store.view
@@ -205,6 +205,16 @@ async def test_a_task_gets_its_image_or_the_reason_why_not(swarm):
     )
 
 
+async def test_a_starting_task_gets_its_image_again_after_a_prune(swarm):
+    await swarm.push(1)
+    task = a_task(a_service(), state=pb.TASK_STATE_STARTING, node_id="d")
+    task.spec.container_spec.image = a_push(1).spec.name
+
+    await swarm.desk.store.update(lambda tx: tx.create(task))
+
+    await swarm.until(lambda: swarm.holders(1) == "abcd")
+
+
 async def test_cleanup_keeps_the_images_of_stored_revisions_and_the_newest_for_a_week(swarm):
     for version in range(13):
         swarm.now += timedelta(minutes=1)
@@ -216,12 +226,13 @@ async def test_cleanup_keeps_the_images_of_stored_revisions_and_the_newest_for_a
         await swarm.desk.control.update_service(request)
 
     swarm.now += timedelta(hours=2)
-    await swarm.until(lambda: not swarm.holders(0) and not swarm.holders(1))
+    await swarm.until(lambda: not swarm.holders(1))
+    assert swarm.holders(0) == "abc", "no update has completed, so the first revision is the last good one"
     assert [swarm.holders(version) for version in range(2, 13)] == ["abc"] * 11
 
     swarm.now += timedelta(days=7)
     await swarm.until(lambda: not swarm.holders(12))
-    assert len(swarm.view.pushed_images) == 10
+    assert len(swarm.view.pushed_images) == 11
 
 
 async def test_a_full_disk_loses_only_copies_that_three_other_nodes_have(swarm):

@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.store.store import Transaction
-from tests.builders import a_config, a_secret, a_service
+from tests.builders import a_config, a_secret, a_service, a_task
 from tests.unit.manager.harness import Cluster
 
 
@@ -70,3 +70,19 @@ def test_an_old_version_goes_with_its_last_user_and_the_newest_stays() -> None:
         cluster.settle()
 
         assert [each.id for each in cluster.view.secrets] == [new.id]
+
+
+def test_an_old_version_stays_until_the_last_task_that_has_it_is_stopped() -> None:
+    old, service = a_secret("key"), a_service()
+    old.replaced_by = "newer"
+    task = a_task(service)
+    task.spec.MergeFrom(spec_with(old).task_template)
+    service.update_status.state = pb.UPDATE_STATE_ROLLBACK_PAUSED
+    with Cluster(old, service, task) as cluster:
+        cluster.settle()
+        assert cluster.view.secrets.get(old.id) is not None
+
+        cluster.update_service(replicas=0)
+        cluster.run(10)
+
+        assert cluster.view.secrets.get(old.id) is None

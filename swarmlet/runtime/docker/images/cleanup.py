@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import structlog
@@ -140,6 +140,35 @@ class ImageCleanup:
             self._wake.set()
         await self._save()
 
+    @asynccontextmanager
+    async def protected(self, *, with_tagged: bool) -> AsyncIterator[None]:
+        """Keeps pushed images and those in use from a prune, which spares only those that have a container.
+
+        `with_tagged` says whether the prune also removes images that have a tag.
+        """
+        needed, _ = await self._in_use(with_ended_tasks=False)
+        needed -= {container["ImageID"] for container in await self._engine.call(APIClient.containers)}
+        async with AsyncExitStack() as containers:
+
+            async def hold(name: str) -> None:
+                config = {"Image": name, "Cmd": ["none"], "HostConfig": {"NetworkMode": "none"}}
+                created = await self._engine.call_long(APIClient.create_container_from_config, config)
+                containers.push_async_callback(
+                    self._engine.call_unless_done, APIClient.remove_container, created["Id"], v=True
+                )
+
+            for image in await self._engine.call_long(APIClient.images):
+                if _tags(image) and not with_tagged:
+                    continue
+                for name in _tags(image) or [image["Id"]]:
+                    if is_pushed(name):
+                        await hold(name)
+                    elif image["Id"] in needed:
+                        # A full disk takes no container, and the prune must work then too.
+                        with suppress(EngineRefused):
+                            await hold(name)
+            yield
+
     def task_ended(self, task_id: str, image_id: str) -> None:
         self._ended.task_ids.add(task_id)
         if self._disk.fault:
@@ -184,6 +213,14 @@ class ImageCleanup:
 
     async def _unneeded(self, *, with_ended_tasks: bool) -> dict[str, list[str]]:
         """The images that may go, least recently used first, each with the ended tasks that hold it."""
+        needed, holders = await self._in_use(with_ended_tasks=with_ended_tasks)
+        return {each: holders.get(each, []) for each in self._records.pulled if each not in needed}
+
+    async def _in_use(self, *, with_ended_tasks: bool) -> tuple[set[str], dict[str, list[str]]]:
+        """Returns the ids of the images that containers, starting tasks, restarts and rollbacks need.
+
+        With `with_ended_tasks`, ended tasks need no image, and are returned by the id of theirs.
+        """
         # Before the containers: a task that stops preparing meanwhile has its container by then.
         preparing = set(self._preparing)
         containers = await self._engine.call(APIClient.containers, all=True)
@@ -199,8 +236,7 @@ class ImageCleanup:
                 holders.setdefault(container["ImageID"], []).append(task_id)
             else:
                 needed.add(container["ImageID"])
-        needed |= self._records.needed_by(service_ids)
-        return {each: holders.get(each, []) for each in self._records.pulled if each not in needed}
+        return needed | self._records.needed_by(service_ids), holders
 
     async def _remove(self, image_id: str, ended_tasks: list[str]) -> None:
         image = await self._engine.find(APIClient.inspect_image, image_id)
@@ -246,4 +282,4 @@ class ImageCleanup:
 
 def _tags(image: Json) -> set[str]:
     """Returns the image's tags, without the digests that containerd's image store lists among them."""
-    return {tag for tag in image.get("RepoTags") or () if "@" not in tag}
+    return {tag for tag in image.get("RepoTags") or () if "@" not in tag and tag != "<none>:<none>"}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, suppress
 from itertools import takewhile
 
 import structlog
@@ -121,18 +121,6 @@ class PushedImages:
             case _:
                 raise FailedPrecondition("the node's version of Swarmlet does not support this")
         yield pb.ImageAnswer(is_done=True)
-
-    @asynccontextmanager
-    async def protected(self) -> AsyncIterator[None]:
-        """Keeps the images from a prune, which spares only those that a container uses."""
-        async with AsyncExitStack() as containers:
-            for name in await self._list():
-                config = {"Image": name, "Cmd": ["none"], "HostConfig": {"NetworkMode": "none"}}
-                created = await self._engine.call_long(APIClient.create_container_from_config, config)
-                containers.push_async_callback(
-                    self._engine.call_unless_done, APIClient.remove_container, created["Id"], v=True
-                )
-            yield
 
     async def _inspect(self, name: str, diff_ids: Sequence[str]) -> pb.ImageFacts:
         if await self._exists(name):

@@ -1,0 +1,96 @@
+"""What a running task or a rollback needs cannot be removed, and the advice of each refusal works."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import asynccontextmanager
+
+from swarmlet.api.taskstate import is_running
+from tests.sim.harness.operators.member_operator import operating
+from tests.sim.harness.story import story
+
+CREATE = "service create --no-resolve-image --name web"
+UPDATE = "service update --no-resolve-image"
+
+
+@asynccontextmanager
+async def swarm(_name, directory, *, kind=""):
+    async with operating(directory, workers=1) as operator:
+        operator.kind = kind
+        (directory / "data").write_text("data")
+        if kind:
+            source = "--driver overlay" if kind == "network" else directory / "data"
+            await succeeds(operator, f"{kind} create old {source}")
+        yield operator
+
+
+async def succeeds(operator, line):
+    result = await operator.run(line)
+    assert result.status == 0, result.stderr
+
+
+async def refusal(operator, line):
+    result = await operator.run(line)
+    assert result.status == 1
+    return result.stderr
+
+
+@story(swarm, {"kind": "secret"}, {"kind": "config"}, {"kind": "network"})
+async def test_what_a_rollback_needs_stays_until_an_update_has_completed(operator):
+    kind = operator.kind
+    await succeeds(operator, f"{CREATE} --{kind} old ok:1")
+    await refusal(operator, f"{UPDATE} --{kind}-rm old --image crash:1 web")
+
+    await succeeds(operator, "network prune --force")
+    said = await refusal(operator, f"{kind} rm old")
+
+    assert "web, which needs it for a rollback until an update has completed" in said
+    await succeeds(operator, "service rollback web")
+    await succeeds(operator, f"{UPDATE} --{kind}-rm old --image ok:2 web")
+    await succeeds(operator, f"{kind} rm old")
+
+
+@story(swarm, {"kind": "secret"})
+async def test_a_cleanup_right_after_a_bad_release_does_not_break_its_rollback(operator):
+    await succeeds(operator, f"{CREATE} --replicas 2 --secret old --update-failure-action rollback ok:1")
+    await succeeds(operator, f"{UPDATE} --detach --secret-rm old --image crash:1 web")
+
+    await refusal(operator, "secret rm old")
+
+    await asyncio.sleep(60)
+    assert [t.spec.container_spec.image for t in operator._view.tasks if is_running(t)] == ["ok:1"] * 2
+
+
+@story(swarm, {"kind": "config"})
+async def test_a_task_that_a_rollback_has_not_reached_keeps_its_config(operator):
+    await succeeds(operator, f"{CREATE} --replicas 2 --rollback-delay 1h ok:1")
+    await succeeds(operator, f"{UPDATE} --config-add old web")
+    await succeeds(operator, "service rollback --detach web")
+
+    assert "in use by task web." in await refusal(operator, "config rm old")
+
+    await succeeds(operator, "service rm web")
+    await succeeds(operator, "config rm old")
+
+
+@story(swarm, {"kind": "secret"})
+async def test_a_service_without_replicas_holds_nothing_back(operator):
+    await succeeds(operator, f"{CREATE} --replicas 0 --secret old ok:1")
+    await succeeds(operator, f"{UPDATE} --secret-rm old web")
+
+    await succeeds(operator, "secret rm old")
+
+
+@story(swarm)
+async def test_ingress_stays_for_a_rollback_and_for_tasks_that_have_lost_their_port(operator):
+    await succeeds(operator, f"{CREATE} --publish 8080:80 ok:1")
+    await refusal(operator, f"{UPDATE} --publish-rm 80 --image crash:1 web")
+    assert "for a rollback" in await refusal(operator, "network rm ingress")
+    await succeeds(operator, "service rollback web")
+    await succeeds(operator, f"{UPDATE} --publish-rm 80 web")
+
+    said = await refusal(operator, "network rm ingress")
+
+    await succeeds(operator, re.search('"swarmlet (.*?)"', said)[1])
+    await succeeds(operator, "network rm ingress")
