@@ -11,12 +11,17 @@ import re
 from collections.abc import Iterator, Sequence
 
 from swarmlet.api import pb
+from swarmlet.api.pushed_images import is_pushed
 
 _SERVERS = re.compile(
     r"postgres|postmaster|pg_ctl|pg_ctlcluster|pg_resetwal|pg_upgrade|patroni|(mysqld|mariadbd)([_-]safe)?|mongod"
     r"|(redis|valkey|keydb|clickhouse|rabbitmq)-server|influxd|etcd|cockroach|couchdb|cassandra|neo4j"
     r"|elasticsearch|opensearch"
 )
+_SERVER_IMAGES = re.compile(
+    r"postgres(ql)?|postgis|pgvector|timescaledb(-ha)?|mysql(-server)?|mariadb|percona(-server)?|mongo(db)?"
+)
+"""Images that run the same servers on the same files, so that one often replaces another."""
 _WRAPPERS = re.compile(r"(ba|da|a)?sh|exec|env|nohup|nice|sudo|tini|dumb-init|.*entrypoint.*|-.*|\w+=.*")
 _USER_SWITCHES = ("gosu", "su-exec", "su", "runuser", "setuidgid", "-u")
 """The word after one of these is a user name, which often equals the name of the server's program."""
@@ -44,6 +49,18 @@ def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, runni
 def starts_server(words: Sequence[str]) -> bool:
     """Whether a command line starts the server of a database."""
     return any(map(_SERVERS.fullmatch, _programs(words)))
+
+
+def is_server_image(image: str) -> bool:
+    """Whether the image's own command is known to start the server of a database."""
+    return _SERVER_IMAGES.fullmatch(posixpath.basename(image_keys(image)[0])) is not None
+
+
+def image_keys(image: str) -> list[str]:
+    """Returns the image's repository; and the hash of a built image, which is named after its service."""
+    folder, _, last = image.partition("@")[0].rpartition("/")
+    name, _, tag = last.partition(":")
+    return [f"{folder}/{name}", *([tag] if is_pushed(image) else [])]
 
 
 def _programs(words: Sequence[str]) -> Iterator[str]:

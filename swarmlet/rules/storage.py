@@ -125,6 +125,12 @@ def claimable_names(task: pb.Task) -> list[str]:
     return [*volume_names(task), *path_names(task)] if has_mounts(task) else []
 
 
+def remote_names(task: pb.Task) -> list[str]:
+    """Returns the names of the task's volumes on file servers."""
+    mounts = task.spec.container_spec.mounts if has_mounts(task) else ()
+    return [name_for(task, Storage.of(mount)) for mount in mounts if mount.source and is_remote(mount)]
+
+
 def is_shared(node: pb.Node, path: str) -> bool:
     """Whether the node reports that it has the path on a file system that other nodes can mount too."""
 

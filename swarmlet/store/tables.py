@@ -21,7 +21,7 @@ from swarmlet.rules.budget import budget_group
 from swarmlet.rules.in_use import references, stored_references
 from swarmlet.rules.project_files import is_folder
 from swarmlet.rules.routes.spec import password_secrets, route_name
-from swarmlet.rules.storage import claimable_names, is_data_path
+from swarmlet.rules.storage import claimable_names, is_data_path, remote_names
 from swarmlet.rules.volumes import has_mounts, is_moving
 from swarmlet.store.history import History
 
@@ -232,6 +232,7 @@ class Tables:
             pb.Node,
             indexes={
                 "hostname": lambda n: [n.description.hostname],
+                "former_hostname": lambda n: n.former_hostnames,
                 "manager": lambda n: [True] if n.HasField("manager_status") else [],
                 "network": lambda n: [n.ingress.network.id] if n.HasField("ingress") else [],
                 "address": _addresses_of_node,
@@ -286,6 +287,7 @@ class Tables:
                 "address": _addresses_of_task,
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
                 "local_volume": claimable_names,
+                "remote_volume": remote_names,
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
                 "reference": lambda t: references(t.spec) if is_desired(t) else [],
                 "may_return": lambda t: [t.service_id] if t.may_return else [],

@@ -7,7 +7,7 @@ from itertools import product
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.pushed_images import is_pushed
+from swarmlet.rules.second_server import image_keys
 from swarmlet.rules.storage import Storage
 from swarmlet.store.tables import Tables
 
@@ -57,7 +57,7 @@ class ProposedChange:
         )
 
     def _may_succeed(self, spec: pb.ServiceSpec, orphan: pb.ServiceSpec) -> bool:
-        if set(_image_keys(spec)).isdisjoint(_image_keys(orphan)):
+        if not _has_same_image(spec, orphan):
             return False
         places = {each.place for each in _written(orphan)}
         # Without mounts, the orphan may still have data in the volumes that its image declares.
@@ -82,8 +82,7 @@ def is_same_program(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     """Whether both run the same command in some version of the same image."""
     first = one.task_template.container_spec
     second = other.task_template.container_spec
-    has_same_image = not set(_image_keys(one)).isdisjoint(_image_keys(other))
-    return has_same_image and first.command == second.command and first.args == second.args
+    return _has_same_image(one, other) and first.command == second.command and first.args == second.args
 
 
 def _written(spec: pb.ServiceSpec) -> list[Storage]:
@@ -97,9 +96,6 @@ def _has_common_mount(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     return any(a.target == b.target or (a.source and a.place == b.place) for a, b in pairs)
 
 
-def _image_keys(spec: pb.ServiceSpec) -> list[str]:
-    """The image's repository; and the hash of a built image, whose repository is named after its service."""
-    image = spec.task_template.container_spec.image
-    folder, _, last = image.partition("@")[0].rpartition("/")
-    name, _, tag = last.partition(":")
-    return [f"{folder}/{name}", *([tag] if is_pushed(image) else [])]
+def _has_same_image(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
+    first, second = (image_keys(spec.task_template.container_spec.image) for spec in (one, other))
+    return not set(first).isdisjoint(second)

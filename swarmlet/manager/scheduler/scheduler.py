@@ -29,6 +29,7 @@ from swarmlet.manager.scheduler.predecessors import (
     previous_node,
     replaced_on_nodes,
 )
+from swarmlet.manager.scheduler.second_servers import SecondServers
 from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.placement.filters import FILTERS, NODE_DOWN, VOLUME, Filter, Pipeline, is_inactive_for
@@ -54,7 +55,11 @@ CONFIRMED_MESSAGE = "scheduler confirmed task can run on preassigned node"
 class Scheduler:
     name = "scheduler"
 
-    def __init__(self, node_set: NodeSet | None = None, memory: MeasuredMemory | None = None) -> None:
+    def __init__(
+        self, node_set: NodeSet | None = None, memory: MeasuredMemory | None = None, *, is_trial: bool = False
+    ) -> None:
+        """A trial also places second servers, since a preview warns of the data on which they would meet."""
+        self._is_trial = is_trial
         self._memory = MeasuredMemory() if memory is None else memory
         self._expects_reports = memory is not None
         self._node_set = node_set or NodeSet()
@@ -80,7 +85,8 @@ class Scheduler:
                 lambda task: len(task.unnamed_volumes)
             )
             is_decided = isinstance(change.old, pb.Task) and change.old.may_return and not value.may_return
-            return [KEY] if is_waiting or is_awaited or is_decided or _left_its_node(change) else []
+            has_left = _left_its_node(change) or _gave_up_its_data(change)
+            return [KEY] if is_waiting or is_awaited or is_decided or has_left else []
         return []
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
@@ -96,7 +102,9 @@ class Scheduler:
             waiting = [task for task in waiting if not _awaits_reports(view, task, plan, now)]
         if waiting:
             room = MemoryRoom(view, self._memory, now)
-            plan.gradual = _place_all(_Pass(view, self._node_set, Bindings(view), room, plan, now), waiting)
+            servers = None if self._is_trial else SecondServers(view)
+            context = _Pass(view, self._node_set, Bindings(view), room, plan, now, servers)
+            plan.gradual = _place_all(context, waiting)
         return plan
 
 
@@ -108,6 +116,7 @@ class _Pass:
     room: MemoryRoom
     plan: ReconcilePlan
     now: datetime
+    servers: SecondServers | None
 
     def waits(self, task: pb.Task, duration: timedelta) -> bool:
         """Whether the task is younger than `duration`; if so, it is planned again when that is over."""
@@ -198,6 +207,13 @@ def _left_its_node(change: ObjectChange) -> bool:
     return not isinstance(new, pb.Task) or not is_occupying(new) or old.desired_state != new.desired_state
 
 
+def _gave_up_its_data(change: ObjectChange) -> bool:
+    """Whether a task with mounts is no longer meant to run, so that another service may have its data."""
+    old, new = change.old, change.new
+    had_data = isinstance(old, pb.Task) and has_mounts(old) and is_desired_up(old)
+    return had_data and not (isinstance(new, pb.Task) and is_desired_up(new))
+
+
 def _group_equivalent(waiting: list[pb.Task]) -> list[list[pb.Task]]:
     """Groups the tasks that every filter treats alike; those with a node of their own come first."""
     groups: dict[object, list[pb.Task]] = {}
@@ -252,7 +268,7 @@ def _place_moved(context: _Pass, task: pb.Task) -> Generator[Edit, None, bool]:
         return False
     pipeline = Pipeline(task, [context.room.filter])
     if pipeline.passes(account):
-        yield _reserve(context, account.reserve(task), binding)
+        yield from _reserve(context, account.reserve(task), binding)
     else:
         # On any other node the move would be pointless.
         context.plan.requeue_at(context.now + RECHECK)
@@ -283,7 +299,7 @@ def _place_with_volumes(context: _Pass, task: pb.Task) -> Generator[Edit | None,
         else:
             reservation = _in_place_if_no_room(context, home.reserve(task), home.id)
         if reservation:
-            yield _reserve(context, reservation, binding)
+            yield from _reserve(context, reservation, binding)
             return True
         if _will_have_capacity(context.view, task, home):
             return True
@@ -409,7 +425,7 @@ def _place(context: _Pass, group: list[pb.Task], filters: Sequence[Filter]) -> I
             reservation.account.release(reservation)
             reservation = None
         if reservation is not None:
-            yield _reserve(context, reservation, binding)
+            yield from _reserve(context, reservation, binding)
         elif unmounted:
             hostnames = sorted(map(context.view.hostname, unmounted))
             reason = _without_share(
@@ -485,15 +501,24 @@ def _is_explained(task: pb.Task, why: tuple[str, str], cause: pb.TaskCause | Non
     return (status.err, status.pending_reason) == why and stored == cause
 
 
-def _reserve(context: _Pass, reservation: Reservation, binding: Binding) -> Edit:
-    """Records the reservation and its volumes' node for this pass, and returns an edit to assign the task."""
+def _reserve(context: _Pass, reservation: Reservation, binding: Binding) -> Iterator[Edit]:
+    """Records the reservation and its volumes' node for this pass, and yields an edit to assign the task.
+
+    A second server on that node's data waits instead: on another node, it would start without the data.
+    """
     node_id = reservation.account.node.id
+    if context.servers is not None:
+        if wait := context.servers.wait_of(reservation.task, reservation.account.node):
+            reservation.account.release(reservation)
+            yield from _set_pending_reason(context, reservation.task, (wait.message, VOLUME), wait.cause)
+            return
+        context.servers.plan(reservation.task, node_id)
     context.node_set.booked.append(reservation)
     context.bindings.plan(binding, node_id)
     stops_first = reservation.takes_place_of or has_to_stop_first(context.view, reservation.task, node_id)
     home_id = "" if binding.keys else previous_node(context.view, reservation.task)
     left_on = context.view.hostname(home_id) if home_id not in ("", node_id) else ""
-    return _assign(reservation, stops_first, binding.keys, left_on, context.now)
+    yield _assign(reservation, stops_first, binding.keys, left_on, context.now)
 
 
 @edit

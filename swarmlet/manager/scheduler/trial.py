@@ -66,7 +66,7 @@ class Trial:
         self.view = Tables()
         self.node_set = NodeSet()
         self._now = now
-        self._scheduler = Scheduler(self.node_set)
+        self._scheduler = Scheduler(self.node_set, is_trial=True)
         self._ids = (f"trial{number:06}" for number in count())
         self._predecessors: dict[str, str] = {}
         """Maps the id of each new task to the id of the task that it replaces."""

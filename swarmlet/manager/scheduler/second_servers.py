@@ -1,0 +1,148 @@
+"""Lets a task wait while the server of another service has its data. It never stops a task.
+
+A service has the data while one of its tasks is on the data's node. Between two of its tasks, as in a restart
+or a move of the volume, the service that ran last keeps the data, and failing that the older one.
+`rules.exclusive_servers` says which programs exclude each other. One-off tasks have checks of their own.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
+from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.exclusive_servers import Program
+from swarmlet.rules.storage import Storage, is_on_file_server, name_for
+from swarmlet.rules.volumes import describe_claimed, has_mounts
+from swarmlet.rules.writers import several_writers_setting
+from swarmlet.store.tables import Tables
+
+_Revision = tuple[str, int]
+"""A service's id, and a version of its spec."""
+
+
+@dataclass(frozen=True)
+class Wait:
+    message: str
+    cause: pb.TaskCause | None = None
+
+
+class SecondServers:
+    """Made for one pass of the scheduler. Only that assigns tasks, so what it caches misses no server."""
+
+    def __init__(self, view: Tables) -> None:
+        self._view = view
+        self._planned: dict[str, str] = {}
+        self._programs: dict[_Revision, Program] = {}
+        self._users: dict[str, list[list[pb.Task]]] = {}
+
+    def plan(self, task: pb.Task, node_id: str) -> None:
+        """Records that this pass assigns the task to the node."""
+        self._planned[task.id] = node_id
+
+    def wait_of(self, task: pb.Task, node: pb.Node) -> Wait | None:
+        """Returns why the task cannot start on the node yet; None if it can."""
+        if task.one_off or not has_mounts(task):
+            return None
+        for mount, directory in self._program(task).directories(task):
+            name = name_for(task, Storage.of(mount))
+            rivals = [
+                other for other in self._rivals(task, name) if self._program(other).opens(other, directory)
+            ]
+            if not rivals:
+                continue
+            node_id = "" if is_on_file_server(mount, self._view.nodes, name) else node.id
+            if holders := [other for other in rivals if self._holds(other, node_id, task)]:
+                holder = max(holders, key=is_desired)
+                return self._wait(task, holder, name, is_lasting=is_desired(holder))
+            waiting = {other.service_id: other for other in rivals if self._may_come(other, node_id)}
+            first = max((task, *waiting.values()), key=lambda other: self._precedence(other, name, node_id))
+            if first is not task:
+                return self._wait(task, first, name, is_lasting=False)
+        return None
+
+    def _rivals(self, task: pb.Task, name: str) -> Iterator[pb.Task]:
+        """Yields the tasks of other services that mount the data, and whose program excludes the task's."""
+        for tasks in self._users_of(name):
+            if tasks[0].service_id != task.service_id and self._program(task).excludes(
+                self._program(tasks[0])
+            ):
+                yield from tasks
+
+    def _holds(self, other: pb.Task, node_id: str, task: pb.Task) -> bool:
+        """Whether `task` has to wait because `other` is on the node. An empty `node_id` means any node."""
+        if task.desired_state == pb.TASK_STATE_READY and self._view.services.get(other.service_id) is None:
+            # The task may be prepared meanwhile: the orchestrator starts it after those of removed services.
+            return False
+        place = self._place_of(other)
+        return self._view.nodes.get(place) is not None and node_id in ("", place)
+
+    def _may_come(self, task: pb.Task, node_id: str) -> bool:
+        """Whether the task, or the one that restarts it, has yet to be assigned, and may get the node."""
+        if (
+            self._place_of(task)
+            or not is_desired_up(task)
+            or self._view.services.get(task.service_id) is None
+        ):
+            return False
+        node = self._view.nodes.get(node_id)
+        return node is None or (
+            task.node_id in ("", node_id) and node_matches(task.spec.placement.constraints, node)
+        )
+
+    def _place_of(self, task: pb.Task) -> str:
+        """Returns the id of the node that the task occupies, or gets in this pass; else empty."""
+        return task.node_id if is_occupying(task) else self._planned.get(task.id, "")
+
+    def _precedence(self, task: pb.Task, name: str, node_id: str) -> tuple[float, float, int, str]:
+        """Ranks the task's service by its last use of the data on the node, then on any, then by its age."""
+        here = anywhere = 0.0
+        for tasks in self._users_of(name):
+            for other in tasks if tasks[0].service_id == task.service_id else ():
+                used_at = math.inf if is_occupying(other) else other.running_since.ToNanoseconds()
+                anywhere = max(anywhere, used_at)
+                here = max(here, used_at if other.node_id == node_id else 0)
+        service = self._view.services.get(task.service_id) or pb.Service()
+        return here, anywhere, -service.created_at.ToNanoseconds(), task.service_id
+
+    def _users_of(self, name: str) -> list[list[pb.Task]]:
+        """Returns the tasks, also ended ones, that mount the volume or path, grouped by revision."""
+        if name not in self._users:
+            groups: dict[_Revision, list[pb.Task]] = {}
+            for index in ("local_volume", "remote_volume"):
+                for task in self._view.tasks.find(index, name):
+                    if not task.one_off:
+                        groups.setdefault((task.service_id, task.spec_version.index), []).append(task)
+            self._users[name] = list(groups.values())
+        return self._users[name]
+
+    def _program(self, task: pb.Task) -> Program:
+        key = task.service_id, task.spec_version.index
+        if key not in self._programs:
+            revisions = self._view.history.revisions_of(task.service_id)
+            is_of_project = any(revision.deployment.is_project for revision in revisions)
+            self._programs[key] = Program(self._spec_of(task), task.spec, is_of_project=is_of_project)
+        return self._programs[key]
+
+    def _spec_of(self, task: pb.Task) -> pb.ServiceSpec:
+        service = self._view.services.get(task.service_id)
+        return pb.ServiceSpec(task_template=task.spec) if service is None else service.spec
+
+    def _wait(self, task: pb.Task, holder: pb.Task, name: str, *, is_lasting: bool) -> Wait:
+        """Describes the wait for `holder`. One that `is_lasting` ends only when a user acts."""
+        other = holder.service_name
+        message = (
+            f"waits for service {other} to stop using {describe_claimed(name)}: "
+            "two servers on the same files destroy them"
+        )
+        if is_desired_up(holder):
+            can_scale = self._spec_of(holder).mode.HasField("replicated")
+            command = f"scale {other}=0" if can_scale else f"rm {other}"
+            message += (
+                f'. Mount other data, or run "swarmlet service {command}". If the programs are made to share '
+                f"their files, use {several_writers_setting(self._spec_of(task))}"
+            )
+        return Wait(message, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_SECOND_SERVER) if is_lasting else None)
