@@ -46,11 +46,11 @@ def recovery_transaction(
         changed = deepcopy(service)
         recovery.notes.extend(
             f"service {service.spec.name}: {change}"
-            for change in _rewrite(changed.spec.task_template.placement.constraints, recovery)
+            for change in _rewrite(changed.spec.task_template.placement.constraints, recovery, view)
         )
         for other in stored_templates(changed)[1:]:
-            _rewrite(other.placement.constraints, recovery)
-        _rewrite(changed.last_good.verified_placement.constraints, recovery)
+            _rewrite(other.placement.constraints, recovery, view)
+        _rewrite(changed.last_good.verified_placement.constraints, recovery, view)
         if schedule_of(service.spec.mode) is not None:
             # A run that the backup has interrupted is not repeated.
             changed.job_status.ClearField("last_execution")
@@ -60,7 +60,7 @@ def recovery_transaction(
     for node in view.nodes:
         tx.delete(pb.Node, node.id)
     with tx.edit(require_cluster(view)) as cluster:
-        _rewrite(cluster.spec.router.constraints, recovery)
+        _rewrite(cluster.spec.router.constraints, recovery, view)
         cluster.recovery.CopyFrom(recovery)
         cluster.spec.backup.repository = given.repository
         cluster.spec.backup.image = given.image or cluster.spec.backup.image
@@ -174,11 +174,13 @@ def _forget_tasks(tx: Transaction) -> None:
             tx.delete(pb.Task, task.id)
 
 
-def _rewrite(expressions: MutableSequence[str], recovery: pb.Recovery) -> list[str]:
+def _rewrite(expressions: MutableSequence[str], recovery: pb.Recovery, view: Tables) -> list[str]:
     """Makes the constraints that name a former node name its host. Returns the changes in words."""
     changes = []
     for index, constraint in enumerate(parse_constraints(expressions)):
         key, value = constraint.key.lower(), constraint.value.casefold()
+        if key == "node.hostname" and (renamed := view.nodes.find("former_hostname", value)):
+            key, value = "node.id", renamed[0].id
         for host in recovery.hosts:
             hostnames = {name.casefold() for name in host.replaces.values()}
             former = {"node.id": set(host.replaces), "node.hostname": hostnames - {host.hostname.casefold()}}

@@ -67,7 +67,9 @@ class VolumeClaims:
                 return claimable_names(value)
             case pb.Service() if local_mounts(task := value.spec.task_template) or task.placement.pin_volumes:
                 return [("service", value.id)]
-            case pb.Node() if change.differs(lambda node: (node.status.state, node.description.volumes)):
+            case pb.Node() if change.differs(
+                lambda node: (node.status.state, node.description.volumes, node.description.hostname)
+            ):
                 return [("node", value.id), *value.description.volumes.names]
             case pb.Cluster() if change.differs(lambda c: (c.feature_level, c.spec.orchestration)):
                 return [("cluster", value.id)]
@@ -267,7 +269,8 @@ def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
     if node is None or node.status.state != pb.NODE_STATE_READY:
         return _follow_rejoined_host(view, claim)
     if claim.has_data:
-        return None
+        hostname = node.description.hostname
+        return None if hostname in ("", spec.hostname) else _rename_host(claim, hostname)
 
     # The scheduler has made this claim for a task that had not started yet.
     users = [task for task in view.tasks.find("local_volume", spec.name) if task.node_id == node.id]
@@ -342,6 +345,14 @@ def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
         write_claim(tx, VolumeKey(volume.name), node, has_data=True, owner=owner)
     with tx.edit(task) as changed:
         changed.unnamed_volumes.extend(volumes)
+
+
+@edit
+def _rename_host(tx: Transaction, seen: pb.VolumeClaim, hostname: str) -> None:
+    """Stores the claimed node's new name, by which the claim finds that host if it joins again."""
+    if tx.get(pb.VolumeClaim, seen.id) == seen:
+        with tx.edit(seen) as changed:
+            changed.spec.hostname = hostname
 
 
 @edit

@@ -67,5 +67,5 @@ class DaemonConfig:
 
     @property
     def node_name(self) -> str:
-        """Read anew each time: a host may be renamed between leaving a swarm and joining one."""
+        """Read anew each time: a host may be renamed while the daemon runs."""
         return self.hostname or gethostname()

@@ -551,7 +551,6 @@ class Daemon:
                 choice,
                 self._config,
                 owner=membership.node_id,
-                hostname=self.hostname,
                 directory=self._state.worker / "processes",
             )
 

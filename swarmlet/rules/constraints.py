@@ -4,7 +4,7 @@ The scheduler and the orchestrators evaluate them, and control parses them to re
 Syntax, case rules and error texts are SwarmKit's (manager/constraint): keys and values are case-insensitive,
 and label names are case-sensitive. An attribute that a node lacks never satisfies `==`, and always satisfies
 `!=`. Unlike in SwarmKit, a value may be quoted, and a label's value may be empty: `node.labels.jobs==` is met
-by a label without a value, not by a node without the label.
+by a label without a value, not by a node without the label. A renamed node also has its former hostnames.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class Constraint:
         if self.key.lower() == "node.ip":
             return self._matches_address(fact)
         is_met = fact.casefold() == self.value.casefold()
+        if self.key.lower() == "node.hostname":
+            is_met = is_met or self.value.casefold() in node.former_hostnames
         if not self.value:
             is_met = _has_label(node, self.key) and is_met
         return is_met == self.is_equality

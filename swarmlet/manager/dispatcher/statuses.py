@@ -22,6 +22,7 @@ from swarmlet.api.taskcause import has_cause
 from swarmlet.manager.dispatcher.session import Session
 from swarmlet.rules.rejections import is_excused
 from swarmlet.rules.revision import Revision, revision_digest
+from swarmlet.store.hostnames import note_hostname
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.util.histogram import SIZES, Histogram
@@ -164,6 +165,7 @@ def _describe(session: Session, description: pb.NodeDescription, transaction: Tr
     if node is not None and node.description != description and not session.closed.is_set():
         with transaction.edit(node) as changed:
             changed.description.CopyFrom(description)
+            note_hostname(transaction, node, changed)
 
 
 def _accepts(task: pb.Task | None, node_id: str, status: pb.TaskStatus) -> TypeGuard[pb.Task]:

@@ -101,14 +101,12 @@ def _expected(config: DaemonConfig, state: StateDir, kept: RuntimeChoice | None)
     return RuntimeChoice("process", "this host has no Docker Engine")
 
 
-def make_runtime(
-    choice: RuntimeChoice, config: DaemonConfig, *, owner: str, hostname: str, directory: Path
-) -> Runtime:
+def make_runtime(choice: RuntimeChoice, config: DaemonConfig, *, owner: str, directory: Path) -> Runtime:
     """Returns the chosen runtime. The engine need not answer yet. `directory` is for the files of tasks."""
     if choice.runtime == "docker":
         from swarmlet.runtime.docker.runtime import DockerRuntime
 
-        runtime = DockerRuntime(config.docker_host, owner=owner, hostname=hostname)
+        runtime = DockerRuntime(config.docker_host, owner=owner, hostname=config.hostname)
         runtime.files.on_disk = directory / "mounts"
         engine = socket_path(engine_url(config.docker_host))
         if engine is not None and config.docker_socket != NOWHERE:
@@ -118,7 +116,7 @@ def make_runtime(
     from swarmlet.runtime.process.runtime import ProcessRuntime
 
     markers = {name: os.environ[name] for name in LAB_MARKERS if name in os.environ}
-    return ProcessRuntime(directory, owner=owner, hostname=hostname, environment=markers)
+    return ProcessRuntime(directory, owner=owner, hostname=config.hostname, environment=markers)
 
 
 def start_cleanup(runtime: Runtime, state: StateDir, disk_changed: Callable[[], None]) -> ImageCleanup | None:

@@ -307,9 +307,11 @@ class DockerController(Controller):
         container = self._runtime.container(self._task.id)
         if container is None:
             return None
+        is_template = "{{" in self._task.spec.container_spec.hostname
         return pb.ContainerStatus(
             container_id=container.id,
             pid=container.pid,
+            hostname=container.inspected.get("Config", {}).get("Hostname") if is_template else "",
             image_fingerprint=self._image_fingerprint,
             exit_code=container.exit_code or 0,
             unnamed_volumes=reported(self._task, container.inspected, self._renewed),

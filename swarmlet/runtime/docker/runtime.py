@@ -11,6 +11,7 @@ engine must run on this host, and never stores them itself.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -49,7 +50,7 @@ class DockerRuntime(Containers):
 
     def __init__(self, url: str | None = None, *, owner: str, hostname: str) -> None:
         super().__init__(url, owner=owner)
-        self.hostname = hostname
+        self._hostname = hostname
         self.guests = StandaloneNetworks(self.engine, self.networks)
         self._transfers = Transfers(self.engine, self.inventory, self.unnamed_volumes, owner)
         self.recovery = NetworkRecovery(self)
@@ -83,6 +84,11 @@ class DockerRuntime(Containers):
         self.cleanup.load(records)
         self._background.begin(self.cleanup.run(changed))
         self._background.begin(self.write_check.run(changed))
+
+    @property
+    def hostname(self) -> str:
+        """The name that the node was given, or else its host's present one."""
+        return self._hostname or socket.gethostname()
 
     async def ping(self) -> None:
         await self.engine.ping()

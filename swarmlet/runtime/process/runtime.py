@@ -27,6 +27,7 @@ import platform
 import re
 import shutil
 import signal
+import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
@@ -112,7 +113,7 @@ class ProcessRuntime:
         hostname: str,
         environment: Mapping[str, str],
     ) -> None:
-        self.hostname = hostname
+        self._hostname = hostname
         self.owner = owner
         self.environment = environment
         self.executor = ThreadPoolExecutor(_THREADS, thread_name_prefix="process-runtime")
@@ -127,6 +128,11 @@ class ProcessRuntime:
         self._clocks: dict[str, LogClock] = {}
         self.background = TaskSet()
         self._noting_logs: asyncio.Task[None] | None = None
+
+    @property
+    def hostname(self) -> str:
+        """The name that the node was given, or else its host's present one."""
+        return self._hostname or socket.gethostname()
 
     async def ping(self) -> None:
         """Returns at once: this runtime is a part of the daemon."""

@@ -149,3 +149,13 @@ def test_only_claims_with_data_are_kept_as_lost_and_without_their_moves():
 
     (claim,) = view.volume_claims
     assert (claim.spec.name, claim.spec.hostname, claim.HasField("move")) == ("data", f"db{LOST}", False)
+
+
+def test_a_constraint_on_a_former_hostname_names_the_new_host():
+    node, service = a_node("new"), a_service()
+    node.former_hostnames.append("old")
+    service.spec.task_template.placement.constraints.append("node.hostname==old")
+
+    view = recovered(node, service, hostnames=["a", "new"])
+
+    assert view.services.get(service.id).spec.task_template.placement.constraints == ["node.hostname==new"]

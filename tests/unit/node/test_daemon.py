@@ -411,3 +411,16 @@ def a_node_that_joins(
     monkeypatch.setattr(daemon, "decide", decide)
     monkeypatch.setattr(node, "_enter", enter)
     return node
+
+
+@pytest.mark.parametrize(("flag", "expected"), [("", "renamed"), ("given", "given")])
+async def test_a_node_follows_its_hosts_name_unless_it_was_given_one(tmp_path, monkeypatch, flag, expected):
+    node = a_node_that_ran("process", tmp_path, runtime="process", hostname=flag)
+    runtime = await node._make_runtime(HERE)
+
+    monkeypatch.setattr("socket.gethostname", lambda: "renamed")
+
+    description = await runtime.describe()
+    await runtime.close()
+    await node.stop()
+    assert description.hostname == expected
