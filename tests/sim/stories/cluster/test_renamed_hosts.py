@@ -43,4 +43,4 @@ async def test_constraints_find_a_renamed_node_until_another_takes_its_name(oper
     assert operator._view.nodes.get("w0").former_hostnames == ["w0"]
     assert [claim.spec.hostname for claim in operator._view.volume_claims] == ["db1"]
     await rename(operator, "w1", "w0")
-    assert {("on", "w1"), ("off", "w0")} <= set(running(operator).values())
+    assert not operator._view.nodes.get("w0").former_hostnames
