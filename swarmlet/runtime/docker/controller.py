@@ -88,7 +88,7 @@ class DockerController(Controller):
         self._renewed = inside_project_files(task)
         """The targets of unnamed volumes that are not passed on."""
         self._image_fingerprint = task.status.container_status.image_fingerprint
-        self._files: list[TaskFile] | None = None
+        self._files: list[TaskFile] = []
         self._is_replaceable = task.status.state < pb.TASK_STATE_STARTING
         """Whether the container may be created again: it has never run, and no client is attached to it."""
 
@@ -433,9 +433,10 @@ class DockerController(Controller):
         create = self._runtime.files.create
         # Awaited even if cancelled: otherwise the thread could write files after their removal.
         # They are written only once, because a router's routes are added to them.
-        self._files = self._files or await run_to_completion(
-            asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
-        )
+        if not self._files:
+            self._files = await run_to_completion(
+                asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
+            )
         config = container_config(
             self._task,
             self._resources,
