@@ -88,7 +88,7 @@ class DockerController(Controller):
         self._renewed = inside_project_files(task)
         """The targets of unnamed volumes that are not passed on."""
         self._image_fingerprint = task.status.container_status.image_fingerprint
-        self._files: list[TaskFile] | None = None
+        self._files: list[TaskFile] = []
         self._is_replaceable = task.status.state < pb.TASK_STATE_STARTING
         """Whether the container may be created again: it has never run, and no client is attached to it."""
 
@@ -320,9 +320,11 @@ class DockerController(Controller):
         container = self._runtime.container(self._task.id)
         if container is None:
             return None
+        is_template = "{{" in self._task.spec.container_spec.hostname
         return pb.ContainerStatus(
             container_id=container.id,
             pid=container.pid,
+            hostname=container.inspected.get("Config", {}).get("Hostname") if is_template else "",
             image_fingerprint=self._image_fingerprint,
             exit_code=container.exit_code or 0,
             unnamed_volumes=reported(self._task, container.inspected, self._renewed),
@@ -431,9 +433,10 @@ class DockerController(Controller):
         create = self._runtime.files.create
         # Awaited even if cancelled: otherwise the thread could write files after their removal.
         # They are written only once, because a router's routes are added to them.
-        self._files = self._files or await run_to_completion(
-            asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
-        )
+        if not self._files:
+            self._files = await run_to_completion(
+                asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
+            )
         config = container_config(
             self._task,
             self._resources,

@@ -11,7 +11,9 @@ engine must run on this host, and never stores them itself.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +50,7 @@ class DockerRuntime(Containers):
 
     def __init__(self, url: str | None = None, *, owner: str, hostname: str) -> None:
         super().__init__(url, owner=owner)
-        self.hostname = hostname
+        self._hostname = hostname
         self.guests = StandaloneNetworks(self.engine, self.networks)
         self._transfers = Transfers(self.engine, self.inventory, self.unnamed_volumes, owner)
         self.recovery = NetworkRecovery(self)
@@ -82,6 +84,11 @@ class DockerRuntime(Containers):
         self.cleanup.load(records)
         self._background.begin(self.cleanup.run(changed))
         self._background.begin(self.write_check.run(changed))
+
+    @property
+    def hostname(self) -> str:
+        """The name that the node was given, or else its host's present one."""
+        return self._hostname or socket.gethostname()
 
     async def ping(self) -> None:
         await self.engine.ping()
@@ -178,7 +185,8 @@ class DockerRuntime(Containers):
         return self.pushed_images.answer(call, inputs)
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
-        return await docker_usage.prune(self.engine, options, self.pushed_images.protected, self.ended)
+        protected = partial(self.cleanup.protected, with_tagged=options.all_images)
+        return await docker_usage.prune(self.engine, options, protected, self.ended)
 
     async def close(self) -> None:
         await self.recovery.close()
