@@ -4899,12 +4899,17 @@ Global___OpenDashboardResponse: _TypeAlias = OpenDashboardResponse  # noqa: Y015
 class ListProblemsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    GROUPS_ALIKE_FIELD_NUMBER: _builtins.int
+    groups_alike: _builtins.bool
+    """Makes one entry of problems with the same cause, and one line of the same activity of many services."""
     def __init__(
         self,
+        *,
+        groups_alike: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups_alike", b"groups_alike"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4922,6 +4927,9 @@ class ListProblemsResponse(_message.Message):
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
     UNDER_WAY_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    DOWN_SERVICES_FIELD_NUMBER: _builtins.int
+    IS_GROUPED_FIELD_NUMBER: _builtins.int
     is_current: _builtins.bool
     """Whether the leader has confirmed the state that was judged. If not, problems may be missing."""
     nodes: _builtins.int
@@ -4929,6 +4937,10 @@ class ListProblemsResponse(_message.Message):
     wanted_tasks: _builtins.int
     """Of the services that are no jobs."""
     running_tasks: _builtins.int
+    services: _builtins.int
+    """How many services are no jobs, and the sorted names of those that no task serves."""
+    is_grouped: _builtins.bool
+    """Whether `groups_alike` has left details out."""
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedProblem]:
         """The worst first."""
@@ -4941,6 +4953,8 @@ class ListProblemsResponse(_message.Message):
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What users should know, although it is no problem."""
 
+    @_builtins.property
+    def down_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -4952,10 +4966,13 @@ class ListProblemsResponse(_message.Message):
         running_tasks: _builtins.int = ...,
         under_way: _abc.Iterable[_builtins.str] | None = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        services: _builtins.int = ...,
+        down_services: _abc.Iterable[_builtins.str] | None = ...,
+        is_grouped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_current", b"is_current", "nodes", b"nodes", "notes", b"notes", "problems", b"problems", "ready_nodes", b"ready_nodes", "running_tasks", b"running_tasks", "under_way", b"under_way", "wanted_tasks", b"wanted_tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["down_services", b"down_services", "is_current", b"is_current", "is_grouped", b"is_grouped", "nodes", b"nodes", "notes", b"notes", "problems", b"problems", "ready_nodes", b"ready_nodes", "running_tasks", b"running_tasks", "services", b"services", "under_way", b"under_way", "wanted_tasks", b"wanted_tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

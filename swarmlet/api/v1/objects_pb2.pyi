@@ -2223,6 +2223,7 @@ class UpdateStatus(_message.Message):
     FIRST_BATCH_FIELD_NUMBER: _builtins.int
     FAILED_BEFORE_START_FIELD_NUMBER: _builtins.int
     FAILED_PORT_CHECK_FIELD_NUMBER: _builtins.int
+    FAILED_AT_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
     output: _builtins.str
@@ -2247,6 +2248,10 @@ class UpdateStatus(_message.Message):
     def opened_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Likewise: a sentence for each path that has lost its access rules by that."""
 
+    @_builtins.property
+    def failed_at(self) -> _timestamp_pb2.Timestamp:
+        """When it was paused, or its automatic rollback began. Older leaders do not set it."""
+
     def __init__(
         self,
         *,
@@ -2263,10 +2268,11 @@ class UpdateStatus(_message.Message):
         first_batch: Global___FirstBatch.ValueType = ...,
         failed_before_start: _builtins.bool = ...,
         failed_port_check: _builtins.bool = ...,
+        failed_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_at", b"failed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_before_start", b"failed_before_start", "failed_image", b"failed_image", "failed_port_check", b"failed_port_check", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_roll_back", b"cannot_roll_back", "completed_at", b"completed_at", "failed_at", b"failed_at", "failed_before_start", b"failed_before_start", "failed_image", b"failed_image", "failed_port_check", b"failed_port_check", "failure", b"failure", "first_batch", b"first_batch", "first_spec_version", b"first_spec_version", "message", b"message", "opened_paths", b"opened_paths", "output", b"output", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
