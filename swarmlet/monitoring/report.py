@@ -11,6 +11,7 @@ from swarmlet.api.errors import Unavailable
 from swarmlet.control.interface import CallOptions
 from swarmlet.monitoring.feed import EVERYTHING, apply_in_slices
 from swarmlet.monitoring.problems.detection import Problem
+from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.quorum_status import STALE, read_quorum_status
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 
@@ -18,7 +19,9 @@ if TYPE_CHECKING:
     from swarmlet.control.frontend import Node
 
 
-async def report(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
+async def report(
+    node: Node, request: pb.ListProblemsRequest, options: CallOptions
+) -> pb.ListProblemsResponse:
     """Judges the present state, or the last known one if there is no leader, which is then the first problem.
 
     Raises Unavailable if there is a leader, but this manager cannot confirm its state with it.
@@ -33,10 +36,15 @@ async def report(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
     view_model.set_quorum_status(await read_quorum_status(node, NO_STANDING))
     now = time.time()
     view_model.changes(now, is_complete=True)
+    complete = problems, under_way = view_model.problems, view_model.under_way(now)
+    if request.groups_alike:
+        problems, under_way = grouped(problems), view_model.grouped_under_way(now)
     return pb.ListProblemsResponse(
-        problems=map(_message, view_model.problems),
+        problems=map(_message, problems),
+        is_grouped=(problems, under_way) != complete,
+        down_services=view_model.down_services(),
         is_current=is_current,
-        under_way=view_model.under_way(now),
+        under_way=under_way,
         notes=view_model.notes(),
         **view_model.totals()._asdict(),
     )

@@ -13,7 +13,8 @@ from weakref import WeakValueDictionary
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.taskstate import is_desired, is_occupying, is_ready
-from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait, failed_tasks, since_of
+from swarmlet.monitoring.health import failed_tasks, since_of
+from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.revision import Revision
 from swarmlet.rules.routes.router import availability_for

@@ -60,7 +60,9 @@ def node_row(node: pb.Node) -> Row:
         "clockOffset": node.status.clock_offset_seconds,
         "certificateStarts": described.certificate_starts_at.seconds,
         "certificateExpires": described.certificate_expires_at.seconds,
-        "since": seconds(node.status.silent_since) or seconds(node.updated_at),
+        "since": seconds(node.status.silent_since)
+        or seconds(node.status.down_since)
+        or seconds(node.updated_at),
         "gaps": [
             {"ended": seconds(gap.ended_at), "seconds": gap.duration_ns / 1e9} for gap in node.status.gaps
         ],
@@ -125,6 +127,7 @@ def service_row(service: pb.Service) -> Row:
             "state": word_of(pb.UpdateState, update.state),
             "message": update.message,
             "started": seconds(update.started_at),
+            "failed": seconds(update.failed_at),
             "completed": seconds(update.completed_at),
             "output": update.output,
             "failure": update.failure,

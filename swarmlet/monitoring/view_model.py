@@ -13,16 +13,20 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.api.networks import VXLAN_PORT
+from swarmlet.monitoring.activities import Activity, grouped_lines, node_activity, service_activity
+from swarmlet.monitoring.health import Health, health_of
 from swarmlet.monitoring.problems import detection as problems
 from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_backup
 from swarmlet.monitoring.problems.broken_paths import path_problems
+from swarmlet.monitoring.problems.certificates import certificate_problem
 from swarmlet.monitoring.problems.clocks import clock_problems, with_dates
 from swarmlet.monitoring.problems.closed_ports import with_closed_ports
 from swarmlet.monitoring.problems.consensus import consensus_problems
-from swarmlet.monitoring.problems.detection import Health, Problem
+from swarmlet.monitoring.problems.detection import Problem
 from swarmlet.monitoring.problems.disks import disk_problem
 from swarmlet.monitoring.problems.folding import Holders, claim_holders, folded, with_suspects
 from swarmlet.monitoring.problems.gaps import gap_problem
+from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.problems.images import image_problems, mixed_builds_problem
 from swarmlet.monitoring.problems.jobs import job_problem
 from swarmlet.monitoring.problems.managers import manager_problems
@@ -44,6 +48,7 @@ NO_STANDING: Final[Row] = {"leader": "", "managers": [], "warnings": [], "lost":
 class Totals(NamedTuple):
     nodes: int
     ready_nodes: int
+    services: int
     wanted_tasks: int
     running_tasks: int
 
@@ -73,6 +78,7 @@ class ViewModel:
         self._progress: dict[str, Row] = {}
         """Of the updates that are under way, by service id."""
         self._problems = "[]"
+        self._summary = dumps({"down": [], "underWay": []})
         self.problems: list[Problem] = []
         """As of the last `changes`."""
         self.standing = standing
@@ -171,10 +177,14 @@ class ViewModel:
             parts.append(f'"standing":{dumps(self.standing)}')
             self._is_standing_new = False
         self.problems = self._all_problems(now)
-        found = dumps([problem.row() for problem in self.problems])
+        found = dumps([problem.row() for problem in grouped(self.problems)])
         if found != self._problems:
             self._problems = found
             parts.append(f'"problems":{found}')
+        summary = dumps({"down": self.down_services(), "underWay": grouped_lines(self._activities(now))})
+        if summary != self._summary:
+            self._summary = summary
+            parts.append(f'"summary":{summary}')
         return ",".join(parts)
 
     def snapshot(self) -> str:
@@ -182,15 +192,17 @@ class ViewModel:
         rows = ",".join(f'"{kind}":[{",".join(texts.values())}]' for kind, texts in self._texts.items())
         return (
             f'"snapshot":true,"set":{{{rows}}},"standing":{dumps(self.standing)},"problems":{self._problems}'
+            f',"summary":{self._summary}'
         )
 
     def totals(self) -> Totals:
-        """Counts the nodes, and the tasks of services that are no jobs, as of the last `changes`."""
+        """Counts the nodes, the services that are no jobs, and their tasks, as of the last `changes`."""
         nodes, services = self._rows["node"].values(), self._rows["service"].values()
         counted = [self._health[service["id"]] for service in services if service["iteration"] is None]
         return Totals(
             nodes=len(nodes),
             ready_nodes=sum(node["state"] == "ready" for node in nodes),
+            services=len(counted),
             wanted_tasks=sum(max(health.wanted - health.completed, 0) for health in counted),
             running_tasks=sum(health.running for health in counted),
         )
@@ -199,22 +211,39 @@ class ViewModel:
         """Returns what users should know although it is no problem, as of the last `changes`."""
         return limits_notes(self._rows["node"].values(), self.problems)
 
+    def down_services(self) -> list[str]:
+        """Returns the names of the services that no task serves, even before that is a problem."""
+        return sorted(service["name"] for service in self._rows["service"].values() if self._is_down(service))
+
+    def _is_down(self, service: Row) -> bool:
+        health, problem = self._health[service["id"]], self._service_problems.get(service["id"])
+        if service["iteration"] is not None or health.completed >= health.wanted:
+            return False
+        is_critical = problem is not None and problem.severity == problems.CRITICAL
+        return is_critical or (health.has_outage and not health.is_serving)
+
     def under_way(self, now: float) -> list[str]:
         """Describes what is neither at rest nor a problem, as of the last `changes`."""
-        silent = (node["name"] for node in self._rows["node"].values() if node["state"] != "ready")
-        return [
-            *self.work.under_way(now),
-            *(f"the wait for node {name}, which has not responded yet" for name in sorted(silent)),
-            *sorted(filter(None, map(self._activity, self._rows["service"].values()))),
-        ]
+        return [*self.work.under_way(now), *(activity.text for activity in self._activities(now))]
 
-    def _activity(self, service: Row) -> str:
-        return problems.describe_activity(service, self._health[service["id"]])
+    def grouped_under_way(self, now: float) -> list[str]:
+        """Like `under_way`, with one line for what many services or nodes have in common."""
+        return [*self.work.under_way(now), *grouped_lines(self._activities(now))]
+
+    def _activities(self, now: float) -> list[Activity]:
+        silent = (node for node in self._rows["node"].values() if node["state"] != "ready")
+        of_nodes = [node_activity(node) for node in silent if problems.node_problem(node, 0, now) is None]
+        of_services = (
+            service_activity(self._rows["service"][service_id], health)
+            for service_id, health in self._health.items()
+            if health.draining_nodes or service_id not in self._service_problems
+        )
+        return [*sorted(of_nodes), *sorted(filter(None, of_services), key=lambda activity: activity.text)]
 
     def _with_health(self, service_id: str) -> Row:
         service = self._rows["service"][service_id]
         row = {**service, **self._health[service_id].row()}
-        return {**row, "rollout": self._progress.get(service_id), "activity": self._activity(service)}
+        return {**row, "rollout": self._progress.get(service_id)}
 
     def _evaluate_rollout(self, service: Row) -> None:
         """Marks the tasks as old or new while an update is under way, and counts them."""
@@ -239,7 +268,7 @@ class ViewModel:
             None if is_under_way(service) else mixed_builds_problem(service, tasks, self._rows["node"])
         )
         slots = self._rollouts.slots(service_id)
-        health = problems.health_of(service, slots, now, moved)
+        health = health_of(service, slots, now, moved)
         health.draining_nodes = self._rollouts.draining_nodes(service_id)
         unserved = unserved_ports(service, slots)
         health.port_activity = port_activity(service, tasks, unserved)
@@ -256,8 +285,10 @@ class ViewModel:
             found = job_problem(service, health, slots, now)
         before = self._service_problems.pop(service_id, None)
         if found is not None:
-            # What fails again and again does so since the first time.
-            since = found.since if before is None else min(before.since, found.since)
+            since = found.since
+            if before is not None and before.evidence is found.evidence:
+                # What fails again and again does so since the first time.
+                since = min(before.since, since)
             found = with_suspects(found, service, slots, holders, now)
             self._service_problems[service_id] = replace(found, since=since)
 
@@ -273,7 +304,7 @@ class ViewModel:
         services, claims = self._rows["service"].values(), self._rows["volume_claim"].values()
         volumes = volume_problems(services, self._tasks_of, nodes, claims)
         disks = filter(None, map(disk_problem, nodes.values()))
-        certificates = (problems.certificate_problem(row, now) for row in self._rows["certificate"].values())
+        certificates = (certificate_problem(row, now) for row in self._rows["certificate"].values())
         return folded(
             [
                 *manager_problems(self.standing, names),

@@ -8,11 +8,20 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS
 from swarmlet.api.enum_names import word_of
 from swarmlet.rules.rejections import cause_of
-from swarmlet.util.plurals import counted
+from swarmlet.util.plurals import counted, first_few
 from swarmlet.util.quantities import format_duration
 
 REASONS_MAX = 5
-NAMES_MAX = 3
+LOST_MESSAGE = "task was not found on its node after a restart"
+"""Released nodes report this only in these words: do not change them."""
+
+
+def was_interrupted(task: pb.Task) -> bool:
+    """Whether the task's host or engine has ended it, as in a power loss."""
+    status = task.status
+    if status.state == pb.TASK_STATE_REJECTED or status.ended_after_probe:
+        return False
+    return status.interrupted or task.HasField("node_lost_at") or status.err == LOST_MESSAGE
 
 
 def reason_of(task: pb.Task) -> str:
@@ -65,13 +74,7 @@ def format_failures(troubles: Mapping[str, Sequence[str]], *, at_least: int = 0)
 
     Reasons beyond REASONS_MAX, or `at_least` if that is larger, are only counted.
     """
-    lines = [f"{_listed(names)}: {reason}" for reason, names in troubles.items()]
+    lines = [f"{first_few(names)}: {reason}" for reason, names in troubles.items()]
     most = max(REASONS_MAX, at_least)
     rest = len(lines) - most
     return "\n".join(lines if rest <= 0 else [*lines[:most], f"and {counted(rest, 'other reason')}"])
-
-
-def _listed(names: Sequence[str]) -> str:
-    """Joins the first few names with commas, and counts the rest."""
-    rest = len(names) - NAMES_MAX
-    return ", ".join(names) if rest <= 0 else f"{', '.join(names[:NAMES_MAX])} and {rest} more"

@@ -162,7 +162,7 @@ def transition(current: pb.Service, event: Event, now: datetime) -> pb.Service:
         case SecretsRotated(new_ids):
             _rotate_secrets(service, new_ids)
         case TaskFailed():
-            _fail(service, event)
+            _fail(service, event, now)
         case Completed():
             _complete(service, event, now)
         case Verified():
@@ -362,7 +362,7 @@ def _await_first_batch(service: pb.Service) -> None:
         service.update_status.first_batch = pb.FIRST_BATCH_AWAITED
 
 
-def _fail(service: pb.Service, failure: TaskFailed) -> None:
+def _fail(service: pb.Service, failure: TaskFailed, now: datetime) -> None:
     """Records a task's failure in the service's update status, and pauses the update or the rollback.
 
     An update is rolled back instead if `failure.rollback` is set and names no obstacle.
@@ -371,6 +371,8 @@ def _fail(service: pb.Service, failure: TaskFailed) -> None:
     if service.gate.step_task_id:
         # When the update is resumed, the failed step runs again.
         service.gate.ClearField("step_task_id")
+    if status.state not in PAUSED:
+        status.failed_at.FromDatetime(now)
     status.output = failure.output or status.output
     status.failed_before_start = failure.has_no_node or failure.is_rejected
     status.failed_port_check = failure.is_overdue

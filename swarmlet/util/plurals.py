@@ -1,4 +1,6 @@
-"""Nouns in the singular or plural, for messages."""
+"""Nouns in the singular or plural, and short lists of names, for messages."""
+
+from collections.abc import Sequence
 
 
 def plural(count: int, noun: str) -> str:
@@ -9,3 +11,9 @@ def plural(count: int, noun: str) -> str:
 def counted(count: int, noun: str) -> str:
     """Returns "1 task" or "2 tasks"."""
     return f"{count} {plural(count, noun)}"
+
+
+def first_few(names: Sequence[str], count: int = 3) -> str:
+    """Returns "a, b" or "a, b, c and 4 more"."""
+    rest = len(names) - count
+    return ", ".join(names[:count]) + (f" and {rest} more" if rest > 0 else "")

@@ -314,6 +314,25 @@ async def test_a_held_update_is_shown_and_promoted(browser: Browser, lab: Comman
     lab.until(lambda: [task["Image"] for task in lab.tasks("shop")] == ["shop:2"] * 2, "the update")
 
 
+async def test_services_with_one_cause_share_an_entry_that_leads_to_each(
+    browser: Browser, lab: Commands
+) -> None:
+    names = [f"zoned{number}" for number in range(8)]
+    create = ("service", "create", "--detach", "--no-resolve-image", "--constraint", "node.labels.zone==none")
+    async with visiting(browser, lab) as page:
+        try:
+            for name in names:
+                lab.swarmlet(*create, "--name", name, "db:1", "sleep", "3600")
+
+            await page.sees("8 services wait for a node: zoned0, zoned1, zoned2 and 5 more")
+            await page.sees("services are down: zoned0")
+            await page.click("Show all 8")
+            await page.click("zoned7 does not run")
+            await page.until("document.querySelector('section.problem')?.innerText.includes('zoned7')")
+        finally:
+            lab.swarmlet("service", "rm", *names)
+
+
 async def test_who_lost_power_is_named_and_without_a_majority_the_last_state_is_shown_with_the_way_out(
     browser: Browser, lab: Commands
 ) -> None:

@@ -18,7 +18,8 @@ from swarmlet.manager.certificates import backoff
 from swarmlet.manager.certificates.outside import DnsChallengeRejected, OrderRejected
 from swarmlet.manager.dispatcher import liveness
 from swarmlet.manager.orchestrator import tasks
-from swarmlet.monitoring.problems.detection import health_of, node_problem
+from swarmlet.monitoring.health import health_of
+from swarmlet.monitoring.problems.detection import node_problem
 from swarmlet.monitoring.rows import node_row
 from swarmlet.rules import departure
 from swarmlet.rules.slot_tasks import SlotTasks

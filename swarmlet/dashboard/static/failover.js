@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { all, nameOf, tasksOf } from "./state.js";
-import { Ago, byName, href, isThere, LEVEL, State, Table } from "./parts.js";
+import { Ago, byName, href, isThere, LEVEL, pageOf, SHOWN_MAX, State, Table } from "./parts.js";
 
 const MOVE_SECONDS = 24 * 3600;
 
@@ -62,10 +62,17 @@ export function MovedAway({ node }) {
 }
 
 function Consequence({ of }) {
-  const service = all("service").get(of.id);
-  return html`<li><${State} is=${LEVEL[of.severity]}>${service ? html`<a href=${href("services", service)}>${of.title}</a>` : of.title}<//>
-    ${of.reason && html`<p class="reason">${of.reason}</p>`}${of.advice && html`<p>${of.advice}</p>`}</li>`;
+  const to = pageOf(of);
+  return html`<li><${State} is=${LEVEL[of.severity]}>${to ? html`<a href=${to}>${of.title}</a>` : of.title}<//>
+    ${of.reason && html`<p class="reason">${of.reason}</p>`}${of.advice && html`<p>${of.advice}</p>`}
+    ${of.members && html`<${Members} of=${of.members} />`}</li>`;
 }
 
-export const Consequences = ({ of }) =>
-  html`<ul class="consequences" aria-label="Consequences">${of.map((each) => html`<${Consequence} key=${each.kind + each.id} of=${each} />`)}</ul>`;
+const List = ({ of, label }) =>
+  html`<ul class="consequences" aria-label=${label}>${of.map((each) => html`<${Consequence} key=${each.kind + each.id} of=${each} />`)}</ul>`;
+
+/** The problems that one entry stands for. */
+export const Members = ({ of }) => html`<details><summary>Show all ${of.length}</summary><${List} of=${of} label="Problems" /></details>`;
+
+export const Consequences = ({ of }) => html`<${List} of=${of.slice(0, SHOWN_MAX)} label="Consequences" />
+  ${of.length > SHOWN_MAX && html`<details><summary>Show ${of.length - SHOWN_MAX} more</summary><${List} of=${of.slice(SHOWN_MAX)} label="More consequences" /></details>`}`;

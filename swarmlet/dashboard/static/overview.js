@@ -1,19 +1,20 @@
 // The first page: what needs a person now, worst first, or that nothing does.
 
-import { html } from "./vendor/preact.js";
-import { all, line, nameOf, problems, standing } from "./state.js";
-import { Ago, bytes, count, failover, href, Image, LEVEL, Mark, Outcome, Page, useUse } from "./parts.js";
+import { html, useState } from "./vendor/preact.js";
+import { all, line, nameOf, problems, standing, summary } from "./state.js";
+import { Ago, bytes, count, failover, Image, LEVEL, Mark, Outcome, Page, pageOf, SHOWN_MAX, useUse } from "./parts.js";
 import { Command, Do, FIRST_SERVICE, rollBack, setAvailability } from "./changes.js";
 import { Events } from "./events.js";
 import { LastWords } from "./logs.js";
 
 const MovedAway = failover("MovedAway");
+const Members = failover("Members");
 
 // The swarm remembers only a service's last few tasks, so its failures may have begun earlier than is known.
 function Problem({ of }) {
   const service = all("service").get(of.id);
   const node = all("node").get(of.id);
-  const to = service ? href("services", service) : node ? href("nodes", node) : "";
+  const to = pageOf(of);
   return html`<li class="problem ${of.severity} of-${of.kind}">
     <${Mark} is=${LEVEL[of.severity]} />
     <div>
@@ -25,6 +26,7 @@ function Problem({ of }) {
       ${of.facts?.task && html`<${LastWords} task=${of.facts.task} />`}
       ${node && of.kind === "node" && html`<${MovedAway} node=${node} />`}
       <${Outcome} of=${of} />
+      ${of.members && html`<${Members} of=${of.members} />`}
     </div>
     <div class="actions">
       ${service && html`<a class="button" href="/logs?of=${encodeURIComponent(service.name)}">Logs</a>
@@ -33,6 +35,16 @@ function Problem({ of }) {
     </div>
   </li>`;
 }
+
+function Problems({ found }) {
+  const [showsAll, showAll] = useState(false);
+  const shown = showsAll ? found : found.slice(0, SHOWN_MAX);
+  return html`<ol class="problems">${shown.map((each) => html`<${Problem} key=${each.kind + each.id} of=${each} />`)}
+    ${found.length > SHOWN_MAX && html`<li><button class="plain" aria-expanded=${showsAll} onClick=${() => showAll(!showsAll)}>
+      ${showsAll ? "Show fewer" : `Show ${found.length - SHOWN_MAX} more`}</button></li>`}</ol>`;
+}
+
+const firstFew = (texts, separator) => texts.slice(0, SHOWN_MAX).join(separator) + (texts.length > SHOWN_MAX ? ` and ${texts.length - SHOWN_MAX} more` : "");
 
 const Fact = ({ to, name, value, note }) =>
   html`<a href=${to}><span>${name}</span><strong>${value}</strong><small>${note}</small></a>`;
@@ -62,17 +74,22 @@ function Facts() {
 export function Overview() {
   const found = problems.value;
   const isLost = standing.value && !standing.value.leader;
-  const underWay = [...all("service").values()].map((row) => row.activity).filter(Boolean).sort();
+  const { down, underWay } = summary.value;
+  const services = [...all("service").values()].filter((row) => row.iteration == null).length;
+  const outage = down.length ? `${down.length} of ${count(services, "service")} ${down.length === 1 ? "is" : "are"} down` : "";
   const isAtRest = !underWay.length && [...all("node").values()].every((row) => row.state === "ready");
   const verdict = !isAtRest ? "No problem so far" : line.value.up ? "All is well" : "All was well";
-  const title = found.length ? (found.length === 1 ? "One thing needs you" : `${found.length} things need you`) : verdict;
-  const more = underWay.length > 3 ? `; and ${underWay.length - 3} more` : "";
-  const calm = underWay.length ? `Under way: ${underWay.slice(0, 3).join("; ")}${more}.` : "Every service has its tasks, no node is down, and the managers agree.";
+  const title = found.length ? (found.length === 1 ? "One thing needs you" : `${found.length} things need you`) : outage || verdict;
+  const news = [
+    outage && `${found.length ? outage : "Down"}: ${firstFew(down, ", ")}.`,
+    underWay.length && !isLost && `Under way: ${firstFew(underWay, "; ")}.`,
+  ].filter(Boolean).join(" ");
+  const calm = "Every service has its tasks, no node is down, and the managers agree.";
   if (!all("node").size && !found.length)
     return html`<${Page} title="Nothing to show yet" /><p class="empty">This node is not a manager of a swarm. Create a swarm with <code>swarmlet swarm init</code>, or open the dashboard of a manager.</p>`;
   return html`<${Page} title=${title}
-      about=${found.length ? "" : calm} />
-    ${found.length > 0 && html`<ol class="problems">${found.map((each) => html`<${Problem} key=${each.kind + each.id} of=${each} />`)}</ol>`}
+      about=${news || (found.length ? "" : calm)} />
+    ${found.length > 0 && html`<${Problems} found=${found} />`}
     <${Facts} />
     ${!all("service").size && !isLost && html`<section><h2>Nothing runs here yet</h2><${Command} line=${FIRST_SERVICE} /></section>`}
     ${!isLost && html`<section><div class="heading"><h2>Recent changes</h2><a href="/events">All events</a></div><${Events} most=${6} /></section>`}`;

@@ -223,6 +223,15 @@ export const Plots = lazy("./plots.js", () => html`<section aria-busy="true"><di
 
 export const LEVEL = { critical: "bad", warning: "warn" };
 
+/** How many entries of a list of problems are shown before the rest is folded away. */
+export const SHOWN_MAX = 3;
+
+/** The address of the service or node that has the problem; empty for other problems. */
+export function pageOf({ id }) {
+  const kind = ["service", "node"].find((each) => all(each).has(id));
+  return kind ? href(`${kind}s`, all(kind).get(id)) : "";
+}
+
 const Consequences = failover("Consequences");
 
 /** What follows from a problem, and what to do about it. */

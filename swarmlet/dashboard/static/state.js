@@ -17,12 +17,15 @@ const tasksBy = { service: new Map(), node: new Map() };
 
 export const standing = signal(null);
 export const problems = signal([]);
+/** The names of the services that are down, and what is under way. */
+export const summary = signal({ down: [], underWay: [] });
+const among = (entries, id) => entries?.flatMap((each) => each.members ?? each).find((each) => each.id === id);
 /** The problem of a service or node. One that is a consequence has the entry that lists it as its `cause`. */
 export function problemOf(id) {
-  const own = problems.value.find((each) => each.id === id);
+  const own = among(problems.value, id);
   if (own) return own;
   for (const cause of problems.value) {
-    const found = cause.consequences?.find((each) => each.id === id);
+    const found = among(cause.consequences, id);
     if (found) return { ...found, cause };
   }
 }
@@ -96,6 +99,7 @@ function apply(frame) {
     for (const kind of touched) turns[kind].value++;
     if (frame.standing) standing.value = frame.standing;
     if (frame.problems) problems.value = frame.problems;
+    if (frame.summary) summary.value = frame.summary;
     if (line.value.first) line.value = { ...line.value, first: false };
   });
 }

@@ -8,7 +8,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.monitoring.problems.detection import CRITICAL, START_SECONDS, WARNING, Health, Problem
+from swarmlet.monitoring.health import START_SECONDS, Health
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.backups.coverage import (
     ADVICE,

@@ -44,10 +44,10 @@ def clock_problems(nodes: Collection[Row], standing: Row, now: float) -> Iterato
 def with_dates(problem: Problem, node: Row, standing: Row, now: float) -> Problem:
     """Returns the problem of a silent node with another cause, if dates keep it from connecting."""
     if refusal := standing.get("refusals", {}).get(node["id"]):
-        return replace(problem, reason=f"It {refusal}.", advice=SET_CLOCK_ADVICE)
+        return replace(problem, reason=f"It {refusal}.", advice=SET_CLOCK_ADVICE, group=None)
     if node["downCause"] in ("none", "heartbeat-failure") and now < node["certificateStarts"]:
         reason = f"Its certificate {_invalid_dates(node, now)}. {_own_clock(standing, now)}"
-        return replace(problem, reason=reason, advice=SET_CLOCK_ADVICE)
+        return replace(problem, reason=reason, advice=SET_CLOCK_ADVICE, group=None)
     return problem
 
 

@@ -33,7 +33,7 @@ def with_closed_ports(
     if found is not None:
         reason = next((task["closedPorts"] for task in closed), "")
         if reason and found.reason == LATE_REASON:
-            return replace(found, reason=reason, advice=_ADVICE, cause_id="ports", evidence=None)
+            return replace(found, reason=reason, advice=_ADVICE, cause_id="ports", evidence=None, group=None)
         return found if reason in found.reason else replace(found, reason=f"{found.reason}\n{reason}".strip())
     task = next((task for task in closed if task["state"] == "running" and "notReady" not in task), None)
     if task is None:

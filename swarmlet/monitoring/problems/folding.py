@@ -10,16 +10,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from swarmlet.monitoring.problems.detection import (
-    CRITICAL,
-    FAILURE_SECONDS,
-    Evidence,
-    Fault,
-    Problem,
-    failed_tasks,
-    since_of,
-    sorted_problems,
-)
+from swarmlet.monitoring.health import FAILURE_SECONDS, failed_tasks, since_of
+from swarmlet.monitoring.problems.detection import CRITICAL, Evidence, Fault, Problem, sorted_problems
 from swarmlet.monitoring.rows import Row
 from swarmlet.placement.filters import VOLUME
 from swarmlet.rules.slot_tasks import SlotTasks
@@ -56,7 +48,9 @@ def folded(problems: Collection[Problem]) -> list[Problem]:
 def _as_consequence(problem: Problem) -> Problem:
     """Takes the problem's own remedies away, such as a rollback: that of its cause is the one to follow."""
     facts = {**problem.facts, "undo": False} if problem.facts else {}
-    return replace(problem, advice=problem.advice_as_consequence, facts=facts)
+    advice = problem.advice_as_consequence
+    group = problem.group._replace(advice=advice) if problem.group else None
+    return replace(problem, advice=advice, facts=facts, group=group)
 
 
 def _with(cause: Problem, consequences: Collection[Problem]) -> Problem:

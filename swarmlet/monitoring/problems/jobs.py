@@ -12,16 +12,8 @@ from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
-from swarmlet.monitoring.problems.detection import (
-    START_SECONDS,
-    WARNING,
-    Evidence,
-    Health,
-    Problem,
-    failed_tasks,
-    since_of,
-    task_advice,
-)
+from swarmlet.monitoring.health import START_SECONDS, Health, failed_tasks, since_of
+from swarmlet.monitoring.problems.detection import WARNING, Evidence, Problem, task_advice
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.rules.slot_tasks import Phase, SlotTasks
 

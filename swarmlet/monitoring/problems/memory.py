@@ -174,6 +174,9 @@ class OomProblems:
                 advice = worse.advice.replace(STATS_ADVICE, _advice(services[service_id], tasks, nodes))
                 reason = f"{worse.reason}\n{added}".strip()
                 found = replace(worse, reason=reason, advice=advice, blames=found.blames)
+                if is_cause:
+                    # Its remedy has the figures of this service.
+                    found = replace(found, group=None)
             merged[service_id] = found
         return merged.values()
 

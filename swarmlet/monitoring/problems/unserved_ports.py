@@ -11,7 +11,8 @@ from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
-from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem, since_of
+from swarmlet.monitoring.health import since_of
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.closed_ports import advise_no_check, describe_closed, named_ports
 from swarmlet.rules.readiness import stall_seconds

@@ -72,9 +72,9 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
         request.name = (await _socket_user(context)).name
         return await _respond(node, node.open_dashboard, request, context)
 
-    async def problems(_request: pb.ListProblemsRequest, context: _Context) -> pb.ListProblemsResponse:
+    async def problems(request: pb.ListProblemsRequest, context: _Context) -> pb.ListProblemsResponse:
         async with reporting_errors(context):
-            return await list_problems(node, options_of(context))
+            return await list_problems(node, request, options_of(context))
 
     config_networks = ConfigNetworks(lambda: node.engine_url)
     answers: dict[str, Callable[[Any], Awaitable[object]]] = {

@@ -11,9 +11,11 @@ if TYPE_CHECKING:
     from swarmlet.control.frontend import Node
 
 
-async def list_problems(node: Node, options: CallOptions) -> pb.ListProblemsResponse:
+async def list_problems(
+    node: Node, request: pb.ListProblemsRequest, options: CallOptions
+) -> pb.ListProblemsResponse:
     """Returns the swarm's problems. A node that is no manager refuses, as it does every other read."""
     await node.control(CallOptions(may_be_stale=True)).list_networks(pb.ListNetworksRequest())
     from swarmlet.monitoring.report import report
 
-    return await report(node, options)
+    return await report(node, request, options)

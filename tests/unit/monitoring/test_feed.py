@@ -99,9 +99,9 @@ async def test_a_report_judges_the_whole_cluster_also_if_that_comes_in_parts(mon
     service = a_service("web", replicas=20)
     tasks = [a_task(service, slot, pb.TASK_STATE_RUNNING, node_id="one") for slot in range(1, 21)]
     async with the_pages(service, *tasks) as pages:
-        found = await report(pages.node, CallOptions())
+        found = await report(pages.node, pb.ListProblemsRequest(), CallOptions())
 
-    assert found == pb.ListProblemsResponse(is_current=True, wanted_tasks=20, running_tasks=20)
+    assert found == pb.ListProblemsResponse(is_current=True, services=1, wanted_tasks=20, running_tasks=20)
 
 
 async def test_a_manager_that_cannot_confirm_its_state_with_its_leader_reports_nothing(monkeypatch) -> None:
@@ -113,7 +113,7 @@ async def test_a_manager_that_cannot_confirm_its_state_with_its_leader_reports_n
         )
 
         with pytest.raises(Unavailable):
-            await report(pages.node, CallOptions())
+            await report(pages.node, pb.ListProblemsRequest(), CallOptions())
 
 
 async def test_markup_in_names_and_errors_stays_text() -> None:

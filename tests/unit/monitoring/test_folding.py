@@ -8,6 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import CRITICAL
+from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
@@ -141,3 +142,17 @@ def test_tasks_that_also_fail_elsewhere_are_not_explained_by_a_disk(broken_disk)
     failed = [ended(web, node, pb.TASK_STATE_FAILED, slot=slot) for slot, node in enumerate((UP, DOWN), 1)]
 
     assert not any(each.consequences for each in listed(web, *failed))
+
+
+def test_only_services_with_the_same_error_and_nodes_with_the_same_fault_share_an_entry():
+    objects = [a_node(name, state=pb.NODE_STATE_DOWN) for name in ("x", "y")]
+    for name in "abcde":
+        service = a_service(name)
+        error = "no such user" if name == "c" else "registry is down"
+        objects += [service, ended(service, UP, pb.TASK_STATE_REJECTED, error=error)]
+
+    assert titles(grouped(listed(*objects, *a_pinned_database()))) == {
+        "3 nodes are down: down, x, y": ["db does not run"],
+        "4 services lack tasks: a, b, d and 1 more": [],
+        "c does not run": [],
+    }

@@ -8,13 +8,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
-from swarmlet.monitoring.problems.detection import (
-    CRITICAL,
-    WARNING,
-    health_of,
-    node_problem,
-    port_problem,
-)
+from swarmlet.monitoring.health import health_of
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, node_problem, port_problem
 from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.rows import node_row, service_row
@@ -123,6 +118,23 @@ def test_the_replacement_of_a_lost_task_has_its_time_to_start_however_old_that_w
     lost = task_of(service, "running", desired="shutdown", ago=age, error="node down", node_lost_at=NOW)
 
     assert judged(service, lost, task_of(service, "preparing", node="two")) is None
+
+
+def test_a_service_is_down_as_soon_as_it_loses_its_last_task_but_not_during_its_first_start():
+    service = a_service("web", replicas=2)
+    lost = task_of(service, "running", desired="shutdown", ago=600, node_lost_at=NOW)
+    new = task_of(service, "starting", node="two")
+
+    assert shown(service, lost, new).down_services() == ["web"]
+    assert shown(service, new).down_services() == []
+    assert shown(service, lost, new, task_of(service, "running", slot=2)).down_services() == []
+
+
+def test_a_lost_task_whose_replacement_is_slow_leaves_no_doubt():
+    service = a_service("db")
+    lost = task_of(service, "running", desired="shutdown", ago=600, node_lost_at=NOW)
+
+    assert problem_of(service, lost, task_of(service, "starting", ago=41)).title == "db does not run"
 
 
 def test_what_does_not_run_says_why_in_full() -> None:

@@ -159,14 +159,14 @@ def _local_server(manager: SimManager) -> Server:
     async def info(*_: object) -> pb.SwarmInfoResponse:
         return pb.SwarmInfoResponse(runtime="docker")
 
-    async def list_problems(*_: object) -> pb.ListProblemsResponse:
+    async def list_problems(request: pb.ListProblemsRequest, *_: object) -> pb.ListProblemsResponse:
         leader = manager.raft.leader
         known = pb.SwarmInfoResponse(leader_id=leader.node_id if leader else "")
         node = SimpleNamespace(
             hostname=manager.address, info=lambda: known, control=manager.control.with_options
         )
         with mock.patch.object(report, "time", SimpleNamespace(time=lockstep.wall_clock)):
-            return await report.report(cast(Any, node), CallOptions())
+            return await report.report(cast(Any, node), request, CallOptions())
 
     server = Server()
     add_control_to_server(manager.control.with_options, cast(grpc.aio.Server, server))
