@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
+from functools import partial
 
 import structlog
 
@@ -59,7 +60,12 @@ class LogPublisher:
         if not subscription.close:
             reader = asyncio.create_task(self._publish(subscription))
             self._readers[subscription.id] = reader
-            reader.add_done_callback(lambda _: self._readers.pop(subscription.id, None))
+            reader.add_done_callback(partial(self._forget, subscription.id))
+
+    def _forget(self, subscription_id: str, reader: asyncio.Task[None]) -> None:
+        """Forgets a reader that has ended, unless another has taken its place."""
+        if self._readers.get(subscription_id) is reader:
+            del self._readers[subscription_id]
 
     async def close(self) -> None:
         """Stops sending logs for all subscriptions."""
@@ -84,7 +90,9 @@ class LogPublisher:
             while True:
                 # A runtime that is not running makes the reads fail, with a better reason.
                 with suppress(SwarmletError):
-                    await asyncio.wait_for(self._runtime.ping(), PING_SECONDS)
+                    # Python 3.11's wait_for loses a cancellation that arrives as the ping returns.
+                    async with asyncio.timeout(PING_SECONDS):
+                        await self._runtime.ping()
                 await asyncio.sleep(PING_SECONDS)
         except TimeoutError:
             await lines.put(f"its engine has not responded for {PING_SECONDS:.0f} s")

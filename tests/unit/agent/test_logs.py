@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -110,3 +111,24 @@ async def test_a_hung_engine_is_reported_and_only_a_follower_waits_for_it(
     assert manager.log_batches[1].error.startswith("its engine has not responded")
     assert any(batch.lines for batch in manager.log_batches) == follow
     assert any(batch.last for batch in manager.log_batches) != follow
+
+
+async def test_a_subscription_that_was_renewed_can_still_be_closed() -> None:
+    readers: asyncio.Queue[asyncio.Task] = asyncio.Queue()
+
+    async def publish_logs(_batches) -> None:
+        readers.put_nowait(asyncio.current_task())
+        await asyncio.Future()
+
+    publisher = logs.LogPublisher(
+        "n", SimpleNamespace(publish_logs=publish_logs), None, SimulatedRuntime("h")
+    )
+    publisher.subscribe(pb.LogSubscription(id="sub"))
+    first = await readers.get()
+    publisher.subscribe(pb.LogSubscription(id="sub"))
+    second = await readers.get()
+    await asyncio.wait([first])
+
+    await publisher.close()
+
+    assert second.cancelled()
