@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -271,13 +272,12 @@ async def _remove_stack(requested: ActionRequest) -> Warnings:
         for group in dependents:
             for service in group:
                 await cluster("remove_service", service_id=service.id)
-            if late := await until_ended(control, [service.id for service in group]):
-                raise FailedPrecondition(
-                    f"{', '.join(late)} did not end in time: remove the stack again later"
-                )
+            await until_ended(control, stack, {service.spec.name for service in group})
         for kind, objects in found.items():
             if kind == "network" and objects and found["service"]:
-                await until_ended(control, [service.id for service in found["service"]])
+                # A network that a late task is on gets its warning below.
+                with suppress(FailedPrecondition):
+                    await until_ended(control, stack, {service.spec.name for service in found["service"]})
             for each in objects:
                 try:
                     await cluster(f"remove_{kind}", **{f"{kind}_id": each.id})

@@ -16,7 +16,7 @@ from swarmlet.control.interface import ControlInterface
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.results import REQUEUE_SECONDS, GaveUp, NotConverged
 from swarmlet.convergence.timeout import WAIT_SECONDS_DEFAULT, WaitTimeout
-from swarmlet.rules.slot_tasks import grace_of
+from swarmlet.stack.ending_tasks import EndingTasks, of_removed_services
 from swarmlet.util.task_set import cancel, first_of
 
 WAIT_TIMEOUT_SECONDS: Final = WAIT_SECONDS_DEFAULT
@@ -47,12 +47,8 @@ class PageProgress:
         self.warnings.append(text)
 
     async def wait_for_former_tasks(self, names: Set[str]) -> None:
-        if not names:
-            return
-        own = [pb.Filter(key="label", values=[f"{STACK_LABEL}={self._stack}"])]
-        tasks = (await self._control.list_tasks(pb.ListTasksRequest(filters=own))).tasks
-        if former := {task.service_id for task in tasks if task.service_name in names}:
-            await until_ended(self._control, sorted(former))
+        if names:
+            await until_ended(self._control, self._stack, names)
 
     def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
         self._unwatched[key] = partial(
@@ -88,32 +84,38 @@ class PageProgress:
         return task if task is not None and task.done() else None
 
 
-async def until_ended(control: ControlInterface, service_ids: list[str]) -> list[str]:
-    """Waits for the tasks of removed services, except on nodes that are down. Names those that are late."""
-    nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
-    down = {node.id for node in nodes if node.status.state == pb.NODE_STATE_DOWN}
-    tasks: dict[str, pb.Task] = {}
-    request, began = (
-        pb.WatchRequest(kinds=["task"], service_ids=service_ids),
-        asyncio.get_running_loop().time(),
-    )
-    with suppress(TimeoutError, SwarmletError):
-        async with (
-            asyncio.timeout(ENDING_TIMEOUT_SECONDS) as timeout,
-            aclosing(control.watch(request)) as responses,
-        ):
+async def until_ended(control: ControlInterface, stack: str, names: Set[str]) -> None:
+    """Waits for the tasks of the stack's removed services with these names, except on nodes that are down.
+
+    Raises FailedPrecondition if one does not end in time.
+    """
+    own = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
+    tasks = (await control.list_tasks(pb.ListTasksRequest(filters=own))).tasks
+    services = (await control.list_services(pb.ListServicesRequest(filters=own))).services
+    ending = EndingTasks(task for task in of_removed_services(tasks, services) if task.service_name in names)
+
+    async def watch_tasks() -> None:
+        request = pb.WatchRequest(kinds=["task"], service_ids=sorted(ending.service_ids))
+        async with aclosing(control.watch(request)) as responses:
             async for response in responses:
-                if response.snapshot:
-                    tasks.clear()
-                for event in response.events:
-                    task = event.object.task
-                    tasks[task.id] = task
-                    if event.kind == pb.CHANGE_KIND_DELETE or task.node_id in down:
-                        del tasks[task.id]
-                if not tasks:
-                    break
-                timeout.reschedule(began + max(map(grace_of, tasks.values())) + ENDING_TIMEOUT_SECONDS)
-    return sorted(task.name for task in tasks.values())
+                ending.take(response)
+                if not ending.left:
+                    return
+
+    async def poll_nodes() -> None:
+        while True:
+            ending.take_nodes((await control.list_nodes(pb.ListNodesRequest())).nodes)
+            if not ending.left:
+                return
+            await asyncio.sleep(REQUEUE_SECONDS)
+
+    if not ending.left:
+        return
+    timeout = asyncio.sleep(ending.grace_seconds + ENDING_TIMEOUT_SECONDS)
+    for ended in await first_of(watch_tasks(), poll_nodes(), timeout):
+        ended.result()
+    if ending.left:
+        raise FailedPrecondition(f"{ending.describe_late()}: try again later")
 
 
 async def until_up(

@@ -10,7 +10,7 @@ import structlog
 from structlog.testing import capture_logs
 
 from swarmlet.api import pb
-from swarmlet.api.errors import Superseded
+from swarmlet.api.errors import FailedPrecondition, Superseded
 from swarmlet.api.features import WORK_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.audit import AuthoredControl
@@ -173,6 +173,19 @@ async def test_a_service_of_a_stack_is_removed_once_those_that_depend_on_it_have
         assert [service.spec.name for service in store.view.services] == ["shop_db"]
         await store.update(lambda transaction: transaction.delete(pb.Task, task.id))
         assert await pages.act("stack rm", id="shop") == (200, {"warnings": []})
+
+
+async def test_a_deployment_is_refused_while_a_task_of_its_removed_namesake_runs(monkeypatch):
+    monkeypatch.setattr(dependencies, "ENDING_TIMEOUT_SECONDS", 0.1)
+    async with a_shop() as (pages, task):
+        await pages.desk.control.remove_service(pb.RemoveServiceRequest(service_id=task.service_id))
+        progress = dependencies.PageProgress(pages.desk.control, "shop")
+
+        with pytest.raises(FailedPrecondition, match=r"shop_web\.1 did not end in time"):
+            await progress.wait_for_former_tasks({"shop_web"})
+
+        await pages.desk.store.update(lambda transaction: transaction.delete(pb.Task, task.id))
+        await progress.wait_for_former_tasks({"shop_web"})
 
 
 async def test_the_removal_of_a_stack_does_not_wait_for_a_node_that_is_down():

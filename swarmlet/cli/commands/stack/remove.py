@@ -10,9 +10,7 @@ from typing import Any
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_to_run, needs_no_service
-from swarmlet.cli.output.screen import Display, display_for
-from swarmlet.cli.values import short_id
+from swarmlet.cli.output.screen import display_for
 from swarmlet.cli.wait.progress import ServiceEvents
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
@@ -22,7 +20,7 @@ from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.work import CommandRecord, is_superseded
 from swarmlet.convergence.results import REQUEUE_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.stop_settings import grace_period_ns
+from swarmlet.stack.ending_tasks import EndingTasks, of_removed_services
 from swarmlet.stack.history import removal_order
 from swarmlet.util.plurals import counted
 
@@ -146,13 +144,7 @@ def _remove_all(client: Client, objects: Iterable[Any]) -> bool:
 def _ending_tasks_of(client: Client, stack: str) -> Sequence[pb.Task]:
     """The remaining tasks of the stack's removed services."""
     tasks = client.find(pb.Task, stack_filter(stack))
-    there = {service.id for service in client.find(pb.Service, stack_filter(stack))}
-    return [t for t in tasks if t.service_id not in there and not _is_undeployed_run(t)]
-
-
-def _is_undeployed_run(task: pb.Task) -> bool:
-    """Whether it goes on until its client leaves: no removal of a service ends it."""
-    return needs_no_service(task.service_id) and is_to_run(task.desired_state)
+    return of_removed_services(tasks, client.find(pb.Service, stack_filter(stack)))
 
 
 def _wait_for_end(
@@ -164,68 +156,29 @@ def _wait_for_end(
     """
     if not tasks:
         return ()
-    lost: dict[str, pb.Task] = {}
-    left = {task.id: task for task in tasks}
-    services = {task.service_id for task in tasks}
-    deadline = time.monotonic() + _grace_seconds(tasks) + (timeout or WaitTimeout()).seconds
+    ending = EndingTasks(tasks)
+    deadline = time.monotonic() + ending.grace_seconds + (timeout or WaitTimeout()).seconds
     display = display_for(quiet=quiet)
-    changes = ServiceEvents(client, list(services))
-    nodes = _nodes(client)
+    changes = ServiceEvents(client, list(ending.service_ids))
+
+    def skip_lost_nodes() -> None:
+        if lost := ending.take_nodes(client.find(pb.Node)):
+            # Otherwise, the countdown would overwrite this line.
+            display.close()
+            click.echo(f"Not waiting for {ending.names(lost)}: the node is down", err=True)
+
     try:
-        while left := _without_lost(left, nodes, lost, display):
+        skip_lost_nodes()
+        while ending.left:
             responses = changes.next(REQUEUE_SECONDS)
             for response in responses:
-                _follow(left, response, services)
-            if left and not responses:
-                count = counted(len(left), "task")
-                display.show("", f"Waiting for {count} to end", is_countdown=True)
-                nodes = _nodes(client)
-            if left and time.monotonic() > deadline:
-                names = ", ".join(sorted(_name(task, nodes) for task in left.values()))
-                raise CliError(f"{names} did not end in time: run the command again later")
+                ending.take(response)
+            if not responses:
+                display.show("", f"Waiting for {counted(len(ending.left), 'task')} to end", is_countdown=True)
+                skip_lost_nodes()
+            if ending.left and time.monotonic() > deadline:
+                raise CliError(f"{ending.describe_late()}: run the command again later")
     finally:
         display.close()
         changes.close()
-    return list(lost.values())
-
-
-def _nodes(client: Client) -> Mapping[str, pb.Node]:
-    return {node.id: node for node in client.find(pb.Node)}
-
-
-def _without_lost(
-    tasks: Mapping[str, pb.Task], nodes: Mapping[str, pb.Node], lost: dict[str, pb.Task], display: Display
-) -> dict[str, pb.Task]:
-    """The tasks whose nodes are not down; adds the others to `lost`, and prints their names."""
-    down = {key for key, node in nodes.items() if node.status.state == pb.NODE_STATE_DOWN}
-    updates = [task for key, task in tasks.items() if task.node_id in down and key not in lost]
-    if updates:
-        lost.update((task.id, task) for task in updates)
-        names = ", ".join(sorted(_name(task, nodes) for task in updates))
-        # Otherwise, the countdown would overwrite this line.
-        display.close()
-        click.echo(f"Not waiting for {names}: the node is down", err=True)
-    return {key: task for key, task in tasks.items() if task.node_id not in down}
-
-
-def _name(task: pb.Task, nodes: Mapping[str, pb.Node]) -> str:
-    if task.slot or task.one_off:
-        return task.name
-    node = nodes.get(task.node_id, pb.Node())
-    return f"{task.service_name} on {node.description.hostname or short_id(task.node_id)}"
-
-
-def _grace_seconds(tasks: Iterable[pb.Task]) -> float:
-    return max(map(grace_period_ns, tasks)) / 1e9
-
-
-def _follow(left: dict[str, pb.Task], response: pb.WatchResponse, services: AbstractSet[str]) -> None:
-    """Keeps `left` up to date: the tasks that the services still have."""
-    if response.snapshot:
-        left.clear()
-    for event in response.events:
-        task = event.object.task
-        if event.kind == pb.CHANGE_KIND_DELETE:
-            left.pop(task.id, None)
-        elif task.service_id in services:
-            left[task.id] = task
+    return list(ending.lost.values())
