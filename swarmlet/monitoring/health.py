@@ -22,7 +22,7 @@ from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.placement.filters import VOLUME
 from swarmlet.rules.dependencies import awaited_service_of
 from swarmlet.rules.slot_tasks import Phase, SlotTasks, is_lost
-from swarmlet.rules.task_errors import was_interrupted
+from swarmlet.rules.task_errors import never_started, was_interrupted
 from swarmlet.rules.volumes import volume_names
 
 START_SECONDS: Final = 30.0
@@ -82,6 +82,10 @@ class Health:
     """When the first of these slots lost its task with a node, even if that is back; 0 if none has."""
     was_interrupted: bool = False
     """Whether `reason` is about the task's host or engine, such as a power loss, not about its program."""
+    never_started: bool = False
+    """Whether the task with that reason has ended before its container could start."""
+    lacks_previous_objects: bool = False
+    """Whether a secret, config or network of the previous spec was removed, so that a rollback would fail."""
 
     @property
     def is_short(self) -> bool:
@@ -137,9 +141,11 @@ def health_of(
         if is_completed and not is_job and slot.next_run is None:
             # It has succeeded in the end, so its failed attempts are no news.
             continue
-        failures += (task for task in failed_tasks(slot) if task.spec_version.index == service["version"])
+        past = _past_interruptions(slot)
+        failed = (task for task in failed_tasks(slot) if task.id not in past)
+        failures += (task for task in failed if task.spec_version.index == service["version"])
         # A lost node has its own problem, and the replacement has its time to start.
-        errors = (t for t in slot.errors if slot.awaited is None or not is_lost(t))
+        errors = (t for t in slot.errors if t.id not in past and (slot.awaited is None or not is_lost(t)))
         explaining += (t for t in errors if t.spec_version.index == service["version"] or is_desired_up(t))
     own = (task for task in failures if is_job or not task.status.interrupted)
     health.failed = sum(now - since_of(task) < FAILURE_SECONDS for task in own)
@@ -148,7 +154,7 @@ def health_of(
     if last is not None and health.waiting_since - since_of(last) <= FAILURE_SECONDS:
         health.reason, health.reason_at = last.status.err, since_of(last)
         health.reason_task, health.reason_state = last.id, word_of(pb.TaskState, last.status.state)
-        health.was_interrupted = was_interrupted(last)
+        health.was_interrupted, health.never_started = was_interrupted(last), never_started(last)
     health.failing_since = _first_in_a_row(map(since_of, failures), health.reason_at)
     if health.unplaced:
         placed = (task for slot in slots for task in slot.tasks if task.node_id)
@@ -176,9 +182,17 @@ def _is_completed(slot: SlotTasks, now: float) -> bool:
     return slot.phase is Phase.DONE and (has_completed(slot.task) or not is_server(slot.task))
 
 
+def _past_interruptions(slot: SlotTasks) -> set[str]:
+    """Returns the ids of the tasks that their host has ended, and after which the slot has served again."""
+    last_served = max((index for index, task in enumerate(slot.tasks) if has_been_ready(task)), default=0)
+    return {task.id for task in slot.tasks[:last_served] if was_interrupted(task)}
+
+
 def _note_outage(health: Health, slot: SlotTasks) -> None:
     """Records whether the slot serves, or else has done so before."""
-    served = list(filter(has_been_ready, slot.tasks))
+    served = [
+        task for task in slot.tasks if has_been_ready(task) and task.desired_state != pb.TASK_STATE_REMOVE
+    ]
     if any(map(is_running, served)):
         health.is_serving = True
     elif served and slot.is_taken:

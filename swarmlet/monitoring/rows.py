@@ -15,6 +15,7 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.jobs import schedule_of, skipped_at
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import in_state_since, is_running
+from swarmlet.api.updatestate import cannot_roll_back
 from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.registry.reference import followed_tag
@@ -122,6 +123,7 @@ def service_row(service: pb.Service) -> Row:
         "version": service.spec_version.index,
         "before": service.previous_spec.task_template.container_spec.image,
         "undo": service.HasField("previous_spec"),
+        "undoNeeds": sorted(_references(service.previous_spec) - _references(spec)),
         "tasksChanged": service.HasField("previous_spec") and service.previous_spec.task_template != template,
         "update": {
             "state": word_of(pb.UpdateState, update.state),
@@ -133,6 +135,8 @@ def service_row(service: pb.Service) -> Row:
             "failure": update.failure,
             "opened": list(update.opened_paths),
             "failedPortCheck": update.failed_port_check,
+            "failedBeforeStart": update.failed_before_start,
+            "cannotRollBack": cannot_roll_back(update),
             "failedImage": update.failed_image,
             "stage": _STAGES.get(service.gate.stage, ""),
         },
@@ -171,8 +175,19 @@ def service_row(service: pb.Service) -> Row:
         "follows": followed_tag(spec),
         "canaryWaits": bool(spec.canary.wait_ns),
         "autoscale": service.autoscale_status.message,
+        "hasBackup": service.backup_status.HasField("last_success"),
         "needsBackup": sorted(data_volumes(service)),
         "backup": _backup(service) if spec.HasField("backup") else None,
+    }
+
+
+def _references(spec: pb.ServiceSpec) -> set[tuple[str, str]]:
+    """Returns the kind and the id of each secret, config and network that the spec's tasks need."""
+    container = spec.task_template.container_spec
+    return {
+        *(("secret", secret.secret_id) for secret in container.secrets),
+        *(("config", config.config_id) for config in container.configs),
+        *(("network", network.target) for network in spec.task_template.networks or spec.networks),
     }
 
 

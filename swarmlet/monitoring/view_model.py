@@ -270,6 +270,7 @@ class ViewModel:
         slots = self._rollouts.slots(service_id)
         health = health_of(service, slots, now, moved)
         health.draining_nodes = self._rollouts.draining_nodes(service_id)
+        health.lacks_previous_objects = any(key not in self._rows[kind] for kind, key in service["undoNeeds"])
         unserved = unserved_ports(service, slots)
         health.port_activity = port_activity(service, tasks, unserved)
         if health != self._health.get(service_id):

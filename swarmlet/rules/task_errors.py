@@ -13,7 +13,13 @@ from swarmlet.util.quantities import format_duration
 
 REASONS_MAX = 5
 LOST_MESSAGE = "task was not found on its node after a restart"
-"""Released nodes report this only in these words: do not change them."""
+START_FAILED = "starting container failed: "
+"""Released nodes report these two errors only in words: do not change them."""
+
+
+def never_started(task: pb.Task) -> bool:
+    """Whether the task has ended before its container could start, so that it has no log."""
+    return task.status.state == pb.TASK_STATE_REJECTED or START_FAILED in task.status.err
 
 
 def was_interrupted(task: pb.Task) -> bool:

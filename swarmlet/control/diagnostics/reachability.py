@@ -22,6 +22,8 @@ class UnderlayProtocol(NamedTuple):
     name: str
     let_pass: str
     overhead_bytes: int
+    hint: str = ""
+    """Another cause of dropped packets than a firewall."""
 
 
 CUT = frozenset({"esp-dropped", "tcp-dropped", "udp-dropped", "unreachable"})
@@ -81,11 +83,20 @@ def path_findings(
     yield from _unreachable(after, unreachable)
 
 
+def vmware_hint(vxlan_port: int) -> str:
+    """Returns advice for dropped packets if the port is the one that VMware uses for its own VXLAN."""
+    if vxlan_port != networks.VXLAN_PORT:
+        return ""
+    return 'VMware may drop this port itself: there, create the swarm with "swarm init --data-path-port 7789"'
+
+
 def _underlay_protocol(network: pb.Network) -> UnderlayProtocol:
     if networks.is_encrypted(network):
         return _ENCRYPTED
     port = networks.vxlan_port(network)
-    return UnderlayProtocol("udp-dropped", f"UDP {port}", f"UDP port {port}", networks.VXLAN_OVERHEAD)
+    return UnderlayProtocol(
+        "udp-dropped", f"UDP {port}", f"UDP port {port}", networks.VXLAN_OVERHEAD, vmware_hint(port)
+    )
 
 
 def _paths(
@@ -157,11 +168,12 @@ def _dropped(
 
 
 def _drop(carrier: UnderlayProtocol, node_id: str, where: str) -> pb.NetworkFinding:
+    advice = f"allow {carrier.let_pass} in both directions in the firewalls of and between these hosts"
     return pb.NetworkFinding(
         kind=carrier.kind,
         node_id=node_id,
         text=f"{carrier.name} is dropped {where}: they reach each other, their containers do not",
-        advice=f"allow {carrier.let_pass} in both directions in the firewalls of and between these hosts",
+        advice=f"{advice}. {carrier.hint}" if carrier.hint else advice,
     )
 
 

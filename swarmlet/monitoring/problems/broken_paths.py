@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from swarmlet.control.diagnostics.network_state import elide
+from swarmlet.control.diagnostics.reachability import vmware_hint
 from swarmlet.monitoring.problems.detection import CRITICAL, Problem
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.broken_paths import Cut, Report, cuts
@@ -49,6 +50,7 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
             f'diagnose" shows whether {protocols[all(report.encrypted for report in unanswered)]} passes.',
         )
     for encrypted, protocol in protocols.items():
+        hint = "" if encrypted else vmware_hint(vxlan_port)
         of_kind = [cut for cut in found if cut.encrypted == encrypted]
         groups: list[Sequence[Cut]] = [[cut] for cut in of_kind if cut.is_at_fault]
         groups.append([cut for cut in of_kind if not cut.is_at_fault])
@@ -69,5 +71,6 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
                 f"Packets of {protocol} do not pass {between}, or only in one direction. {_MEANWHILE}",
                 advice=f"Allow {protocol} in both directions in the firewalls of and between these hosts. "
                 '"swarmlet network diagnose" shows whether the hosts reach each other at all. '
-                "A node behind NAT must join with its public address as --advertise-addr.",
+                "A node behind NAT must join with its public address as --advertise-addr."
+                + (f" {hint}." if hint else ""),
             )

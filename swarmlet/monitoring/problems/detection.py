@@ -17,6 +17,7 @@ from swarmlet.monitoring.rows import Row
 from swarmlet.rules.closed_ports import advise_no_check
 from swarmlet.rules.copies import REMEDY
 from swarmlet.rules.memory import NO_ROOM, is_oom_error
+from swarmlet.rules.task_errors import START_FAILED
 from swarmlet.rules.waits import NOT_READY, Wait
 
 CRITICAL, WARNING = "critical", "warning"
@@ -59,8 +60,8 @@ _NO_ROOM_ADVICE: Final = (
     "Add a node, free memory on one, or run fewer replicas. "
     "A service with --reserve-memory is placed by that figure instead."
 )
+_SILENT_ADVICE: Final = "If only the node's daemon is silent, its old task may still serve."
 _RESTORE_ADVICE: Final = (
-    "If only the node's daemon is silent, its old task may still serve. "
     'If the node is lost for good, "swarmlet volume restore" brings a backup to another one.'
 )
 
@@ -157,10 +158,12 @@ def service_problem(
 ) -> Problem | None:
     """Returns the worst problem of a service that is no job."""
     name, update = service["name"], service["update"]
-    is_undoable = is_caused_by_update(service, health, now)
+    blames_update = is_caused_by_update(service, health, now)
+    is_undoable = blames_update and not update["cannotRollBack"] and not health.lacks_previous_objects
     budget = service["budgetWait"] or {"isStalled": False}
     rolling = ROLLING.get(update["state"])
-    deploy_advice = f'"swarmlet service logs {name}" shows what its tasks have printed. {_DEPLOY_ADVICE}'
+    deploy_advice = _deploy_advice(service, health)
+    data_advice = f"{_SILENT_ADVICE} {_RESTORE_ADVICE}" if service["hasBackup"] else _SILENT_ADVICE
     stalled = {each for each in waits if rolling and now >= each.wait.stalled_at}
 
     def problem(severity: str, title: str, since: float, reason: str, advice: str = "") -> Problem:
@@ -183,7 +186,7 @@ def service_problem(
             since,
             (advice or task_advice(name, health)) + undo,
             facts={"undo": is_undoable, "task": health.reason_task},
-            advice_as_consequence=_RESTORE_ADVICE if health.waits_for_data else "",
+            advice_as_consequence=data_advice if health.waits_for_data else "",
             cause_id=health.reason_state or "late",
             evidence=Evidence.PRESENT,
         )
@@ -211,7 +214,7 @@ def service_problem(
         return None
     failure = _failure(update["failedImage"], update["failure"])
     blamed = failure if update["state"] == "rollback_started" else ""
-    if is_undoable and not health.unplaced:
+    if blames_update and not health.unplaced:
         blamed = _failure(service["image"], "")
     if health.is_short and (has_failed or is_late):
         outage = f"Whether {name} still runs is not known" if health.lost else f"{name} does not run"
@@ -239,6 +242,14 @@ def service_problem(
         title = f"The last update of {name} failed and was rolled back"
         return rollback_problem(title, update["failed"] or update["completed"], failure)
     return None
+
+
+def _deploy_advice(service: Row, health: Health) -> str:
+    """Returns what to do about an update that has failed."""
+    update = service["update"]
+    if health.never_started or update["failedBeforeStart"] or START_FAILED in update["failure"]:
+        return _DEPLOY_ADVICE
+    return f'"swarmlet service logs {service["name"]}" shows what its tasks have printed. {_DEPLOY_ADVICE}'
 
 
 def _group_of(health: Health) -> Group:
@@ -284,10 +295,10 @@ def _first_step(name: str, health: Health) -> str:
         return "Provide a node that meets what the task needs, or change those needs."
     if health.dependency:
         return f'"swarmlet service ps --no-trunc {health.dependency}" shows how its dependency stands.'
+    if health.never_started:
+        return "Correct what the error names, in the service or on the task's node."
     if health.reason_state == "failed" and not health.was_interrupted:
         return f'"swarmlet service logs {name}" shows what it has printed.'
-    if health.reason_state == "rejected":
-        return "Correct what the error names, in the service or on the task's node."
     return f'"swarmlet service ps --no-trunc {name}" shows the state and the node of each task.'
 
 

@@ -16,6 +16,7 @@ from swarmlet.monitoring.health import START_SECONDS, Health, failed_tasks, sinc
 from swarmlet.monitoring.problems.detection import WARNING, Evidence, Problem, task_advice
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.rules.slot_tasks import Phase, SlotTasks
+from swarmlet.rules.task_errors import never_started
 
 
 def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: float) -> Problem | None:
@@ -28,7 +29,8 @@ def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: flo
 
     failed, succeeded_at = _last_outcome(job, health, slots)
     if failed is not None:
-        advice = task_advice(name, Health(reason_state=word_of(pb.TaskState, failed.status.state)))
+        state = word_of(pb.TaskState, failed.status.state)
+        advice = task_advice(name, Health(reason_state=state, never_started=never_started(failed)))
         found = problem("fails", failed.status.err, since_of(failed), advice, failed.id)
         return replace(found, evidence=Evidence.FAILED)
     if health.waiting_since and now - health.waiting_since > START_SECONDS:

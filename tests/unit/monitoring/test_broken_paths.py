@@ -30,7 +30,7 @@ def test_a_node_that_nobody_reaches_is_one_problem_with_all_nodes_and_the_port()
 
     assert found.title == "Node c is cut off from the containers of other nodes"
     assert found.reason.startswith("Packets of UDP port 4790 do not pass between c and a, b,")
-    assert found.advice.startswith("Allow UDP port 4790 in both directions")
+    assert found.advice.startswith("Allow UDP port 4790 in both directions") and "VMware" not in found.advice
 
 
 def test_two_such_nodes_are_two_problems():

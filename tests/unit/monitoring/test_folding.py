@@ -73,14 +73,17 @@ def test_a_dead_manager_with_a_database_and_a_replica_is_one_entry():
     assert '"swarmlet node rm --uninstall down"' in found.advice
 
 
-def test_a_pinned_service_is_not_said_to_wait_for_another_node():
+@pytest.mark.parametrize("has_backup", [False, True])
+def test_a_pinned_service_waits_for_its_node_and_is_offered_only_a_backup_that_exists(has_backup):
     service, claim, waiting = a_pinned_database()
+    if has_backup:
+        service.backup_status.last_success.FromDatetime(NOW)
 
     (found,) = listed(service, claim, ended(service, DOWN), waiting)
 
     (database,) = found.consequences
     assert database.reason == "waits for down, which has its volume"
-    assert "volume restore" in database.advice
+    assert ("volume restore" in database.advice) == has_backup
 
 
 def test_a_service_that_would_lack_a_task_anyway_keeps_its_entry():

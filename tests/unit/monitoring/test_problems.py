@@ -501,3 +501,48 @@ def test_a_published_port_that_a_program_of_a_node_has_is_a_problem() -> None:
         "A program on one has a published port",
         "published port 22/tcp is not served",
     )
+
+
+def test_a_power_loss_that_the_service_has_recovered_from_does_not_explain_its_next_start():
+    service = a_service("web")
+    first = task_of(service, "failed", desired="shutdown", error="power loss", ago=90)
+    first.status.interrupted = True
+    drained = task_of(service, "shutdown", desired="shutdown", ago=60, running_since=NOW)
+
+    assert judged(service, first, task_of(service, "starting"))[2] == "power loss"
+    assert judged(service, first, drained, task_of(service, "starting")) is None
+
+
+def a_paused_service():
+    service = a_service("web")
+    service.update_status.state = pb.UPDATE_STATE_PAUSED
+    service.previous_spec.task_template.container_spec.image = "before"
+    return service
+
+
+@pytest.mark.parametrize("obstacle", ["", "refused", "removed secret"])
+def test_a_rollback_is_advised_only_if_it_can_work(obstacle):
+    service = a_paused_service()
+    service.previous_spec.task_template.container_spec.secrets.add(secret_id="old")
+    service.update_status.cannot_roll_back = obstacle == "refused"
+
+    found = problem_of(service, pb.Secret(id="new" if obstacle == "removed secret" else "old"))
+
+    assert ("service rollback" in found.advice) == found.facts["undo"] == (not obstacle)
+
+
+@pytest.mark.parametrize("make", [a_service, a_paused_service, a_job])
+@pytest.mark.parametrize(
+    ("state", "error", "has_log"),
+    [
+        ("failed", "task: non-zero exit (1)", True),
+        ("failed", "starting container failed: no such file", False),
+        ("rejected", "No such image", False),
+    ],
+)
+def test_logs_are_advised_only_if_a_container_has_started(make, state, error, has_log):
+    service = make()
+
+    found = problem_of(service, task_of(service, state, desired="shutdown", error=error))
+
+    assert ("service logs" in found.advice) == has_log

@@ -296,7 +296,7 @@ def test_a_path_on_which_only_the_overlay_is_lost_is_a_firewall(swarm: Swarm) ->
     (found,) = swarm.findings()
     assert (found.kind, found.node_id, found.network_id) == ("udp-dropped", "one", "")
     assert "UDP 4789 is dropped between one (192.0.2.1) and two (192.0.2.2)" in found.text
-    assert "allow UDP port 4789 in both directions" in found.advice
+    assert "allow UDP port 4789 in both directions" in found.advice and "VMware" in found.advice
 
 
 def test_a_node_that_reaches_no_other_is_the_one_to_look_at(swarm: Swarm) -> None:
