@@ -23,7 +23,7 @@ from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_closed_port, is_desired, is_running, is_running_healthy, is_terminal
-from swarmlet.api.updatestate import PAUSED, ROLLED_BACK
+from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back
 from swarmlet.convergence.global_nodes import exclusion_reason, why_none
 from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
 from swarmlet.convergence.slot_history import SlotHistory
@@ -47,6 +47,7 @@ from swarmlet.rules.task_errors import (
     describe_outcome,
     format_failures,
     name_with_node,
+    never_started,
     reason_of,
     state_of,
     together,
@@ -124,6 +125,14 @@ class Convergence:
     def name(self) -> str:
         """The service's name, or its id if the name is not known."""
         return (self._service or self._change).spec.name or self.service_id
+
+    @property
+    def rollback_spec(self) -> pb.ServiceSpec | None:
+        """The spec that the service returns to, if the change is a rollback or has caused one."""
+        if is_rolling_back(self._change):
+            return self._change.spec
+        service = self._service or self._change
+        return service.spec if self.has_failed and service.update_status.state in ROLLED_BACK else None
 
     def failed_task(self) -> pb.Task | None:
         """Returns the newest task of the change that has failed, and whose log may show why."""
@@ -530,7 +539,7 @@ def _extend_monitor_after_crash(service: pb.Service, slot: Slot, history: SlotHi
 
 def _has_failed_with_log(task: pb.Task) -> bool:
     """Whether the task failed, was evicted or was not ready in time, so that its log may show why."""
-    has_ended = has_failed(task) and task.status.state != pb.TASK_STATE_REJECTED
+    has_ended = has_failed(task) and not never_started(task)
     return has_ended or task.evicted or task.status.not_ready.is_overdue
 
 

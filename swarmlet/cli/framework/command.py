@@ -141,9 +141,12 @@ class Command(click.Command):
         aliases: tuple[str, ...] = (),
         interspersed: bool = True,
         completes: Offer | None = None,
+        sections: Mapping[str, str] | None = None,
         **attrs: Any,
     ) -> None:
+        """`sections` are headings of the help, with patterns of their flags, such as "name health-*"."""
         super().__init__(*args, **attrs)
+        self._sections = sections or {}
         self.usage = usage
         self.arity = arity = _arity(usage)
         self.aliases = aliases
@@ -216,6 +219,17 @@ class Command(click.Command):
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         _write_example(ctx, formatter)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists each flag in the first section that matches it, and the others under "Options"."""
+        import fnmatch
+
+        params = ((max(param.opts, key=len), param.get_help_record(ctx)) for param in self.get_params(ctx))
+        left = {flag.lstrip("-"): record for flag, record in params if record is not None}
+        for heading, patterns in {**self._sections, "Options": "*"}.items():
+            if rows := [left.pop(flag) for word in patterns.split() for flag in fnmatch.filter(left, word)]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
 
 
 def _arity(usage: str) -> tuple[int, int | None]:

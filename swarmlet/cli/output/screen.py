@@ -20,9 +20,7 @@ class Display:
         self._lines: dict[str, str] = {}
 
     def prepare(self, name: str) -> None:
-        """Reserves a line, in the order of the calls."""
-        if name not in self._lines:
-            self.show(name, " ")
+        """Reserves a line, in the order of the calls, on a terminal."""
 
     def show(
         self,
@@ -87,6 +85,10 @@ class TerminalDisplay(Display):
         self._out = out
         self._drawn = 0
         """The number of lines from the first one to the cursor."""
+
+    def prepare(self, name: str) -> None:
+        if name not in self._lines:
+            self.show(name, " ")
 
     def show(
         self,

@@ -357,8 +357,12 @@ def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], N
     """What to call with a service after each look at it."""
     draw_progress = _drawing_one(display) if is_alone else _drawing_many(display)
     shown: dict[str, pb.BudgetWait] = {}
+    rolling_back: set[str] = set()
 
     def draw(awaited: PendingService) -> None:
+        if awaited.name not in rolling_back and (spec := awaited.convergence.rollback_spec) is not None:
+            rolling_back.add(awaited.name)
+            display.settle("rollback", f"{awaited.name} returns to image {_image_of(spec)}")
         draw_progress(awaited)
         if awaited.outlook is None or awaited.is_over:
             return
@@ -369,6 +373,12 @@ def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], N
             shown[awaited.name] = wait
 
     return draw
+
+
+def _image_of(spec: pb.ServiceSpec) -> str:
+    """Returns the image with the beginning of its digest, since two releases may have one tag."""
+    name, separator, digest = spec.task_template.container_spec.image.partition("@sha256:")
+    return f"{name}{separator}{digest[:12]}"
 
 
 def _drawing_one(display: Display) -> Callable[[PendingService], None]:

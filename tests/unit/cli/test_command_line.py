@@ -118,6 +118,14 @@ def test_noun_alone_prints_its_help() -> None:
     assert "Fetch the logs of a service or task" in result.stdout
 
 
+@pytest.mark.parametrize("verb", ["create", "update"])
+def test_every_flag_of_a_service_has_a_subject_and_the_common_ones_come_first(verb: str) -> None:
+    _, first, common, *others = re.split(r"^(\w.*):$", run("service", verb, "--help").stdout, flags=re.M)
+
+    assert first == "Common Options" and "--replicas" in common and "--sysctl" not in common
+    assert "Options" not in others and "--sysctl" in "".join(others)
+
+
 def test_help_groups_the_commands_and_names_each_once() -> None:
     commands, _, options = run("--help").stdout.partition("Global Options:")
 

@@ -60,7 +60,6 @@ def test_a_task_has_to_run_for_the_monitors_time() -> None:
     assert (early, still_early, done) == (False, False, True)
     assert watched.text == lines(
         "overall progress: 1 out of 1 tasks",
-        "1/1:  ",
         "verify: Waiting 5 seconds to verify that tasks are stable...",
         "verify: Service converged",
     )
@@ -184,8 +183,6 @@ def test_an_update_is_over_when_the_cluster_says_so() -> None:
     assert steps == [False, False, False, False, True]
     assert watched.text == lines(
         "overall progress: 0 out of 2 tasks",
-        "1/2:  ",
-        "2/2:  ",
         "overall progress: 1 out of 2 tasks",
         "overall progress: 2 out of 2 tasks",
         "verify: Waiting 5 seconds to verify that tasks are stable...",

@@ -10,13 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.cli.commands.service.flags import (
-    CREATE_HELP,
-    UPDATE_HELP,
-    create_flags,
-    flag_names,
-    update_flags,
-)
+from swarmlet.cli.commands.service.flags import create_flags, flag_names, update_flags
+from swarmlet.cli.commands.service.help import CREATE_HELP, SECTIONS, UPDATE_HELP
 from swarmlet.cli.dry_run import check_dry_run_flags, dry_run_flags, show_preview
 from swarmlet.cli.framework.command import Command, Flag, usage_line
 from swarmlet.cli.framework.completion import names
@@ -37,7 +32,12 @@ _complete = names("services")
 
 
 @click.command(
-    "create", cls=Command, usage="[OPTIONS] IMAGE [COMMAND] [ARG...]", interspersed=False, help=CREATE_HELP
+    "create",
+    cls=Command,
+    usage="[OPTIONS] IMAGE [COMMAND] [ARG...]",
+    interspersed=False,
+    help=CREATE_HELP,
+    sections=SECTIONS,
 )
 @create_flags
 @click.pass_obj
@@ -121,7 +121,9 @@ def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) ->
     )
 
 
-@click.command("update", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete, help=UPDATE_HELP)
+@click.command(
+    "update", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete, help=UPDATE_HELP, sections=SECTIONS
+)
 @update_flags
 @dry_run_flags
 @click.pass_obj

@@ -34,20 +34,6 @@ from swarmlet.cli.wait.timeout import WAIT_TIMEOUT_HELP, parse_wait_timeout
 
 Decorated = Callable[..., Any]
 
-CREATE_HELP = """Create a new service
-
-Waits until all tasks run, are healthy and listen on the ports of their routes, and have done so
-for --update-monitor, unless --detach is given. A task that exits with 0 is complete unless
---restart-condition restarts it.
-"""
-
-UPDATE_HELP = """Update a service
-
-Waits until every task has been replaced and the monitoring period of the rollout
-(--update-monitor) has passed, unless --detach is given. Fails when the update is paused
-or rolled back.
-"""
-
 
 def parse_words(text: str) -> list[str]:
     # Python's shlex keeps backslashes between double quotes that Docker's takes away.

@@ -105,7 +105,7 @@ def write_services(services: Iterable[pb.Service], *, template: str | None, quie
             "ID": short_id(found.id),
             "Name": found.spec.name,
             "Mode": (found.spec.mode.WhichOneof("mode") or "replicated").replace("_", " "),
-            "Replicas": _replicas(found) + _gate(found),
+            "Replicas": _replicas(found) + (_gate(found) or _pause(found, template)),
             "Image": familiar_image(found.spec.task_template.container_spec.image),
             "Ports": ingress_ports(found.endpoint.ports),
             "Routes": ", ".join(route.host + route.path for route in found.spec.endpoint_spec.routes),
@@ -131,6 +131,15 @@ def _replicas(found: pb.Service) -> str:
         return f"{counts} ({status.completed_tasks}/{completions[kind]} completed)"
     most = found.spec.task_template.placement.max_replicas
     return f"{counts} (max {most} per node)" if most and kind == "replicated" else counts
+
+
+def _pause(found: pb.Service, template: str | None) -> str:
+    """Marks a paused update, but not with --format: scripts for Docker parse the replicas there."""
+    words = {
+        pb.UPDATE_STATE_PAUSED: " (update paused)",
+        pb.UPDATE_STATE_ROLLBACK_PAUSED: " (rollback paused)",
+    }
+    return words.get(found.update_status.state, "") if template in (None, "", "table") else ""
 
 
 def _gate(found: pb.Service) -> str:

@@ -52,9 +52,6 @@ def test_create_prints_the_id_and_the_way_to_convergence(daemon: FakeDaemon) -> 
     assert result.stdout == lines(
         SERVICE_ID,
         "overall progress: 0 out of 3 tasks",
-        "1/3:  ",
-        "2/3:  ",
-        "3/3:  ",
         "overall progress: 1 out of 3 tasks",
         "overall progress: 3 out of 3 tasks",
         "verify: Waiting 5 seconds to verify that tasks are stable...",
@@ -71,11 +68,11 @@ def test_interrupted_wait_leaves_the_operation_going(daemon: FakeDaemon) -> None
 
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        shown = [process.stdout.readline() for _ in range(3)]
+        shown = [process.stdout.readline() for _ in range(2)]
         process.send_signal(signal.SIGINT)
         rest, errors = process.communicate(timeout=30)
 
-    assert "".join(shown) == lines(SERVICE_ID, "overall progress: 0 out of 1 tasks", "1/1:  ")
+    assert "".join(shown) == lines(SERVICE_ID, "overall progress: 0 out of 1 tasks")
     assert rest == lines(
         "Operation continuing in background.",
         f"Use `swarmlet service ps {SERVICE_ID}` to check progress.",
@@ -234,8 +231,6 @@ def test_scale_waits_for_what_it_changed_itself(daemon: FakeDaemon) -> None:
     assert result.stdout == lines(
         "web scaled to 2",
         "overall progress: 1 out of 2 tasks",
-        "1/2:  ",
-        "2/2:  ",
         "overall progress: 2 out of 2 tasks",
         "verify: Waiting 5 seconds to verify that tasks are stable...",
         "verify: Service converged",

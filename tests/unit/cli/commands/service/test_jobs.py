@@ -152,8 +152,6 @@ def test_a_job_is_waited_for_until_all_has_completed() -> None:
     assert steps == [False, False, False, True]
     assert watched.text == lines(
         "active tasks: 0 out of 1 tasks",
-        "1/2:  ",
-        "2/2:  ",
         "active tasks: 1 out of 1 tasks",
         "active tasks: 0 out of 0 tasks",
         "job complete",
