@@ -234,6 +234,8 @@ class _TaskCauseKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskCau
     """It was stopped because its node no longer meets its constraints."""
     TASK_CAUSE_KIND_NEVER_ASSIGNED: _TaskCauseKind.ValueType  # 4
     """It was stopped before a node had room for it."""
+    TASK_CAUSE_KIND_SECOND_SERVER: _TaskCauseKind.ValueType  # 160
+    """It waits because another service's server uses its data, and is meant to keep running."""
 
 class TaskCauseKind(_TaskCauseKind, metaclass=_TaskCauseKindEnumTypeWrapper): ...
 
@@ -246,6 +248,8 @@ TASK_CAUSE_KIND_MISPLACED: TaskCauseKind.ValueType  # 3
 """It was stopped because its node no longer meets its constraints."""
 TASK_CAUSE_KIND_NEVER_ASSIGNED: TaskCauseKind.ValueType  # 4
 """It was stopped before a node had room for it."""
+TASK_CAUSE_KIND_SECOND_SERVER: TaskCauseKind.ValueType  # 160
+"""It waits because another service's server uses its data, and is meant to keep running."""
 Global___TaskCauseKind: _TypeAlias = TaskCauseKind  # noqa: Y015
 
 class _OneOff:
@@ -2062,6 +2066,7 @@ class Node(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     RENEWAL_GRACE_FIELD_NUMBER: _builtins.int
+    FORMER_HOSTNAMES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     certified_role: _specs_pb2.NodeRole.ValueType
     """Role of the certificate the node holds; spec.role is what it should hold."""
@@ -2101,6 +2106,10 @@ class Node(_message.Message):
     def renewal_grace(self) -> Global___RenewalGrace:
         """Counts only while the description names the same expiry."""
 
+    @_builtins.property
+    def former_hostnames(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Earlier names of its host, in lower case, by which constraints still find it."""
+
     def __init__(
         self,
         *,
@@ -2118,10 +2127,11 @@ class Node(_message.Message):
         leases: _abc.Iterable[Global___AddressLease] | None = ...,
         copies: _abc.Iterable[Global___NodeCaller] | None = ...,
         renewal_grace: Global___RenewalGrace | None = ...,
+        former_hostnames: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "former_hostnames", b"former_hostnames", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2963,11 +2973,14 @@ class ContainerStatus(_message.Message):
     UNNAMED_VOLUMES_FIELD_NUMBER: _builtins.int
     OOM_KILLS_FIELD_NUMBER: _builtins.int
     IMAGE_FINGERPRINT_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
     image_fingerprint: _builtins.str
     """Equal for containers of the same build of an image. Only for images that are not pinned to a digest."""
+    hostname: _builtins.str
+    """Only if the spec's hostname is a template: the node may be renamed after it has expanded that."""
     @_builtins.property
     def unnamed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnnamedVolume]: ...
     @_builtins.property
@@ -2981,10 +2994,11 @@ class ContainerStatus(_message.Message):
         unnamed_volumes: _abc.Iterable[Global___UnnamedVolume] | None = ...,
         oom_kills: Global___OomKills | None = ...,
         image_fingerprint: _builtins.str = ...,
+        hostname: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oom_kills", b"oom_kills"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "image_fingerprint", b"image_fingerprint", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hostname", b"hostname", "image_fingerprint", b"image_fingerprint", "oom_kills", b"oom_kills", "pid", b"pid", "unnamed_volumes", b"unnamed_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3587,6 +3601,7 @@ class Task(_message.Message):
     READY_SINCE_FIELD_NUMBER: _builtins.int
     EXPECTED_PORTS_FIELD_NUMBER: _builtins.int
     EVICTED_FIELD_NUMBER: _builtins.int
+    DRAIN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     service_id: _builtins.str
@@ -3688,6 +3703,8 @@ class Task(_message.Message):
     def expected_ports(self) -> Global___ExpectedPorts:
         """The leader keeps this up to date while the task runs."""
 
+    @_builtins.property
+    def drain(self) -> Global___TaskDrain: ...
     def __init__(
         self,
         *,
@@ -3731,16 +3748,51 @@ class Task(_message.Message):
         ready_since: _timestamp_pb2.Timestamp | None = ...,
         expected_ports: Global___ExpectedPorts | None = ...,
         evicted: _builtins.bool = ...,
+        drain: Global___TaskDrain | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__rollback_image) -> _WhichOneofReturnType__rollback_image | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class TaskDrain(_message.Message):
+    """How far a running task is with leaving a node that is drained or shuts down. An older leader ignores it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TURN_AT_FIELD_NUMBER: _builtins.int
+    MAY_STOP_FIELD_NUMBER: _builtins.int
+    SHUTDOWN_AT_FIELD_NUMBER: _builtins.int
+    may_stop: _builtins.bool
+    """It has to stop before its successor starts, and may do so now."""
+    @_builtins.property
+    def turn_at(self) -> _timestamp_pb2.Timestamp:
+        """When its turn came. Until then it keeps running, and gets no successor."""
+
+    @_builtins.property
+    def shutdown_at(self) -> _timestamp_pb2.Timestamp:
+        """When the leader learned that its host shuts down."""
+
+    def __init__(
+        self,
+        *,
+        turn_at: _timestamp_pb2.Timestamp | None = ...,
+        may_stop: _builtins.bool = ...,
+        shutdown_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shutdown_at", b"shutdown_at", "turn_at", b"turn_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["may_stop", b"may_stop", "shutdown_at", b"shutdown_at", "turn_at", b"turn_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskDrain: _TypeAlias = TaskDrain  # noqa: Y015
 
 @_typing.final
 class Network(_message.Message):
