@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.util.plurals import counted
+from swarmlet.util.plurals import counted, first_few
 
 if TYPE_CHECKING:
     from swarmlet.lab.cluster import Lab
@@ -269,8 +269,12 @@ def stop(directory: Path | None) -> None:
 @click.option("--address", default="", help="New loopback address for the node, as if it had moved")
 @_directory
 def start(node: str | None, address: str, directory: Path | None) -> None:
-    """Start the whole lab after a stop or a reboot, or only NODE."""
+    """Start the whole lab after a stop or a reboot, or only NODE.
+
+    For the whole lab, waits until its published ports answer.
+    """
     from swarmlet.lab import power
+    from swarmlet.lab.published_ports import wait_for_ports
 
     if node is None and address:
         raise click.UsageError("--address applies to one node: name it")
@@ -279,6 +283,10 @@ def start(node: str | None, address: str, directory: Path | None) -> None:
         asyncio.run(_start_and_wait(made, node, address))
         return
     ready = asyncio.run(power.start(made))
+    if late := asyncio.run(wait_for_ports(made, ready)):
+        click.echo(
+            f"WARNING: the ports of {first_few(late)} do not answer yet: see `swarmlet status`", err=True
+        )
     click.echo(f"{counted(len(ready), 'node')} ready in {time.monotonic() - began:.1f} s\n")
     click.echo(f'Type next:\n  eval "$(swarmlet lab env{_dir_option(made, directory)})"')
     for name in (each.name for each in made.layout.nodes if each.name not in ready):
@@ -459,7 +467,7 @@ def _dir_option(made: AnyLab, directory: Path | None) -> str:
 
 
 def _print_next_steps(made: AnyLab, seconds: float, directory: Path | None) -> None:
-    from swarmlet.lab.example import PUBLISHED_PORT, suggestion
+    from swarmlet.lab.example import PUBLISHED_PORT
 
     managers = len(made.layout.managers)
     workers = len(made.layout.nodes) - managers
@@ -485,10 +493,22 @@ def _print_next_steps(made: AnyLab, seconds: float, directory: Path | None) -> N
     for line in (
         f'eval "$(swarmlet lab env{option})"',
         "swarmlet node ls",
-        shlex.join(["swarmlet", *suggestion(made.layout.runtime, port)]),
-        f"curl http://{address}:{port}/",
+        *_first_service(made, option, address, port),
         f"swarmlet lab kill{option} {made.layout.nodes[-1].name}",
         f"swarmlet lab stop{option}",
         f"swarmlet lab down{option}",
     ):
         click.echo(f"  {line}")
+
+
+def _first_service(made: AnyLab, dir_option: str, address: str, port: int) -> list[str]:
+    """Returns the commands that start and call a web server; none if the lab can get no image for it."""
+    from swarmlet.lab.example import suggestion, suggestions_without_registry
+
+    layout, call = made.layout, f"curl http://{address}:{port}/"
+    if layout.vms or not layout.hosts or layout.runtime != "docker":
+        return [f"swarmlet {shlex.join(suggestion(layout.runtime, port))}", call]
+    if (suggested := suggestions_without_registry(layout.directory)) is None:
+        return []
+    load, create = map(shlex.join, suggested)
+    return [f"swarmlet lab image load{dir_option} {load}", f"swarmlet {create}", call]

@@ -7,6 +7,7 @@ registry.
 
 from __future__ import annotations
 
+import io
 import shutil
 import sys
 import tarfile
@@ -34,16 +35,29 @@ _BUSYBOX_SERVER = (
     f"httpd -f -p {TARGET_PORT} -h /www & wait"
 )
 
+_CREATE = ("service", "create", "--name", "web", "--replicas", "3")
 _APPLETS = ("sh", "httpd", "sleep", "mkdir", "echo", "cat", "ls", "env", "hostname", "wget", "true")
 
 
 def suggestion(runtime: str, port: int = PUBLISHED_PORT) -> list[str]:
     """Arguments for `swarmlet` that a new user can paste."""
-    create = ["service", "create", "--name", "web", "--replicas", "3"]
     if runtime == "docker":
-        return [*create, "--publish", f"{port}:80", "nginx:alpine"]
+        return [*_CREATE, "--publish", f"{port}:80", "nginx:alpine"]
     server = [python(), "-m", "http.server", "--bind", "{{.Task.Address}}", str(TARGET_PORT)]
-    return [*create, "--publish", f"{port}:{TARGET_PORT}", "web", *server]
+    return [*_CREATE, "--publish", f"{port}:{TARGET_PORT}", "web", *server]
+
+
+def suggestions_without_registry(directory: Path) -> tuple[list[str], list[str]] | None:
+    """Writes an image into the lab's directory; None if this machine has no static busybox for that.
+
+    Returns the arguments of `lab image load`, and those of the `swarmlet` command that runs the image.
+    """
+    if (binary := static_busybox()) is None:
+        return None
+    file = directory / "web.tar"
+    _write_root_file_system(binary, file)
+    flags = ["--no-resolve-image", "--env", "VERSION=1", "--publish", f"{PUBLISHED_PORT}:{TARGET_PORT}"]
+    return ["--name", IMAGE, str(file)], [*_CREATE, *flags, IMAGE, "serve"]
 
 
 def prepare(runtime: str, directory: Path) -> list[str]:
@@ -111,6 +125,10 @@ def _write_root_file_system(busybox: Path, file: Path) -> None:
             entry.type, entry.mode = tarfile.DIRTYPE, 0o1777 if name == "tmp" else 0o755
             archive.addfile(entry)
         archive.add(busybox.resolve(), "bin/busybox")
+        script = f"#!/bin/sh\n{_BUSYBOX_SERVER}\n".encode()
+        entry = tarfile.TarInfo("bin/serve")
+        entry.mode, entry.size = 0o755, len(script)
+        archive.addfile(entry, io.BytesIO(script))
         for applet in _APPLETS:
             entry = tarfile.TarInfo(f"bin/{applet}")
             entry.type, entry.linkname = tarfile.SYMTYPE, "busybox"

@@ -50,7 +50,16 @@ _EMULATED_CLIENT_TIMEOUT = "5m"
 _EMULATION_SLOWDOWN = 10
 
 _LAYOUT_FILE = "lab.json"
-_OWN_FILES = (_LAYOUT_FILE, f"{_LAYOUT_FILE}.new", "lock", "web.py", f"{SWITCH}.log", "images", VMS)
+_OWN_FILES = (
+    _LAYOUT_FILE,
+    f"{_LAYOUT_FILE}.new",
+    "lock",
+    "web.py",
+    "web.tar",
+    f"{SWITCH}.log",
+    "images",
+    VMS,
+)
 _NODE_NAME = re.compile(r"(manager|worker)[1-9][0-9]*")
 
 

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import pytest
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.delegation import ran
-from swarmlet.lab import cluster, layout, partitions, processes
+from swarmlet.lab import cluster, example, layout, partitions, processes
 from tests.e2e.conftest import Commands, running_lab
 
 
@@ -272,6 +273,9 @@ def test_a_stopped_lab_starts_with_its_services_and_so_does_one_after_a_reboot(s
     with running_lab("--managers", "3") as lab:
         log = short_tmp / "log"
         lab.create("db", "db", "sh", "-c", SAVING, str(log))
+        server = example.prepare("process", short_tmp)
+        lab.create("web", "--publish", f"18473:{example.TARGET_PORT}", "--restart-delay", "2s", *server)
+        addresses = [node["address"] for node in lab.status().values()]
         lab.lab("pause", "manager3")
 
         lab.lab("stop")
@@ -283,6 +287,10 @@ def test_a_stopped_lab_starts_with_its_services_and_so_does_one_after_a_reboot(s
         for _ in range(2):
             log.unlink()
             assert "3 nodes ready" in lab.lab("start")
+            for address in addresses:
+                with socket.create_connection((address, 18473), 10) as connection:
+                    connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+                    assert b"200" in connection.recv(99)
             lab.until(log.exists, "the task's start")
             cluster.end_processes(lab.directory)
 

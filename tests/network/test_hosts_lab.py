@@ -6,14 +6,16 @@ import hashlib
 import signal
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 import docker
 import pytest
 
-from swarmlet.lab import cluster, hosts, layout, processes
+from swarmlet.lab import cluster, example, hosts, layout, processes
 from swarmlet.runtime import procfs
 from tests import debians
 from tests.e2e import canary
@@ -245,6 +247,23 @@ def test_the_lab_starts_with_its_data_after_a_stop_and_after_a_reboot(lab: Hosts
     commands.lab("start")
     commands.until(lambda: log.read_text().split().count("started") == 3, "the second start")
     commands.until(lambda: commands.replicas("web") == "3/3", "all replicas")
+
+
+@pytest.mark.timeout(600)
+def test_the_suggested_service_answers_and_does_so_as_soon_as_the_lab_has_started(lab: HostsLab) -> None:
+    commands = lab.commands
+    load, create = example.suggestions_without_registry(commands.directory)
+    image_load = [*cluster.program(), "lab", "image", "load", "--dir", str(commands.directory)]
+    subprocess.run([*image_load, *load], check=True)
+    commands.swarmlet(*("suggested" if word == "web" else word for word in create))
+    commands.lab("stop")
+
+    commands.lab("start")
+
+    for node in lab.here.layout.nodes:
+        with closing(HTTPConnection(node.address, example.PUBLISHED_PORT, timeout=10)) as connection:
+            connection.request("GET", "/")
+            assert connection.getresponse().read().startswith(b"web version 1")
 
 
 def test_down_without_the_files_leaves_nothing(lab: HostsLab) -> None:

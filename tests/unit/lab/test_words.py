@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 from click.testing import CliRunner
 
-from swarmlet.lab import cli, cluster
+from swarmlet.lab import cli, cluster, example
 
 
 @pytest.fixture
@@ -70,3 +70,16 @@ def test_options_that_cannot_apply_are_refused(made: SimpleNamespace, words: str
     result = CliRunner().invoke(cli.lab, words.split())
 
     assert result.exit_code == 2 and message in result.stderr
+
+
+@pytest.mark.parametrize("has_busybox", [False, True])
+def test_hosts_without_a_registry_are_offered_only_an_image_from_a_file(made, monkeypatch, has_busybox):
+    made.layout.hosts = True
+    monkeypatch.setattr(example, "static_busybox", lambda: Path(__file__) if has_busybox else None)
+
+    steps = CliRunner().invoke(cli.lab, ["up", "--hosts"]).stdout.split("Type next:")[1]
+
+    assert "nginx" not in steps
+    assert {"image load" in steps, "curl" in steps, (made.layout.directory / "web.tar").exists()} == {
+        has_busybox
+    }
