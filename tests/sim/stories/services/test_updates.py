@@ -159,7 +159,8 @@ async def test_status_names_a_start_and_a_rollback_and_says_that_all_is_well_onl
         await operator.run(line)
         await asyncio.sleep(0.5)
         during = await operator.run("status")
-        assert during.status == 0 and during.stdout.startswith("No problem so far")
+        verdict = "No problem so far" if "create" in line else "1 of 1 service is down: web."
+        assert during.status == 0 and during.stdout.startswith(verdict)
         assert f"Under way: {under_way}" in during.stdout
         await operator.until_at_rest()
         assert (await operator.run("status")).stdout.startswith("All is well")
