@@ -12,18 +12,11 @@ from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
-from swarmlet.monitoring.problems.detection import (
-    START_SECONDS,
-    WARNING,
-    Evidence,
-    Health,
-    Problem,
-    failed_tasks,
-    since_of,
-    task_advice,
-)
+from swarmlet.monitoring.health import START_SECONDS, Health, failed_tasks, since_of
+from swarmlet.monitoring.problems.detection import WARNING, Evidence, Problem, task_advice
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.rules.slot_tasks import Phase, SlotTasks
+from swarmlet.rules.task_errors import never_started
 
 
 def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: float) -> Problem | None:
@@ -36,7 +29,8 @@ def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: flo
 
     failed, succeeded_at = _last_outcome(job, health, slots)
     if failed is not None:
-        advice = task_advice(name, Health(reason_state=word_of(pb.TaskState, failed.status.state)))
+        state = word_of(pb.TaskState, failed.status.state)
+        advice = task_advice(name, Health(reason_state=state, never_started=never_started(failed)))
         found = problem("fails", failed.status.err, since_of(failed), advice, failed.id)
         return replace(found, evidence=Evidence.FAILED)
     if health.waiting_since and now - health.waiting_since > START_SECONDS:

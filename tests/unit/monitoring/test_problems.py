@@ -8,13 +8,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
-from swarmlet.monitoring.problems.detection import (
-    CRITICAL,
-    WARNING,
-    health_of,
-    node_problem,
-    port_problem,
-)
+from swarmlet.monitoring.health import health_of
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, node_problem, port_problem
 from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.rows import node_row, service_row
@@ -123,6 +118,23 @@ def test_the_replacement_of_a_lost_task_has_its_time_to_start_however_old_that_w
     lost = task_of(service, "running", desired="shutdown", ago=age, error="node down", node_lost_at=NOW)
 
     assert judged(service, lost, task_of(service, "preparing", node="two")) is None
+
+
+def test_a_service_is_down_as_soon_as_it_loses_its_last_task_but_not_during_its_first_start():
+    service = a_service("web", replicas=2)
+    lost = task_of(service, "running", desired="shutdown", ago=600, node_lost_at=NOW)
+    new = task_of(service, "starting", node="two")
+
+    assert shown(service, lost, new).down_services() == ["web"]
+    assert shown(service, new).down_services() == []
+    assert shown(service, lost, new, task_of(service, "running", slot=2)).down_services() == []
+
+
+def test_a_lost_task_whose_replacement_is_slow_leaves_no_doubt():
+    service = a_service("db")
+    lost = task_of(service, "running", desired="shutdown", ago=600, node_lost_at=NOW)
+
+    assert problem_of(service, lost, task_of(service, "starting", ago=41)).title == "db does not run"
 
 
 def test_what_does_not_run_says_why_in_full() -> None:
@@ -489,3 +501,48 @@ def test_a_published_port_that_a_program_of_a_node_has_is_a_problem() -> None:
         "A program on one has a published port",
         "published port 22/tcp is not served",
     )
+
+
+def test_a_power_loss_that_the_service_has_recovered_from_does_not_explain_its_next_start():
+    service = a_service("web")
+    first = task_of(service, "failed", desired="shutdown", error="power loss", ago=90)
+    first.status.interrupted = True
+    drained = task_of(service, "shutdown", desired="shutdown", ago=60, running_since=NOW)
+
+    assert judged(service, first, task_of(service, "starting"))[2] == "power loss"
+    assert judged(service, first, drained, task_of(service, "starting")) is None
+
+
+def a_paused_service():
+    service = a_service("web")
+    service.update_status.state = pb.UPDATE_STATE_PAUSED
+    service.previous_spec.task_template.container_spec.image = "before"
+    return service
+
+
+@pytest.mark.parametrize("obstacle", ["", "refused", "removed secret"])
+def test_a_rollback_is_advised_only_if_it_can_work(obstacle):
+    service = a_paused_service()
+    service.previous_spec.task_template.container_spec.secrets.add(secret_id="old")
+    service.update_status.cannot_roll_back = obstacle == "refused"
+
+    found = problem_of(service, pb.Secret(id="new" if obstacle == "removed secret" else "old"))
+
+    assert ("service rollback" in found.advice) == found.facts["undo"] == (not obstacle)
+
+
+@pytest.mark.parametrize("make", [a_service, a_paused_service, a_job])
+@pytest.mark.parametrize(
+    ("state", "error", "has_log"),
+    [
+        ("failed", "task: non-zero exit (1)", True),
+        ("failed", "starting container failed: no such file", False),
+        ("rejected", "No such image", False),
+    ],
+)
+def test_logs_are_advised_only_if_a_container_has_started(make, state, error, has_log):
+    service = make()
+
+    found = problem_of(service, task_of(service, state, desired="shutdown", error=error))
+
+    assert ("service logs" in found.advice) == has_log
