@@ -507,7 +507,7 @@ class Agent:
         description.feature_level = FEATURE_LEVEL
         if self._departure is not None:
             description.departure.CopyFrom(self._departure)
-        self._description = description
+        self._description = self._worker.description = description
 
     def _take_session_info(self, info: pb.SessionInfo) -> None:
         """Applies the leader's settings, such as the heartbeat period, and calls `on_session`."""

@@ -53,7 +53,7 @@ class Worker:
         self._journal = journal
         self._reporter = reporter
         self._now = now
-        self._description = pb.NodeDescription()
+        self.description = pb.NodeDescription()
         self._tasks: dict[str, TaskMachine] = {}
         self._task_added = asyncio.Event()
         self._starts = StartQueue()
@@ -89,7 +89,7 @@ class Worker:
         A task that had not been started yet waits for a manager, since its secrets are
         with the managers. Raises what the runtime raises.
         """
-        self._description = description
+        self.description = description
         self._starts = StartQueue(description.resources.nano_cpus // 10**9)
         self._leftovers = set(await self._runtime.leftovers())
         for task in self._journal.load():
@@ -245,7 +245,7 @@ class Worker:
             running=self.routers.running,
             has_session=self.has_had_session,
             has_older_leader=self.has_older_leader,
-            hostname=self._description.hostname,
+            hostname=self.description.hostname,
             services=lambda: self._services.values(),
         )
         was_started = pb.TASK_STATE_STARTING <= task.status.state <= pb.TASK_STATE_RUNNING
@@ -324,8 +324,8 @@ class Worker:
         return TaskResources(
             secrets={object_id: self._secrets[object_id] for object_id in secret_ids & self._secrets.keys()},
             configs={object_id: self._configs[object_id] for object_id in config_ids & self._configs.keys()},
-            node_hostname=self._description.hostname,
-            node_platform=self._description.platform,
+            node_hostname=self.description.hostname,
+            node_platform=self.description.platform,
             start_permit=functools.partial(self._starts.permit, self._start_rank(task)),
         )
 

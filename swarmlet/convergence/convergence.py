@@ -22,6 +22,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
+from swarmlet.api.taskcause import has_cause
 from swarmlet.api.taskstate import has_closed_port, is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back
 from swarmlet.convergence.global_nodes import exclusion_reason, why_none
@@ -428,7 +429,7 @@ class Convergence:
         return not Revision(service, lambda node_id: self._nodes().get(node_id)).is_outdated(slot.task)
 
     def _unplaced(self, status: ConvergenceStatus) -> str:
-        """Describes the slots that had no node before the command, and still have none.
+        """Describes the slots that have had no node since before the command, or are second servers.
 
         Returns an empty text unless all other slots are settled.
         """
@@ -436,9 +437,13 @@ class Convergence:
         is_waiting = all(
             slot.task.status.state < pb.TASK_STATE_ASSIGNED and slot.trouble for slot in unsettled.values()
         )
+        # A second server gets a warning, not an error: under Docker, such a command succeeds.
+        are_second_servers = all(
+            has_cause(slot.task.status, pb.TASK_CAUSE_KIND_SECOND_SERVER) for slot in unsettled.values()
+        )
         if (
             not is_waiting
-            or not status.up
+            or not (status.up or are_second_servers)
             or len(status.slots) < status.total
             or is_job(status.service.spec.mode)
         ):
@@ -447,7 +452,8 @@ class Convergence:
         earlier = [task for task in tasks if task.spec_version.index < version or not self._is_changed]
         # A completed update has cost no slot its node. Without an update, only a Down node excuses a slot.
         excused = {slot_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
-        if not unsettled.keys() <= excused - {slot_of(task) for task in tasks if is_running(task)}:
+        excused -= {slot_of(task) for task in tasks if is_running(task)}
+        if not (are_second_servers or unsettled.keys() <= excused):
             return ""
         return format_failures(together((slot.name, slot.trouble) for slot in unsettled.values()))
 

@@ -123,7 +123,7 @@ async def test_pruning_spares_what_a_task_uses_and_volumes_with_names(private_en
     await runtime.close()
 
 
-@pytest.mark.parametrize("is_tagged", [True])
+@pytest.mark.parametrize("is_tagged", [True, False])
 async def test_pruning_spares_the_image_of_a_rollback(
     private_engine: PrivateEngine, tmp_path: Path, is_tagged: bool
 ) -> None:

@@ -166,6 +166,16 @@ def test_tasks_reach_each_other_directly_across_hosts(lab: Overlay) -> None:
     assert len({replica for (replica,) in answered}) == len(NODES)
 
 
+def test_the_default_hostnames_of_tasks_resolve_on_other_hosts(lab: Overlay) -> None:
+    names = [lab.inside("busybox hostname", service="web", node=node).strip() for node in NODES]
+
+    def resolved() -> set[str]:
+        return {address for name in names for address in lab.addresses(name)}
+
+    lab.commands.until(lambda: len(resolved()) == len(NODES), "every hostname resolves")
+    assert resolved() == set(lab.addresses("tasks.web"))
+
+
 def test_a_service_name_answers_a_ping(lab: Overlay) -> None:
     assert ", 0% packet loss" in lab.inside("busybox ping -c 2 web")
 

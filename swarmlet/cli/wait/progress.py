@@ -453,7 +453,9 @@ class OneService:
     def _draw_verification(self, status: ConvergenceStatus) -> None:
         if status.unpublished:
             self._display.show("ports", status.unpublished)
-        if status.is_over:
+        if status.unplaced and not status.up:
+            self._display.show("verify", "Service is waiting")
+        elif status.is_over:
             self._display.show(
                 "verify", _stopped_update(status).capitalize() if status.gate else "Service converged"
             )
@@ -553,4 +555,6 @@ def _final_status(status: ConvergenceStatus) -> str:
         return f"next run {_next_run(status.service)}"
     if not status.total:
         return _stopping(status) if status.has_stopped_tasks else _nothing(status)
+    if status.unplaced and not status.up:
+        return "waiting"
     return "complete" if all(slot.is_done for slot in status.slots.values()) else "converged"

@@ -31,6 +31,7 @@ from swarmlet.rules.departure import (
 )
 from swarmlet.rules.heartbeats import MISSED_PERIODS
 from swarmlet.rules.renewal_grace import grace_left, has_expired
+from swarmlet.store.hostnames import note_hostname
 from swarmlet.store.store import Store, Transaction
 from swarmlet.util.locks import Locks
 
@@ -372,6 +373,7 @@ def _make_ready(node_id: str, as_ready: Callable[[pb.Node], pb.Node], transactio
         raise unknown_node(node_id)
     changed = as_ready(node)
     if changed != node:
+        note_hostname(transaction, node, changed)
         transaction.update(changed)
 
 

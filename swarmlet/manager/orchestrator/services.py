@@ -148,7 +148,7 @@ def _progress(task: pb.Task) -> int:
 
 def _placement_inputs(node: pb.Node) -> object:
     """The node's state, and everything that constraints look at."""
-    return node.status.state, node.status.addr, node.spec, node.description
+    return node.status.state, node.status.addr, node.spec, node.description, node.former_hostnames
 
 
 def remove_all(context: PlanContext, tasks: Iterable[pb.Task], plan: ReconcilePlan) -> None:

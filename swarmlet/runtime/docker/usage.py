@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from docker import APIClient
@@ -165,7 +165,7 @@ async def prune(
             pruned.reclaimed_bytes += container.size_bytes
     dangling = ["false" if options.all_images else "true"]
     filters: Any = {"dangling": dangling, **by_label, **by_age}
-    async with protect_images() if options.all_images else nullcontext():
+    async with protect_images():
         images = await engine.call_long(APIClient.prune_images, filters)
     for image in images.get("ImagesDeleted") or ():
         pruned.images.extend(f"{what.lower()}: {name}" for what, name in image.items())

@@ -204,18 +204,27 @@ def _on_overlays(task: pb.Task) -> list[pb.NetworkAttachment]:
 
 
 def _hostname_of(view: Tables, task: pb.Task) -> str:
-    """Returns the task's hostname as its node expands it; empty if that is the container's id."""
-    text = task.spec.container_spec.hostname
-    if "{{" not in text:
-        return text
-    if len(text) > _HOSTNAME_TEMPLATE_MAX:
-        return ""
+    """Returns the hostname of the task's container; empty if it is unknown, or nobody can look it up."""
+    text, container = task.spec.container_spec.hostname, task.status.container_status
     node = view.nodes.get(task.node_id)
     described = node.description if node is not None else pb.NodeDescription()
+    if not text and described.engine.runtime == networks.ATTACHED_RUNTIME:
+        has_peers = any(not attachment.network.spec.ingress for attachment in _on_overlays(task))
+        # The engine calls the container by its short id.
+        return _started_container(task)[:12] if has_peers else ""
+    if "{{" not in text:
+        return text
+    if container.hostname or len(text) > _HOSTNAME_TEMPLATE_MAX:
+        return container.hostname[:_HOSTNAME_TEMPLATE_MAX]
     try:
         return expand(text, context_for(task, described.hostname, described.platform), "hostname")
     except InvalidArgument:
         return ""
+
+
+def _started_container(task: pb.Task) -> str:
+    """Returns the id of the task's container from its start on. Before, it would cost a broadcast."""
+    return task.status.container_status.container_id if task.status.state >= pb.TASK_STATE_STARTING else ""
 
 
 def _state_of(task: pb.Task, *, is_reachable: bool) -> pb.EndpointState.ValueType:
@@ -260,6 +269,7 @@ def endpoint_facts(task: pb.Task) -> object:
         task.may_return,
         task.evicted,
         _has_begun(task),
+        _started_container(task),
         _readiness_of(task),
         list(ports_for_callers(task)),
         [address.SerializeToString() for address in task.status.endpoint_addresses],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest import mock
 
 from swarmlet.api.taskstate import is_running
 from tests.sim.harness.operators.member_operator import operating
@@ -43,4 +44,26 @@ async def test_constraints_find_a_renamed_node_until_another_takes_its_name(oper
     assert operator._view.nodes.get("w0").former_hostnames == ["w0"]
     assert [claim.spec.hostname for claim in operator._view.volume_claims] == ["db1"]
     await rename(operator, "w1", "w0")
-    assert not operator._view.nodes.get("w0").former_hostnames
+    assert {("on", "w1"), ("off", "w0")} <= set(running(operator).values())
+
+
+@story(swarm)
+async def test_a_name_that_arrives_with_a_new_session_stops_no_task(operator):
+    before = running(operator)
+
+    operator.world.crash("w0")
+    operator.world.loop.call_later(0.5, operator.world.start, "w0")
+    await rename(operator, "w0", "db1")
+
+    assert running(operator) == before
+
+
+@story(swarm)
+async def test_templates_of_new_tasks_get_the_new_name(operator):
+    engine = operator.world.hosts["w0"].engine
+    await rename(operator, "w0", "db1")
+
+    with mock.patch.object(engine, "controller", wraps=engine.controller) as controller:
+        await operator.run("service update --force on")
+
+    assert controller.call_args.args[1].node_hostname == "db1"

@@ -124,7 +124,7 @@ ACTS = {
     "stack deploy": ("..WWW..", deploy(image="db:2")),
     "stack deploy with start-first": (".WWWWWW", deploy(image="db:2", order="start-first")),
     "stack deploy with another volume": ("WWWWWWW", deploy(mount="other")),
-    "stack deploy with a new name": ("WWWWWWW", deploy(name="postgres")),
+    "stack deploy with a new name": ("nWWWWWW", deploy(name="postgres")),
     "stack rm, and deploy": ("...W..W", run("stack rm shop"), again),
     "service update": ("...W...", UPDATE),
     "service restart": ("...R...", run("service restart WAIT DB")),

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.dispatcher.assignments.endpoints import endpoints_of
+from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, endpoints_of
 from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import T
@@ -83,6 +83,25 @@ def test_a_hostname_that_the_leader_does_not_work_out_is_no_name(template: str) 
     entry = endpoints_of(store.view, web.id)
 
     assert entry is not None and [endpoint.hostname for endpoint in entry.endpoints] == [""]
+
+
+@pytest.mark.parametrize(
+    ("template", "reported", "expected"), [("", "", "0123456789ab"), ("{{.Node.Hostname}}", "old", "old")]
+)
+def test_other_nodes_learn_the_hostname_that_a_container_really_has(template, reported, expected):
+    node, front = a_node("renamed"), an_overlay()
+    node.description.engine.runtime = "docker"
+    web = a_service_on(front)
+    web.spec.task_template.container_spec.hostname = template
+    task = an_attached_task(web, node.id, front, state=pb.TASK_STATE_STARTING)
+    before = endpoint_facts(task)
+    task.status.container_status.container_id = "0123456789abcdef"
+    task.status.container_status.hostname = reported
+
+    entry = endpoints_of(make_store(node, front, web, task).view, web.id)
+
+    assert [endpoint.hostname for endpoint in entry.endpoints] == [expected]
+    assert endpoint_facts(task) != before
 
 
 async def test_an_entry_says_how_service_and_tasks_are_found_on_each_network() -> None:
