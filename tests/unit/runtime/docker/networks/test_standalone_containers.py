@@ -34,6 +34,8 @@ class FakeEngine:
             await asyncio.Event().wait()
         return getattr(self, method.__name__)(*args, **options)
 
+    call_long = call
+
     find = call
 
     def inspect_network(self, name: str) -> dict[str, Any]:
