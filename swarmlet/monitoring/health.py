@@ -141,7 +141,8 @@ def health_of(
         if is_completed and not is_job and slot.next_run is None:
             # It has succeeded in the end, so its failed attempts are no news.
             continue
-        past = _past_interruptions(slot)
+        # A task that the probe has ended is replaced at once, and without a probe.
+        past = _past_interruptions(slot) | {task.id for task in slot.tasks if task.status.ended_after_probe}
         failed = (task for task in failed_tasks(slot) if task.id not in past)
         failures += (task for task in failed if task.spec_version.index == service["version"])
         # A lost node has its own problem, and the replacement has its time to start.

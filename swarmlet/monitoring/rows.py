@@ -24,6 +24,7 @@ from swarmlet.rules.callers import names_at
 from swarmlet.rules.closed_ports import describe_closed
 from swarmlet.rules.copies import describe_copies
 from swarmlet.rules.departure import down_cause, is_silent
+from swarmlet.rules.in_use import references
 from swarmlet.rules.readiness import PORTS_MAX, SLOW_SECONDS, published_ports, stall_seconds
 from swarmlet.rules.routes.options import option_texts
 from swarmlet.rules.routes.spec import password_secrets, route_name
@@ -183,12 +184,7 @@ def service_row(service: pb.Service) -> Row:
 
 def _references(spec: pb.ServiceSpec) -> set[tuple[str, str]]:
     """Returns the kind and the id of each secret, config and network that the spec's tasks need."""
-    container = spec.task_template.container_spec
-    return {
-        *(("secret", secret.secret_id) for secret in container.secrets),
-        *(("config", config.config_id) for config in container.configs),
-        *(("network", network.target) for network in spec.task_template.networks or spec.networks),
-    }
+    return {reference for reference in references(spec.task_template) if reference[0] != "pushed_image"}
 
 
 def _budget_wait(wait: pb.BudgetWait) -> Row:

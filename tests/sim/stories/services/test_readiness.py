@@ -16,6 +16,7 @@ import pytest
 from swarmlet.api.taskstate import is_ready
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.story import story
+from tests.simulated import Behaviour
 from tests.simulated_sockets import SimulatedSockets, simulate_sockets
 
 
@@ -431,6 +432,20 @@ async def test_the_error_of_a_task_that_the_probe_may_have_ended_says_so(site):
     await site.run("service update --force web")
 
     assert "the empty connection that the port check" in await site.output("service ps --no-trunc web")
+
+
+@story(site)
+async def test_a_task_that_the_probe_has_ended_is_no_problem_while_its_replacement_starts(site):
+    await site.create("", "fragile:0", replicas=1, is_called=True)
+    for host in site.world.hosts.values():
+        host.engine.behaviour = lambda _task: Behaviour(start_seconds=2)
+
+    await site.update("fragile:3", "-d")
+
+    for _ in range(20):
+        await asyncio.sleep(0.5)
+        assert (await site.run("status")).status == 0
+    assert sum(bool(server.probes) for server in site.sockets.values()) == 1
 
 
 @story(site)
