@@ -6,8 +6,8 @@ counts them, and at least one while an update needs to see which task was replac
 job's run stay until the next run. Rejected tasks stay while they show which nodes cannot run the service
 (`rules.rejections`).
 
-A service that is scaled to 0 keeps its history until it starts again, so that users can read its logs. Those
-tasks have the desired state REMOVE, and so they count as no replica.
+A service that is scaled to 0 keeps its history, also once it starts again, so that users can read its logs.
+Those tasks have the desired state REMOVE, and so they count as no replica.
 
 Keys are slot keys, ("node", id) for a node that is down or removed, and ("service", id) for all slots of a
 service whose history may have to shrink. An empty service id means all services.
@@ -152,9 +152,6 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         return []
     runs = runs_of(service.job_status)
     forgotten = [task for task in tasks if task.desired_state == pb.TASK_STATE_REMOVE and _is_over(task)]
-    if _is_stopped(service):
-        readable = _readable_history(view, forgotten)
-        forgotten = [task for task in forgotten if task.id not in readable]
     history = [
         task
         for task in tasks
@@ -164,6 +161,11 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         and task.desired_state != pb.TASK_STATE_REMOVE
         and not (has_completed(task) and task.job_iteration.index in runs)
     ]
+    if _is_stopped(service):
+        readable = _readable_history(view, forgotten)
+    else:
+        readable = _readable_history(view, _from_before_stop(service, tasks, forgotten), len(history))
+    forgotten = [task for task in forgotten if task.id not in readable]
     kept = _history_kept(view, service, tasks)
     if 0 <= kept < len(history):
         history.sort(key=age_order)
@@ -175,15 +177,29 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
     return [_forget(task.id) for task in forgotten]
 
 
-def _readable_history(view: Tables, removed: list[pb.Task]) -> set[str]:
-    """Returns the ids of the tasks that a slot of a stopped service keeps, within the history limit.
+def _from_before_stop(service: pb.Service, tasks: list[pb.Task], removed: list[pb.Task]) -> list[pb.Task]:
+    """Returns the removed tasks that have run in a slot which is in use again, or is about to be."""
+    replicas = service.spec.mode.replicated.replicas
+    if not removed or not replicas:
+        return []
+    versions = [task.spec_version.index for task in tasks if task.desired_state != pb.TASK_STATE_REMOVE]
+    was_stopped = service.HasField("previous_spec") and not service.previous_spec.mode.replicated.replicas
+    if not versions and not (was_stopped and removed[0].slot <= replicas):
+        return []
+    # A removed stand-in is no older than the task that has returned, and must not be its slot's newest.
+    first_version = min(versions, default=service.spec_version.index)
+    return [task for task in removed if has_run(task) and task.spec_version.index < first_version]
+
+
+def _readable_history(view: Tables, removed: list[pb.Task], newer_count: int = 0) -> set[str]:
+    """Returns the ids of the removed tasks that fit into a slot's history beside `newer_count` others.
 
     Tasks that have run or failed come first: the newest one may only have waited for its restart delay.
     """
     tasks = [task for task in removed if was_assigned(task) and not task.one_off]
     tasks.sort(key=lambda task: (has_run(task) or ended_by_itself(task), age_order(task)), reverse=True)
     limit = _history_limit(view)
-    return {task.id for task in (tasks if limit < 0 else tasks[:limit])}
+    return {task.id for task in (tasks if limit < 0 else tasks[: max(limit - newer_count, 0)])}
 
 
 def _excused_rejections(service: pb.Service, tasks: list[pb.Task]) -> list[str]:

@@ -138,6 +138,20 @@ async def test_a_stopped_service_stays_so_in_a_rollback_and_can_be_started(shop)
 
 
 @story(web_project)
+async def test_containers_and_their_logs_outlast_a_stop_within_the_history_limit(shop):
+    await shop.run("swarm", "update", "--task-history-limit", "1")
+    for _ in range(2):
+        stopped = {task.id for task in shop.tasks("web")}
+
+        await shop.compose("stop", "web")
+        await shop.up()
+
+        listed = set((await shop.run("service", "ps", "-q", "--no-trunc", "shop_web")).split())
+        assert listed - {task.id for task in shop.tasks("web")} == stopped
+    assert (await shop.run("status")).startswith("All is well")
+
+
+@story(web_project)
 async def test_stop_names_what_it_cannot_stop(shop):
     shop.services["agent"] = {"deploy": {"mode": "global"}}
     await shop.up(agent="ok:1")

@@ -57,7 +57,9 @@ def exit_code(operator, task):
 
 
 @story(swarm, {"case": ""}, {"case": "--restart-max-attempts 3"})
-async def test_a_stopped_service_keeps_its_failures_within_the_limit_until_it_starts(operator):
+async def test_a_stopped_service_keeps_its_failures_within_the_limit_and_they_do_not_hinder_its_start(
+    operator,
+):
     def set_behaviour(behaviour):
         for host in operator.world.hosts.values():
             host.engine.behaviour = lambda _: behaviour
@@ -77,7 +79,8 @@ async def test_a_stopped_service_keeps_its_failures_within_the_limit_until_it_st
 
     set_behaviour(Behaviour())
     await succeeds(operator, "service scale db=1")
-    assert (len(operator.running()), await failures()) == (1, 0)
+    assert (len(operator.running()), await failures()) == (1, 1)
+    await succeeds(operator, "status")
 
 
 # ---- stop settings
