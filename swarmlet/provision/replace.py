@@ -98,7 +98,9 @@ def demote(client: Client, host: Host, node: pb.Node) -> None:
 
 def remove(client: Client, node: pb.Node, successor: pb.Node) -> None:
     """Says what becomes of a former node's volumes, and removes its entry. Raises CliError."""
-    notes = _volume_notes(client.find(pb.Volume, pb.Filter(key="node", values=[node.id])), node, successor)
+    volumes = client.find(pb.Volume, pb.Filter(key="node", values=[node.id]))
+    has_backups = bool(client.get(pb.Cluster).spec.backup.repository)
+    notes = _volume_notes(volumes, node, successor, has_backups=has_backups)
     if node.spec.availability != successor.spec.availability:
         before, now = (word_of(pb.NodeAvailability, each.spec.availability) for each in (node, successor))
         notes.append(f'its availability was "{before}", and that of the new node is "{now}"')
@@ -145,7 +147,9 @@ def _check_safe(host: Host, former: Sequence[pb.Node]) -> None:
         )
 
 
-def _volume_notes(volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Node) -> list[str]:
+def _volume_notes(
+    volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Node, *, has_backups: bool
+) -> list[str]:
     name, present = successor.description.hostname, set(successor.description.volumes.names)
     notes, unclaimed = [], []
     for volume in volumes:
@@ -161,9 +165,10 @@ def _volume_notes(volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Nod
                 f'after "swarmlet volume release {argument}" they start without data'
             )
         elif volume.name not in present:
+            restore = f'"swarmlet volume restore --node {name} {argument}" restores the last backup'
             notes.append(
                 f"the tasks of its pinned volume {volume.name} wait for the data. "
-                f'"swarmlet volume restore --node {name} {argument}" restores the last backup; '
+                f"{restore if has_backups else 'There is no backup'}; "
                 f'after "swarmlet volume release {argument}" they start without data'
             )
         elif name != node.description.hostname:
@@ -173,10 +178,10 @@ def _volume_notes(volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Nod
                 f'"swarmlet volume claim --force {argument} {name}" uses that copy'
             )
     if unclaimed:
+        restore = f'"swarmlet volume restore --origin {node.description.hostname} --node {name} VOLUME"'
         notes.append(
             f"it had the unpinned {describe_volumes(unclaimed)}; tasks start without that data. "
-            f'"swarmlet volume restore --origin {node.description.hostname} --node {name} VOLUME" '
-            "restores a backup"
+            + (f"{restore} restores a backup" if has_backups else "There is no backup")
         )
     return notes
 

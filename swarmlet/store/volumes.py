@@ -181,6 +181,8 @@ def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: s
         return f'{copy} {target}, and run "swarmlet volume claim --force {argument} {target}"'
     if is_up:
         return f'"swarmlet volume move {argument} {target}" takes it there'
+    if not (view.cluster() or pb.Cluster()).spec.backup.repository:
+        return f'there is no backup: start its node, and run "swarmlet volume move {argument} {target}"'
     if target == "NODE":
         return f'"swarmlet volume restore {argument}" restores its backup on another node'
     return f'"swarmlet volume restore --node {target} {argument}" restores its backup there'

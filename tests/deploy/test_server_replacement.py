@@ -44,7 +44,7 @@ def test_one_command_replaces_a_destroyed_manager_even_if_it_is_interrupted(site
         output = client.swarmlet(add)
 
     assert load.failures == [] and len(load.served) == 2 and site.nodes() == MANAGERS
-    assert '"swarmlet volume restore --node node1 data"' in output
+    assert "There is no backup" in output
     assert client.swarmlet("node inspect --format '{{.Spec.Labels.disk}}' node1") == "ssd\n"
     assert client.sh("node1", "docker volume ls -q") == ""
     site.wait_until_served("node1")
@@ -105,7 +105,7 @@ def test_a_dead_node_is_removed_and_its_host_is_cleaned_when_it_comes_back(site)
     client = site.client
     client.machines.power_off(["node4"])
     wait_until_down(site, "node4")
-    assert "volume restore data" in client.swarmlet("node rm --uninstall node4", 1)
+    assert "there is no backup" in client.swarmlet("node rm --uninstall node4", 1)
 
     assert "nothing is uninstalled" in client.swarmlet("node rm --uninstall --force node4")
 

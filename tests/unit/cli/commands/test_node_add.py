@@ -126,7 +126,7 @@ def test_a_member_whose_former_node_still_votes_replaces_it(servers, lost):
 @pytest.mark.parametrize(
     ("name", "volumes", "advice"),
     [
-        ("node3", [], ['"swarmlet volume restore --node node3 data"', "unpinned volume cache"]),
+        ("node3", [], ["There is no backup", "unpinned volume cache"]),
         ("node9", ["data", "cache"], ['"swarmlet volume claim --force data node9"']),
         ("node3", ["data", "cache"], []),
     ],

@@ -98,7 +98,7 @@ def test_a_removal_that_would_cut_this_computer_off_is_refused(servers, third):
 
 
 @pytest.mark.parametrize(
-    ("is_down", "advice"), [(False, "volume move data NODE"), (True, "volume restore data")]
+    ("is_down", "advice"), [(False, "volume move data NODE"), (True, "there is no backup")]
 )
 def test_claimed_data_is_left_behind_only_with_force(servers, is_down, advice):
     servers.node(1)

@@ -274,7 +274,10 @@ def test_a_task_with_volumes_on_two_nodes_is_told_to_move_the_second(here, there
 
 @pytest.mark.parametrize(("kept", "lost"), [("data", "logs"), ("logs", "data")])
 def test_a_task_with_volumes_on_two_nodes_is_told_to_restore_the_one_whose_node_is_down(kept, lost):
-    assert binding(TWO, host("n1"), host("n2", **DOWN), claim(kept, "n1"), claim(lost, "n2")).problem == (
+    objects = host("n1"), host("n2", **DOWN), claim(kept, "n1"), claim(lost, "n2")
+
+    assert "restore" not in binding(TWO, *objects).problem
+    assert binding(TWO, WITH_BACKUPS, *objects).problem == (
         f"its volume {kept} is on n1, but its volume {lost} is on n2, which is down: "
         f'"swarmlet volume restore --node n1 {lost}" restores its backup there; '
         f'or "swarmlet volume release {lost}" starts without it'
