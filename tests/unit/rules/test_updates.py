@@ -210,6 +210,7 @@ def test_an_automatic_rollback_records_the_failure_until_the_next_deployment(sto
     assert service.spec == V1 and is_verified(service) and not service.HasField("previous_spec")
     assert service.spec_version.index == spec_version
     assert service.update_status == pb.UpdateStatus(
+        failed_at=NOW,
         state=pb.UPDATE_STATE_ROLLBACK_STARTED,
         started_at=NOW,
         message="crashed",
@@ -235,7 +236,7 @@ def test_an_impossible_rollback_pauses():
     message = "crashed. It cannot be rolled back: its network is gone"
     assert service.spec == V2
     assert service.update_status == running_status(
-        state=pb.UPDATE_STATE_PAUSED, message=message, cannot_roll_back=True
+        failed_at=NOW, state=pb.UPDATE_STATE_PAUSED, message=message, cannot_roll_back=True
     )
 
 
