@@ -15,8 +15,8 @@ import asyncio
 import socket
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
-from ipaddress import IPv4Address, IPv4Interface
+from functools import lru_cache, partial
+from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb
@@ -31,6 +31,7 @@ WAITS_SECONDS = (0.08,) * 15
 Where a fifth of all packets are lost, one probe in five million goes unanswered. Counting requests, and not
 the time, also keeps a node that is slow itself from blaming the others.
 """
+SPARE_SECONDS = 2.0
 TASKS_MAX = 4
 """How many tasks of a node are asked in turn, as one may be ending or have a firewall of its own."""
 
@@ -46,6 +47,9 @@ class Source(NamedTuple):
 class PathProbes:
     def __init__(self) -> None:
         self._reader = ServiceReader(_serving_tasks)
+        self._spare: dict[Source, socket.socket] = {}
+        """The sockets of the last round. Making one in its namespace costs more than the probe."""
+        self._expiry: asyncio.TimerHandle | None = None
         self._table: EndpointTable | None = None
         self._tasks: dict[tuple[str, str], list[IPv4Address]] = {}
         """Addresses of the serving tasks of `_table`, by network and node."""
@@ -64,21 +68,80 @@ class PathProbes:
                 if encrypted == path.encrypted and (found := self._targets(table, network_id, path.node_id)):
                     targets[network_id][path] = found
                     break
-        answers = await asyncio.gather(*(_ping_from(sources[of], some) for of, some in targets.items()))
+        for unused in self._spare.keys() - {sources[network_id] for network_id in targets}:
+            self._spare.pop(unused).close()
+        pings = [self._ping_from(sources[of], some) for of, some in targets.items()]
+        # Usually there is one, which needs no task of its own.
+        answers = [await pings[0]] if len(pings) == 1 else await asyncio.gather(*pings)
         return {path: has_answered for some in answers for path, has_answered in some.items()}
+
+    def covers(self, table: EndpointTable, network_id: str, paths: Sequence[NodePath]) -> bool:
+        """Whether all these paths can be probed over this network, so that no other source is needed."""
+        network = table.networks.get(network_id)
+        return network is not None and all(
+            path.encrypted == networks.is_encrypted(network)
+            and self._targets(table, network_id, path.node_id)
+            for path in paths
+        )
+
+    def close(self) -> None:
+        """Closes the spare sockets, which keep their namespaces alive. A later probe makes new ones."""
+        while self._spare:
+            self._spare.popitem()[1].close()
+
+    async def _ping_from(
+        self, source: Source, targets: Mapping[NodePath, Sequence[IPv4Address]]
+    ) -> Mapping[NodePath, bool]:
+        try:
+            sock = self._take_spare(source) or await source.run(partial(echo_socket, 4))
+        except NotFound:
+            # The container has just ended.
+            return {}
+        try:
+            try:
+                # Else, once the container's interface is gone, requests would leave by its default route.
+                sock.bind((str(source.address), 0))
+            except OSError:
+                return {}
+            answers = await ping(sock, targets, WAITS_SECONDS)
+            self._spare.setdefault(source, sock)
+            if self._expiry is not None:
+                self._expiry.cancel()
+            self._expiry = asyncio.get_running_loop().call_later(SPARE_SECONDS, self.close)
+            return answers
+        finally:
+            if self._spare.get(source) is not sock:
+                sock.close()
+
+    def _take_spare(self, source: Source) -> socket.socket | None:
+        """Returns the source's spare socket, unless it has received what could pass for a new answer."""
+        sock = self._spare.pop(source, None)
+        if sock is not None:
+            try:
+                sock.recvfrom(1)
+            except OSError as error:
+                if isinstance(error, BlockingIOError):
+                    return sock
+            sock.close()
+        return None
 
     def _targets(self, table: EndpointTable, network_id: str, node_id: str) -> Sequence[IPv4Address]:
         node = table.nodes.get(node_id)
         if node is None:
             return ()
         if table.networks[network_id].spec.ingress:
-            return [IPv4Interface(node.ingress_address).ip] if node.ingress_address else ()
+            return [_ip_of(node.ingress_address)] if node.ingress_address else ()
         if table is not self._table:
             self._table, self._tasks = table, defaultdict(list)
             for tasks in self._reader.read(table.services):
                 for place, address in tasks:
                     self._tasks[place].append(address)
         return self._tasks.get((network_id, node_id), [])[:TASKS_MAX]
+
+
+@lru_cache(1024)
+def _ip_of(interface: str) -> IPv4Address:
+    return IPv4Address(interface.partition("/")[0])
 
 
 def _serving_tasks(service: pb.ServiceEndpoints) -> list[tuple[tuple[str, str], IPv4Address]]:
@@ -90,20 +153,3 @@ def _serving_tasks(service: pb.ServiceEndpoints) -> list[tuple[tuple[str, str], 
         for text in place.addresses
         if ":" not in text
     ]
-
-
-async def _ping_from(
-    source: Source, targets: Mapping[NodePath, Sequence[IPv4Address]]
-) -> Mapping[NodePath, bool]:
-    try:
-        sock = await source.run(partial(echo_socket, 4))
-    except NotFound:
-        # The container has just ended.
-        return {}
-    with sock:
-        try:
-            # Else, once the container's interface is gone, requests would leave by its default route.
-            sock.bind((str(source.address), 0))
-        except OSError:
-            return {}
-        return await ping(sock, targets, WAITS_SECONDS)

@@ -462,13 +462,13 @@ class RaftNode:
         if not self._ended.done():
             self._ended.set_exception(error)
 
-    def _set_alarm(self) -> None:
+    def _set_alarm(self, seconds_min: float = 0.0) -> None:
         """Sets the timer for the next round. An earlier timer is kept: it sets the next one."""
         due = self.core.deadline()
         if due < self._alarm_at:
             if self._alarm is not None:
                 self._alarm.cancel()
-            self._alarm = self._loop.call_later(max(0.0, due - self.core.now()), self._on_timer)
+            self._alarm = self._loop.call_later(max(seconds_min, due - self.core.now()), self._on_timer)
             self._alarm_at = due
 
     def _on_timer(self) -> None:
@@ -476,7 +476,8 @@ class RaftNode:
         if self.core.deadline() <= self.core.now():
             self._wake()
         elif not (self._is_scheduled or self._is_syncing):
-            self._set_alarm()
+            # uvloop rounds to milliseconds: after a timer that came early, it would spin for the rest.
+            self._set_alarm(seconds_min=0.001)
 
     def _note_commit(self) -> None:
         """Notes the commit index when the journal is written anyway, or after COMMIT_NOTE_SECONDS."""

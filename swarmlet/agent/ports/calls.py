@@ -54,6 +54,13 @@ class CallDiscovery:
             for service_id, port in sorted(self._calls)
         ]
 
+    def is_due(self, now: float) -> bool:
+        """Whether `poll` has work. Raises OSError."""
+        if self._failed_at is not None or self._refused_at:
+            return True
+        opened, failed = self._sockets.connection_counts()
+        return failed != self._failed or (opened != self._opened and now >= self._scan_at)
+
     async def poll(self, now: float) -> None:
         """Looks for new calls and refusals, if the task has opened connections. Raises OSError."""
         opened, failed = self._sockets.connection_counts()

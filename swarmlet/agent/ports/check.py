@@ -86,6 +86,15 @@ class PortCheck:
             self._finish_probe(now)
             self._follow_probe(now, is_listening=is_listening)
 
+    def is_due(self) -> bool:
+        """Whether `poll` has work: none while the port stays open with an empty queue. Raises OSError."""
+        if self._is_hidden:
+            return False
+        if self.state is not PortState.OPEN or self.queue_length or self._probe or self.is_urgent:
+            return True
+        listener = self._sockets.listener(self._port)
+        return listener is None or listener.queue_length > 0
+
     @property
     def is_urgent(self) -> bool:
         """Whether the probe was accepted only just now, so that the port must be watched closely."""

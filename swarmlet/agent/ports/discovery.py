@@ -30,10 +30,14 @@ class PortDiscovery:
 
     def poll(self, now: float) -> None:
         """Updates the listening ports when due: often at first, rarely later. Raises OSError."""
-        if self._changes >= CHANGES_MAX:
-            return
-        if now >= self._scan_at or any(map(self._sockets.listener, self.published - self.listening)):
+        if self.is_due(now):
             self.scan(now)
+
+    def is_due(self, now: float) -> bool:
+        """Whether it is time for a scan, or a published port has opened. Raises OSError."""
+        if self._changes >= CHANGES_MAX:
+            return False
+        return now >= self._scan_at or any(map(self._sockets.listener, self.published - self.listening))
 
     def scan(self, now: float) -> None:
         """Reads where the task listens."""

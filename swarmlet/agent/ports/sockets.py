@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
@@ -184,8 +185,7 @@ class TaskSockets:
         """Returns how many connections the task has begun, and how many have failed; 0 without overlays."""
         if self._own_address or not self._packed:
             return 0, 0
-        self._counters.seek(0)
-        counters = self._counters.read(8192).rpartition(b"\nTcp: ")[2].split(maxsplit=7)
+        counters = os.pread(self._counters.fileno(), 8192, 0).rpartition(b"\nTcp: ")[2].split(maxsplit=7)
         return int(counters[4]), int(counters[6])  # ActiveOpens, AttemptFails
 
     async def called_addresses(self) -> set[Address]:

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from copy import deepcopy
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 import structlog
@@ -17,6 +18,7 @@ import structlog
 from swarmlet.agent.ports.calls import CallDiscovery, Services
 from swarmlet.agent.ports.check import PortCheck, PortState
 from swarmlet.agent.ports.discovery import PortDiscovery
+from swarmlet.agent.ports.shared_timer import poll_until, seconds_to_tick
 from swarmlet.agent.ports.sockets import TaskSockets, open_sockets
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
@@ -124,8 +126,10 @@ class PortWatcher:
                 await self._poll(sockets, discovery, calls, loop.time())
                 has_polled.set()
                 seconds = self._interval_seconds(loop.time() - began_at)
-                # All tasks poll at the same moments, so that an idle daemon wakes only once.
-                await asyncio.sleep(seconds - (loop.time() + 0.01) % seconds + 0.01)
+                if seconds < POLL_SECONDS_IDLE or self._is_waiting():
+                    await asyncio.sleep(seconds_to_tick(loop.time(), seconds))
+                else:
+                    await poll_until(partial(self._is_due, discovery, calls), seconds)
         finally:
             for check in self._checks.values():
                 check.end(loop.time())
@@ -145,6 +149,23 @@ class PortWatcher:
         is_alert = is_new or self._is_starting or any(check.queue_length for check in checks)
         return POLL_SECONDS_ALERT if is_alert else POLL_SECONDS_IDLE
 
+    def _is_waiting(self) -> bool:
+        return self.report.HasField("closed_ports") or self.report.HasField("not_ready")
+
+    def _needs_discovery(self) -> bool:
+        return not (
+            self._task.expected_ports.is_disabled and self.routes_listen.is_set() and self.listens.is_set()
+        )
+
+    def _is_due(self, discovery: PortDiscovery, calls: CallDiscovery, now: float) -> bool:
+        """Whether `_poll` could find anything new in a task that waits for no port."""
+        return (
+            self._expected != self._task.expected_ports
+            or any(map(PortCheck.is_due, self._checks.values()))
+            or (discovery.is_due(now) and self._needs_discovery())
+            or calls.is_due(now)
+        )
+
     async def _poll(
         self, sockets: TaskSockets, discovery: PortDiscovery, calls: CallDiscovery, now: float
     ) -> None:
@@ -158,9 +179,7 @@ class PortWatcher:
             has_changed |= check.state is not before
         if has_changed:
             discovery.scan(now)
-        if not (
-            self._task.expected_ports.is_disabled and self.routes_listen.is_set() and self.listens.is_set()
-        ):
+        if self._needs_discovery():
             discovery.poll(now)
         if discovery.listening:
             self.listens.set()
@@ -168,8 +187,7 @@ class PortWatcher:
             self.has_lost_port.set()
         await calls.poll(now)
         findings = discovery.listening, discovery.on_loopback, calls.findings
-        is_waiting = self.report.HasField("closed_ports") or self.report.HasField("not_ready")
-        if has_changed or is_waiting or findings != self._findings:
+        if has_changed or self._is_waiting() or findings != self._findings:
             self._findings = findings
             self._update_report(discovery, calls, now, has_table=sockets.has_table)
 

@@ -12,6 +12,7 @@ import socket
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from ipaddress import IPv4Address, ip_address
 from typing import Generic, NamedTuple, TypeVar
 
@@ -132,8 +133,7 @@ async def ping(
     A late answer to an earlier call counts too, so a slow link is not taken for a broken one. Every other
     request asks for a timestamp, which a container answers even with `net.ipv4.icmp_echo_ignore_all`.
     """
-    echo_request = _icmp(_FAMILIES[4].request, 0, 0, b"")
-    requests = (echo_request, _icmp(_TIMESTAMP_REQUEST, 0, 0, bytes(_TIMESTAMPS_BYTES)))
+    requests = _ping_requests()
     addresses = {key: list(map(str, some)) for key, some in targets.items()}
     keys = {address: key for key, some in addresses.items() for address in some}
     packets = {key: [(each, (to, 0)) for to in some for each in requests] for key, some in addresses.items()}
@@ -178,6 +178,11 @@ def _addresses(packet: bytes) -> Sequence[str] | str:
     if response.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
         return f"the resolver says {RCODE.get(response.header.rcode)}"
     return sorted({str(record.rdata) for record in response.rr if record.rtype == QTYPE.A})
+
+
+@cache
+def _ping_requests() -> tuple[bytes, bytes]:
+    return _icmp(_FAMILIES[4].request, 0, 0, b""), _icmp(_TIMESTAMP_REQUEST, 0, 0, bytes(_TIMESTAMPS_BYTES))
 
 
 def _echo_request(requested: tuple[Address, int], identity: int, number: int, token: bytes) -> bytes:

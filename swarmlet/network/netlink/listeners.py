@@ -6,10 +6,12 @@ that library. A lookup reads one hash bucket; a dump walks a table that all name
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import struct
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import NamedTuple
 
 # From linux/netlink.h, linux/sock_diag.h and net/tcp_states.h.
@@ -27,6 +29,8 @@ _REPLY = struct.Struct("=16x BB2x 2s2x16s20xQ 4xI8xI")
 """`struct nlmsghdr` and `struct inet_diag_msg`."""
 _ANY_COOKIE = -1
 _DATAGRAM_BYTES_MAX = 1 << 15
+_CACHED_MAX = 1024
+"""Requests and replies of an idle task are the same at every poll."""
 
 Address = tuple[str, int]
 
@@ -53,11 +57,8 @@ class SocketTable:
 
     def lookup(self, server: Address, client: Address = ("0.0.0.0", 0)) -> SocketEntry | None:
         """Returns the server's end of an IPv4 connection, or else the listener that would get it."""
-        self._send(socket.AF_INET, 0, server, client)
-        try:
-            return next(self._replies())
-        except FileNotFoundError:
-            return None
+        self._kernel.send(_request(socket.AF_INET, 0, server, client))
+        return _looked_up(self._kernel.recv(_REPLY.size))
 
     def listeners(self) -> list[SocketEntry]:
         return list(self._dump(1 << SS_LISTEN, 0))
@@ -72,16 +73,8 @@ class SocketTable:
 
     def _dump(self, states: int, port: int) -> Iterator[SocketEntry]:
         for family in (socket.AF_INET, socket.AF_INET6):
-            self._send(family, states, ("0.0.0.0", port), ("0.0.0.0", 0))
+            self._kernel.send(_request(family, states, ("0.0.0.0", port), ("0.0.0.0", 0)))
             yield from self._replies()
-
-    def _send(self, family: int, dumped_states: int, server: Address, client: Address) -> None:
-        header = _REQUEST.size, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST | (NLM_F_DUMP if dumped_states else 0)
-        ports = server[1].to_bytes(2), client[1].to_bytes(2)
-        hosts = socket.inet_aton(server[0]), socket.inet_aton(client[0])
-        self._kernel.send(
-            _REQUEST.pack(*header, family, socket.IPPROTO_TCP, dumped_states, *ports, *hosts, _ANY_COOKIE)
-        )
 
     def _replies(self) -> Iterator[SocketEntry]:
         while True:
@@ -94,6 +87,24 @@ class SocketTable:
                     return
                 yield _entry(data, offset)
                 offset += length
+
+
+@lru_cache(_CACHED_MAX)
+def _request(family: int, dumped_states: int, server: Address, client: Address) -> bytes:
+    header = _REQUEST.size, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST | (NLM_F_DUMP if dumped_states else 0)
+    ports = server[1].to_bytes(2), client[1].to_bytes(2)
+    hosts = socket.inet_aton(server[0]), socket.inet_aton(client[0])
+    return _REQUEST.pack(*header, family, socket.IPPROTO_TCP, dumped_states, *ports, *hosts, _ANY_COOKIE)
+
+
+@lru_cache(_CACHED_MAX)
+def _looked_up(reply: bytes) -> SocketEntry | None:
+    _, kind, error = _HEADER.unpack_from(reply)
+    if kind != NLMSG_ERROR:
+        return _entry(reply, 0)
+    if error != -errno.ENOENT:
+        raise OSError(-error, os.strerror(-error))
+    return None
 
 
 def _entry(data: bytes, offset: int) -> SocketEntry:

@@ -21,6 +21,12 @@ class IcmpSocket:
         return self
 
     def __exit__(self, *_):
+        self.close()
+
+    def __del__(self):
+        self.close()
+
+    def close(self):
         self._readable.close()
         self._signal.close()
 

@@ -71,3 +71,16 @@ async def test_a_container_that_is_ending_says_nothing_about_the_path():
 
     for each in (ended, source(without_interface)):
         assert await PathProbes().probe(TABLE, {"n1": each}, [THERE]) == {}
+
+
+async def test_a_socket_is_used_again_unless_it_has_an_old_answer():
+    first, second = IcmpSocket({TASK: ANSWERS}), IcmpSocket({})
+    probes, sources = PathProbes(), {"n1": Source(AsyncMock(side_effect=[first, second]), IPv4Address(OWN))}
+    for _ in range(2):
+        assert await probes.probe(TABLE, sources, [THERE]) == {THERE: True}
+
+    first.sendto(b"\x08\x00\xf7\xff", (TASK, 0))
+
+    assert await probes.probe(TABLE, sources, [THERE]) == {THERE: False}
+    probes.close()
+    assert first.fileno() == second.fileno() == -1
