@@ -27,7 +27,7 @@ from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.diagnostics.report import Drift, ProbeSource, diagnose
 from swarmlet.network.ingress.ipv6_host_mode import ContainerDialer
 from swarmlet.network.ingress.ipv6_returns import has_ipv6
-from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachment, probe_published
+from swarmlet.network.ingress.published_ports import PublishedPorts, probe_published
 from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.overlay.data_path import DataPath
@@ -295,9 +295,11 @@ class KernelDataplane:
         if table is None or desired is None:
             return {}
         sources: dict[str, Source] = {}
-        place, namespace = own_attachment(table, self._node_id), self._ports.namespace
+        place, namespace = self._reconciler.place, self._ports.namespace
         if place is not None and namespace is not None:
             sources[place.network_id] = Source(namespace.run, place.address.ip)
+            if self._path_probes.covers(table, place.network_id, paths):
+                return await self._path_probes.probe(table, sources, paths)
         # The oldest first: the other nodes may not know the way back to a new container yet.
         for sandbox in self._sandboxes.opened():
             for network_id, address in sandbox.callers.items():
@@ -322,6 +324,7 @@ class KernelDataplane:
 
     async def close(self) -> None:
         await self.rest()
+        self._path_probes.close()
         await self._close_plugins()
         await self._sandboxes.close()
         await self._overlays.close()
@@ -348,8 +351,12 @@ class KernelDataplane:
                 log.warning("cannot follow the data path, trying again soon", error=str(error))
 
     async def _repair_loop(self) -> None:
+        clock = asyncio.get_running_loop().time
+        began = clock()
         while True:
-            await asyncio.sleep(REPAIR_SECONDS)
+            # A pass does not delay the next, unless repairs would then take most of the time.
+            await asyncio.sleep(max(began + REPAIR_SECONDS - clock(), REPAIR_SECONDS / 2))
+            began = clock()
             try:
                 await self.driver.forget_gone()
                 for plugin in self._plugins:

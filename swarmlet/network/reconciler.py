@@ -94,7 +94,8 @@ class Reconciler:
         self._repairing = asyncio.Lock()
         self._needs_full_check = False
         self._specs: Sequence[OverlaySpec] = ()
-        self._place: IngressNetwork | None = None
+        self.place: IngressNetwork | None = None
+        """The node's own on the ingress network."""
         self._created: set[str] = set()
         """Ids of the wanted networks whose overlays are in the kernel, unless it has refused them."""
         self._named: set[str] = set()
@@ -208,7 +209,7 @@ class Reconciler:
         async with self._repairing, self._updating:
             await self.close()
             self.table = self.in_overlays = self._taken_up = self._sandboxes.intended = None
-            self.resets.table = self._place = None
+            self.resets.table = self.place = None
             self._specs, self._created, self._are_overlays_due = (), set(), False
             for joined in self._attachments.all():
                 await self._sandboxes.exit(joined)
@@ -244,7 +245,7 @@ class Reconciler:
 
     async def _update_overlays(self, desired: DesiredState) -> None:
         """Updates the overlays that carry traffic, and leaves the others to the background."""
-        former, self._place = self._place, own_attachment(desired.table, self._node_id)
+        former, self.place = self.place, own_attachment(desired.table, self._node_id)
         wanted = {spec.network_id for spec in self._specs}
         is_same = wanted == self._created and not self._changing_overlays.locked()
         # Containers that join a network that is removed now have to wait until it exists again.
@@ -259,7 +260,7 @@ class Reconciler:
                 self._are_overlays_due = True
                 self._background.begin(self._create_and_remove_overlays())
         finally:
-            if former is not None and former != self._place:
+            if former is not None and former != self.place:
                 await self._release(former)
 
     async def _release(self, place: IngressNetwork) -> None:
@@ -332,8 +333,8 @@ class Reconciler:
     def _current_specs(self) -> list[OverlaySpec]:
         """Returns the newest table's overlays, with what is attached to them now."""
         attached = self._attachments.addresses()
-        if self._place is not None:
-            attached.setdefault(self._place.network_id, set()).add(self._place.address.ip)
+        if self.place is not None:
+            attached.setdefault(self.place.network_id, set()).add(self.place.address.ip)
         return [
             replace(spec, attachments=frozenset(map(mac_of, attached.get(spec.network_id, ()))))
             for spec in self._specs

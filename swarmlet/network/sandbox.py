@@ -86,6 +86,8 @@ class Sandbox:
         """Network id -> the container's own address there."""
         self.callers6: dict[str, IPv6Address] = {}
         """The same for IPv6, on networks that have it."""
+        self.written: SandboxSpec | None = None
+        """What the last sync has written; None during one, and after one that has failed."""
         self.watch = NamespaceWatch(path, Scope())
         self._make_balancer = make_balancer
         self._names = ContainerNames(
@@ -173,8 +175,12 @@ class Sandbox:
             return {}
 
         def write() -> Mapping[str, int]:
+            self.written = None
+            spec = desired()
             with nullcontext() if self.is_beginning else priority():
-                return self._sync(balancer, desired(), verify=verify)
+                repaired = self._sync(balancer, spec, verify=verify)
+            self.written = spec
+            return repaired
 
         try:
             repaired = await namespace.run(write)

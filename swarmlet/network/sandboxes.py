@@ -14,7 +14,6 @@ from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
 from itertools import product
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 
@@ -28,6 +27,7 @@ from swarmlet.network.dns.upstream import Nameserver, Upstream, node_nameservers
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.sandbox import Sandbox, SandboxSpec
+from swarmlet.network.threads import in_thread, limited
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer
 from swarmlet.util.task_set import TaskSet
@@ -41,13 +41,8 @@ _POLL_SECONDS = 0.005
 _OVERDUE_POLL_SECONDS = 0.1
 OPEN_AGAIN_SECONDS = 5.0
 """How long to wait after the kernel refused to let this process into a container's namespace."""
-AT_ONCE_MAX = 4
-"""How many containers' threads work at a time. They compete with the event loop for the interpreter lock."""
 
 log = structlog.get_logger(__name__)
-
-S = TypeVar("S")
-T = TypeVar("T")
 
 
 class Sandboxes:
@@ -140,29 +135,38 @@ class Sandboxes:
 
     def is_gone(self, path: str) -> bool:
         """Whether the container has ended: its namespace is not there, and not expected either."""
-        return not self._is_expected(path) and not is_sandbox(Path(path))
+        sandbox = self._by_path.get(path)
+        return not self._is_expected(path) and not is_sandbox(sandbox.path if sandbox else Path(path))
 
     def opened(self) -> list[Sandbox]:
         return [sandbox for sandbox in self._by_path.values() if sandbox.is_open]
 
     def established(self) -> list[Sandbox]:
         """Returns the open sandboxes, except those of tasks that are just being plugged in or out."""
-        return [
-            sandbox
-            for path, sandbox in self._by_path.items()
-            if sandbox.is_open and not (sandbox.is_beginning and path in self._of_new_tasks)
-        ]
+        return [sandbox for sandbox in self.opened() if not self._is_being_plugged(sandbox)]
 
     async def sync(self) -> list[Synced]:
         """Makes service addresses in all containers as intended. Waits only for the `established` ones."""
-        established = self.established()
-        for sandbox in set(self.opened()).difference(established, self._catching_up):
-            self._catching_up[sandbox] = self._background.begin(self._catch_up(sandbox))
-        return await self._sync_all(established, verify=False)
+        opened = self.opened()
+        outdated = await in_thread(
+            lambda: [each for each in opened if each.written != self._desired_in(each)]
+        )
+        return await self._sync_all(outdated, self._update)
 
     async def repair(self, sandboxes: Iterable[Sandbox]) -> list[Synced]:
         """Checks and repairs these containers one by one, so that a `sync` meets few of the checks."""
-        return [synced for sandbox in sandboxes for synced in await self._sync_all([sandbox], verify=True)]
+        check = partial(self._sync_one, verify=True)
+        return [synced for sandbox in sandboxes for synced in await self._sync_all([sandbox], check)]
+
+    def _is_being_plugged(self, sandbox: Sandbox) -> bool:
+        return sandbox.is_beginning and str(sandbox.path) in self._of_new_tasks
+
+    async def _update(self, sandbox: Sandbox) -> Mapping[str, int]:
+        if not self._is_being_plugged(sandbox):
+            return await self._sync_one(sandbox, verify=False)
+        if sandbox not in self._catching_up:
+            self._catching_up[sandbox] = self._background.begin(self._catch_up(sandbox))
+        return {}
 
     async def _catch_up(self, sandbox: Sandbox) -> None:
         """Syncs the sandbox until it has the newest table. A failure is left to the next repair."""
@@ -175,9 +179,10 @@ class Sandboxes:
         finally:
             del self._catching_up[sandbox]
 
-    async def _sync_all(self, sandboxes: Sequence[Sandbox], *, verify: bool) -> list[Synced]:
-        sync_one = limited(partial(self._sync_one, verify=verify))
-        outcomes = await asyncio.gather(*map(sync_one, sandboxes), return_exceptions=True)
+    async def _sync_all(
+        self, sandboxes: Sequence[Sandbox], sync_one: Callable[[Sandbox], Awaitable[Mapping[str, int]]]
+    ) -> list[Synced]:
+        outcomes = await asyncio.gather(*map(limited(sync_one), sandboxes), return_exceptions=True)
         return [
             (dict(sandbox.callers), outcome)
             for sandbox, outcome in zip(sandboxes, outcomes, strict=True)
@@ -275,7 +280,7 @@ class Sandboxes:
             return SandboxSpec()
         callers = dict(sandbox.callers)
         callers.pop(desired.table.ingress_id, None)
-        services = desired.virtual_services(callers, sandbox.callers6)
+        services = desired.virtual_services(callers, dict(sandbox.callers6))
         joined = self._joined.get((str(sandbox.path), desired.table.ingress_id))
         if joined is None or joined.service_id == ENGINE_ROUTER:
             return SandboxSpec(services)
@@ -317,17 +322,6 @@ class VipTraffic:
         there = set(whose.values())
         self._totals = {of: total for of, total in self._totals.items() if of in there}
         return self._totals
-
-
-def limited(work: Callable[[S], Awaitable[T]]) -> Callable[[S], Awaitable[T]]:
-    """Returns `work`, limited to AT_ONCE_MAX concurrent calls."""
-    turns = asyncio.Semaphore(AT_ONCE_MAX)
-
-    async def in_turn(sandbox: S) -> T:
-        async with turns:
-            return await work(sandbox)
-
-    return in_turn
 
 
 async def _called(sandbox: Sandbox) -> Mapping[Address, Traffic]:

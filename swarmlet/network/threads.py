@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import ParamSpec, TypeVar
 
 IDLE_SECONDS = 10.0
+AT_ONCE_MAX = 4
+"""How many namespaces' threads work at a time. They compete with the event loop for the interpreter lock."""
 
 P = ParamSpec("P")
+S = TypeVar("S")
 T = TypeVar("T")
 
 _Inbox = SimpleQueue[Callable[[], None]]
@@ -59,6 +62,17 @@ POOL = CachedThreadPool()
 async def in_thread(work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
     """Like `asyncio.to_thread`, in one of these threads."""
     return await asyncio.get_running_loop().run_in_executor(POOL, partial(work, *args, **options))
+
+
+def limited(work: Callable[[S], Awaitable[T]]) -> Callable[[S], Awaitable[T]]:
+    """Returns `work`, limited to AT_ONCE_MAX concurrent calls."""
+    turns = asyncio.Semaphore(AT_ONCE_MAX)
+
+    async def in_turn(item: S) -> T:
+        async with turns:
+            return await work(item)
+
+    return in_turn
 
 
 def resolve(future: Future[T], work: Callable[[], T]) -> None:

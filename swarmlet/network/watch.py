@@ -13,8 +13,6 @@ Messages are packed without pyroute2, which would take ten times as long for eac
 
 from __future__ import annotations
 
-import fcntl
-import os
 import re
 import socket
 import struct
@@ -29,14 +27,14 @@ from time import monotonic
 from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_DUMP, NLM_F_REQUEST, rtnl
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.network.netfilter.libnftables import FD_SETSIZE, GET_GENERATION
+from swarmlet.network.netfilter.libnftables import GET_GENERATION
 from swarmlet.network.netfilter.rulestate import legacy_tables
 from swarmlet.network.netlink import ipset, ipvs, namespaces
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest
 from swarmlet.network.threads import in_thread
-from swarmlet.util.kernel_files import read_kernel_file
+from swarmlet.util.kernel_files import read_kernel_file, renumber_high
 
-FULL_CHECK_SECONDS = 300.0
+FULL_CHECK_SECONDS = 1800.0
 """Every namespace counts as changed once in this time, as a safety net. Each has its own moment."""
 
 _RTNLGRP_IPV4_NETCONF, _RTNLGRP_IPV6_RULE = 24, 19
@@ -77,6 +75,9 @@ class Scope:
     """Reads another value in the namespace."""
 
 
+EVENTS_ONLY = Scope(has_rules=False)
+
+
 class NamespaceWatch:
     """For the namespace that `path` holds. From its first poll until `close`, it keeps that alive."""
 
@@ -104,7 +105,7 @@ class NamespaceWatch:
             self._close_sockets()
 
     def poll(self) -> bool:
-        """Whether anything may have changed since the last call. Leaves the thread in the namespace."""
+        """Whether anything has changed since the last call. May leave the thread in the namespace."""
         with self._lock:
             if self._is_closed:
                 return False
@@ -121,8 +122,10 @@ class NamespaceWatch:
             return was_invalid or has_events or self._digest != before
 
     def _enter(self) -> None:
-        namespaces.enter(self._path)
         inode = self._path.stat().st_ino
+        # A socket's events can be read from any namespace.
+        if inode != self._inode or self._scope is not EVENTS_ONLY:
+            namespaces.enter(self._path)
         if inode != self._inode:
             self._close_sockets()
             self._sockets.append(_netlink_socket(socket.NETLINK_ROUTE))
@@ -186,12 +189,8 @@ async def poll_watches(watches: Collection[NamespaceWatch]) -> set[NamespaceWatc
 
 
 def _netlink_socket(protocol: int) -> socket.socket:
-    """Returns a non-blocking socket, if possible with a high number: libnftables needs the low ones."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as low:
-        try:
-            number = fcntl.fcntl(low, fcntl.F_DUPFD_CLOEXEC, FD_SETSIZE)
-        except OSError:
-            number = os.dup(low.fileno())
-    made = socket.socket(fileno=number)
+    made = socket.socket(
+        fileno=renumber_high(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol).detach())
+    )
     made.setblocking(False)
     return made

@@ -1,11 +1,24 @@
-"""Reads the files of /proc and /sys that are polled for every task."""
+"""For the kernel's files and sockets that are polled, or kept open, for every task."""
 
 from __future__ import annotations
 
+import fcntl
 import os
 
+FD_SETSIZE = 1024
+"""select() takes only lower descriptors."""
 _CHUNK_BYTES = 4096
 """The kernel allocates and clears as much for each read of a sysctl."""
+
+
+def renumber_high(descriptor: int) -> int:
+    """Moves a descriptor beyond those that libnftables needs for select(), if the process's limit allows."""
+    try:
+        high = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, FD_SETSIZE)
+    except OSError:
+        return descriptor
+    os.close(descriptor)
+    return high
 
 
 def read_kernel_file(path: str | os.PathLike[str]) -> bytes:

@@ -25,9 +25,8 @@ from swarmlet.network.connections.peers import Peers, changed_peers, on_networks
 from swarmlet.network.connections.tickles import tickle_clients, tickle_sockets
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.sockets import Ends, TcpSocket, destroy, waiting_sockets
-from swarmlet.network.sandboxes import limited
 from swarmlet.network.table import EndpointTable
-from swarmlet.network.threads import in_thread
+from swarmlet.network.threads import in_thread, limited
 from swarmlet.util.task_set import TaskSet
 
 REPEAT_SECONDS = (1.0, 2.0)

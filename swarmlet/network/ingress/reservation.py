@@ -26,7 +26,6 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import ANYWHERE
 from swarmlet.network.proxy.port_probes import is_here
-from swarmlet.network.threads import in_thread
 from swarmlet.rules.port_targets import in_use_by, is_ipv6_only
 from swarmlet.util.files import replace_file
 from swarmlet.util.listeners import UNKNOWN_PROGRAM, PortSocket, own_inodes, program_of, sockets_at
@@ -114,7 +113,7 @@ class Reservation:
         if not verify:
             doubtful -= self.published | self._conflicts.keys()
         if doubtful:
-            own, found = await in_thread(_look_at, doubtful)
+            own, found = await asyncio.to_thread(_look_at, doubtful)
             for number, port in enumerate(doubtful, 1):
                 # All ports on an address of another node are doubtful, and may be thousands.
                 if number % _CHECKED_AT_ONCE_MAX == 0:

@@ -6,7 +6,8 @@ import ctypes
 import ctypes.util
 import functools
 import json
-import os
+import resource
+import select
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -21,12 +22,12 @@ from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN, nft_gen_msg
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netlink.rtnetlink import RouteSocket, decode, encode
 from swarmlet.network.virtual_services import BalancerFailed
+from swarmlet.util.kernel_files import FD_SETSIZE
 
 _JSON_OUTPUT = 1 << 4
 _TERSE_OUTPUT = 1 << 11
 _ERROR_TEXT_MAX = 500
-FD_SETSIZE = 1024
-_OPEN_FILES_MAX = FD_SETSIZE - 256
+_FREE_DESCRIPTORS_MIN = 256
 """The library calls select(), which aborts the process if its socket's number is 1,024 or more. The margin is
 for what other threads open meanwhile."""
 _PROGRAM_TIMEOUT_SECONDS = 30.0
@@ -156,9 +157,7 @@ class Nft:
     def _execute(self, commands: str, *, flags: int) -> tuple[bytes, str | None]:
         """Runs the commands. Returns the output, and the error if they failed."""
         with nullcontext() if _has_priority.get() else _QUEUE_LOCK, _LIBRARY_LOCK:
-            numbers = map(int, os.listdir("/proc/self/fd"))  # noqa: PTH208
-            is_safe = sum(number < FD_SETSIZE for number in numbers) < _OPEN_FILES_MAX
-            result = self._in_library(commands, flags) if is_safe else None
+            result = self._in_library(commands, flags) if _has_low_descriptors() else None
         output, error = result or _in_program(commands, flags)
         if error is None:
             return output, None
@@ -181,6 +180,24 @@ class Nft:
             return b"", library.nft_ctx_get_error_buffer(context)
         finally:
             library.nft_ctx_free(context)
+
+
+def _has_low_descriptors() -> bool:
+    """Whether the library's socket is sure to get a number that select() takes.
+
+    One system call. Listing /proc/self/fd would wait for the interpreter lock after every entry.
+    """
+    if 0 < resource.getrlimit(resource.RLIMIT_NOFILE)[0] <= FD_SETSIZE:
+        return True
+    return sum(events == select.POLLNVAL for _, events in _low_descriptors().poll(0)) > _FREE_DESCRIPTORS_MIN
+
+
+@functools.cache
+def _low_descriptors() -> select.poll:
+    descriptors = select.poll()
+    for number in range(FD_SETSIZE):
+        descriptors.register(number, 0)
+    return descriptors
 
 
 def _in_program(commands: str, flags: int) -> tuple[bytes, bytes | None]:

@@ -32,13 +32,11 @@ from swarmlet.network.overlay_spec import (
     OverlayUnsupported,
     Repairs,
 )
-from swarmlet.network.watch import NamespaceWatch, Scope
+from swarmlet.network.watch import EVENTS_ONLY, NamespaceWatch
 
 _ROUNDS_MAX = 4
 _BRIDGE_SETTINGS = Path("/proc/sys/net/bridge")
 _IPV6_SETTINGS = Path("/proc/sys/net/ipv6/conf")
-_SCOPE = Scope(has_rules=False)
-"""Without settings: turning IPv6 off removes an address, and the others affect no traffic by themselves."""
 
 
 class Synced(NamedTuple):
@@ -80,7 +78,8 @@ class OverlayNetwork(LinkNamespace):
         self._id = network_id
         self.lock = asyncio.Lock()
         """For callers: while one holds it, the network is not removed."""
-        self.watch = NamespaceWatch(path, _SCOPE)
+        # Of the settings, turning IPv6 off causes an event, and the others affect no traffic by themselves.
+        self.watch = NamespaceWatch(path, EVENTS_ONLY)
         self._host = host
         self._last: Synced | None = None
         self._attached: set[str] = set()

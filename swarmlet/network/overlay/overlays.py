@@ -36,6 +36,7 @@ from swarmlet.network.overlay_spec import (
     OverlayUnsupported,
     Repairs,
 )
+from swarmlet.network.threads import limited
 from swarmlet.network.watch import NamespaceWatch
 
 # By default, all containers of the machine share 1,024 neighbour entries; beyond that, connections fail.
@@ -140,21 +141,14 @@ class Overlays:
         """
         self._newest, self._keys = {spec.network_id: spec for spec in specs}, keys
         wanted = [spec for spec in specs if spec.network_id in network_ids]
-        try:
-            if any(spec.encrypted for spec in wanted):
-                if self._host is None or self._underlay is None or not self._encryption.is_required:
-                    return False
+        if any(spec.encrypted for spec in wanted):
+            if self._host is None or self._underlay is None or not self._encryption.is_required:
+                return False
+            try:
                 await self._sync_keys(self._host, self._underlay, verify=False)
-            for spec in wanted:
-                network = self._networks.get(spec.network_id)
-                if network is None or network.vxlan != self._vxlan(spec):
-                    return False
-                network.spec = spec
-                if not (network.is_synced_to(spec) or await network.run(partial(network.update_peers, spec))):
-                    return False
-        except OverlayFailed:
-            return False
-        return True
+            except OverlayFailed:
+                return False
+        return all(await asyncio.gather(*map(limited(self._update_peers_of), wanted)))
 
     async def attach(self, network_id: str, mac: str) -> str:
         """Makes a veth pair with one end on the network's bridge. Returns the name of the other end, which is
@@ -280,6 +274,16 @@ class Overlays:
             peer.vtep for spec in self._newest.values() if spec.encrypted for peer in spec.peers
         )
         return await host.run(partial(self._encryption.sync, Peering(own, others, self._keys), verify=verify))
+
+    async def _update_peers_of(self, spec: OverlaySpec) -> bool:
+        network = self._networks.get(spec.network_id)
+        if network is None or network.vxlan != self._vxlan(spec):
+            return False
+        network.spec = spec
+        try:
+            return network.is_synced_to(spec) or await network.run(partial(network.update_peers, spec))
+        except OverlayFailed:
+            return False
 
     async def _sync_network(self, network: OverlayNetwork, spec: OverlaySpec, *, verify: bool) -> Repairs:
         network.spec = self._newest.get(spec.network_id, spec)

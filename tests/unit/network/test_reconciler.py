@@ -123,12 +123,15 @@ async def test_a_container_that_begins_does_not_keep_a_table_from_being_taken_up
 async def test_a_container_that_has_begun_keeps_a_table_from_being_taken_up(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
     monkeypatch.setattr(Container, "is_up", True)
     plane = await joined(node, monkeypatch, Container)
     monkeypatch.setattr(Container, "is_up", False)
 
+    # Only if the table concerns it.
+    await plane.apply(make_table())
     with pytest.raises(BalancerFailed):
-        await plane.apply(make_table())
+        await plane.apply(replace(make_table(), services=[make_service(vip="10.0.1.3/24")]))
 
 
 def resolved(plane: KernelDataplane, name: str) -> list[str]:
