@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 PERMITS_MIN, PERMITS_MAX = 4, 12
 """A node has one permit for each processor, within these limits."""
-HOLD_SECONDS_MAX = 5.0
+HOLD_SECONDS_MAX = 10.0
 """A step that takes longer continues without its permit. A hung NFS mount must not block other tasks."""
 
 

@@ -33,6 +33,7 @@ from swarmlet.network.table import ServiceProxy
 from swarmlet.rules.closed_ports import describe_closed, describe_fatal_probe
 from swarmlet.rules.readiness import route_timeout_seconds, routed_ports
 from swarmlet.rules.stop_settings import grace_period_ns, request_wait_ns
+from swarmlet.rules.task_errors import LOST_MESSAGE
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
 from swarmlet.runtime.container_state import UNHEALTHY
 from swarmlet.util.backoff import Backoff
@@ -46,7 +47,6 @@ WAIT_POLL_SECONDS = 1.0
 OUTPUT_LINES = 20
 OUTPUT_LENGTH_MAX = 2_000
 OUTPUT_SECONDS = 5.0
-LOST_MESSAGE = "task was not found on its node after a restart"
 _KILLED_EXIT_CODE = 137
 _CONTROL = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 

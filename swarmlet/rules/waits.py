@@ -21,6 +21,8 @@ NO_NODE_SECONDS = 30.0
 STALL_SECONDS = 300.0
 """How long a node may take for one step of a task, such as a pull, before its update counts as stalled."""
 NOT_READY = "is not ready: "
+OTHER_STARTS = "other tasks of its node to start"
+_BUSY_NODE = ("waits for the Docker Engine", f"waits for {OTHER_STARTS}")
 
 Stopping = Mapping[tuple[str, Key], pb.Task]
 """The tasks that are stopping, by service id and slot."""
@@ -56,6 +58,11 @@ def stopping_tasks(tasks: Iterable[pb.Task]) -> Stopping:
     """
     awaited = (task for task in tasks if is_stopping(task) and not task.HasField("node_lost_at"))
     return {(task.service_id, slot_of(task)): task for task in awaited}
+
+
+def waits_for_busy_node(task: pb.Task) -> bool:
+    """Whether the task's node reports a wait for its own work, as opposed to one for a pull or a program."""
+    return task.status.wait_reason.startswith(_BUSY_NODE)
 
 
 def wait_of(task: pb.Task, stopping: Stopping, hostname: Callable[[str], str]) -> Wait | None:

@@ -26,6 +26,7 @@ from swarmlet.manager.orchestrator.tasks import awaits_turn, is_drained, is_over
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
 from swarmlet.rules.departure import EVACUATE_SECONDS, is_shutting_down
 from swarmlet.rules.slot_tasks import age_order, grace_of, is_awaited
+from swarmlet.rules.waits import waits_for_busy_node
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -34,8 +35,10 @@ from swarmlet.store.watch import ObjectChange
 KEY = "drains"
 MOVES_MAX = 4
 """How many tasks leave one node at a time."""
-STEP_TIME_MAX = timedelta(seconds=3)
-"""A move does not count towards the limit while its preparation, stop or start has lasted longer."""
+STEP_TIME_MAX = timedelta(seconds=7)
+"""How long a step of a move counts towards the limit without a report. Nodes explain a wait after 5 s."""
+BUSY_NODE_TIME_MAX = timedelta(seconds=30)
+"""How long it counts if its node is busy, which further moves would only slow down."""
 MOVE_TIME = timedelta(seconds=5)
 """The time per move with which a shutdown calculates how many tasks must leave at a time."""
 STOP_MARGIN = timedelta(seconds=15)
@@ -172,19 +175,29 @@ class _NodeDrain:
             needed |= self._needs[task.service_id]
 
     def _is_busy(self, move: _Move) -> bool:
-        """Whether the move counts towards the limit: it is in a step that has only just begun."""
+        """Whether the move counts towards the limit: a node is working on it."""
         old, new = move
         if new is None and not is_running(old):
             return False
         if new is not None and (_is_blocked(new) or new.status.state == pb.TASK_STATE_RUNNING):
             return False
         if new is not None and new.desired_state != pb.TASK_STATE_READY:
-            return self._lasts(self._clock.time_of(new, new.updated_at), STEP_TIME_MAX)
+            return self._is_in_step(new, since=new)
         slot = self._view.tasks.find("slot", slot_key(old))
         if any(task.id != old.id and is_running(task) for task in slot):
             return False
         # Its turn, the permission to stop, the stop and its end each change the old task.
-        return self._lasts(self._clock.time_of(old, old.updated_at), STEP_TIME_MAX)
+        return self._is_in_step(new if new is not None and is_running(old) else old, since=old)
+
+    def _is_in_step(self, task: pb.Task, since: pb.Task) -> bool:
+        """Whether the task's step, which began with the last change of `since`, still counts.
+
+        It does not once its node reports that it waits for something else, such as a pull or a slow program.
+        """
+        began = self._clock.time_of(since, since.updated_at)
+        if waits_for_busy_node(task):
+            return self._lasts(began, BUSY_NODE_TIME_MAX)
+        return not task.status.wait_reason and self._lasts(began, STEP_TIME_MAX)
 
     def _is_yet_to_start(self, move: _Move) -> bool:
         """Whether the successor is on its way, so that a missing dependency would prolong the move."""

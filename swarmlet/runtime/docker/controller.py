@@ -21,8 +21,10 @@ from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.rules.engineoptions import newer_options
 from swarmlet.rules.stop_settings import grace_period_ns, stop_signal
+from swarmlet.rules.task_errors import START_FAILED
 from swarmlet.rules.unpinned_images import is_unpinned
 from swarmlet.rules.volumes import volume_names
+from swarmlet.rules.waits import OTHER_STARTS
 from swarmlet.runtime.base import (
     Execution,
     LogRecord,
@@ -159,7 +161,7 @@ class DockerController(Controller):
     async def _start_permit(self) -> AsyncIterator[None]:
         """Waits in the node's start queue. Raises TaskFailed if the task is stopped meanwhile."""
         async with contextlib.AsyncExitStack() as held:
-            with self._waiting_for("other tasks of its node to start"):
+            with self._waiting_for(OTHER_STARTS):
                 await held.enter_async_context(self._resources.start_permit())
             if self._stopping.is_set():
                 raise TaskFailed("task: stopped before it was started")
@@ -203,7 +205,7 @@ class DockerController(Controller):
                     await reject_superseded(self._runtime.engine, volume_names(self._task))
                     with self._waiting_for("its project's files to be copied"):
                         await self._runtime.folders.start(self._task, container.inspected)
-                with _engine_errors(TaskFailed, "starting container failed: "):
+                with _engine_errors(TaskFailed, START_FAILED):
                     await self._act(self._started(container))
         elif container.is_running:
             with _engine_errors(TaskFailed):

@@ -54,9 +54,9 @@ async def test_a_waiting_task_moves_up_when_its_service_loses_its_last_replica()
 
 @in_exact_time
 async def test_a_slow_step_loses_its_permit_and_does_not_return_it_twice():
-    waits = await asyncio.gather(*start_all(StartQueue(), ranks(9), seconds=6))
+    waits = await asyncio.gather(*start_all(StartQueue(), ranks(9), seconds=11))
 
-    assert waits == [0] * 4 + [5] * 4 + [10]
+    assert waits == [0] * 4 + [10] * 4 + [20]
 
 
 @in_exact_time

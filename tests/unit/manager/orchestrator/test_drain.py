@@ -79,7 +79,7 @@ def test_a_task_stops_only_when_its_successor_is_prepared():
 def test_successors_that_are_prepared_together_take_over_in_turn():
     with FullNode(*services(10, "endless pull")) as cluster:
         cluster.set_node(cluster.node, **DRAIN)
-        cluster.run(10)
+        cluster.run(20)
 
         for task in cluster.view.tasks.find("state", pb.TASK_STATE_PREPARING):
             cluster.report(task, pb.TASK_STATE_READY)
@@ -90,13 +90,33 @@ def test_successors_that_are_prepared_together_take_over_in_turn():
 
 @pytest.mark.parametrize(
     ("image", "template", "seconds"),
-    [("endless pull", {}, 4), ("slow start", {}, 4), ("image", ONLY_HERE, 1)],
+    [("endless pull", {}, 8), ("slow start", {}, 8), ("image", ONLY_HERE, 1)],
 )
 def test_slow_or_unplaceable_tasks_hold_up_no_others(image, template, seconds):
     with FullNode(*services(MOVES_MAX, image, **template), service("web")) as cluster:
         cluster.empty(121)
 
         assert cluster.stopped_after["web"] < seconds
+
+
+@pytest.mark.parametrize(
+    ("reason", "seconds"),
+    [
+        ("waits for image web:1 to arrive", 5),
+        ("waits for the Docker Engine to create its container", 30),
+        ("waits for other tasks of its node to start", 30),
+    ],
+)
+def test_a_busy_node_gets_no_further_moves_for_a_while(reason, seconds):
+    with FullNode(*services(MOVES_MAX, "endless pull"), service("web")) as cluster:
+        cluster.set_node(cluster.node, **DRAIN)
+        cluster.run(5)
+
+        for task in cluster.view.tasks.find("state", pb.TASK_STATE_PREPARING):
+            cluster.report(task, pb.TASK_STATE_PREPARING, wait_reason=reason)
+        cluster.empty(121)
+
+        assert cluster.stopped_after["web"] == pytest.approx(seconds, abs=1)
 
 
 def test_of_two_replicas_that_stop_first_one_always_runs():
