@@ -196,13 +196,14 @@ class Cluster:
     def remove_node(self, node: pb.Node) -> None:
         self.commit(lambda tx: tx.delete(pb.Node, node.id))
 
-    def report(self, task: pb.Task, state: pb.TaskState.ValueType) -> None:
+    def report(self, task: pb.Task, state: pb.TaskState.ValueType, wait_reason: str = "") -> None:
         """A status from the task's agent, committed as the dispatcher does."""
 
         def change(tx: Transaction) -> None:
             changed = pb.Task()
             changed.CopyFrom(self.view.tasks.get(task.id))
             changed.status.state = state
+            changed.status.wait_reason = wait_reason
             changed.status.timestamp.FromDatetime(self.now)
             if state == pb.TASK_STATE_RUNNING:
                 changed.running_since.FromDatetime(self.now)
