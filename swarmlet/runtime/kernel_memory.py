@@ -8,8 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from swarmlet.util.kernel_files import read_kernel_file
 
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -55,10 +58,10 @@ class NestedOoms(NamedTuple):
 
 def host_memory() -> HostMemory:
     """Measures the host, or the control group that confines it. Raises OSError."""
-    info = _counters(PROC / "meminfo")
+    info = _Counters(PROC / "meminfo")
     total = info["MemTotal"] << 10
     available = (info["MemAvailable"] << 10) + _zfs_cache_bytes()
-    for limit, used in _enclosing_limits():
+    for limit, used in _enclosing_limits(total):
         if limit < total:
             total, available = limit, min(available, limit - used)
     return HostMemory(total, available, info.get("SwapFree", 0) << 10, info.get("SwapTotal", 0) << 10)
@@ -73,7 +76,7 @@ def unreclaimable_bytes(group: Path) -> int:
     is_v2 = (group / "memory.current").exists()
     name, prefix = ("memory.current", "") if is_v2 else ("memory.usage_in_bytes", "total_")
     charged = int((group / name).read_text())
-    stat = _counters(group / "memory.stat")
+    stat = _Counters(group / "memory.stat")
     cache = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
     return charged - cache - stat.get("slab_reclaimable", 0)
 
@@ -81,20 +84,20 @@ def unreclaimable_bytes(group: Path) -> int:
 def container_memory(pid: int, container_id: str) -> GroupMemory | None:
     """Measures the container that has this process; None if it has ended, or has no group of its own."""
     with suppress(OSError, KeyError):
-        group = _container_group(pid, container_id)
-        stat = _counters(group / "memory.stat")
-        if "anon" in stat:
+        group, parent = _group_and_parent(CGROUPS, pid, container_id)
+        stat = _Counters(f"{group}/memory.stat")
+        if stat.get("anon", -1) >= 0:
             used, events = stat["anon"] + stat["shmem"], "memory.events"
         else:
             used, events = stat["total_rss"] + stat["total_shmem"], "memory.oom_control"
-        return GroupMemory(used, _counters(group / events)["oom_kill"], group.parent)
+        return GroupMemory(used, _Counters(f"{group}/{events}")["oom_kill"], parent)
     return None
 
 
 def nested_ooms(group: Path) -> NestedOoms | None:
     """Returns the counters of the groups below this one; None with control groups v1, which have none."""
     with suppress(OSError, KeyError):
-        nested, own = _counters(group / "memory.events"), _counters(group / "memory.events.local")
+        nested, own = _Counters(group / "memory.events"), _Counters(group / "memory.events.local")
         return NestedOoms(nested["oom_kill"] - own["oom_kill"], nested["oom"] - own["oom"])
     return None
 
@@ -124,6 +127,13 @@ def _processes_of(pid: int, container_id: str) -> list[Path]:
     return []
 
 
+@lru_cache(1024)
+def _group_and_parent(_root: Path, pid: int, container_id: str) -> tuple[str, Path]:
+    """Cached: a container keeps its group, and finding it takes longer than reading it."""
+    group = _container_group(pid, container_id)
+    return str(group), group.parent
+
+
 def _container_group(pid: int, container_id: str) -> Path:
     """Returns the control group of the container that has this process. Raises OSError."""
     # The process may be in a subgroup, as systemd is in a container.
@@ -133,13 +143,14 @@ def _container_group(pid: int, container_id: str) -> Path:
     raise FileNotFoundError(f"container {container_id} has no control group")
 
 
-def _enclosing_limits() -> Iterator[tuple[int, int]]:
+def _enclosing_limits(below: int) -> Iterator[tuple[int, int]]:
     """Yields the limit and the unreclaimable bytes of each group around the daemon's own, as in LXC."""
     for group in reversed(_groups_of("self")[1:]):
         # A group without a limit has no such file, or the word "max" in it.
         with suppress(OSError, KeyError, ValueError):
             name = "memory.max" if (group / "memory.max").exists() else "memory.limit_in_bytes"
-            yield int((group / name).read_text()), unreclaimable_bytes(group)
+            if (limit := int(read_kernel_file(group / name))) < below:
+                yield limit, unreclaimable_bytes(group)
 
 
 def _groups_of(pid: str) -> list[Path]:
@@ -154,12 +165,22 @@ def _groups_of(pid: str) -> list[Path]:
 def _zfs_cache_bytes() -> int:
     """Returns the cache that ZFS gives back on demand, which `MemAvailable` leaves out."""
     with suppress(OSError, KeyError):
-        stats = _counters(PROC / "spl/kstat/zfs/arcstats")
+        stats = _Counters(PROC / "spl/kstat/zfs/arcstats")
         return max(0, stats["size"] - stats["c_min"])
     return 0
 
 
-def _counters(path: Path) -> dict[str, int]:
-    """Parses lines that begin with a name and end with a number."""
-    lines = (line.removesuffix(" kB").split() for line in path.read_text().splitlines())
-    return {words[0].rstrip(":"): int(words[-1]) for words in lines if words and words[-1].isdecimal()}
+class _Counters:
+    """A file whose lines begin with a name and end with a number. Only the wanted lines are parsed."""
+
+    def __init__(self, path: Path | str) -> None:
+        self._text = "\n" + read_kernel_file(path).decode().replace(":", " ")
+
+    def __getitem__(self, name: str) -> int:
+        if (value := self.get(name, -1)) < 0:
+            raise KeyError(name)
+        return value
+
+    def get(self, name: str, default: int) -> int:
+        line = self._text.partition(f"\n{name} ")[2].partition("\n")[0]
+        return int(line.removesuffix(" kB").split()[-1]) if line else default

@@ -224,3 +224,18 @@ def test_only_a_connection_to_a_port_that_listens_is_a_client() -> None:
 
     with segment("task") as made:
         assert made.hosts["task"].run(story) == [False, True, False]
+
+
+async def test_calls_in_a_namespace_keep_their_order_and_leave_no_thread_there(container: Path) -> None:
+    namespace, inode, seen = Namespace(container), os.stat(container).st_ino, []  # noqa: PTH116
+
+    def call(number: int) -> Path:
+        thread = Path("/proc/thread-self").resolve() / "ns/net"
+        seen.append((number, thread.stat().st_ino))
+        return thread
+
+    threads = await asyncio.gather(*(namespace.run(lambda n=n: call(n)) for n in range(50)))
+
+    assert seen == [(number, inode) for number in range(50)]
+    assert inode not in {thread.stat().st_ino for thread in threads}
+    namespace.close()

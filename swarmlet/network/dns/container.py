@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -20,6 +19,7 @@ from swarmlet.network.netfilter.libnftables import Nft, generation
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import Address
+from swarmlet.util.kernel_files import renumber_high
 
 _PORT = 53
 _IP_FREEBIND = 15
@@ -54,7 +54,8 @@ class ContainerNames:
         self._addresses = addresses
         self._responder = responder
         self._nameservers = nameservers
-        self._routes = Path(os.devnull)
+        self._routes = -1
+        """The descriptor of the namespace's routing table, while it is open."""
         # The engine sends its queries to our address, programs send theirs to the engine's.
         ways = {"swarmlet_names": RESOLVER_ADDRESS, "swarmlet_asked": ENGINE_RESOLVER}
         if takes_names:
@@ -67,7 +68,7 @@ class ContainerNames:
 
     async def open(self, namespace: Namespace) -> None:
         """Starts to answer names in the namespace. Raises FailedPrecondition or OSError if that fails."""
-        self._routes = Path(f"/proc/self/task/{await namespace.run(threading.get_native_id)}/net/route")
+        await namespace.run(self._open_routes)
         for listener in self._listeners:
             await listener.open(namespace)
 
@@ -88,7 +89,13 @@ class ContainerNames:
 
     # ---- in the namespace's thread
 
+    def _open_routes(self) -> None:
+        self._routes = renumber_high(os.open("/proc/thread-self/net/route", os.O_RDONLY))
+
     def release(self) -> None:
+        routes, self._routes = self._routes, -1
+        if routes >= 0:
+            os.close(routes)
         for listener in self._listeners:
             listener.release()
 
@@ -221,10 +228,11 @@ class _Listener:
             log.warning("some DNS queries may fail for two minutes", error=str(error))
 
 
-def _has_default_route(routes: Path) -> bool:
+def _has_default_route(routes: int) -> bool:
     """Whether `routes`, a namespace's /proc/net/route, has a default route."""
     try:
-        return any(line.split()[1] == "00000000" for line in routes.read_text().splitlines())
+        # The lowest destinations come first.
+        return any(line.split()[1:2] == [b"00000000"] for line in os.pread(routes, 4096, 0).splitlines())
     except OSError:
         return False
 

@@ -1,6 +1,6 @@
 """Network namespaces: making them, and working in them while the process stays in its own.
 
-A thread enters the namespace and stays there. Sockets and nftables contexts made in it belong to that
+A thread enters the namespace for each call. Sockets and nftables contexts made there belong to that
 namespace for good. The process and its other threads stay where they are, and nothing is forked.
 
 A namespace exists for as long as a thread or a socket is in it, or a file holds it, as with `ip netns`.
@@ -11,14 +11,19 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
+import threading
+import weakref
+from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TypeVar
 
 from swarmlet.api.errors import NotFound
+from swarmlet.network.threads import POOL, resolve
+from swarmlet.util.kernel_files import renumber_high
 
 _CLONE_NEWNET = 0x40000000
 _MS_BIND, _MS_REC, _MS_SHARED, _MNT_DETACH = 4096, 16384, 1 << 20, 2
@@ -31,7 +36,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Namespace:
-    """A thread in a network namespace. Runs calls one after the other, in the order in which they came."""
+    """Holds a network namespace. Runs calls in it one after the other, in the order in which they came.
+
+    It has a thread only while there are calls, so they must keep nothing in the thread.
+    """
 
     def __init__(self, path: Path) -> None:
         """`path`: /run/netns/NAME, /proc/PID/ns/net or what an engine calls SandboxKey.
@@ -39,47 +47,79 @@ class Namespace:
         Raises NotFound when there is none, PermissionError without CAP_SYS_ADMIN.
         """
         self.path = path
-        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix=f"netns-{path.name}")
+        self._descriptor = renumber_high(_open(path))
+        self._release = weakref.finalize(self, os.close, self._descriptor)
+        self._calls: deque[Callable[[], None]] = deque()
+        """The first one is running."""
+        self._calls_changed = threading.Condition()
+        self._is_closed = False
         try:
-            self.call(lambda: enter(path))
+            self.call(lambda: None)
         except BaseException:
-            self._executor.shutdown()
+            self._release()
             raise
 
     async def run(self, work: Callable[[], T]) -> T:
         """Runs `work` in the namespace's thread and returns or raises what it does."""
-        return await asyncio.get_running_loop().run_in_executor(self._executor, work)
+        return await asyncio.wrap_future(self._submit(work))
 
     def call(self, work: Callable[[], T]) -> T:
         """Runs `work` in the namespace like `run`, but blocking."""
-        return self._executor.submit(work).result()
+        return self._submit(work).result()
 
     def close(self) -> None:
-        """Ends the thread after the calls under way. The namespace lives for as long as others hold it."""
-        self._executor.shutdown()
+        """Releases the namespace after the calls under way. It lives for as long as others hold it."""
+        with self._calls_changed:
+            self._is_closed = True
+            self._calls_changed.wait_for(lambda: not self._calls)
+        self._release()
+
+    def _submit(self, work: Callable[[], T]) -> Future[T]:
+        def inside() -> T:
+            _setns(self._descriptor, self.path)
+            try:
+                return work()
+            finally:
+                leave()
+
+        future: Future[T] = Future()
+        with self._calls_changed:
+            if self._is_closed:
+                raise NotFound(f"the network namespace {self.path} is closed")
+            if not self._calls:
+                POOL.submit(self._run_calls)
+            self._calls.append(partial(resolve, future, inside))
+        return future
+
+    def _run_calls(self) -> None:
+        with self._calls_changed:
+            call = self._calls[0]
+        while True:
+            call()
+            # An exception refers to this frame, which would make a cycle.
+            del call
+            with self._calls_changed:
+                self._calls.popleft()
+                if not self._calls:
+                    self._calls_changed.notify_all()
+                    return
+                call = self._calls[0]
 
 
 def enter(path: Path) -> None:
     """Moves the calling thread into a network namespace. Raises NotFound or PermissionError."""
+    descriptor = _open(path)
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        raise NotFound(f"no network namespace at {path}") from None
-    try:
-        if _libc.setns(fd, _CLONE_NEWNET) != 0:
-            number = ctypes.get_errno()
-            if number == 1:
-                raise PermissionError(number, "entering a network namespace needs CAP_SYS_ADMIN", str(path))
-            raise OSError(number, os.strerror(number), str(path))
+        _setns(descriptor, path)
     finally:
-        os.close(fd)
+        os.close(descriptor)
 
 
 def leave() -> None:
     """Moves the calling thread back into the process's own namespace."""
     # Without the permission, it has not entered another one either.
     with suppress(PermissionError):
-        enter(_OWN)
+        _setns(_own_descriptor(), _OWN)
 
 
 def scratch(work: Callable[[], None]) -> None:
@@ -134,6 +174,28 @@ def is_sandbox(path: Path) -> bool:
         return path.stat().st_dev == _nsfs_device()
     except OSError:
         return False
+
+
+def _open(path: Path) -> int:
+    try:
+        return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        raise NotFound(f"no network namespace at {path}") from None
+
+
+def _setns(descriptor: int, path: Path) -> None:
+    _own_descriptor()
+    if _libc.setns(descriptor, _CLONE_NEWNET) != 0:
+        number = ctypes.get_errno()
+        if number == 1:
+            raise PermissionError(number, "entering a network namespace needs CAP_SYS_ADMIN", str(path))
+        raise OSError(number, os.strerror(number), str(path))
+
+
+@cache
+def _own_descriptor() -> int:
+    """Opened before a thread enters another namespace, so that its return needs no free descriptor."""
+    return _open(_OWN)
 
 
 @cache

@@ -142,15 +142,22 @@ class NetworkRecovery:
 
     async def _watch_tasks(self, attached: Attached) -> None:
         suspects: set[str] = set()
+        last: object = None
         while True:
             await asyncio.sleep(POLL_SECONDS)
             current = attached()
-            detached = [
+            running = [
                 (task, container)
                 for task in self._networks.tasks()
-                if (container := self._containers.container(task.id)) is not None
-                and container.is_running
-                and any(place not in current for place in self._networks.overlay_addresses(task))
+                if (container := self._containers.container(task.id)) is not None and container.is_running
+            ]
+            last, before = (set(current), [container.id for _, container in running]), last
+            if last == before and not suspects:
+                continue
+            detached = [
+                (task, container)
+                for task, container in running
+                if any(place not in current for place in self._networks.overlay_addresses(task))
             ]
             # Not at first sight: the container may be ending, or a user about to connect it again.
             for task, container in detached:

@@ -15,6 +15,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from swarmlet.util.kernel_files import read_kernel_file
+
 PROCESSES: Final = Path("/proc")
 _DEFAULT_CONFIG: Final = "/etc/containerd/config.toml"
 _DEFAULT_ADDRESS: Final = "/run/containerd/containerd.sock"
@@ -50,12 +52,12 @@ def image_directory(info: Mapping[str, Any]) -> str:
 
 
 def _running() -> Iterator[_Containerd]:
-    for process in PROCESSES.glob("[0-9]*"):
+    for pid in filter(str.isdecimal, os.listdir(PROCESSES)):  # noqa: PTH208
         try:
-            argv = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
+            argv = os.fsdecode(read_kernel_file(f"{PROCESSES}/{pid}/cmdline")).split("\0")
         except OSError:
             continue
-        if Path(argv[0]).name != "containerd":
+        if argv[0].rpartition("/")[2] != "containerd":
             continue
         config: dict[str, Any] = {}
         with suppress(OSError, ValueError):
