@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
 
-from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_DUMP, NLM_F_REQUEST, rtnl
+from pyroute2.netlink import NETLINK_GENERIC, NETLINK_NETFILTER, NLM_F_DUMP, NLM_F_REQUEST, rtnl
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.network.netfilter.libnftables import GET_GENERATION
@@ -88,7 +88,9 @@ class NamespaceWatch:
         self._list_set = ipset.list_request(scope.ipset) if scope.ipset else None
         self._phase = zlib.crc32(bytes(path)) / 2**32
         self._lock = threading.Lock()
-        self._sockets: list[socket.socket] = []
+        self._sockets: dict[int, socket.socket] = {}
+        """By netlink protocol."""
+        self._get_timeouts: NetlinkRequest | None = None
         self._inode = 0
         self._digest: int | None = None
         self._is_invalid = False
@@ -128,23 +130,29 @@ class NamespaceWatch:
             namespaces.enter(self._path)
         if inode != self._inode:
             self._close_sockets()
-            self._sockets.append(_netlink_socket(socket.NETLINK_ROUTE))
-            self._sockets[0].bind((0, _GROUPS))
-            if self._scope.has_rules:
-                self._sockets.append(_netlink_socket(NETLINK_NETFILTER))
+            self._socket(socket.NETLINK_ROUTE).bind((0, _GROUPS))
+            if self._scope.has_ipvs:
+                with ipvs.IpvsSocket() as kernel:
+                    self._get_timeouts = kernel.timeouts_request()
             self._inode = inode
+
+    def _socket(self, protocol: int) -> socket.socket:
+        """Returns the socket of this protocol. The first call for it must be made in the namespace."""
+        if protocol not in self._sockets:
+            self._sockets[protocol] = _netlink_socket(protocol)
+        return self._sockets[protocol]
 
     def _close_sockets(self) -> None:
         self._inode = 0
         while self._sockets:
-            self._sockets.pop().close()
+            self._sockets.popitem()[1].close()
 
     def _drain_events(self) -> bool:
         """Reads the queued events, and returns whether one of them matters."""
-        matters = False
+        matters, events = False, self._socket(socket.NETLINK_ROUTE)
         for _ in range(_EVENTS_MAX):
             try:
-                _, kind, _, _, sender = _HEADER.unpack(self._sockets[0].recv(_HEADER.size))
+                _, kind, _, _, sender = _HEADER.unpack(events.recv(_HEADER.size))
             except BlockingIOError:
                 return matters
             is_learned = kind in (rtnl.RTM_NEWNEIGH, rtnl.RTM_DELNEIGH) and not sender
@@ -162,12 +170,13 @@ class NamespaceWatch:
             yield legacy_tables()
         if self._list_set is not None:
             yield self._query(self._list_set)
-        if self._scope.has_ipvs:
+        if self._get_timeouts is not None:
+            yield self._query(self._get_timeouts, NETLINK_GENERIC)
             yield _CONNECTION_COUNTS.sub(b"\n", read_kernel_file(ipvs.LISTING))
 
-    def _query(self, request: NetlinkRequest) -> bytes:
-        """Returns netfilter's undecoded reply, which may be an error."""
-        kernel, size = self._sockets[1], _HEADER.size + len(request.payload)
+    def _query(self, request: NetlinkRequest, protocol: int = NETLINK_NETFILTER) -> bytes:
+        """Returns the kernel's undecoded reply, which may be an error."""
+        kernel, size = self._socket(protocol), _HEADER.size + len(request.payload)
         kernel.send(_HEADER.pack(size, request.kind, NLM_F_REQUEST | request.flags, 0, 0) + request.payload)
         parts = [kernel.recv(_DATAGRAM_BYTES_MAX)]
         with suppress(BlockingIOError):

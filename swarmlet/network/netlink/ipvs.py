@@ -243,6 +243,12 @@ class IpvsSocket:
         found = self._kernel.get(self._family, _message(genlmsg, ipvs.IPVS_CMD_GET_CONFIG))
         return int(decode(_Timeouts, found).get_attr("IPVS_CMD_ATTR_TIMEOUT_TCP", 0)) if found else 0
 
+    def timeouts_request(self) -> NetlinkRequest:
+        """Returns the request for the timeouts, for a generic netlink socket of any namespace."""
+        return NetlinkRequest(
+            self._family, 0, _message(genlmsg, ipvs.IPVS_CMD_GET_CONFIG), "reading timeouts"
+        )
+
     def set_tcp_timeout(self, seconds: int) -> None:
         self.run([_message(_Timeouts, ipvs.IPVS_CMD_SET_CONFIG, IPVS_CMD_ATTR_TIMEOUT_TCP=seconds)])
 
