@@ -77,6 +77,10 @@ ROLLBACK_REVISION = "revision"
 _CHANGE_BYTES_MAX = 4 * TRANSACTION_BYTES_MAX
 _FILTERS = frozenset({"id", "name", "label", "mode", "runtime"})
 
+_ROLLBACK_ADVICE = (
+    ". A rollback cannot bring back what was removed: create it again, and deploy the earlier release anew"
+)
+
 
 class Services(ControlBase):
     async def list_services(self, request: pb.ListServicesRequest) -> pb.ListServicesResponse:
@@ -183,7 +187,7 @@ class Services(ControlBase):
                 _update_runs(changed, self.now())
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:
                 check_ports(view, changed.spec, service_id=current.id, moving_routes=request.moving_routes)
-            check_references(view, changed.spec)
+            check_references(view, changed.spec, _ROLLBACK_ADVICE if is_rollback else "")
             check_supported(view, changed.spec)
             check_volumes_stay(view, current, changed.spec)
             store_changed(transaction, changed)
@@ -367,7 +371,7 @@ def check_supported(view: Tables, spec: pb.ServiceSpec) -> None:
     check_runnable(view, spec)
 
 
-def check_references(view: Tables, spec: pb.ServiceSpec) -> None:
+def check_references(view: Tables, spec: pb.ServiceSpec, advice: str = "") -> None:
     """Raises InvalidArgument when a secret or config does not exist under that name, or cannot be used."""
     check_passwords(view, spec)
     container = spec.task_template.container_spec
@@ -378,7 +382,7 @@ def check_references(view: Tables, spec: pb.ServiceSpec) -> None:
     for kind, named in references.items():
         missing = [name for name, found in named if found is None or found.spec.name != name]
         if missing:
-            raise InvalidArgument(f"{plural(len(missing), kind)} not found: {', '.join(missing)}")
+            raise InvalidArgument(f"{plural(len(missing), kind)} not found: {', '.join(missing)}{advice}")
     for reference in container.secrets:
         if reference.env and (secret := view.secrets.get(reference.secret_id)):
             variable_value(reference, secret.spec.data)

@@ -142,7 +142,8 @@ class SecondServers:
             can_scale = self._spec_of(holder).mode.HasField("replicated")
             command = f"scale {other}=0" if can_scale else f"rm {other}"
             message += (
-                f'. Mount other data, or run "swarmlet service {command}". If the programs are made to share '
+                f". Give {task.service_name} other data, or remove it. If it is meant to replace {other}, "
+                f'stop that with "swarmlet service {command}". If the programs are made to share '
                 f"their files, use {several_writers_setting(self._spec_of(task))}"
             )
         return Wait(message, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_SECOND_SERVER) if is_lasting else None)
