@@ -209,7 +209,8 @@ def _left_its_node(change: ObjectChange) -> bool:
 
 def _gave_up_its_data(change: ObjectChange) -> bool:
     """Whether a task with mounts is no longer meant to run, so that another service may have its data."""
-    old, new = change.old, change.new
+    old = change.old
+    new = change.new
     had_data = isinstance(old, pb.Task) and has_mounts(old) and is_desired_up(old)
     return had_data and not (isinstance(new, pb.Task) and is_desired_up(new))
 
