@@ -187,7 +187,8 @@ class PortWatcher:
             self.has_lost_port.set()
         await calls.poll(now)
         findings = discovery.listening, discovery.on_loopback, calls.findings
-        if has_changed or self._is_waiting() or findings != self._findings:
+        is_waiting = self._is_waiting()
+        if has_changed or is_waiting or findings != self._findings:
             self._findings = findings
             self._update_report(discovery, calls, now, has_table=sockets.has_table)
 

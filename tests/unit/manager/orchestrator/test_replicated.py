@@ -139,7 +139,7 @@ def test_a_slot_given_up_and_wanted_again_waits_for_its_last_task_to_stop() -> N
         assert new.desired_state == pb.TASK_STATE_READY
         cluster.run(3)
         assert [t.slot for t in cluster.running()] == [1, 2]
-        assert len(cluster.tasks()) == 2
+        assert len(cluster.wanted()) == 2
 
 
 @pytest.mark.parametrize(("directory", "running"), [("", 2), ("/srv/data", 1)])
