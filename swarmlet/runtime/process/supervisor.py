@@ -336,7 +336,9 @@ async def run_briefly(
     loop.add_reader(pipe.fileno(), read)
     try:
         if record is not None:
-            await asyncio.wait_for(procfs.has_ended(record), timeout_seconds)
+            # Python 3.11's wait_for loses a cancellation that arrives as the check ends.
+            async with asyncio.timeout(timeout_seconds):
+                await procfs.has_ended(record)
     except TimeoutError:
         return KILLED_EXIT_CODE
     finally:
