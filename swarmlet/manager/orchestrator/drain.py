@@ -33,7 +33,7 @@ from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.watch import ObjectChange
 
 KEY = "drains"
-MOVES_MAX = 4
+MOVES_MAX = 2
 """How many tasks leave one node at a time."""
 STEP_TIME_MAX = timedelta(seconds=7)
 """How long a step of a move counts towards the limit without a report. Nodes explain a wait after 5 s."""
