@@ -64,7 +64,7 @@ class FullNode(Cluster):
 @both_causes
 def test_only_a_few_services_are_down_at_a_time(cause):
     with FullNode(*services(10)) as cluster:
-        cluster.empty(2, cause)
+        cluster.empty(4, cause)
 
         assert cluster.most_down == MOVES_MAX
 
@@ -79,7 +79,7 @@ def test_a_task_stops_only_when_its_successor_is_prepared():
 def test_successors_that_are_prepared_together_take_over_in_turn():
     with FullNode(*services(10, "endless pull")) as cluster:
         cluster.set_node(cluster.node, **DRAIN)
-        cluster.run(20)
+        cluster.run(40)
 
         for task in cluster.view.tasks.find("state", pb.TASK_STATE_PREPARING):
             cluster.report(task, pb.TASK_STATE_READY)
