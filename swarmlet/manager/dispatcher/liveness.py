@@ -51,6 +51,8 @@ REASON_LENGTH_MAX = 1_000
 CERTIFICATES_SECONDS = 30.0
 _IDLE_SECONDS = 3600.0
 POLL_SECONDS = 0.05
+_LATE_SECONDS = 0.005
+"""A timer that is later than this shows that the event loop is busy."""
 
 log = structlog.get_logger(__name__)
 
@@ -206,7 +208,7 @@ class Liveness:
     async def run(self) -> None:
         """Marks nodes DOWN when their heartbeat deadlines pass, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._clock.run())
+            group.create_task(self._clock.run(lambda: self._period_seconds() / 4))
             group.create_task(self._watch_deadlines())
             group.create_task(self._watch_certificates())
 
@@ -332,7 +334,7 @@ class Liveness:
 
 
 class _PauseAwareClock:
-    """The loop's time, without the time in which the loop stood still. Accurate to POLL_SECONDS.
+    """The loop's time, without the time in which the loop stood still. Accurate to one poll.
 
     A manager that is busy computing, or gets no processor time, does not read what nodes send, and must not
     count that time against their heartbeat deadlines. Without `run`, all of the loop's time counts.
@@ -347,14 +349,20 @@ class _PauseAwareClock:
         now = asyncio.get_running_loop().time()
         return min(now, self._next_poll or now) - self._missed_seconds
 
-    async def run(self) -> None:
-        """Adds up the time for which the event loop is stalled, until cancelled."""
-        loop = asyncio.get_running_loop()
+    async def run(self, idle_seconds: Callable[[], float]) -> None:
+        """Adds up the time for which the event loop is stalled, until cancelled.
+
+        While the loop is on time, the interval between polls grows up to `idle_seconds`.
+        """
+        loop, seconds = asyncio.get_running_loop(), POLL_SECONDS
         try:
             while True:
-                self._next_poll = loop.time() + POLL_SECONDS
-                await asyncio.sleep(POLL_SECONDS)
-                self._missed_seconds += loop.time() - self._next_poll
+                self._next_poll = loop.time() + seconds
+                await asyncio.sleep(seconds)
+                late_seconds = loop.time() - self._next_poll
+                self._missed_seconds += late_seconds
+                longer = min(1.2 * seconds, idle_seconds())
+                seconds = POLL_SECONDS if late_seconds > _LATE_SECONDS else max(longer, POLL_SECONDS)
         finally:
             self._next_poll = None
 
