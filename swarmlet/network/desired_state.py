@@ -73,13 +73,15 @@ class Reader:
     def __init__(self, *, without_ipv6: bool = False) -> None:
         """`without_ipv6`: services have no IPv6 virtual IPs here; their names resolve to IPv4 only."""
         self._services = ServiceReader(lambda service: list(_on_networks(service, without_ipv6=without_ipv6)))
+        self._names = NameTable(())
 
     def read(self, table: EndpointTable) -> DesiredState:
         found: dict[str, list[_OnNetwork]] = defaultdict(list)
         for on_networks in self._services.read(table.services):
             for each in on_networks:
                 found[each.network_id].append(each)
-        return DesiredState(table, found, _name_table(table, found))
+        self._names = names = NameTable(_named_networks(table, found), self._names)
+        return DesiredState(table, found, names)
 
 
 @dataclass(frozen=True)
@@ -194,7 +196,7 @@ class DesiredState:
                 yield OverlayPeer(address, mac_of(address), vtep)
 
 
-def _name_table(table: EndpointTable, services: Mapping[str, Sequence[_OnNetwork]]) -> NameTable:
+def _named_networks(table: EndpointTable, services: Mapping[str, Sequence[_OnNetwork]]) -> list[NamedNetwork]:
     found = []
     for network in table.networks.values():
         if not network.spec.ingress:
@@ -203,7 +205,7 @@ def _name_table(table: EndpointTable, services: Mapping[str, Sequence[_OnNetwork
             found.append(
                 NamedNetwork(network.id, network.spec.name, tuple(named), stack, network.spec.internal_only)
             )
-    return NameTable(found)
+    return found
 
 
 def _turned(backends: tuple[Address, ...], caller: Address) -> tuple[Address, ...]:

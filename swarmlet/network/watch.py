@@ -7,15 +7,12 @@
 A watch does not know who made a change: most events name no sender, and ignoring those during our own writes
 would hide another program's. So a namespace that this process has written to is checked once. That check
 writes nothing, and causes no other.
-
-Messages are packed without pyroute2, which would take ten times as long for each idle namespace.
 """
 
 from __future__ import annotations
 
 import re
 import socket
-import struct
 import threading
 import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -24,12 +21,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
 
-from pyroute2.netlink import NETLINK_GENERIC, NETLINK_NETFILTER, NLM_F_DUMP, NLM_F_REQUEST, rtnl
+from pyroute2.netlink import NETLINK_GENERIC, NETLINK_NETFILTER, rtnl
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.network.netfilter.libnftables import GET_GENERATION
 from swarmlet.network.netfilter.rulestate import legacy_tables
 from swarmlet.network.netlink import ipset, ipvs, namespaces
+from swarmlet.network.netlink.raw import HEADER, query
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest
 from swarmlet.network.threads import in_thread
 from swarmlet.util.kernel_files import read_kernel_file, renumber_high
@@ -50,12 +48,8 @@ _GROUPS = (
     # Forwarding and rp_filter.
     | 1 << _RTNLGRP_IPV4_NETCONF - 1
 )
-_HEADER = struct.Struct("=IHHII")
-"""`struct nlmsghdr`."""
-_GENERATION = NetlinkRequest(GET_GENERATION, 0, bytes(4), "reading nftables' generation")
 _GENERATION_END = 28
 """The rest of the reply names the thread that has asked."""
-_DATAGRAM_BYTES_MAX = 1 << 15
 _EVENTS_MAX = 1000
 """More than a socket's buffer holds. A container that keeps causing events must not hold up the others."""
 _CONNECTION_COUNTS = re.compile(rb" \d+ +\d+ *\n")
@@ -152,7 +146,7 @@ class NamespaceWatch:
         matters, events = False, self._socket(socket.NETLINK_ROUTE)
         for _ in range(_EVENTS_MAX):
             try:
-                _, kind, _, _, sender = _HEADER.unpack(events.recv(_HEADER.size))
+                _, kind, _, _, sender = HEADER.unpack(events.recv(HEADER.size))
             except BlockingIOError:
                 return matters
             is_learned = kind in (rtnl.RTM_NEWNEIGH, rtnl.RTM_DELNEIGH) and not sender
@@ -166,23 +160,13 @@ class NamespaceWatch:
             with suppress(FileNotFoundError):
                 yield read_kernel_file(setting)
         if self._scope.has_rules:
-            yield self._query(_GENERATION)[:_GENERATION_END]
+            yield query(self._socket(NETLINK_NETFILTER), GET_GENERATION)[:_GENERATION_END]
             yield legacy_tables()
         if self._list_set is not None:
-            yield self._query(self._list_set)
+            yield query(self._socket(NETLINK_NETFILTER), self._list_set)
         if self._get_timeouts is not None:
-            yield self._query(self._get_timeouts, NETLINK_GENERIC)
+            yield query(self._socket(NETLINK_GENERIC), self._get_timeouts)
             yield _CONNECTION_COUNTS.sub(b"\n", read_kernel_file(ipvs.LISTING))
-
-    def _query(self, request: NetlinkRequest, protocol: int = NETLINK_NETFILTER) -> bytes:
-        """Returns the kernel's undecoded reply, which may be an error."""
-        kernel, size = self._socket(protocol), _HEADER.size + len(request.payload)
-        kernel.send(_HEADER.pack(size, request.kind, NLM_F_REQUEST | request.flags, 0, 0) + request.payload)
-        parts = [kernel.recv(_DATAGRAM_BYTES_MAX)]
-        with suppress(BlockingIOError):
-            while request.flags & NLM_F_DUMP:
-                parts.append(kernel.recv(_DATAGRAM_BYTES_MAX))
-        return b"".join(parts)
 
 
 async def poll_watches(watches: Collection[NamespaceWatch]) -> set[NamespaceWatch]:

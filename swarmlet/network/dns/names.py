@@ -85,8 +85,15 @@ class _Zone:
 class NameTable:
     """Immutable."""
 
-    def __init__(self, networks: Iterable[NamedNetwork]) -> None:
-        self._zones: Mapping[str, _Zone] = {network.network_id: _zone(network) for network in networks}
+    def __init__(self, networks: Iterable[NamedNetwork], previous: NameTable | None = None) -> None:
+        """Takes the zones of unchanged networks over from `previous`."""
+        self._networks: Mapping[str, NamedNetwork] = {network.network_id: network for network in networks}
+        self._zones: dict[str, _Zone] = {}
+        for network_id, network in self._networks.items():
+            if previous is not None and previous._networks.get(network_id) == network:
+                self._zones[network_id] = previous._zones[network_id]
+            else:
+                self._zones[network_id] = _zone(network)
 
     def dns_client(self, addresses: Mapping[str, Address]) -> DnsClient:
         """The client with these addresses, by the ids of its networks.

@@ -8,6 +8,7 @@ import functools
 import json
 import resource
 import select
+import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -15,12 +16,13 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
-from pyroute2.netlink import NETLINK_NETFILTER
+from pyroute2.netlink import NETLINK_NETFILTER, NLMSG_ERROR
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES
-from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN, nft_gen_msg
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.netlink.rtnetlink import RouteSocket, decode, encode
+from swarmlet.network.netlink.raw import HEADER, query
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, attributes
 from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.util.kernel_files import FD_SETSIZE
 
@@ -32,7 +34,8 @@ _FREE_DESCRIPTORS_MIN = 256
 for what other threads open meanwhile."""
 _PROGRAM_TIMEOUT_SECONDS = 30.0
 _TRIED = "ip6 swarmlet_tried"
-GET_GENERATION = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN
+GET_GENERATION = NetlinkRequest(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN, 0, bytes(4), "reading it")
+_NFTA_GEN_ID = 1
 _LIBRARY_LOCK = threading.Lock()
 """The library is not thread-safe, even with a context for each thread: two listings at once mix up the types
 of their sets, or abort the process."""
@@ -54,13 +57,13 @@ def priority() -> Iterator[None]:
 def generation() -> int:
     """A number that rises with every transaction in the calling thread's namespace. Raises BalancerFailed."""
     try:
-        with RouteSocket(NETLINK_NETFILTER) as kernel:
-            response = kernel.get(GET_GENERATION, encode(nft_gen_msg))
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as kernel:
+            response = query(kernel, GET_GENERATION)
     except OSError as error:
         raise BalancerFailed(f"nftables' generation cannot be read: {error}") from error
-    if response is None:
+    if HEADER.unpack_from(response)[1] == NLMSG_ERROR:
         raise BalancerFailed("nftables did not return its generation")
-    return int(decode(nft_gen_msg, response).get_attr("NFTA_GEN_ID"))
+    return int.from_bytes(attributes(response, start=HEADER.size + 4)[_NFTA_GEN_ID])
 
 
 class Generations:
