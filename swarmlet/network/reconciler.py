@@ -42,6 +42,11 @@ from swarmlet.network.watch import NamespaceWatch, poll_watches
 from swarmlet.util.histogram import Histogram
 from swarmlet.util.task_set import TaskSet
 
+BURST_UPDATES_MIN, BURST_NAMESPACES_MIN = 3, 12
+"""So many updates and changed namespaces between two polls are a burst."""
+BURST_POLLS_MAX = 8
+"""In a lasting burst, one of this many polls checks everything that has changed."""
+
 log = structlog.get_logger(__name__)
 
 _Failures = list[SwarmletError | OSError]
@@ -93,6 +98,7 @@ class Reconciler:
         self._changing_overlays = asyncio.Lock()
         self._repairing = asyncio.Lock()
         self._needs_full_check = False
+        self._updates_at_poll = self._postponed_polls = 0
         self._specs: Sequence[OverlaySpec] = ()
         self.place: IngressNetwork | None = None
         """The node's own on the ingress network."""
@@ -141,6 +147,7 @@ class Reconciler:
             return
         watches = [sandbox.watch for sandbox in self._sandboxes.opened()]
         changed = await poll_watches([*watches, *self._overlays.watches(), *self._ports.watches()])
+        changed = self._due_during_burst(changed)
         self._overlays.forget_mtus()
         if self._ports.has_waiting_ports:
             changed.update(self._ports.watches())
@@ -149,6 +156,21 @@ class Reconciler:
         # Keys wear out with the packets sent, which no event announces.
         elif changed or any(spec.encrypted for spec in self._specs):
             await self.repair(only=changed)
+
+    def _due_during_burst(self, changed: set[NamespaceWatch]) -> set[NamespaceWatch]:
+        """Returns the watches to check now. In a burst of updates, containers and overlays wait for its end.
+
+        A failover writes to most of them, and checking those writes would take processors from the starts.
+        """
+        updates, self._updates_at_poll = self._updates_begun - self._updates_at_poll, self._updates_begun
+        is_burst = updates >= BURST_UPDATES_MIN and len(changed) >= BURST_NAMESPACES_MIN
+        self._postponed_polls = (self._postponed_polls + 1) % BURST_POLLS_MAX if is_burst else 0
+        if not self._postponed_polls:
+            return changed
+        due = changed.intersection(self._ports.watches())
+        for watch in changed - due:
+            watch.invalidate()
+        return due
 
     async def repair(
         self, *, only: Collection[NamespaceWatch] | None = None, faults: Drift | None = None

@@ -13,7 +13,7 @@ from dnslib import DNSRecord
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network import dataplane, sandboxes
+from swarmlet.network import dataplane, reconciler, sandboxes
 from swarmlet.network.dataplane import KernelDataplane
 from swarmlet.network.overlay_spec import EncryptionKeys, OverlayFailed
 from swarmlet.network.table import EndpointTable
@@ -296,3 +296,17 @@ async def test_a_container_is_checked_only_after_a_change_in_it(node, monkeypatc
     for repaired in (0, 2):
         await plane._reconciler.repair_changed()
         assert plane.repaired["service"] == repaired
+
+
+@pytest.mark.parametrize("updates", [[3, 3, 0], [3] * reconciler.BURST_POLLS_MAX], ids=["ends", "lasts"])
+async def test_a_burst_of_updates_postpones_a_containers_check_only_for_a_while(node, monkeypatch, updates):
+    plane = await damaged(node, monkeypatch)
+    monkeypatch.setattr(reconciler, "BURST_NAMESPACES_MIN", 1)
+
+    for count in updates:
+        assert not plane.repaired["service"]
+        for _ in range(count):
+            await plane.apply(make_table())
+        await plane._reconciler.repair_changed()
+
+    assert plane.repaired["service"] == 2
