@@ -30,6 +30,7 @@ from tests.programs import clients
 from tests.released import sources
 
 STACKS = 30
+REQUESTS_PER_SECOND = 2
 SETTLE_SECONDS, IDLE_SECONDS = 45.0, 30.0
 TIMEOUT_SECONDS = 400.0
 _SERVER = "mkdir /site; echo ok >/site/index.html; httpd -f -p 80 -h /site"
@@ -148,36 +149,47 @@ class FullSwarm:
             for found in self._singles(new, old)
         ]
         self._report.spread(f"{self._title}drain: gap", gaps, worst=None if self._title else 5)
-        await asyncio.sleep(3)
-        for client in callers.values():
-            client.stop()
-        failed = {
-            name: [sent for sent, error in await client.since(0) if error] for name, client in callers.items()
-        }
-        if failed:
-            outage = max((times[-1] - times[0] + 0.5 for times in failed.values() if times), default=0)
-            self._figure("drain: longest outage of a published port", outage, "s", 5)
-            lost = sum(len(times) for name, times in failed.items() if self._replicas(name) > 1)
+        if failed := await self._report_outages("drain", callers, seconds_max=5):
+            lost = sum(count for name, count in failed.items() if self._replicas(name) > 1)
             self._figure("drain: failed requests with two replicas", lost, at_most=0)
         return list(old)
 
+    async def _report_outages(
+        self, act: str, callers: dict[str, clients.Client], seconds_max: float | None = None
+    ) -> dict[str, int]:
+        """Reports the outages of ports with one replica, and returns the failed requests by service."""
+        await asyncio.gather(*(client.until_served(2, TIMEOUT_SECONDS) for client in callers.values()))
+        failed, outages = {}, []
+        for name, client in callers.items():
+            client.stop()
+            times = [sent for sent, error in await client.since(0) if error]
+            failed[name] = len(times)
+            if self._replicas(name) == 1:
+                outages.append(times[-1] - times[0] + 1 / REQUESTS_PER_SECOND if times else 0.0)
+        if outages:
+            worst = None if self._title else seconds_max
+            self._report.spread(f"{self._title}{act}: outage of a port", outages, worst=worst)
+        return failed
+
     def _start_clients(self, names: Collection[str]) -> dict[str, clients.Client]:
-        """Starts two requests a second for each of these services that has a published port."""
+        """Starts a client for each of these services that has a published port."""
         started = {}
         for name in names if isinstance(self._cluster, SwarmletCluster) else ():
             for port in self._specs[name].get("EndpointSpec", {}).get("Ports", ()):
                 address = self._cluster.nodes[0].address, port["PublishedPort"]
-                started[name] = clients.Client(clients.http, address, 2)
+                started[name] = clients.Client(clients.http, address, REQUESTS_PER_SECOND)
                 started[name].start()
         return started
 
     async def _measure_loss(self, node: Node, others: Sequence[Node]) -> None:
         lost = {found.service for found in await _containers([node])}
+        callers = self._start_clients(lost)
         began = time.time()
         await self._cluster.kill(node)
         new = await self._until_running_on(others)
         gaps = [await found.time_of("StartedAt") - began for found in self._singles(new, lost)]
         self._report.spread(f"{self._title}lost node: gap", gaps)
+        await self._report_outages("lost node", callers)
 
     def _replicas(self, name: str) -> int:
         """Returns 0 for a global service."""
