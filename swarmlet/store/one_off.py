@@ -95,7 +95,9 @@ def _node_with_data(view: Tables, service: pb.Service, task: pb.Task) -> str:
         node = view.nodes.get(node_id)
         return node is not None and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
 
-    ran = [t for t in view.tasks.find("service", service.id) if t.HasField("running_since")]
+    ran = [
+        t for t in view.tasks.find("service", service.id) if t.HasField("running_since") and not t.is_archived
+    ]
     ran = [t for t in ran if fits(view.nodes.get(t.node_id))]
     serving = [t for t in ran if is_serving(view, t) and is_active(t.node_id)]
     # A directory of the host may be on every node, but a volume is waited for.

@@ -279,14 +279,15 @@ class Tables:
                 # One-off tasks are no replicas: nothing that counts, replaces or routes to those sees them.
                 "service": lambda t: [] if t.one_off else [t.service_id],
                 "one_off": lambda t: [t.service_id] if t.one_off else [],
-                "slot": lambda t: [slot_key(t)],
+                "slot": lambda t: [] if t.is_archived else [slot_key(t)],
+                "archived": lambda t: [slot_key(t)] if t.is_archived else [],
                 "node": lambda t: [t.node_id] if t.node_id else [],
                 "state": lambda t: [t.status.state],
                 "network": _networks_of_task,
                 "node_network": lambda t: [(t.node_id, i) for i in _networks_of_task(t)] if t.node_id else [],
                 "address": _addresses_of_task,
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
-                "local_volume": claimable_names,
+                "local_volume": lambda t: [] if t.is_archived else claimable_names(t),
                 "remote_volume": remote_names,
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
                 "reference": lambda t: references(t.spec) if is_desired(t) else [],
@@ -369,6 +370,10 @@ class Tables:
         """The highest feature level that may be used: see `api.features`."""
         cluster = self.cluster()
         return cluster.feature_level if cluster is not None else 0
+
+    def with_archived(self, slot: object) -> list[pb.Task]:
+        """Returns the tasks with this slot key, including those that are kept only for their logs."""
+        return self.tasks.find("archived", slot) + self.tasks.find("slot", slot)
 
     def tasks_of(self, service_id: str) -> list[pb.Task]:
         """A service's tasks together with its one-off tasks."""

@@ -95,7 +95,8 @@ def _has_own_folder(view: Tables, task: pb.Task, folder: VolumeKey) -> bool:
     if node is None or may_follow(view, task, node):
         return False
     # A service that has used the folder on the claimed node never leaves that data unasked.
-    return all(other.node_id != node.id for other in view.tasks.find("service", task.service_id))
+    others = view.tasks.find("service", task.service_id)
+    return all(other.node_id != node.id or other.is_archived for other in others)
 
 
 def may_follow(view: Tables, task: pb.Task, node: pb.Node) -> bool:

@@ -71,7 +71,7 @@ class Reaper:
 
     def all_keys(self, view: Tables) -> Iterable[Key]:
         """Yields the key of every slot, and ("node", id) for each down or removed node that has tasks."""
-        yield from view.tasks.index_keys("slot")
+        yield from _all_slots(view)
         yield from (
             ("node", node_id)
             for node_id in view.tasks.index_keys("node")
@@ -82,13 +82,13 @@ class Reaper:
         """Plans to delete the surplus tasks of a slot or service, or to orphan those of a lost node."""
         match key:
             case ("service", ""):
-                return ReconcilePlan(gradual=_plan_slots(view, view.tasks.index_keys("slot"), now))
+                return ReconcilePlan(gradual=_plan_slots(view, _all_slots(view), now))
             case ("service", str(service_id)):
                 slots = dict.fromkeys(map(slot_key, view.tasks_of(service_id)))
                 return ReconcilePlan(gradual=_plan_slots(view, slots, now))
             case ("node", str(node_id)):
                 return self._plan_node(view, node_id, now)
-        return ReconcilePlan(_plan_slot(view, view.tasks.find("slot", key), now))
+        return ReconcilePlan(_plan_slot(view, view.with_archived(key), now))
 
     def _plan_node(self, view: Tables, node_id: str, now: datetime) -> ReconcilePlan:
         """Plans to orphan the tasks of a node that was removed, or has been down for ORPHANED_AFTER."""
@@ -104,6 +104,10 @@ class Reaper:
         # A task that nothing has replaced waits for its node however long that takes.
         lost = (task for task in tasks if node is None or not (task.may_return or guarded_share(view, task)))
         return ReconcilePlan([_orphan(task.id, now) for task in lost if not is_terminal(task.status.state)])
+
+
+def _all_slots(view: Tables) -> list[SlotKey]:
+    return [*view.tasks.index_keys("slot"), *view.tasks.index_keys("archived")]
 
 
 def _is_lost(node: object) -> bool:
@@ -131,7 +135,7 @@ def _update_ended(old: object, new: pb.Service) -> bool:
 def _plan_slots(view: Tables, slots: Iterable[SlotKey], now: datetime) -> Iterator[Edit | None]:
     """Yields the edits that delete the slots' surplus tasks, and None where planning may pause."""
     for slot in slots:
-        yield from _plan_slot(view, view.tasks.find("slot", slot), now)
+        yield from _plan_slot(view, view.with_archived(slot), now)
         yield None
 
 
@@ -161,10 +165,12 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         and task.desired_state != pb.TASK_STATE_REMOVE
         and not (has_completed(task) and task.job_iteration.index in runs)
     ]
+    archiving: list[Edit] = []
     if _is_stopped(service):
         readable = _readable_history(view, forgotten)
     else:
         readable = _readable_history(view, _from_before_stop(service, tasks, forgotten), len(history))
+        archiving += (_archive(task.id) for task in forgotten if task.id in readable and not task.is_archived)
     forgotten = [task for task in forgotten if task.id not in readable]
     kept = _history_kept(view, service, tasks)
     if 0 <= kept < len(history):
@@ -174,7 +180,7 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         counted = [task.id for task in history if attempts and is_attempt(task)][-attempts - 1 :]
         needed = {*counted, *_excused_rejections(service, tasks)}
         forgotten += (task for task in history[: len(history) - kept] if task.id not in needed)
-    return [_forget(task.id) for task in forgotten]
+    return [*archiving, *(_forget(task.id) for task in forgotten)]
 
 
 def _from_before_stop(service: pb.Service, tasks: list[pb.Task], removed: list[pb.Task]) -> list[pb.Task]:
@@ -246,6 +252,14 @@ def _remove(tx: Transaction, task_id: str, now: datetime) -> None:
     elif task.desired_state < pb.TASK_STATE_REMOVE:
         # Perhaps the scheduler has only just given it to a node.
         shut_down(tx, task, pb.TASK_STATE_REMOVE, now)
+
+
+@edit
+def _archive(tx: Transaction, task_id: str) -> None:
+    """Marks the task as kept only for its log, so that it no longer affects placement or checks of data."""
+    if (task := tx.get(pb.Task, task_id)) is not None:
+        with tx.edit(task) as changed:
+            changed.is_archived = True
 
 
 @edit

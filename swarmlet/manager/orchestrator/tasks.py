@@ -181,7 +181,7 @@ def next_sequence(view: Tables, task: pb.Task) -> int:
     """Returns a new task's sequence number in its slot; 0 while an older manager could become leader."""
     if view.feature_level < CLOCK_STEPS_LEVEL:
         return 0
-    return max((other.sequence for other in view.tasks.find("slot", slot_key(task))), default=0) + 1
+    return max((other.sequence for other in view.with_archived(slot_key(task))), default=0) + 1
 
 
 def _complete_image(task: pb.Task, service: pb.Service) -> None:

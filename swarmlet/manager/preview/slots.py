@@ -64,7 +64,8 @@ def slots_with_data(view: Tables, service: pb.Service) -> Iterator[SlotData]:
     """Yields each slot that the service has or had, or will have again when it is started."""
     by_slot: dict[Slot, list[pb.Task]] = {}
     for task in view.tasks.find("service", service.id):
-        by_slot.setdefault(slot_of(task), []).append(task)
+        if not task.is_archived:
+            by_slot.setdefault(slot_of(task), []).append(task)
     has_tasks = any(is_desired(task) for tasks in by_slot.values() for task in tasks)
     if not has_tasks and not is_global(service.spec.mode):
         # The swarm deletes the tasks of a stopped service, but their data stays. So each replica that it
