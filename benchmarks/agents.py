@@ -23,8 +23,10 @@ from swarmlet.agent.agent import Agent
 from swarmlet.agent.link import LinkSession, ManagerLink
 from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
+from swarmlet.backups.dump_pipe import pipe_dump
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, RootCA
+from swarmlet.https.agent.routers import Routers
 from swarmlet.node.process.eventloop import run
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import Dialer
@@ -128,6 +130,8 @@ def an_agent(node_id: str, link: ManagerLink, runtime: str) -> Agent:
         rng=random.Random(node_id),
         boot_id=node_id,
         address="127.0.0.1",
+        hooks=Routers(),
+        pipe_output=pipe_dump,
         journal=MemoryJournal(),
     )
 

@@ -19,11 +19,12 @@ from time import monotonic
 
 from benchmarks.agents import CLUSTER, Credentials, node_names, now
 from benchmarks.member import Clock
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import RootCA
-from swarmlet.control.bootstrap import new_node, write_initial_cluster
 from swarmlet.control.control import Control
+from swarmlet.control.membership.bootstrap import new_node, write_initial_cluster
 from swarmlet.manager.dispatcher.session_balancer import moves
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.manager.manager import Manager
@@ -87,6 +88,7 @@ class Leader(Member):
         await self.wait_until_leading(TIMEOUT_SECONDS)
         await write_initial_cluster(
             self.store,
+            checks=CHECKS,
             cluster_id=CLUSTER,
             node_id=LEADER,
             hostname=LEADER,

@@ -20,8 +20,8 @@ from benchmarks.harness import Board, Report, create, persistently, require_prog
 from benchmarks.mesh_updates import PHASE_TIMEOUT_SECONDS, until_served
 from benchmarks.overlay_lab import create_network, overlay_lab
 from benchmarks.route_updates import NAME, use_lab_router
-from swarmlet.agent.router.default_certificate import default_certificate
 from swarmlet.api import pb
+from swarmlet.https.agent.default_certificate import default_certificate
 from swarmlet.lab import router_image
 from tests.network import traefik
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.stop_settings import grace_period_ns
+from swarmlet.rules.tasks.stop_settings import grace_period_ns
 from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
 from swarmlet.runtime.container_state import raise_for_exit
 from swarmlet.runtime.kernel_memory import MemorySample

@@ -106,7 +106,7 @@ start_quick_tests() {
 start_covered_tests() {
   beside "unit tests" "${pytest[@]}" -q -n "$jobs" "${by_file[@]}" --junitxml="$reports/unit.xml" \
     tests/unit tests/sim/stories/services/test_rollout_scenarios.py --cov-report= \
-    --cov=swarmlet.{api,rules,convergence,databases,restic,util,store,manager,raft,ca,agent,network}
+    --cov=swarmlet.{api,rules,convergence,backups,util,store,manager,raft,ca,agent,network}
 }
 
 first() {
@@ -121,6 +121,13 @@ first() {
   long=$(find swarmlet -name '*.py' -not -path 'swarmlet/api/v1/*' -exec awk 'FNR == 601 { print FILENAME }' {} +)
   if [ -n "$long" ]; then
     printf 'split these files:\n%s\n' "$long" >&2
+    exit 1
+  fi
+
+  step "no folder over 28 modules"
+  full=$(find swarmlet -name '*.py' -not -path 'swarmlet/api/v1/*' | sed 's,/[^/]*$,,' | sort | uniq -c | awk '$1 > 28')
+  if [ -n "$full" ]; then
+    printf 'group the modules of these folders:\n%s\n' "$full" >&2
     exit 1
   fi
 
@@ -139,7 +146,7 @@ first() {
 
   [ -n "${CHECK_COVERAGE:-}" ] || return 0
   # Much of the last three runs only in the simulation, in daemons and in the kernel's tests.
-  for gate in {api,rules,convergence,databases,store,raft,manager/{orchestrator,scheduler,allocator}}:90 restic:85 ca:75 agent:55 network:60; do
+  for gate in {api,rules,convergence,backups/databases,store,raft,manager/{orchestrator,scheduler,allocator}}:90 backups/restic:85 ca:75 agent:55 network:60; do
     step "coverage of ${gate%:*}"
     "$bin/coverage" report --include="swarmlet/${gate%:*}/*" --omit='swarmlet/api/v1/*' --fail-under="${gate#*:}" |
       tail -n 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 
@@ -17,14 +17,13 @@ import structlog
 from swarmlet import __version__
 from swarmlet.agent.clock_reports import ClockReports
 from swarmlet.agent.diagnostics import NetworkDiagnostics
+from swarmlet.agent.extensions import PipeOutput, TaskHooks
 from swarmlet.agent.link import LinkSession, ManagerLink
 from swarmlet.agent.logs import LogPublisher
 from swarmlet.agent.memory import MeasureMemory, MemoryMonitor
 from swarmlet.agent.readiness import NotReady, Readiness
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.request_handler import RequestHandler
-from swarmlet.agent.router.hooks import HookRelay
-from swarmlet.agent.router.traffic import RouteKey, RouteTraffic
 from swarmlet.agent.stats import UsageMeter, usages
 from swarmlet.agent.task_store import EndpointTableStore, TaskStore
 from swarmlet.agent.usage_history import UsageHistory
@@ -72,6 +71,8 @@ class Agent:
         boot_id: str,
         address: str,
         journal: TaskStore,
+        hooks: TaskHooks,
+        pipe_output: PipeOutput,
         tables: EndpointTableStore | None = None,
         on_session: Callable[[pb.SessionInfo], None] | None = None,
         tls_info: Callable[[], pb.TLSInfo] = pb.TLSInfo,
@@ -110,13 +111,9 @@ class Agent:
         self._is_reboot_required = is_reboot_required
         self._reporter = Reporter()
         self._worker = Worker(
-            runtime=runtime,
-            network=network,
-            journal=journal,
-            reporter=self._reporter,
-            now=now,
+            runtime=runtime, network=network, journal=journal, reporter=self._reporter, hooks=hooks, now=now
         )
-        self._worker.routers.hooks = HookRelay(link.call_hook)
+        self._pipe_output = pipe_output
         self._readiness = Readiness(runtime, link, address=address, boot_id=boot_id)
         self.report_copy = self._readiness.report_copy
         self._meter = UsageMeter(self._worker)
@@ -240,10 +237,6 @@ class Agent:
         """All tasks that run here, with what each has used so far."""
         return await usages(self._worker)
 
-    async def route_traffic(self) -> Mapping[RouteKey, RouteTraffic]:
-        """Returns this node's request metrics by route; empty if it has no router that responds."""
-        return await self._worker.routers.traffic() or {}
-
     # ---- sessions
 
     async def _start_worker(self) -> None:
@@ -340,7 +333,9 @@ class Agent:
             self._link, self._network, self._worker, now=self._now, address=self._known_address
         )
         earlier = tuple(self._ending_calls.tasks)
-        calls = RequestHandler(self._node_id, self._link, self._runtime, self._worker, self._history, earlier)
+        calls = RequestHandler(
+            self._node_id, self._link, self._runtime, self._worker, self._history, self._pipe_output, earlier
+        )
         confirming = TaskSet()
         parts = pb.Assignments()
         try:
@@ -355,7 +350,7 @@ class Agent:
                         parts.MergeFrom(message.assignments)
                         assignments, parts = parts, pb.Assignments()
                         table = self._assigned = self._worker.apply(assignments)
-                        self._worker.routers.take(assignments, self._reachability.update(table))
+                        self._worker.hooks.take(assignments, self._reachability.update(table))
                         self._table_changed.set()
                         confirming.begin(self._apply_and_confirm(session, table, assignments.version))
                     case "confirmation":
@@ -412,7 +407,7 @@ class Agent:
 
     async def _reroute(self, table: EndpointTable) -> None:
         """Updates routers and networks after the set of unreachable nodes has changed."""
-        self._worker.routers.reroute(table)
+        self._worker.hooks.reroute(table)
         self._table_changed.set()
         # No retry is needed here: the service proxy retries the changes that the kernel refuses.
         await self._apply_newest()
@@ -427,7 +422,7 @@ class Agent:
                 await asyncio.sleep(TAKE_UP_AGAIN_SECONDS)
                 if self._assigned is not table:
                     return
-            await self._worker.routers.drained()
+            await self._worker.hooks.drained()
             await session.send(pb.AgentMessage(applied=pb.AssignmentsApplied(version=version)))
         except SwarmletError as error:
             log.debug("version not confirmed", version=version, error=str(error))

@@ -70,7 +70,7 @@ class NetworkDiagnostics:
         if examination.service_id:
             # Commands that wait for a service take the report to mean that its routes work here.
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._worker.routers.applied(), ROUTER_SECONDS)
+                await asyncio.wait_for(self._worker.hooks.applied(), ROUTER_SECONDS)
         report = await self._seen(examination)
         report.examination_id = examination.id
         report.began.FromDatetime(began)

@@ -14,14 +14,13 @@ from functools import partial
 
 import structlog
 
+from swarmlet.agent.extensions import TaskHooks
 from swarmlet.agent.link import ManagerLink
-from swarmlet.agent.router.access_log import redacted
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.logposition import options_for
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.rules.routes.router import is_router
 from swarmlet.runtime.base import LogRecord, Runtime, TaskController
 from swarmlet.util.task_set import cancel
 
@@ -134,7 +133,7 @@ class LogPublisher:
             if last is None:
                 caught_up.set()
             async for record in machine.controller.logs(options):
-                await lines.put(_line(self._node_id, machine.task, record))
+                await lines.put(_line(self._node_id, machine.task, record, self._worker.hooks))
                 if last is not None and _has_reached(record, last):
                     caught_up.set()
         except Exception as error:
@@ -195,14 +194,14 @@ async def _mark_end_of_history(caught_up: Iterable[asyncio.Event], lines: _Lines
     await lines.put(_EndOfHistory())
 
 
-def _line(node_id: str, task: pb.Task, record: LogRecord) -> pb.LogLine:
-    """Converts a task's log record to a LogLine, and redacts secret query parameters in a router's lines."""
+def _line(node_id: str, task: pb.Task, record: LogRecord, hooks: TaskHooks) -> pb.LogLine:
+    """Converts a task's log record to a LogLine, redacted by the hooks."""
     line = pb.LogLine(
         task_id=task.id,
         node_id=node_id,
         service_id=task.service_id,
         stream=record.stream,
-        data=redacted(record.data) if is_router(task) else record.data,
+        data=hooks.redact(task, record.data),
         details=record.details,
         has_carriage_return=record.has_carriage_return,
     )

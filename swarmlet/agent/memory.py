@@ -19,7 +19,7 @@ import structlog
 from swarmlet.agent.stats import TASKS_MAX, name_of
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
-from swarmlet.rules.memory import nearly_full_bytes
+from swarmlet.rules.nodes.memory import nearly_full_bytes
 from swarmlet.runtime.kernel_memory import MemorySample
 
 SAMPLE_SECONDS: Final = 5.0

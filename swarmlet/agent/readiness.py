@@ -15,7 +15,7 @@ import structlog
 from swarmlet.agent.link import ManagerLink
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, NotFound, SwarmletError, Unavailable
-from swarmlet.rules import copies
+from swarmlet.rules.nodes import copies
 from swarmlet.runtime.base import Runtime
 from swarmlet.util.task_set import cancel
 

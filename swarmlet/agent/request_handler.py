@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from swarmlet.agent.dump import pipe_dump
+from swarmlet.agent.extensions import PipeOutput
 from swarmlet.agent.link import ManagerLink
 from swarmlet.agent.stats import measured
 from swarmlet.agent.taskmachine import TaskMachine
@@ -56,6 +56,7 @@ class RequestHandler:
         runtime: Runtime,
         worker: Worker,
         history: UsageHistory,
+        pipe_output: PipeOutput,
         earlier: Collection[asyncio.Task[None]],
     ) -> None:
         """`earlier` are the asyncio tasks that are still closing the calls of former sessions.
@@ -67,6 +68,7 @@ class RequestHandler:
         self._runtime = runtime
         self._worker = worker
         self._history = history
+        self._pipe_output = pipe_output
         self._earlier = earlier
         self._under_way: dict[str, asyncio.Task[None]] = {}
         self._closing = TaskSet()
@@ -100,7 +102,9 @@ class RequestHandler:
 
         async def take(message: pb.ExecInput) -> None:
             if work.execution is not None and message.HasField("pipe_from"):
-                await pipe_dump(self._worker, message.pipe_from, work.execution)
+                machine = self._worker.machine(message.pipe_from.task_id)
+                source = machine.controller if machine else None
+                await self._pipe_output(source, message.pipe_from.spec, work.execution)
             elif work.execution is not None:
                 await _forward_input(work.execution, message)
             elif work.is_transfer:

@@ -30,10 +30,10 @@ from swarmlet.agent.ports.watcher import PortWatcher
 from swarmlet.api import pb, taskstate
 from swarmlet.api.pb import TaskState
 from swarmlet.network.table import ServiceProxy
-from swarmlet.rules.closed_ports import describe_closed, describe_fatal_probe
-from swarmlet.rules.readiness import route_timeout_seconds, routed_ports
-from swarmlet.rules.stop_settings import grace_period_ns, request_wait_ns
-from swarmlet.rules.task_errors import LOST_MESSAGE
+from swarmlet.rules.services.readiness import route_timeout_seconds, routed_ports
+from swarmlet.rules.tasks.closed_ports import describe_closed, describe_fatal_probe
+from swarmlet.rules.tasks.stop_settings import grace_period_ns, request_wait_ns
+from swarmlet.rules.tasks.task_errors import LOST_MESSAGE
 from swarmlet.runtime.base import TaskController, TaskFailed, TaskInterrupted, TaskRejected
 from swarmlet.runtime.container_state import UNHEALTHY
 from swarmlet.util.backoff import Backoff
@@ -70,6 +70,7 @@ class TaskMachine:
         changed: Callable[[TaskMachine], None],
         stopping: Callable[[TaskMachine], Sequence[TaskMachine]],
         running: Callable[[pb.Task, TaskController], AbstractAsyncContextManager[None]],
+        start_wait_reason: str = "",
         has_session: asyncio.Event,
         has_older_leader: asyncio.Event,
         hostname: str,
@@ -101,6 +102,7 @@ class TaskMachine:
         self._changed = changed
         self._stopping = stopping
         self._running = running
+        self._start_wait_reason = start_wait_reason
         self._has_session = has_session
         self._has_older_leader = has_older_leader
         self._hostname = hostname
@@ -253,9 +255,8 @@ class TaskMachine:
         self._enter(pb.TASK_STATE_COMPLETE, "finished")
 
     def _why_not_started(self) -> str:
-        """Returns what the starting task waits for: the runtime's reason, or a router's routes; or empty."""
-        is_router = self.task.endpoint.spec.is_router
-        return self.controller.wait_reason() or ("waits for its routes to be loaded" if is_router else "")
+        """Returns what the starting task waits for: the runtime's reason, or else that of the hooks."""
+        return self.controller.wait_reason() or self._start_wait_reason
 
     def _why_closed(self) -> str:
         """Returns the wait reason that names the task's closed ports; empty if there are none."""

@@ -13,7 +13,7 @@ from collections import defaultdict, deque
 from dataclasses import dataclass
 from typing import Final
 
-from swarmlet.agent.router.traffic import Totals, TrafficMeter
+from swarmlet.agent.extensions import Totals
 from swarmlet.agent.stats import TASKS_MAX, measure_tasks
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
@@ -44,29 +44,27 @@ class UsageHistory:
         self._samples: deque[_Sample] = deque(maxlen=USAGE_POINTS + 1)
         self._cpu_seconds: dict[str, float | None] = {}
         """The CPU seconds of each started task at the last sample, by id; None if it was not measured."""
-        self._traffic = TrafficMeter()
 
     async def run(self) -> None:
         """Samples the services' CPU, memory and route traffic periodically, until cancelled."""
         clock = asyncio.get_running_loop().time
         # Adopted tasks have already used CPU time, which must not count towards the first sample.
         self._cpu_seconds = dict.fromkeys(machine.task.id for machine in self._worker.machines())
-        self._traffic.measure(await self._worker.routers.traffic())
+        await self._worker.hooks.measure_traffic()
         since = clock()
         while True:
             await asyncio.sleep(USAGE_STEP_SECONDS)
             used = await self._measure()
-            counted = await self._worker.routers.traffic()
-            routed = self._traffic.measure(counted)
+            routed = await self._worker.hooks.measure_traffic()
             until, ids = clock(), tuple(used)
             if self._samples and ids == self._samples[-1].service_ids:
                 ids = self._samples[-1].service_ids
             cpu = array("f", (100 * seconds / (until - since) for seconds, _ in used.values()))
             memory = array("f", (amount for _, amount in used.values()))
-            columns = zip(*routed.values(), strict=True)
+            columns = zip(*(routed or {}).values(), strict=True)
             rates = tuple(array("f", (amount / (until - since) for amount in column)) for column in columns)
             self._samples.append(
-                _Sample(since, until, ids, cpu, memory, tuple(routed) if counted else None, rates)
+                _Sample(since, until, ids, cpu, memory, None if routed is None else tuple(routed), rates)
             )
             since = until
 

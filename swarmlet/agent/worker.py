@@ -17,8 +17,8 @@ from typing import Any
 import structlog
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from swarmlet.agent.extensions import TaskHooks
 from swarmlet.agent.reporter import Reporter
-from swarmlet.agent.router.routers import Routers
 from swarmlet.agent.start_queue import StartQueue, StartRank
 from swarmlet.agent.task_store import TaskStore
 from swarmlet.agent.taskmachine import TaskMachine, retry_until_done
@@ -26,8 +26,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.network.table import EndpointTable, ServiceProxy
-from swarmlet.rules.port_targets import with_ipv6_addresses
-from swarmlet.rules.volumes import written_names
+from swarmlet.rules.data.volumes import written_names
+from swarmlet.rules.services.port_targets import with_ipv6_addresses
 from swarmlet.runtime.base import Runtime, TaskResources
 from swarmlet.store.tables import data_of
 from swarmlet.util.task_set import TaskSet, cancel
@@ -46,6 +46,7 @@ class Worker:
         network: ServiceProxy,
         journal: TaskStore,
         reporter: Reporter,
+        hooks: TaskHooks,
         now: Callable[[], datetime],
     ) -> None:
         self._runtime = runtime
@@ -81,7 +82,7 @@ class Worker:
         """An earlier daemon's tasks that are no longer assigned here, and have not been removed yet."""
         self._orphans_removed = False
         self._background = TaskSet()
-        self.routers = Routers()
+        self.hooks = hooks
 
     async def start(self, description: pb.NodeDescription) -> None:
         """Resumes supervising the tasks that an earlier daemon started; call once, before any assignments.
@@ -242,7 +243,8 @@ class Worker:
             now=self._now,
             changed=self._status_changed,
             stopping=self._stopping,
-            running=self.routers.running,
+            running=self.hooks.running,
+            start_wait_reason=self.hooks.wait_reason(task),
             has_session=self.has_had_session,
             has_older_leader=self.has_older_leader,
             hostname=self.description.hostname,
@@ -252,7 +254,7 @@ class Worker:
         is_here = task.id in self._leftovers
         self._leftovers.discard(task.id)
         self._tasks[task.id] = machine
-        self.routers.expect(task, machine.life)
+        self.hooks.expect(task, machine.life)
         self._task_added.set()
         self._task_added.clear()
         if was_started and not is_here:

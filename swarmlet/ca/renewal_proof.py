@@ -1,7 +1,8 @@
 """How a node proves who it is when its certificate is not valid, so that no TLS handshake accepts it.
 
 It signs its request for the next certificate with the key of the last one. Whoever repeats the request gets
-a certificate for a key that only the node has. `control.certificates` decides whether the proof is enough.
+a certificate for a key that only the node has. `control.membership.certificates` decides whether the proof is
+enough.
 """
 
 from __future__ import annotations

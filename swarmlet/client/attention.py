@@ -13,7 +13,7 @@ import click
 
 from swarmlet.client import requests
 from swarmlet.client.terminal import one_line
-from swarmlet.rules.notices import Notice
+from swarmlet.rules.commands.notices import Notice
 
 HEADING = "Needs attention:"
 

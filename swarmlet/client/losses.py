@@ -20,7 +20,7 @@ from swarmlet.client.terminal import one_line
 
 if TYPE_CHECKING:
     from swarmlet.client.client import Client
-    from swarmlet.rules.notices import Notice
+    from swarmlet.rules.commands.notices import Notice
 
 ALLOW_FLAG = "--allow-data-loss"
 
@@ -52,7 +52,7 @@ def restarted(spec: pb.ServiceSpec) -> pb.ServiceSpec:
 
 def refuse_data_loss(losses: Iterable[pb.Loss], flag: str) -> None:
     """Raises CliError if data would be lost. `flag` lets the command go on."""
-    from swarmlet.rules.losses import describe_loss, loses_data
+    from swarmlet.rules.commands.losses import describe_loss, loses_data
 
     if reasons := [describe_loss(loss) for loss in losses if loses_data(loss)]:
         raise CliError("\n".join([*reasons, f"Nothing was changed. To go on all the same, use {flag}"]))
@@ -67,7 +67,7 @@ class Warnings:
 
     def announce(self, losses: Iterable[pb.Loss], *, is_accepted: bool = False) -> None:
         """Prints the losses. Raises CliError if a user at a terminal declines a grave one."""
-        from swarmlet.rules.losses import describe_loss, loses_data
+        from swarmlet.rules.commands.losses import describe_loss, loses_data
 
         new = [loss for loss in losses if describe_loss(loss) not in self.given]
         is_grave = any(loses_data(loss) or loss.kind == pb.LOSS_KIND_PATH_OPENS for loss in new)

@@ -9,7 +9,7 @@ from swarmlet.api import pb
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import awaits_ports, is_running
 from swarmlet.client.client import Client
-from swarmlet.rules.slot_tasks import Phase, group_slots, is_awaited
+from swarmlet.rules.tasks.slot_tasks import Phase, group_slots, is_awaited
 
 
 class Stalled(NamedTuple):

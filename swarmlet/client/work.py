@@ -25,7 +25,7 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import INTERRUPTED, CliError, DaemonError
 from swarmlet.client.options import TYPED_WORDS
 from swarmlet.client.terminal import one_line
-from swarmlet.rules.work import RENEWAL_SECONDS, describe_work, stack_subject, unfinished
+from swarmlet.rules.commands.records import RENEWAL_SECONDS, describe_work, stack_subject, unfinished
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
 _FAREWELL_SECONDS = 3.0

@@ -20,8 +20,9 @@ from swarmlet.compose.field_types import (
     Word,
 )
 from swarmlet.compose.yaml_loader import BROKEN
-from swarmlet.rules.routes.options import PROTOCOLS, forward_auth_text, parse_forward_auth
-from swarmlet.rules.routes.spec import canonical_route, parse_route, route_text
+from swarmlet.https.routes.options import PROTOCOLS, forward_auth_text, parse_forward_auth
+from swarmlet.https.routes.parsing import canonical_route, parse_route
+from swarmlet.rules.routes.spec import route_text
 
 _TARGET = Record({"host": Text(api="Host"), "path": Text(api="Path"), "port": Integer(api="TargetPort")})
 _OPTIONS = Record(

@@ -9,7 +9,7 @@ from typing import Any
 from swarmlet.compose import IMAGE_LABEL, schema
 from swarmlet.compose.project import Project
 from swarmlet.registry.reference import with_tag
-from swarmlet.rules.privileges import capabilities
+from swarmlet.rules.services.privileges import capabilities
 
 DEFAULT_NETWORK = "default"
 PREDEFINED_NETWORKS = ("bridge", "default", "host", "none")

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from google.protobuf.message import Message
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.compose.convert import Stack
@@ -18,7 +19,7 @@ from swarmlet.compose.yaml_loader import KeyPath
 from swarmlet.control.validation.network_spec import fill_network_defaults, validate_network_spec
 from swarmlet.control.validation.secret_config_spec import validate_payload_spec
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
-from swarmlet.rules.routes.passwords import read_passwords
+from swarmlet.https.routes.passwords import read_passwords
 from swarmlet.rules.routes.spec import password_secrets
 
 
@@ -58,7 +59,7 @@ def _validate_service(spec: pb.ServiceSpec) -> None:
     for config in container.configs:
         config.config_id = config.config_name
     fill_defaults(spec)
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
 
 def _validate_network(spec: pb.NetworkSpec) -> None:

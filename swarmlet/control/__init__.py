@@ -1,7 +1,6 @@
-"""The control API: every read and change of the cluster by a user goes through this package.
+"""The control API: every request to read or change the cluster goes through this package.
 
-`interface.ControlInterface` lists all operations. `control.Control` answers on the leader,
-`forwarding.ForwardingControl` on every manager, `not_manager.NotManagerControl` on other daemons; `grpc`
-serves any of them over the network. Nothing here schedules or runs a task: a write in `resources` is one
-validated transaction in the store, and `operations`, such as a restore or a push, make agents do the work.
+`interface` lists all operations, `control.Control` carries them out, and `serving` brings requests to it.
+A write in `resources` is one validated transaction in the store. `operations` take time and need agents,
+as a one-off task or a push does.
 """

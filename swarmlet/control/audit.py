@@ -22,11 +22,11 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.control.agents import AgentCaller
-from swarmlet.control.event_mapping import AUTHOR, events_of, is_event
 from swarmlet.control.interface import A, ControlInterface, Handling, Operation, Q, R, Stream, Unary
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.revisions import new_revisions
 from swarmlet.control.resources.work import fence
+from swarmlet.control.streams.event_mapping import AUTHOR, events_of, is_event
 from swarmlet.store.authors import CLIENTS, acting_as, current_author
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, Tables, unwrap

@@ -20,9 +20,10 @@ from swarmlet.api.ids import new_id
 from swarmlet.ca.root import CERT_EXPIRY_MIN
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.leader_only import not_leader
+from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.raft.consensus import Consensus
-from swarmlet.rules.losses import describe_loss
-from swarmlet.rules.updates import stored_templates
+from swarmlet.rules.commands.losses import describe_loss
+from swarmlet.rules.services.updates import stored_templates
 from swarmlet.store.certificates import hide_keys
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, T, Tables, unwrap
@@ -49,6 +50,7 @@ class ControlBase(ControlInterface):
     rng: random.Random
     """For ids and names."""
     find_losses: LossTrial
+    checks: AdmissionChecks
     token_rng: random.Random = field(default_factory=random.SystemRandom)
     """For join tokens, which must not be predictable from public ids. Set in simulations only."""
     cert_expiry_min: timedelta = CERT_EXPIRY_MIN

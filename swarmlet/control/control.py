@@ -1,4 +1,4 @@
-"""Control: every operation on the cluster, on the manager that carries it out.
+"""Control: the core's operations, on the manager that carries them out. Features add theirs in subclasses.
 
 Created once per manager; served to other managers directly, and to users through
 `forwarding.ForwardingControl`. Reads answer from this manager's state; writes raise NotLeader if it does not
@@ -17,18 +17,11 @@ from swarmlet.api.errors import NotFound, NotLeader, UnknownOutcome
 from swarmlet.control.agents import AgentCaller, request_each
 from swarmlet.control.audit import AuditedAgents, AuthoredControl, annotate
 from swarmlet.control.diagnostics.diagnosis import ReportSource, diagnose
-from swarmlet.control.events import EventLog
-from swarmlet.control.executions import execute, service_stats
 from swarmlet.control.interface import ControlInterface, R
-from swarmlet.control.leader_only import LeaderAgents, not_leader, while_leading
-from swarmlet.control.logs import LogSource, read_logs
+from swarmlet.control.leader_only import not_leader, while_leading
 from swarmlet.control.operations import volume_calls, volume_moves
-from swarmlet.control.operations.backup_exports import export_backup
-from swarmlet.control.operations.backups import Backups, list_snapshots
 from swarmlet.control.operations.pushed_images import ImageTransfers, list_images
-from swarmlet.control.operations.restic import Restic
 from swarmlet.control.operations.runs import Runs
-from swarmlet.control.operations.volume_restores import Restores
 from swarmlet.control.resources.access import AccessTokens
 from swarmlet.control.resources.clusters import Clusters
 from swarmlet.control.resources.images import Images
@@ -36,16 +29,16 @@ from swarmlet.control.resources.networks import Networks
 from swarmlet.control.resources.nodes import Nodes
 from swarmlet.control.resources.previews import Previews
 from swarmlet.control.resources.revisions import Revisions
-from swarmlet.control.resources.route_certificates import RouteCertificates
-from swarmlet.control.resources.routes import Routes
 from swarmlet.control.resources.secrets_configs import Payloads
-from swarmlet.control.resources.services import Services
 from swarmlet.control.resources.tasks import Tasks
 from swarmlet.control.resources.volumes import Volumes
 from swarmlet.control.resources.webhooks import Webhooks
 from swarmlet.control.resources.work import CommandRecords
-from swarmlet.control.usage_history import usage_history
-from swarmlet.control.watch import Watches
+from swarmlet.control.streams.events import EventLog
+from swarmlet.control.streams.executions import execute, service_stats
+from swarmlet.control.streams.logs import LogSource, read_logs
+from swarmlet.control.streams.usage_history import usage_history
+from swarmlet.control.streams.watch import Watches
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -54,17 +47,13 @@ class Control(
     AccessTokens,
     Nodes,
     Previews,
-    Services,
     Revisions,
     Images,
     Webhooks,
     Tasks,
     Payloads,
     Networks,
-    Routes,
-    RouteCertificates,
     Volumes,
-    Backups,
     CommandRecords,
     Watches,
 ):
@@ -78,11 +67,8 @@ class Control(
         self.event_log = EventLog(self.store, now=self.now)
         self.store.annotate = partial(annotate, self.store)
         self.agents = AuditedAgents(self.agents, self.store)
-        self.runs = Runs(self.store, self.agents, now=self.now, rng=self.rng)
+        self.runs = Runs(self.store, self.agents, self.checks, now=self.now, rng=self.rng)
         self.image_transfers = ImageTransfers(self.store, self.agents, self.now)
-        self.restic = Restic(self.store.view, self.runs, own_id=lambda: self.consensus.node_id, now=self.now)
-        agents = LeaderAgents(self.agents, self.consensus)
-        self.restores = Restores(self.store, agents, self.runs, self.restic, self.now, self.rng)
 
     def by(self, author: pb.Author) -> ControlInterface:
         """The same control, with its changes and commands recorded for `author`."""
@@ -155,24 +141,6 @@ class Control(
     def move_volume(self, request: pb.MoveVolumeRequest) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
         own_id = self.consensus.node_id
         return self._collected(volume_moves.move_volume(self.store, self.agents, request, own_id=own_id))
-
-    def restore_volume(
-        self, request: pb.RestoreVolumeRequest
-    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
-        return self._collected(self.restores.restore(request, own_id=self.consensus.node_id))
-
-    def load_volume(
-        self, requests: AsyncIterator[pb.LoadVolumeRequest]
-    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
-        return self._once(self.restores.load(requests, own_id=self.consensus.node_id))
-
-    def list_snapshots(
-        self, request: pb.ListSnapshotsRequest
-    ) -> AsyncGenerator[pb.ListSnapshotsResponse, None]:
-        return self._collected(list_snapshots(self.store.view, self.restic, request))
-
-    def export_dump(self, request: pb.ExportDumpRequest) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        return self._collected(export_backup(self.store.view, self.restic, request))
 
     def service_stats(self, request: pb.ServiceStatsRequest) -> AsyncGenerator[pb.ServiceStatsResponse, None]:
         return self._collected(service_stats(self.store.view, self.agents, request))

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from swarmlet.api import pb
 from swarmlet.api.labels import user_labels
-from swarmlet.rules.joins import is_unfinished_join
+from swarmlet.rules.nodes.joins import is_unfinished_join
 from swarmlet.store.tables import Tables
 
 

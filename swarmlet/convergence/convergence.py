@@ -30,10 +30,10 @@ from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, Gav
 from swarmlet.convergence.slot_history import SlotHistory
 from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.budget import describe_wait
-from swarmlet.rules.dependencies import awaited_service_of
-from swarmlet.rules.revision import Revision, is_held_back, is_unseen
-from swarmlet.rules.slot_tasks import (
+from swarmlet.rules.services.budget import describe_wait
+from swarmlet.rules.services.dependencies import awaited_service_of
+from swarmlet.rules.services.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.tasks.slot_tasks import (
     Key,
     Phase,
     SlotTasks,
@@ -44,7 +44,7 @@ from swarmlet.rules.slot_tasks import (
     has_failed,
     slot_of,
 )
-from swarmlet.rules.task_errors import (
+from swarmlet.rules.tasks.task_errors import (
     describe_outcome,
     format_failures,
     name_with_node,
@@ -53,7 +53,7 @@ from swarmlet.rules.task_errors import (
     state_of,
     together,
 )
-from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
+from swarmlet.rules.tasks.waits import Stopping, stopping_tasks, wait_of
 
 SETTLING_SECONDS = 1.0
 """How long the cluster may take to start a change, or to replace a task that ended."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmlet.api import pb
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.disks import describe_fault
-from swarmlet.rules.routes.router import availability_for, why_no_routes
+from swarmlet.rules.nodes.availability import availability_for
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.nodes.disks import describe_fault
+from swarmlet.rules.routes.router import why_no_routes
 
 
 def exclusion_reason(service: pb.Service, node: pb.Node) -> str:

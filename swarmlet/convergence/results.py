@@ -9,11 +9,11 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.slot_tasks import (
+from swarmlet.rules.tasks.slot_tasks import (
     Key,
     Phase,
 )
-from swarmlet.rules.task_errors import (
+from swarmlet.rules.tasks.task_errors import (
     format_failures,
     together,
 )

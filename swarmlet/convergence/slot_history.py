@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.convergence.results import Slot
-from swarmlet.rules.slot_tasks import SlotTasks, age_order
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order
 
 CRASH_LOOP_SECONDS = 30.0
 """After a crash within this time, the slot's next task must run for longer than the crashed one did."""

@@ -22,9 +22,9 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control.frontend import Node, pin_image, rebuild_warnings, send_request
 from swarmlet.control.interface import ControlInterface
 from swarmlet.control.resources.access import require_operator
+from swarmlet.control.serving.frontend import Node, pin_image, rebuild_warnings, send_request
 from swarmlet.dashboard import stacks
 from swarmlet.dashboard.dependencies import until_ended
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, number_in, text_in
@@ -32,8 +32,8 @@ from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
 from swarmlet.placement.overlap import rebalance_warnings
 from swarmlet.registry.pinning import PinnedImage
-from swarmlet.rules.losses import describe_loss
-from swarmlet.rules.scaling import set_replicas
+from swarmlet.rules.commands.losses import describe_loss
+from swarmlet.rules.services.scaling import set_replicas
 from swarmlet.stack.history import removal_order
 from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.rollback import plan_rollback, rollback_target

@@ -9,7 +9,7 @@ import structlog
 from aiohttp import WSCloseCode, web
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.frontend import Node
+from swarmlet.control.serving.frontend import Node
 from swarmlet.dashboard import actions, cookies, details, shell, stacks, webhooks, websocket
 from swarmlet.dashboard.assets import Asset, Assets
 from swarmlet.dashboard.auth import Authenticator

@@ -15,8 +15,8 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError, Unauthenticated
-from swarmlet.control.frontend import Node
 from swarmlet.control.interface import CallOptions
+from swarmlet.control.serving.frontend import Node
 from swarmlet.dashboard import handoff_tokens
 from swarmlet.dashboard.handoff_tokens import GetKey, HandoffToken
 

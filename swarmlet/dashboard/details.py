@@ -17,10 +17,10 @@ from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unauthenticated
 from swarmlet.ca.certificate_state import state_of
-from swarmlet.control.difference import Difference
-from swarmlet.control.frontend import followed_logs, send_request
+from swarmlet.control.changes.difference import Difference
+from swarmlet.control.changes.revision_changes import changes_between, history_of
 from swarmlet.control.interface import CallOptions
-from swarmlet.control.revision_changes import changes_between, history_of
+from swarmlet.control.serving.frontend import followed_logs, send_request
 from swarmlet.dashboard.cookies import encrypt_plain_cookie
 from swarmlet.dashboard.failover import other_pages
 from swarmlet.dashboard.request_context import PARTS, access_of, control_of

@@ -10,9 +10,9 @@ from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, Unauthenticated
-from swarmlet.control.frontend import Node
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import PermittedControl, author_of, require_operator
+from swarmlet.control.serving.frontend import Node
 from swarmlet.dashboard.assets import Assets
 from swarmlet.dashboard.auth import REFUSED, Authenticator
 from swarmlet.dashboard.cookies import credential_of

@@ -27,7 +27,7 @@ from swarmlet.util.task_set import cancel
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from swarmlet.control.frontend import Node
+    from swarmlet.control.serving.frontend import Node
     from swarmlet.dashboard.auth import Authenticator
 
 NOWHERE: Final = "none"

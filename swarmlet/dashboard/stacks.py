@@ -14,16 +14,16 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import convert
 from swarmlet.compose.export import describe
 from swarmlet.compose.project import Project, Source, read
-from swarmlet.control.frontend import Node, pin_image, send_request
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import require_operator
+from swarmlet.control.serving.frontend import Node, pin_image, send_request
 from swarmlet.dashboard.dependencies import PageProgress
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
 from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
 from swarmlet.manager.preview.older_managers import losses_from_listings
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.losses import describe_loss
+from swarmlet.rules.commands.losses import describe_loss
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.edit import configs_in_use, plan_edit
 from swarmlet.stack.losses import losses_of_plan

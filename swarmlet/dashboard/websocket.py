@@ -23,10 +23,10 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_STEP_SECONDS
 from swarmlet.api.errors import InvalidArgument, SwarmletError, Unauthenticated
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control.event_mapping import without_labels
-from swarmlet.control.frontend import followed_logs
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import PermittedControl
+from swarmlet.control.serving.frontend import followed_logs
+from swarmlet.control.streams.event_mapping import without_labels
 from swarmlet.dashboard.handoff_tokens import PASS_SECONDS
 from swarmlet.dashboard.request_context import PARTS, access_of, number_in, pass_of, text_in
 from swarmlet.monitoring.rows import Row, seconds

@@ -11,9 +11,9 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.frontend import send_request
 from swarmlet.control.interface import ControlInterface
-from swarmlet.rules.work import RENEWAL_SECONDS, stack_subject
+from swarmlet.control.serving.frontend import send_request
+from swarmlet.rules.commands.records import RENEWAL_SECONDS, stack_subject
 from swarmlet.stack.state import Cluster
 from swarmlet.util.task_set import cancel
 

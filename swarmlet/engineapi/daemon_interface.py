@@ -9,8 +9,8 @@ from typing import Protocol
 from aiohttp import web
 
 from swarmlet.api import pb
-from swarmlet.control import frontend
 from swarmlet.control.interface import CallOptions, ControlInterface
+from swarmlet.control.serving import frontend
 from swarmlet.engineapi.clients import client
 
 

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
-from swarmlet.control.event_mapping import AUTHOR, FILTERS
+from swarmlet.control.streams.event_mapping import AUTHOR, FILTERS
 from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.engine import Engine, engine_or_none
 from swarmlet.engineapi.local_networks import local_network_ids, to_engine_filters

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError
-from swarmlet.control.frontend import followed_logs
+from swarmlet.control.serving.frontend import followed_logs
 from swarmlet.engineapi.daemon_interface import control_of
 from swarmlet.engineapi.params import flag, moment_ns
 from swarmlet.engineapi.versions import version_of

@@ -9,7 +9,7 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.control.interface import ControlInterface
-from swarmlet.rules.in_use import rollback_specs
+from swarmlet.rules.services.in_use import rollback_specs
 
 REPORT_TIMEOUT_SECONDS: Final = 10.0
 """How long a removal waits until the managers know which containers have left the network."""

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.field_marks import leads_to_marks, marked_fields
-from swarmlet.rules.spec_changes import update_config_of
+from swarmlet.rules.services.spec_changes import update_config_of
 from swarmlet.runtime.docker.api.connection import Version
 from swarmlet.transport.addresses import is_ip_address
 

@@ -10,7 +10,7 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control.frontend import send_request
+from swarmlet.control.serving.frontend import send_request
 from swarmlet.engineapi.daemon_interface import control_of
 from swarmlet.engineapi.params import filters_of, message_of, object_version
 from swarmlet.engineapi.responses import done, json_response, listing

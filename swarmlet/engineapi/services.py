@@ -11,7 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.control.frontend import pin_image, rebuild_warnings
+from swarmlet.control.serving.frontend import pin_image, rebuild_warnings
 from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.images import pins_itself, registry_auth
 from swarmlet.engineapi.params import filters_of, message_of, object_version, strict_flag

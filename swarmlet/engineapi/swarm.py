@@ -83,11 +83,12 @@ async def init(request: web.Request) -> web.Response:
     if spec.orchestration.HasField("task_history_retention_limit"):
         requested.task_history_limit = spec.orchestration.task_history_retention_limit
     if requested.force_new_cluster:
-        # Only managers load it.
+        # Only managers load these.
+        from swarmlet.admission import CHECKS
         from swarmlet.control.resources.clusters import validate_cluster_changes, validate_cluster_spec
 
         # Before the other managers lose their votes.
-        validate_cluster_spec(spec)
+        validate_cluster_spec(spec, CHECKS)
         validate_cluster_changes(spec, pb.ClusterSpec())
     made = await node.init(requested)
     try:

@@ -21,7 +21,7 @@ from typing import Any
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.install import host, requirements
 from swarmlet.install.host import DOCKER_SOCKET, SEARCH_PATH, SETTINGS, DaemonFlags
-from swarmlet.rules.memory import ENABLE_LIMITS_ADVICE
+from swarmlet.rules.nodes.memory import ENABLE_LIMITS_ADVICE
 from swarmlet.runtime.docker.api.connection import EngineUnusable
 from swarmlet.runtime.docker.support import examine
 from swarmlet.runtime.engine_address import DEFAULT_URL, socket_path

@@ -20,7 +20,7 @@ from swarmlet.install.host import (
     run,
     succeeds,
 )
-from swarmlet.rules.memory import TASK_SLICE
+from swarmlet.rules.nodes.memory import TASK_SLICE
 
 _UNITS: Final = Path("/etc/systemd/system")
 _SERVICE, _SOCKET, _AS_DOCKER = "swarmlet.service", "swarmlet.socket", "swarmlet-as-docker.socket"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from swarmlet.manager.allocator.allocator import Allocator
-from swarmlet.manager.backups.schedule import BackupSchedules
 from swarmlet.manager.features import feature_level
 from swarmlet.manager.orchestrator.absences import Absences
 from swarmlet.manager.orchestrator.autoscale import Autoscaler
@@ -17,19 +17,22 @@ from swarmlet.manager.orchestrator.known_ports import KnownPorts
 from swarmlet.manager.orchestrator.reaper import Reaper
 from swarmlet.manager.orchestrator.services import GLOBAL, REPLICATED
 from swarmlet.manager.orchestrator.unhealthy import UnhealthyTasks
-from swarmlet.manager.overlaykeys import OVERLAY_KEYS
 from swarmlet.manager.reconcile import Controller
 from swarmlet.manager.returning_tasks import ReturningTasks
-from swarmlet.manager.rotation import ROOT_ROTATION, UnfinishedJoins
-from swarmlet.manager.router import RouterController
 from swarmlet.manager.scheduler.rebalance import Rebalancer
 from swarmlet.manager.scheduler.scheduler import Scheduler
-from swarmlet.manager.secret_gc import SecretGarbageCollector
+from swarmlet.manager.security.overlay_keys import OVERLAY_KEYS
+from swarmlet.manager.security.rotation import ROOT_ROTATION, UnfinishedJoins
+from swarmlet.manager.security.secret_gc import SecretGarbageCollector
 from swarmlet.manager.usage import UsageCache
-from swarmlet.manager.volume_claims import VolumeClaims
+from swarmlet.manager.volumes.claims import VolumeClaims
 
 
-def all_controllers(usage: UsageCache, has_reported: HasReported = assume_reported) -> list[Controller]:
+def all_controllers(
+    extensions: Iterable[Callable[[], Controller]],
+    usage: UsageCache,
+    has_reported: HasReported = assume_reported,
+) -> list[Controller]:
     """Returns new controllers for one term of leadership. `usage` has what the nodes measure."""
     return [
         *(replace(each, has_reported=has_reported) for each in (REPLICATED, GLOBAL, JOBS)),
@@ -48,8 +51,7 @@ def all_controllers(usage: UsageCache, has_reported: HasReported = assume_report
         ROOT_ROTATION,
         UnfinishedJoins(),
         OVERLAY_KEYS,
-        RouterController(),
         SecretGarbageCollector(),
-        BackupSchedules(),
+        *(create() for create in extensions),
         feature_level(),
     ]

@@ -13,14 +13,14 @@ import grpc.aio
 
 from swarmlet.api import pb
 from swarmlet.api.v1 import dispatcher_pb2_grpc
-from swarmlet.control.grpc import reporting_errors
-from swarmlet.manager.agent_rpc import AgentRpc
+from swarmlet.control.serving.grpc import reporting_errors
+from swarmlet.manager.calls.agent_rpc import AgentRpc
+from swarmlet.manager.calls.forwarded_calls import CallsToLeader, forwarded_node
+from swarmlet.manager.calls.logbroker import LogBroker
+from swarmlet.manager.calls.reports import ReportCollector
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
 from swarmlet.manager.dispatcher.transports.relay import Relay
-from swarmlet.manager.forwarded_calls import CallsToLeader, forwarded_node
-from swarmlet.manager.logbroker import LogBroker
-from swarmlet.manager.reports import ReportCollector
 from swarmlet.transport.authorization import Peer, peer_of
 
 _Context = grpc.aio.ServicerContext[Any, Any]

@@ -33,9 +33,9 @@ from swarmlet.manager.orchestrator.tasks import (
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.placement.fit import ROOM_FILTERS, why_unfit
-from swarmlet.rules.backups.jobs import stopped_until
-from swarmlet.rules.departure import REPORT_DELAY, describe_silence
-from swarmlet.rules.slot_tasks import age_order
+from swarmlet.rules.nodes.departure import REPORT_DELAY, describe_silence
+from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.rules.tasks.stop_settings import stopped_until
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.watch import ObjectChange

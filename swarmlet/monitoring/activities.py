@@ -10,7 +10,7 @@ from swarmlet.monitoring.health import Health
 from swarmlet.monitoring.problems.detection import ROLLING
 from swarmlet.monitoring.problems.grouping import GROUP_MIN
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.closed_ports import advise_no_check
+from swarmlet.rules.tasks.closed_ports import advise_no_check
 from swarmlet.util.plurals import counted, first_few
 
 

@@ -27,7 +27,7 @@ from swarmlet.monitoring.shared_poller import SharedPoller
 from swarmlet.monitoring.view_model import ViewModel
 
 if TYPE_CHECKING:
-    from swarmlet.control.frontend import Node
+    from swarmlet.control.serving.frontend import Node
 
 FRAMES_KEPT: Final = 200
 COMBINED_SECONDS: Final = 0.02

@@ -20,10 +20,10 @@ from swarmlet.api.taskstate import (
 )
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.placement.filters import VOLUME
-from swarmlet.rules.dependencies import awaited_service_of
-from swarmlet.rules.slot_tasks import Phase, SlotTasks, is_lost
-from swarmlet.rules.task_errors import never_started, was_interrupted
-from swarmlet.rules.volumes import volume_names
+from swarmlet.rules.data.volumes import volume_names
+from swarmlet.rules.services.dependencies import awaited_service_of
+from swarmlet.rules.tasks.slot_tasks import Phase, SlotTasks, is_lost
+from swarmlet.rules.tasks.task_errors import never_started, was_interrupted
 
 START_SECONDS: Final = 30.0
 """How long a task may take to start before that counts as a problem."""

@@ -12,10 +12,10 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.control.interface import CallOptions
 from swarmlet.monitoring.problems.consensus import conditions_row
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.clocks import describe_refusal
+from swarmlet.rules.nodes.clocks import describe_refusal
 
 if TYPE_CHECKING:
-    from swarmlet.control.frontend import Node
+    from swarmlet.control.serving.frontend import Node
 
 STALE: Final = CallOptions(may_be_stale=True)
 

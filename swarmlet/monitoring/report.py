@@ -16,7 +16,7 @@ from swarmlet.monitoring.quorum_status import STALE, read_quorum_status
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 
 if TYPE_CHECKING:
-    from swarmlet.control.frontend import Node
+    from swarmlet.control.serving.frontend import Node
 
 
 async def report(

@@ -1,6 +1,7 @@
 """Keeps the slots of each service, and shows of each rolling update its tasks and what it waits for.
 
-`rules.slot_tasks` says how a slot stands, `rules.waits` what it waits for, and `Revision` whether it is old.
+`rules.tasks.slot_tasks` says how a slot stands, `rules.tasks.waits` what it waits for, and `Revision` whether
+it is old.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from swarmlet.api.taskstate import is_desired, is_occupying, is_ready
 from swarmlet.monitoring.health import failed_tasks, since_of
 from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.revision import Revision
-from swarmlet.rules.routes.router import availability_for
-from swarmlet.rules.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
-from swarmlet.rules.waits import stopping_tasks, wait_of
+from swarmlet.rules.nodes.availability import availability_for
+from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.tasks.slot_tasks import Key, Progress, SlotTasks, is_awaited, slot_of
+from swarmlet.rules.tasks.waits import stopping_tasks, wait_of
 from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_duration
 

@@ -18,17 +18,17 @@ from swarmlet.api.taskstate import in_state_since, is_running
 from swarmlet.api.updatestate import cannot_roll_back
 from swarmlet.ca.certificate_state import error_of, expiring_from
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
+from swarmlet.https.routes.options import option_texts
 from swarmlet.registry.reference import followed_tag
-from swarmlet.rules.backups.coverage import data_volumes
-from swarmlet.rules.callers import names_at
-from swarmlet.rules.closed_ports import describe_closed
-from swarmlet.rules.copies import describe_copies
-from swarmlet.rules.departure import down_cause, is_silent
-from swarmlet.rules.in_use import references
-from swarmlet.rules.readiness import PORTS_MAX, SLOW_SECONDS, published_ports, stall_seconds
-from swarmlet.rules.routes.options import option_texts
+from swarmlet.rules.data.backup_coverage import data_volumes
+from swarmlet.rules.data.volumes import describe_mark, volume_names
+from swarmlet.rules.nodes.copies import describe_copies
+from swarmlet.rules.nodes.departure import down_cause, is_silent
 from swarmlet.rules.routes.spec import password_secrets, route_name
-from swarmlet.rules.volumes import describe_mark, volume_names
+from swarmlet.rules.services.callers import names_at
+from swarmlet.rules.services.in_use import references
+from swarmlet.rules.services.readiness import PORTS_MAX, SLOW_SECONDS, published_ports, stall_seconds
+from swarmlet.rules.tasks.closed_ports import describe_closed
 from swarmlet.store.volumes import ignores_claims
 
 FAILS_HEALTH_CHECK = "the task fails its health check"
@@ -376,4 +376,4 @@ ROWS: Final[Mapping[str, Callable[[Any], Row]]] = {
     "certificate": certificate_row,
     "followed_tag": tag_row,
 }
-"""By the kinds of `control.watch`."""
+"""By the kinds of `control.streams.watch`."""

@@ -24,8 +24,8 @@ from swarmlet.network.overlay_spec import (
 from swarmlet.network.table import KEEPS_CONNECTIONS, EndpointTable, ServiceReader
 from swarmlet.network.traffic import AtAddress
 from swarmlet.network.virtual_services import Address, VirtualService
-from swarmlet.rules.port_targets import mesh_ports, targets_in_task
 from swarmlet.rules.routes.spec import target_in_endpoint
+from swarmlet.rules.services.port_targets import mesh_ports, targets_in_task
 
 
 @dataclass(frozen=True)

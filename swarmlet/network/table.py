@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
 from swarmlet.api import pb
-from swarmlet.rules.port_targets import ipv6_address
+from swarmlet.rules.services.port_targets import ipv6_address
 
 T = TypeVar("T")
 

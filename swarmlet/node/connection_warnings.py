@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from swarmlet.ca.identity import Identity
-from swarmlet.control.quorum_errors import span
+from swarmlet.control.serving.quorum_errors import span
 from swarmlet.runtime.docker.config import OWNER_LABEL
 
 

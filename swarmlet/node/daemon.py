@@ -24,7 +24,13 @@ from swarmlet.ca import unlockkey
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import RootCA
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
+from swarmlet.control.serving.not_manager import (
+    LOCKED,
+    MANAGER_NOT_READY,
+    NOT_IN_SWARM,
+    WORKER,
+    NotManagerControl,
+)
 from swarmlet.node import joining, manager_loader
 from swarmlet.node.address_watch import save_if_moved, watch_address
 from swarmlet.node.clients.engine_api import serve_docker_clients

@@ -21,8 +21,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_starting, is_to_run
 from swarmlet.node.swarm import SwarmNode
-from swarmlet.rules.departure import EVACUATE_SECONDS
-from swarmlet.rules.slot_tasks import age_order
+from swarmlet.rules.nodes.departure import EVACUATE_SECONDS
+from swarmlet.rules.tasks.slot_tasks import age_order
 
 if TYPE_CHECKING:
     from swarmlet.node.manager.manager import Manager

@@ -32,9 +32,12 @@ from swarmlet.api.errors import (
 )
 from swarmlet.api.ids import new_id
 from swarmlet.api.wire import SCHEDULES_PAUSED
+from swarmlet.backups.dump_pipe import pipe_dump
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.keyring import SealBroken
-from swarmlet.control.quorum_errors import CERTAIN_SECONDS, lost_seconds
+from swarmlet.control.serving.quorum_errors import CERTAIN_SECONDS, lost_seconds
+from swarmlet.https.agent.hooks import HookRelay
+from swarmlet.https.agent.routers import Routers
 from swarmlet.node import manager_loader
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.connection_warnings import certificate_remedy, containers_left_warning, no_response
@@ -135,6 +138,7 @@ class SwarmNode:
             known_otherwise=self._known_managers,
         )
         self._runtime = runtime
+        self.routers = Routers(HookRelay(self._link.call_hook))
         self.agent = Agent(
             node_id=identity.node_id,
             runtime=runtime,
@@ -143,6 +147,8 @@ class SwarmNode:
             address=split_address(membership.advertise_addr)[0],
             boot_id=new_id(rng),
             journal=FileTaskStore(state.worker / "tasks"),
+            hooks=self.routers,
+            pipe_output=pipe_dump,
             tables=table_file(state, self.network.table_after_reboot),
             on_session=self._session_changed,
             tls_info=lambda: self.identity.tls_info(),

@@ -12,6 +12,7 @@ from copy import deepcopy
 from datetime import datetime
 from typing import TypeVar
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.ids import new_id
@@ -19,8 +20,8 @@ from swarmlet.api.networks import DEFAULT_SUBNET_SIZE
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import RootCA, node_lifetime
-from swarmlet.control.bootstrap import address_plan, initial_spec, write_initial_cluster
 from swarmlet.control.interface import ControlInterface
+from swarmlet.control.membership.bootstrap import address_plan, initial_spec, write_initial_cluster
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host.advertise import requested_listen_address
 from swarmlet.node.state.directory import StateDir
@@ -43,7 +44,7 @@ def root_for(request: pb.SwarmInitRequest, config: DaemonConfig, now: datetime) 
 
     Raises InvalidArgument.
     """
-    initial_spec(request, cert_expiry_min=config.cert_expiry_min)
+    initial_spec(request, CHECKS, cert_expiry_min=config.cert_expiry_min)
     address_plan(request)
     if request.ca_cert_pem or request.ca_key_pem:
         return provided_root(request.ca_cert_pem, request.ca_key_pem, now)
@@ -146,6 +147,7 @@ async def found_cluster(
     await manager.wait_until_leading(LEADER_SECONDS)
     await write_initial_cluster(
         manager.store,
+        checks=CHECKS,
         root_ca=root,
         cluster_id=swarm.identity.cluster_id,
         node_id=swarm.identity.node_id,

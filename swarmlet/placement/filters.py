@@ -23,16 +23,16 @@ from swarmlet.api.features import (
     SECRET_VARIABLES_LEVEL,
 )
 from swarmlet.api.pushed_images import is_pushed, stores_images
-from swarmlet.api.taskstate import BACKUP_SERVICE
 from swarmlet.placement.generic import wanted_by
 from swarmlet.placement.node_set import NodeInfo, host_ports
-from swarmlet.rules.constraints import Constraint, parse_constraints
-from swarmlet.rules.departure import describe_departure
-from swarmlet.rules.disks import describe_fault
-from swarmlet.rules.project_files import has_project_files, is_folder, saved_files
-from swarmlet.rules.routes.router import is_router, why_no_routes
-from swarmlet.rules.secret_variables import has_secret_variables
-from swarmlet.rules.volumes import local_mounts
+from swarmlet.rules.data.project_files import has_project_files, is_folder, saved_files
+from swarmlet.rules.data.volumes import local_mounts
+from swarmlet.rules.nodes.availability import runs_on_drained_nodes
+from swarmlet.rules.nodes.constraints import Constraint, parse_constraints
+from swarmlet.rules.nodes.departure import describe_departure
+from swarmlet.rules.nodes.disks import describe_fault
+from swarmlet.rules.routes.router import why_no_routes
+from swarmlet.rules.services.secret_variables import has_secret_variables
 
 _WITHOUT_PLUGIN = {("Volume", ""), ("Volume", "local"), ("Log", ""), ("Log", "none")}
 _STANDINGS = {
@@ -52,10 +52,7 @@ Check = Callable[[NodeInfo], Collection[str]]
 
 
 def _ready(task: pb.Task) -> Check:
-    """Checks that the node is up and takes new tasks.
-
-    A drained or paused node still accepts router and backup tasks.
-    """
+    """Checks that the node is up and takes new tasks of this kind."""
 
     def check(account: NodeInfo) -> Collection[str]:
         if account.is_ready:
@@ -63,8 +60,7 @@ def _ready(task: pb.Task) -> Check:
         is_up = account.node.status.state == pb.NODE_STATE_READY
         if is_up and (fault := describe_fault(account.node)):
             return [fault]
-        is_exempt = is_router(task) or task.service_id == BACKUP_SERVICE
-        if is_up and is_exempt and not describe_departure(account.node):
+        if is_up and runs_on_drained_nodes(task) and not describe_departure(account.node):
             return ()
         if not is_up:
             return ["down"]

@@ -18,10 +18,10 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, is_occupying, is_to_run
 from swarmlet.placement.generic import ResourcePool, wanted_by
-from swarmlet.rules.broken_paths import Report, cuts
-from swarmlet.rules.departure import restart_grace_seconds, takes_tasks
-from swarmlet.rules.memory import is_oom_error
-from swarmlet.rules.rejections import cause_of
+from swarmlet.rules.nodes.broken_paths import Report, cuts
+from swarmlet.rules.nodes.departure import restart_grace_seconds, takes_tasks
+from swarmlet.rules.nodes.memory import is_oom_error
+from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.store.tables import Tables
 
 FAILURES_WINDOW = timedelta(minutes=5)

@@ -13,12 +13,12 @@ from enum import Enum, auto
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.identity import has_slot_hostname
-from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.storage import Storage, is_on_file_server, name_for
-from swarmlet.rules.volumes import describe_claimed, is_remote, written_volumes
-from swarmlet.rules.writers import guarded_mounts, why_one_writer
+from swarmlet.rules.data.project_files import folder_names
+from swarmlet.rules.data.storage import Storage, is_on_file_server, name_for
+from swarmlet.rules.data.volumes import describe_claimed, is_remote, written_volumes
+from swarmlet.rules.data.writers import guarded_mounts, why_one_writer
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.services.identity import has_slot_hostname
 from swarmlet.store.tables import Tables, data_of, volumes_of
 from swarmlet.store.volumes import claimed_keys, data_storages, ignores_claims, is_pinned, unnamed_data
 

@@ -13,10 +13,10 @@ from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
 from swarmlet.provision.removal_checks import is_reachable_manager
 from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
-from swarmlet.rules.budget import describe_wait
 from swarmlet.rules.routes.router import is_router
-from swarmlet.rules.slot_tasks import SlotTasks, age_order, group_slots, has_failed, is_awaited
-from swarmlet.rules.waits import wait_of
+from swarmlet.rules.services.budget import describe_wait
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, group_slots, has_failed, is_awaited
+from swarmlet.rules.tasks.waits import wait_of
 from swarmlet.util.plurals import counted
 
 _NAMES_MAX = 3

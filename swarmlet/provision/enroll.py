@@ -202,7 +202,7 @@ def add_nodes(
 
 def why_not_ready(node: pb.Node) -> str:
     """Returns why the node is not ready; empty if it is Ready, not restarting, and as a manager Reachable."""
-    from swarmlet.rules.departure import describe_departure
+    from swarmlet.rules.nodes.departure import describe_departure
 
     name = node.description.hostname or node.id
     if node.status.state != pb.NODE_STATE_READY:
@@ -319,7 +319,7 @@ def _enroll(
 
 def _rejoin_if_expired(client: Client, options: GlobalOptions, host: Host, node: pb.Node) -> None:
     """Gives a member whose certificate has expired the token with which it renews that."""
-    from swarmlet.rules.departure import down_cause
+    from swarmlet.rules.nodes.departure import down_cause
 
     if node.status.state == pb.NODE_STATE_READY:
         return

@@ -21,7 +21,7 @@ from swarmlet.client.options import GlobalOptions
 from swarmlet.client.work import CommandRecord
 from swarmlet.provision import upgrade
 from swarmlet.provision.rolling import RollingRestart
-from swarmlet.rules.work import is_begun
+from swarmlet.rules.commands.records import is_begun
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
 _RESTART_SECONDS = 120

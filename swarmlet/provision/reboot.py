@@ -24,8 +24,8 @@ from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
 from swarmlet.provision.rolling import RollingRestart, how_to_skip, unlock_notices
 from swarmlet.provision.upgrade import announces_restarts
-from swarmlet.rules.losses import describe_loss, loses_data
-from swarmlet.rules.work import REBOOT_LABEL, RESUME_SECONDS, is_begun
+from swarmlet.rules.commands.losses import describe_loss, loses_data
+from swarmlet.rules.commands.records import REBOOT_LABEL, RESUME_SECONDS, is_begun
 
 
 def reboot_nodes(

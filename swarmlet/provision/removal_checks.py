@@ -9,7 +9,7 @@ from swarmlet.api.taskstate import is_desired
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
 from swarmlet.client.losses import Warnings, losses_of, refuse_data_loss
-from swarmlet.rules.constraints import node_matches
+from swarmlet.rules.nodes.constraints import node_matches
 
 
 def check_removal(client: Client, nodes: Sequence[pb.Node], *, force: bool) -> None:

@@ -26,8 +26,8 @@ from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.host import RUN_AGAIN, Host, Refused, hosts_from
 from swarmlet.provision.waiting import wait_until
-from swarmlet.rules.losses import describe_loss, loses_data
-from swarmlet.rules.slot_tasks import group_slots, is_awaited
+from swarmlet.rules.commands.losses import describe_loss, loses_data
+from swarmlet.rules.tasks.slot_tasks import group_slots, is_awaited
 
 _COMMAND = "node rm --uninstall"
 _ELECTION_TIMEOUT_SECONDS = 90.0

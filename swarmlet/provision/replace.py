@@ -13,15 +13,15 @@ from contextlib import suppress
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.labels import user_labels
+from swarmlet.backups.restic.layout import TEMPORARY_SUFFIXES
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.requests import warn
 from swarmlet.provision.host import Host, Refused
 from swarmlet.provision.waiting import wait_until
-from swarmlet.restic.layout import TEMPORARY_SUFFIXES
-from swarmlet.rules.departure import is_silent
-from swarmlet.rules.joins import is_unfinished_join
-from swarmlet.rules.volumes import describe_volumes, is_path, volume_argument
+from swarmlet.rules.data.volumes import describe_volumes, is_path, volume_argument
+from swarmlet.rules.nodes.departure import is_silent
+from swarmlet.rules.nodes.joins import is_unfinished_join
 
 _REPLACED_LABEL = "swarmlet.replaced"
 """On a node whose replacement has begun: the role that it had."""

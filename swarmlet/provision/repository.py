@@ -12,13 +12,8 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.client.errors import CliError
-from swarmlet.client.remote import session
-from swarmlet.control.validation.backups import validate_repository
-from swarmlet.node.backup import file_format
-from swarmlet.provision.host import Host
-from swarmlet.restic import layout
-from swarmlet.restic.credentials import (
+from swarmlet.backups.restic import layout
+from swarmlet.backups.restic.credentials import (
     DIRECTORY,
     ENTRYPOINT,
     PASSPHRASE,
@@ -28,6 +23,11 @@ from swarmlet.restic.credentials import (
     parse_credentials,
     setup_line,
 )
+from swarmlet.backups.validation import validate_repository
+from swarmlet.client.errors import CliError
+from swarmlet.client.remote import session
+from swarmlet.node.backup import file_format
+from swarmlet.provision.host import Host
 
 LIST_TIMEOUT_SECONDS = 120
 """restic itself repeats a failing request for 15 minutes."""

@@ -25,9 +25,9 @@ from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
 from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
-from swarmlet.rules.budget import budget_group
+from swarmlet.rules.commands.records import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
 from swarmlet.rules.routes.router import is_router
-from swarmlet.rules.work import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
+from swarmlet.rules.services.budget import budget_group
 
 
 class Progress(Protocol):

@@ -17,7 +17,7 @@ from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.host import Host
 from swarmlet.provision.reinstall import reinstall_broken
 from swarmlet.provision.rolling import RollingRestart, unlock_notices
-from swarmlet.rules.work import is_begun
+from swarmlet.rules.commands.records import is_begun
 
 _HEARTBEAT_LABEL = "swarmlet.upgrade.heartbeat"
 """On the swarm while its heartbeat period is lengthened: the nanoseconds that it had."""

@@ -1,4 +1,5 @@
-"""Rules on messages that several packages must apply in the same way: commands, managers and agents.
+"""Pure functions of the object model that several packages must apply in the same way, grouped by subject.
 
-They read no table and do no I/O. Rules that need the cluster's tables are in `store`.
+They read no table and do no I/O. A rule that needs the tables is in `store`, and one with a single user is
+beside that user.
 """

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.rules.stop_settings import grace_period_ns
+from swarmlet.rules.tasks.stop_settings import grace_period_ns
 from swarmlet.runtime.base import Execution, TaskFailed, TaskResources
 from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.util.quantities import format_duration

@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.rules.secret_variables import variable_value
+from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.runtime.base import TaskResources, rejected_if_invalid
 from swarmlet.runtime.task_files import secret_target
 

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from swarmlet.rules.project_files import BYTECODE
+from swarmlet.rules.data.project_files import BYTECODE
 from swarmlet.runtime.folder_files import Folder
 
 KEPT_MAX = 20

@@ -25,7 +25,7 @@ from typing import BinaryIO, NamedTuple
 from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
-from swarmlet.rules.project_files import (
+from swarmlet.rules.data.project_files import (
     BYTECODE,
     FINGERPRINT_LENGTH,
     PLACEHOLDERS,

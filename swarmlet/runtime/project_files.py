@@ -1,4 +1,4 @@
-"""Unpacks the archive of a project's files for one task. `rules.project_files` describes it.
+"""Unpacks the archive of a project's files for one task. `rules.data.project_files` describes it.
 
 Anybody who may create configs can write such an archive, so it is not trusted: entries are only made in
 folders that the archive itself has made, and within limits.
@@ -15,7 +15,7 @@ import zlib
 from pathlib import Path, PurePosixPath
 
 from swarmlet.api import pb
-from swarmlet.rules.project_files import (
+from swarmlet.rules.data.project_files import (
     ARCHIVE_ROOT,
     ENTRIES_MAX,
     GENERATION_HEADER,

@@ -23,7 +23,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.tasktemplates import FUNCTIONS, expand_container_spec
-from swarmlet.rules.project_files import is_project_file, saved_files
+from swarmlet.rules.data.project_files import is_project_file, saved_files
 from swarmlet.rules.routes.router import CONFIG_DIRECTORY, is_router
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.util.gotemplate.functions import Functions

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import deepcopy
 from functools import partial
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
@@ -18,19 +19,17 @@ from swarmlet.compose.service import PREDEFINED_NETWORKS
 from swarmlet.control.resources.networks import check_new_network, resolve_networks
 from swarmlet.control.resources.revisions import with_present_safeguards
 from swarmlet.control.resources.services import check_supported, updated_spec
-from swarmlet.control.validation.acme_settings import check_acme_secret_change
-from swarmlet.control.validation.backups import check_secret_change
 from swarmlet.control.validation.import_guard import inherit_import_guard
+from swarmlet.control.validation.managed_services import restarted_router
 from swarmlet.control.validation.network_spec import fill_network_defaults, make_canonical
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
-from swarmlet.control.validation.routes import restarted_router
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import fill_defaults
-from swarmlet.rules.routes.passwords import read_passwords
+from swarmlet.https.routes.passwords import read_passwords
+from swarmlet.rules.data.writers import rollback_refusal
 from swarmlet.rules.routes.spec import password_secrets
-from swarmlet.rules.secret_variables import variable_value
-from swarmlet.rules.writers import rollback_refusal
+from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.stack.state import State
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -88,8 +87,7 @@ def refused_secrets(stack: Stack, state: State, specs: Iterable[pb.ServiceSpec])
     own = {secret.name: secret.data for secret in stack.secrets}
     checks: list[Callable[[], object]] = []
     for name in sorted(own.keys() - state.same_secrets):
-        checks.append(partial(check_secret_change, view, name, own[name]))
-        checks.append(partial(check_acme_secret_change, view, name, own[name]))
+        checks += (partial(check, view, name, own[name]) for check in CHECKS.secret_change)
     # The managers check new data against the present users too, even if their next spec differs.
     for spec in (*specs, *(user.spec for user in state.users)):
         for reference in spec.task_template.container_spec.secrets:
@@ -120,9 +118,9 @@ def checked_update(
         check_allowed(view, spec)
     else:
         _check_service(view, requested, current)
-        spec = updated_spec(view, current, requested)
+        spec = updated_spec(view, current, requested, CHECKS)
     if spec.endpoint_spec != current.spec.endpoint_spec:
-        check_ports(view, spec, service_id=current.id)
+        check_ports(view, spec, CHECKS, service_id=current.id)
     return spec
 
 
@@ -205,7 +203,7 @@ def _changed_mode(spec: pb.ServiceSpec, current: pb.Service) -> str:
 def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service | None) -> None:
     """Checks that the cluster would accept the service. Raises SwarmletError."""
     if current is not None:
-        spec = updated_spec(view, current, requested)
+        spec = updated_spec(view, current, requested, CHECKS)
         if spec == current.spec:
             return
     elif view.services.by_name(requested.name) is not None:
@@ -216,7 +214,7 @@ def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service 
         check_settings(spec)
         resolve_networks(view, spec)
     check_allowed(view, spec)
-    check_supported(view, spec)
+    check_supported(view, spec, CHECKS)
     if (size := spec.ByteSize()) > TRANSACTION_BYTES_MAX:
         raise FailedPrecondition(f"its spec is too large: {size} bytes, at most {TRANSACTION_BYTES_MAX}")
 
@@ -237,7 +235,7 @@ def _by_free_ports(
             current = existing.get(spec.name) or pb.Service(id=key)
             if current.spec.endpoint_spec != spec.endpoint_spec:
                 try:
-                    check_ports(view, spec, service_id=current.id, moving_routes=moving)
+                    check_ports(view, spec, CHECKS, service_id=current.id, moving=moving)
                 except SwarmletError as error:
                     refused[key] = f"service {spec.name}: {error}"
                     continue

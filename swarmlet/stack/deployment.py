@@ -15,10 +15,10 @@ from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError
-from swarmlet.control.revision_changes import is_same_revision
-from swarmlet.rules.dependencies import dependencies_of
-from swarmlet.rules.revision import is_held_back
+from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.rules.routes.spec import in_order, route_name
+from swarmlet.rules.services.dependencies import dependencies_of
+from swarmlet.rules.services.revision import is_held_back
 from swarmlet.stack.edit import merged
 from swarmlet.stack.history import deployment_id
 from swarmlet.stack.plan import DeploymentPlan, PayloadChange, ServiceChange, keep_scale

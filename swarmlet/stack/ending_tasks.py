@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_to_run, needs_no_service
-from swarmlet.rules.slot_tasks import grace_of
+from swarmlet.rules.tasks.slot_tasks import grace_of
 
 
 def of_removed_services(tasks: Iterable[pb.Task], services: Iterable[pb.Service]) -> list[pb.Task]:

@@ -15,8 +15,8 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.compose.convert import Stack
-from swarmlet.control.difference import Difference
-from swarmlet.control.revision_changes import HistoryEntry, history_of
+from swarmlet.control.changes.difference import Difference
+from swarmlet.control.changes.revision_changes import HistoryEntry, history_of
 from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.state import Cluster, State, read_state

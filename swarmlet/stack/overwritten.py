@@ -15,9 +15,9 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.features import DEPLOYMENT_RECORDS_LEVEL
 from swarmlet.compose.export import describe_service
-from swarmlet.control.revision_changes import readable_spec, scale_like
+from swarmlet.control.changes.revision_changes import readable_spec, scale_like
 from swarmlet.registry.reference import with_tag
-from swarmlet.rules.updates import is_verified
+from swarmlet.rules.services.updates import is_verified
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.state import Cluster, State
 from swarmlet.store.authors import CONTROLLER

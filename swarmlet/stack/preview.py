@@ -15,11 +15,11 @@ from swarmlet.api.errors import FailedPrecondition, TooOld
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.updatestate import is_rolling_back
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
-from swarmlet.control.difference import Difference, differences
+from swarmlet.control.changes.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
 from swarmlet.rules.routes.router import ROUTER_NAME
-from swarmlet.rules.task_changes import TaskChanges, add_gates, task_changes
-from swarmlet.rules.updates import stays_paused
+from swarmlet.rules.services.updates import stays_paused
+from swarmlet.rules.tasks.task_changes import TaskChanges, add_gates, task_changes
 from swarmlet.stack.checks import checked_update
 from swarmlet.stack.losses import losses_of_plan, read_losses
 from swarmlet.stack.plan import DeploymentPlan, PayloadChange, is_paused

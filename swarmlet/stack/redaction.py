@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control.difference import NOT_SHOWN, Difference
+from swarmlet.control.changes.difference import NOT_SHOWN, Difference
 
 if TYPE_CHECKING:
     from swarmlet.stack.plan import DeploymentPlan

@@ -9,8 +9,8 @@ from typing import Any, Final
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.compose import IMAGE_LABEL
-from swarmlet.control.difference import Difference
-from swarmlet.rules.losses import describe_loss
+from swarmlet.control.changes.difference import Difference
+from swarmlet.rules.commands.losses import describe_loss
 from swarmlet.stack.preview import CREATE, REMOVE, RESUME, UPDATE, Preview, PreviewedChange
 
 _SIGNS: Final = {CREATE: "+", UPDATE: "~", RESUME: "~", REMOVE: "-"}

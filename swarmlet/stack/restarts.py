@@ -14,8 +14,8 @@ from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.compose import RESTART_WITH_LABEL
-from swarmlet.rules.revision import revision_digest
-from swarmlet.rules.task_changes import task_changes
+from swarmlet.rules.services.revision import revision_digest
+from swarmlet.rules.tasks.task_changes import task_changes
 from swarmlet.stack.history import ServiceHistory, read_histories
 from swarmlet.stack.plan import DeploymentPlan, ServiceChange
 from swarmlet.stack.state import Cluster, State

@@ -9,9 +9,14 @@ from dataclasses import replace
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.updatestate import ROLLED_BACK, is_rolling_back
+from swarmlet.control.changes.revision_changes import (
+    changes_between,
+    is_same_revision,
+    readable_spec,
+    scale_like,
+)
 from swarmlet.control.resources.revisions import number_before, with_present_safeguards
-from swarmlet.control.revision_changes import changes_between, is_same_revision, readable_spec, scale_like
-from swarmlet.rules.writers import rollout_configs, stop_first_flags
+from swarmlet.rules.data.writers import rollout_configs, stop_first_flags
 from swarmlet.stack.history import Histories, is_by_hand, matters, plan_specs, read_histories
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.references import refer_by_id, versions_of

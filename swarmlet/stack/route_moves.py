@@ -13,8 +13,8 @@ from graphlib import CycleError, TopologicalSorter
 
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
+from swarmlet.rules.data.volumes import written_volumes
 from swarmlet.rules.routes.spec import route_name, target_ports
-from swarmlet.rules.volumes import written_volumes
 from swarmlet.stack.state import State
 
 

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.rules.routes.spec import password_secrets
-from swarmlet.rules.task_changes import has_failed_permanently
+from swarmlet.rules.tasks.task_changes import has_failed_permanently
 from swarmlet.stack.references import versions_of
 
 

@@ -15,9 +15,9 @@ from copy import deepcopy
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
-from swarmlet.rules.project_files import folder_names, is_folder
-from swarmlet.rules.storage import Storage, is_shared, written_paths
-from swarmlet.rules.volumes import describe_volumes, local_mounts
+from swarmlet.rules.data.project_files import folder_names, is_folder
+from swarmlet.rules.data.storage import Storage, is_shared, written_paths
+from swarmlet.rules.data.volumes import describe_volumes, local_mounts
 from swarmlet.stack.volume_nodes import VolumeNodes
 
 _REASONS_MAX = 3

@@ -14,7 +14,7 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.updatestate import PAUSED
 from swarmlet.registry.reference import followed_tag, have_same_registry
-from swarmlet.rules.updates import stored_templates
+from swarmlet.rules.services.updates import stored_templates
 from swarmlet.store.authors import controller, current_author
 from swarmlet.store.tables import Tables
 

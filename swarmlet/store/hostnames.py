@@ -6,8 +6,8 @@ from contextlib import suppress
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.rules.constraints import parse_constraints
-from swarmlet.rules.updates import stored_templates
+from swarmlet.rules.nodes.constraints import parse_constraints
+from swarmlet.rules.services.updates import stored_templates
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 

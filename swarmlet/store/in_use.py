@@ -1,6 +1,6 @@
 """Who needs a secret, config, network or pushed image: for removals, prunes and garbage collection.
 
-`rules.in_use` has the definition.
+`rules.services.in_use` has the definition.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import needs_no_service
-from swarmlet.rules.in_use import Reference, references, rollback_specs
+from swarmlet.rules.services.in_use import Reference, references, rollback_specs
 from swarmlet.store.tables import Tables
 from swarmlet.store.updates import is_update_due
 

@@ -13,8 +13,8 @@ from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import place_of
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.volumes import volume_names
+from swarmlet.rules.data.volumes import volume_names
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.tables import Tables, data_of
 from swarmlet.store.volumes import claimable_keys, claimed_keys, is_pinned, is_serving, placement_of
 

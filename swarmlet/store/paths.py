@@ -14,9 +14,9 @@ from itertools import count
 from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL
 from swarmlet.api.taskstate import has_run, is_desired_up
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.storage import is_shared, written_paths
-from swarmlet.rules.volumes import SHARED, VolumeKey
+from swarmlet.rules.data.storage import is_shared, written_paths
+from swarmlet.rules.data.volumes import SHARED, VolumeKey
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.tables import Tables
 
 

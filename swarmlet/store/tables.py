@@ -17,12 +17,12 @@ from swarmlet.api.errors import AlreadyExists
 from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.taskstate import is_desired, is_starting, is_terminal
 from swarmlet.registry.reference import followed_tag
-from swarmlet.rules.budget import budget_group
-from swarmlet.rules.in_use import references, stored_references
-from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.data.project_files import is_folder
+from swarmlet.rules.data.storage import claimable_names, is_data_path, remote_names
+from swarmlet.rules.data.volumes import has_mounts, is_moving
 from swarmlet.rules.routes.spec import password_secrets, route_name
-from swarmlet.rules.storage import claimable_names, is_data_path, remote_names
-from swarmlet.rules.volumes import has_mounts, is_moving
+from swarmlet.rules.services.budget import budget_group
+from swarmlet.rules.services.in_use import references, stored_references
 from swarmlet.store.history import History
 
 StoredObject = (

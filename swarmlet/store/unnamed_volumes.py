@@ -10,7 +10,7 @@ import posixpath
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
-from swarmlet.rules.volumes import inherits_unnamed
+from swarmlet.rules.data.volumes import inherits_unnamed
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import placement_of
 

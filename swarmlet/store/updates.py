@@ -1,4 +1,4 @@
-"""Runs the update state machine (`rules.updates`) for a service that is about to be stored."""
+"""Runs the update state machine (`rules.services.updates`) for a service that is about to be stored."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from swarmlet.api import pb
 from swarmlet.api.features import CAUSES_LEVEL, LAST_GOOD_LEVEL
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired_up
-from swarmlet.rules import updates
-from swarmlet.rules.revision import Revision
+from swarmlet.rules.services import updates
+from swarmlet.rules.services.revision import Revision
 from swarmlet.store.following import note_replacement, note_rollback
 from swarmlet.store.tables import Tables
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from swarmlet.api import pb, taskstate
-from swarmlet.rules.port_targets import mesh_ports
+from swarmlet.rules.services.port_targets import mesh_ports
 from swarmlet.store.tables import SlotKey, Table, Tables, slot_key
 
 DESIRED_IN_SLOT_MAX = 2

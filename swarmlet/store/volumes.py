@@ -15,10 +15,9 @@ from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, VOLUME
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_running
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.project_files import folder_names, is_folder
-from swarmlet.rules.storage import Storage, name_for, path_names, storages, unnamed_storages
-from swarmlet.rules.volumes import (
+from swarmlet.rules.data.project_files import folder_names, is_folder
+from swarmlet.rules.data.storage import Storage, name_for, path_names, storages, unnamed_storages
+from swarmlet.rules.data.volumes import (
     VolumeKey,
     has_mounts,
     is_moving,
@@ -28,6 +27,7 @@ from swarmlet.rules.volumes import (
     volume_argument,
     volume_keys,
 )
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.paths import path_key
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction

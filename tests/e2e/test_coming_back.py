@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.v1.ca_pb2_grpc import CertificatesStub
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import MANAGER_NAME, split_certificates
-from swarmlet.rules.renewal_grace import reported_expiry
+from swarmlet.rules.nodes.renewal_grace import reported_expiry
 from swarmlet.transport import bootstrap
 from swarmlet.transport.grpc_credentials import channel
 from swarmlet.transport.tls import client_context

@@ -16,20 +16,24 @@ from swarmlet.lab import cluster, layout
 from tests.e2e.conftest import Commands, Daemons
 
 NOT_ON_WORKERS = re.compile(
-    r"(swarmlet\.(manager|node\.manager|raft|store|control|dashboard|monitoring|compose|stacks?)"
+    r"(swarmlet\.(manager|node\.manager|raft|store|control|dashboard|monitoring|compose|stacks?|admission"
+    r"|backups|https\.(certificates|control|validation|router\.(assignments|controller)))"
     r"|pysyncobj|cronsim|yaml|lexicon|dns)(\.|$)"
 )
 SHARED = {
     # To serve the operations of managers with a refusal, on the local socket and to Docker's clients.
-    "swarmlet.control",
-    "swarmlet.control.not_manager",
-    "swarmlet.control.grpc",
+    *("swarmlet.control", "swarmlet.control.serving", "swarmlet.control.streams"),
+    "swarmlet.control.serving.not_manager",
+    "swarmlet.control.serving.grpc",
     "swarmlet.control.interface",
-    "swarmlet.control.quorum_errors",
-    "swarmlet.control.frontend",
-    "swarmlet.control.event_mapping",
+    "swarmlet.control.serving.quorum_errors",
+    "swarmlet.control.serving.frontend",
+    "swarmlet.control.streams.event_mapping",
     "swarmlet.control.filters",
-    "swarmlet.control.forwarding",
+    "swarmlet.control.serving.forwarding",
+    # The agent's part in a backup.
+    *("swarmlet.backups", "swarmlet.backups.dump_pipe"),
+    *("swarmlet.backups.restic", "swarmlet.backups.restic.frames"),
     # Definitions of objects and their changes.
     *("swarmlet.store", "swarmlet.store.tables", "swarmlet.store.watch"),
     *("swarmlet.store.authors", "swarmlet.store.history"),

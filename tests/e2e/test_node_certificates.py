@@ -22,7 +22,7 @@ from swarmlet.api.ids import new_id
 from swarmlet.api.v1 import ca_pb2_grpc
 from swarmlet.ca.identity import FILE_NAME, Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split_certificates
-from swarmlet.control.grpc import call
+from swarmlet.control.serving.grpc import call
 from swarmlet.lab import cluster, example
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab

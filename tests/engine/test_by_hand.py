@@ -13,6 +13,7 @@ import pytest
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
+from swarmlet.https.agent.routers import Routers
 from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL
 from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.builders import a_network
@@ -52,6 +53,7 @@ class Node:
             network=NoProxy(),
             journal=self.journal,
             reporter=Reporter(),
+            hooks=Routers(),
             now=lambda: datetime.now(UTC),
         )
         worker.has_had_session.set()

@@ -7,7 +7,7 @@ import uuid
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.project_files import DATA_LABEL, DATA_VOLUMES_LABEL, INNER_LABEL
+from swarmlet.rules.data.project_files import DATA_LABEL, DATA_VOLUMES_LABEL, INNER_LABEL
 from tests.engine.daemons import client, daemon, make_task, started
 from tests.engine.engine import REGISTRY, root_file_system
 from tests.engine.test_docker_runtime import output_of

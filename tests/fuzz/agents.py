@@ -19,9 +19,9 @@ from google.protobuf.message import DecodeError
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.manager.calls.logbroker import LogBroker
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
-from swarmlet.manager.logbroker import LogBroker
 from swarmlet.store.store import Store
 from swarmlet.store.verify import violations
 from tests.builders import NOW, a_cluster, a_node, a_service, a_task, make_store

@@ -25,6 +25,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.usage import UsageCache
+from swarmlet.node.manager.extensions import CONTROLLERS
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.verify import violations
@@ -157,7 +158,7 @@ async def plan_all(store: Store) -> None:
     """A few rounds of every controller over everything."""
     for number in range(PLAN_ROUNDS):
         now = NOW + timedelta(seconds=10 * number)
-        for controller in all_controllers(UsageCache()):
+        for controller in all_controllers(CONTROLLERS, UsageCache()):
             for key in list(controller.all_keys(store.view)):
                 plan = controller.plan(store.view, key, now)
                 await store.batch(plan.edits[:EDITS_PER_PLAN])

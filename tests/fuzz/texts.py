@@ -24,7 +24,7 @@ from swarmlet.cli.output.format_template import Template
 from swarmlet.client.errors import CliError
 from swarmlet.network.proxy.tcp import REPLAY_BYTES_MAX, is_replayable
 from swarmlet.registry.reference import ImageReference
-from swarmlet.rules.constraints import node_matches, parse_constraints
+from swarmlet.rules.nodes.constraints import node_matches, parse_constraints
 from swarmlet.transport.addresses import join_address, split_address
 from tests.builders import a_cluster, a_node, a_service, a_task
 from tests.fuzz.mutate import mutate_bytes, mutate_text

@@ -13,9 +13,9 @@ from uuid import uuid4
 
 from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
+from swarmlet.https.certificates.lifecycle import UNUSED_MAX
 from swarmlet.lab.cluster import Lab
-from swarmlet.manager.certificates.lifecycle import UNUSED_MAX
-from swarmlet.manager.image_replicator import KEEP_OLDER
+from swarmlet.manager.images.replicator import KEEP_OLDER
 from swarmlet.store.history import OWN_RECORDS_MAX
 from swarmlet.store.store import OPERATIONS_REMEMBERED
 from tests import docker_client

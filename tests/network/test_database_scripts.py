@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.databases.accounts import account_warnings, kept_passwords, load_input, parse_accounts
-from swarmlet.databases.databases import (
+from swarmlet.backups.databases.accounts import account_warnings, kept_passwords, load_input, parse_accounts
+from swarmlet.backups.databases.databases import (
     DATABASES,
     asks_for_restart,
     for_target,
     in_shell,
     reported_warnings,
 )
-from swarmlet.databases.dump_formats import DumpReader
-from swarmlet.databases.dump_text import DumpContents, leading_comments
+from swarmlet.backups.databases.dump_formats import DumpReader
+from swarmlet.backups.databases.dump_text import DumpContents, leading_comments
 from tests.engine.engine import EngineMissing
 from tests.network import postgres
 from tests.network.databases import INSTALLED

@@ -13,9 +13,9 @@ from swarmlet.api.errors import PermissionDenied
 from swarmlet.api.v1 import dispatcher_pb2_grpc
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import MANAGER_NAME
-from swarmlet.control.grpc import call
+from swarmlet.control.serving.grpc import call
 from swarmlet.lab.cluster import Lab
-from swarmlet.manager.forwarded_calls import NODE_METADATA
+from swarmlet.manager.calls.forwarded_calls import NODE_METADATA
 from swarmlet.transport.grpc_credentials import channel
 from tests.e2e.conftest import running_lab
 from tests.network import faults

@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
-from swarmlet.agent.router.default_certificate import default_certificate
+from swarmlet.https.agent.default_certificate import default_certificate
 from swarmlet.lab.hostinit import Plan
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests import debians, host_files

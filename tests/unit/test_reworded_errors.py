@@ -13,16 +13,16 @@ from swarmlet.cli.commands.stack import deploy
 from swarmlet.cli.commands.swarm import recovery
 from swarmlet.cli.wait.urls import expects_certificate
 from swarmlet.client.stalled import Stalled
-from swarmlet.control.event_mapping import events_of
-from swarmlet.manager.certificates import backoff
-from swarmlet.manager.certificates.outside import DnsChallengeRejected, OrderRejected
+from swarmlet.control.streams.event_mapping import events_of
+from swarmlet.https.certificates import backoff
+from swarmlet.https.certificates.outside import DnsChallengeRejected, OrderRejected
 from swarmlet.manager.dispatcher import liveness
 from swarmlet.manager.orchestrator import tasks
 from swarmlet.monitoring.health import health_of
 from swarmlet.monitoring.problems.detection import node_problem
 from swarmlet.monitoring.rows import node_row
-from swarmlet.rules import departure
-from swarmlet.rules.slot_tasks import SlotTasks
+from swarmlet.rules.nodes import departure
+from swarmlet.rules.tasks.slot_tasks import SlotTasks
 from swarmlet.store.watch import ObjectChange
 from swarmlet.transport.close_reason import SessionEnded, encode_close_reason, reason_of
 from tests.builders import NOW, a_node, a_service, a_task

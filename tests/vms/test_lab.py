@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.lab import cluster, layout
-from swarmlet.rules.memory import TASK_SLICE
+from swarmlet.rules.nodes.memory import TASK_SLICE
 from tests.vms.user import NODES, user_without_network
 
 pytestmark = [pytest.mark.qemu, pytest.mark.root, pytest.mark.timeout(3 * 3600)]

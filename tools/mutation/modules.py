@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 _REPORT_TESTS = "tests/unit/agent/test_port_reports.py"
 
 MODULES: Mapping[str, Sequence[str]] = {
-    "swarmlet/rules/updates.py": ["tests/unit/rules/test_updates.py"],
-    "swarmlet/rules/readiness.py": ["tests/unit/rules/test_readiness.py", _REPORT_TESTS],
+    "swarmlet/rules/services/updates.py": ["tests/unit/rules/test_updates.py"],
+    "swarmlet/rules/services/readiness.py": ["tests/unit/rules/test_readiness.py", _REPORT_TESTS],
     "swarmlet/agent/taskmachine.py": ["tests/unit/agent/test_taskmachine.py"],
     "swarmlet/agent/ports/check.py": ["tests/unit/agent/test_port_states.py"],
     "swarmlet/agent/ports/watcher.py": [_REPORT_TESTS],

@@ -75,7 +75,7 @@ PARTS = {
             "manager/scheduler",
             "manager/returning_tasks.py",
             "placement/overlap.py",
-            "rules/slot_tasks.py",
+            "rules/tasks/slot_tasks.py",
         ),
         tests=("unit/raft", "unit/manager", "unit/control", "sim/stories"),
     ),

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from swarmlet.agent.ports.sockets import TaskSockets
 from swarmlet.api import pb
 from swarmlet.network.netlink.listeners import Address
-from swarmlet.rules.callers import CALLS_MAX
+from swarmlet.rules.services.callers import CALLS_MAX
 
 SCAN_SECONDS_MIN, SCAN_SECONDS_MAX = 0.5, 30.0
 """The interval between conntrack scans grows. Conntrack forgets a closed connection after two minutes."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmlet.agent.ports.sockets import TaskSockets
 from swarmlet.api import pb
-from swarmlet.rules.readiness import EPHEMERAL_PORT_MIN, PORTS_MAX, published_ports, routed_ports
+from swarmlet.rules.services.readiness import EPHEMERAL_PORT_MIN, PORTS_MAX, published_ports, routed_ports
 
 SCAN_SECONDS_MAX = 30.0
 CHANGES_MAX = 20

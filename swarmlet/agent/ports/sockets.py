@@ -19,7 +19,7 @@ from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
 from swarmlet.network.netlink.listeners import WILDCARDS, Address, SocketEntry, SocketTable
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.refusals import Refusals
-from swarmlet.rules.readiness import routed_ports
+from swarmlet.rules.services.readiness import routed_ports
 from swarmlet.runtime.base import TaskController
 from swarmlet.runtime.procfs import OWN_NAMESPACE
 from swarmlet.util.listeners import sockets_at

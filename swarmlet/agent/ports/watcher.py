@@ -22,9 +22,9 @@ from swarmlet.agent.ports.shared_timer import poll_until, seconds_to_tick
 from swarmlet.agent.ports.sockets import TaskSockets, open_sockets
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
-from swarmlet.rules import readiness
-from swarmlet.rules.callers import names_at
-from swarmlet.rules.closed_ports import describe_closed, describe_stalled
+from swarmlet.rules.services import readiness
+from swarmlet.rules.services.callers import names_at
+from swarmlet.rules.tasks.closed_ports import describe_closed, describe_stalled
 from swarmlet.runtime.base import TaskController
 from swarmlet.util.task_set import cancel
 

@@ -2473,7 +2473,7 @@ class StartBackupResponse(_message.Message):
     index: _builtins.int
     @_builtins.property
     def runs(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """By the key of a job, as in swarmlet/rules/backups/jobs.py: BackupStatus.runs once the queued run has ended."""
+        """By the key of a job, as in swarmlet/backups/jobs.py: BackupStatus.runs once the queued run has ended."""
 
     def __init__(
         self,

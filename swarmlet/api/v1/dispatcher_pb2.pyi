@@ -787,7 +787,7 @@ class ServiceEndpoints(_message.Message):
 
     @_builtins.property
     def ipv6_ports(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.PortConfig]:
-        """Those of `ports` that have an IPv6 host address. There they have a placeholder: see `rules/port_targets.py`."""
+        """Those of `ports` that have an IPv6 host address. There they have a placeholder: see `rules/services/port_targets.py`."""
 
     def __init__(
         self,

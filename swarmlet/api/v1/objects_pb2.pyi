@@ -1352,7 +1352,7 @@ class FolderRecord(_message.Message):
     conflict_count: _builtins.int
     kept_count: _builtins.int
     generation: _builtins.str
-    """See GENERATION_HEADER in rules/project_files.py."""
+    """See GENERATION_HEADER in rules/data/project_files.py."""
     @_builtins.property
     def laid(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2853,7 +2853,7 @@ class Service(_message.Message):
 
     @_builtins.property
     def last_good(self) -> Global___LastGoodRevision:
-        """Absent until the service's first change at feature level 9. Read it with `rules.updates.last_good_spec`."""
+        """Absent until the service's first change at feature level 9. Read it with `rules.services.updates.last_good_spec`."""
 
     @_builtins.property
     def known_ports(self) -> Global___KnownPorts: ...

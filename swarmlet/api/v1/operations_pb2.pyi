@@ -116,7 +116,7 @@ class ExecInput(_message.Message):
     @_builtins.property
     def pipe_from(self) -> Global___ExecCall:
         """The rest of the input is the output of this command in another task of the node, in the frames of
-        swarmlet/restic/frames.py. For nodes of feature level 4.
+        swarmlet/backups/restic/frames.py. For nodes of feature level 4.
         """
 
     def __init__(

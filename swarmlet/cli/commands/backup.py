@@ -21,8 +21,8 @@ from swarmlet.client.requests import set_given, warn
 from swarmlet.util.quantities import format_size
 
 if TYPE_CHECKING:
+    from swarmlet.backups.jobs import BackupJob
     from swarmlet.client.client import Client
-    from swarmlet.rules.backups.jobs import BackupJob
 
 POLL_SECONDS = 0.2
 KEEP_MAX = 100_000
@@ -62,7 +62,7 @@ def backup() -> None:
 def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, snapshots: bool) -> None:
     """List backups and their state, or the snapshots of a service or volume"""
     from swarmlet.api.wire import SCHEDULES_PAUSED
-    from swarmlet.rules.backups.jobs import backup_jobs
+    from swarmlet.backups.jobs import backup_jobs
 
     client = options.connect()
     if args or snapshots:
@@ -156,7 +156,7 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
 
 
 def _warn_of_unsaved(client: Client) -> None:
-    from swarmlet.rules.backups.coverage import unsaved_path_warnings, unsaved_volumes, unsaved_warnings
+    from swarmlet.rules.data.backup_coverage import unsaved_path_warnings, unsaved_volumes, unsaved_warnings
 
     services = client.find(pb.Service)
     unsaved = unsaved_volumes(services, client.find(pb.Volume), client.find(pb.Node))
@@ -165,7 +165,7 @@ def _warn_of_unsaved(client: Client) -> None:
 
 def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
     """The jobs with these keys, in the order in which they run."""
-    from swarmlet.rules.backups.jobs import CLUSTER_JOBS, cluster_job, job_with_key, service_id_of
+    from swarmlet.backups.jobs import CLUSTER_JOBS, cluster_job, job_with_key, service_id_of
 
     jobs = {
         key: job_with_key(client.get(pb.Service, service_id_of(key)), key)
@@ -180,7 +180,7 @@ def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
 
 def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
     from swarmlet.cli.output.pretty import ago
-    from swarmlet.rules.backups.coverage import added_volumes
+    from swarmlet.rules.data.backup_coverage import added_volumes
 
     status, at = job.status, datetime.now(UTC)
     method, restored, state, error = "", "", job.state(at), status.error

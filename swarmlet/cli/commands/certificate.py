@@ -194,7 +194,7 @@ def _add(options: GlobalOptions, request: pb.AddCertificateRequest) -> None:
 
 def _canonical(name: str) -> str:
     from swarmlet.api.errors import InvalidArgument
-    from swarmlet.rules.routes.spec import canonical_host
+    from swarmlet.https.routes.parsing import canonical_host
 
     host = name.removeprefix("*.")
     try:

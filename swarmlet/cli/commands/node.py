@@ -81,8 +81,8 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
     if template or quiet:
         return
-    from swarmlet.rules.copies import REMEDY, describe_copies
-    from swarmlet.rules.departure import describe_departure, down_cause
+    from swarmlet.rules.nodes.copies import REMEDY, describe_copies
+    from swarmlet.rules.nodes.departure import describe_departure, down_cause
 
     for found in nodes:
         for copy in describe_copies(found):

@@ -38,7 +38,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     Routes are added with "service create --route" and "service update --route-add".
     """
     from swarmlet.ca.certificate_state import state_of
-    from swarmlet.rules.routes.options import option_texts
+    from swarmlet.https.routes.options import option_texts
     from swarmlet.rules.routes.spec import route_name
 
     client = options.connect()

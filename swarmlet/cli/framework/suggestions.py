@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from swarmlet.cli.framework.compose_hints import hint_for
-from swarmlet.rules.scaling import NO_NODE
+from swarmlet.rules.services.scaling import NO_NODE
 
 if TYPE_CHECKING:
     from swarmlet.client.options import GlobalOptions

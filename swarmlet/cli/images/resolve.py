@@ -25,7 +25,7 @@ from swarmlet.compose import IMAGE_LABEL
 from swarmlet.registry.logins import login_for
 from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of
 from swarmlet.registry.reference import with_tag
-from swarmlet.rules.unpinned_images import is_unpinned, misses_rebuild, rebuild_warning
+from swarmlet.rules.services.unpinned_images import is_unpinned, misses_rebuild, rebuild_warning
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
 

@@ -17,9 +17,9 @@ from swarmlet.api.networks import data_path_text
 from swarmlet.cli.output.formatting import pretty_word
 from swarmlet.cli.output.tasks import protocol_word
 from swarmlet.cli.values import format_bytes, format_duration, human_duration
-from swarmlet.rules.copies import describe_copies
-from swarmlet.rules.departure import describe_gap
-from swarmlet.rules.routes.options import option_texts
+from swarmlet.https.routes.options import option_texts
+from swarmlet.rules.nodes.copies import describe_copies
+from swarmlet.rules.nodes.departure import describe_gap
 from swarmlet.rules.routes.spec import route_text
 
 _NANO = 1_000_000_000

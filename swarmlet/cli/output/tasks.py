@@ -20,11 +20,11 @@ from swarmlet.cli.values import (
     short_id,
 )
 from swarmlet.client.client import Client
-from swarmlet.rules.closed_ports import summarize_not_ready
-from swarmlet.rules.waits import Stopping, stopping_tasks, wait_of
+from swarmlet.rules.tasks.closed_ports import summarize_not_ready
+from swarmlet.rules.tasks.waits import Stopping, stopping_tasks, wait_of
 
 if TYPE_CHECKING:
-    from swarmlet.rules.revision import Revision
+    from swarmlet.rules.services.revision import Revision
 
 _HEADERS = {
     "ID": "ID",
@@ -78,7 +78,7 @@ class Names(NamedTuple):
 
 def _revision(service: pb.Service, nodes: Mapping[str, pb.Node]) -> Revision:
     # Slow to import, and seldom needed.
-    from swarmlet.rules.revision import Revision
+    from swarmlet.rules.services.revision import Revision
 
     return Revision(service, nodes.get)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_terminal
-from swarmlet.rules.stop_settings import grace_period_ns, stop_signal
+from swarmlet.rules.tasks.stop_settings import grace_period_ns, stop_signal
 from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_duration
 

@@ -38,10 +38,10 @@ from swarmlet.convergence.results import (
     failure_message,
 )
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.backups.coverage import inner_volumes
-from swarmlet.rules.budget import describe_wait
-from swarmlet.rules.slot_tasks import Key
-from swarmlet.rules.task_errors import format_failures
+from swarmlet.rules.data.backup_coverage import inner_volumes
+from swarmlet.rules.services.budget import describe_wait
+from swarmlet.rules.tasks.slot_tasks import Key
+from swarmlet.rules.tasks.task_errors import format_failures
 from swarmlet.util.plurals import counted
 
 BARS_MAX = 20

@@ -16,9 +16,9 @@ from swarmlet.cli.wait.urls import expects_certificate
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import hostnames
-from swarmlet.rules.closed_ports import describe_abandoned
-from swarmlet.rules.port_targets import IN_USE_ON_HOST
-from swarmlet.rules.task_errors import format_failures, together
+from swarmlet.rules.services.port_targets import IN_USE_ON_HOST
+from swarmlet.rules.tasks.closed_ports import describe_abandoned
+from swarmlet.rules.tasks.task_errors import format_failures, together
 from swarmlet.util.backoff import Backoff
 
 PUBLISHED_TIMEOUT_SECONDS = 15.0

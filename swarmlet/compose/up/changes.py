@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.rules.notices import Notice
+from swarmlet.rules.commands.notices import Notice
 from swarmlet.util.plurals import counted
 
 REMOVE_FLAG = "--remove-untracked"

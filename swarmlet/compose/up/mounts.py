@@ -30,8 +30,8 @@ from swarmlet.compose.up.swarm.deployed import MODIFIED_LABEL, SOURCE_LABEL, Dep
 from swarmlet.compose.up.sync.contents import Contents
 from swarmlet.compose.up.sync.links import stray_link
 from swarmlet.compose.up.sync.single_file import version_to_send
-from swarmlet.rules.notices import Notice
-from swarmlet.rules.project_files import (
+from swarmlet.rules.commands.notices import Notice
+from swarmlet.rules.data.project_files import (
     COPIES_LABEL,
     DATA_LABEL,
     DATA_VOLUMES_LABEL,
@@ -43,8 +43,8 @@ from swarmlet.rules.project_files import (
     PROJECT_BYTES_MAX,
     data_volumes,
 )
-from swarmlet.rules.storage import is_data_path
-from swarmlet.rules.volumes import is_local
+from swarmlet.rules.data.storage import is_data_path
+from swarmlet.rules.data.volumes import is_local
 from swarmlet.util.plurals import counted
 
 

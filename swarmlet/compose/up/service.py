@@ -17,9 +17,9 @@ from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
 from swarmlet.compose.up.kinds import LOCAL, Mount
 from swarmlet.compose.up.names import service_name
-from swarmlet.rules.project_files import PART_BYTES, is_folder
-from swarmlet.rules.volumes import written_volumes
-from swarmlet.rules.writers import second_writer_refusal
+from swarmlet.rules.data.project_files import PART_BYTES, is_folder
+from swarmlet.rules.data.volumes import written_volumes
+from swarmlet.rules.data.writers import second_writer_refusal
 from swarmlet.util.quantities import parse_bytes
 
 ENGINE_SOCKET = "/var/run/docker.sock"

@@ -38,7 +38,7 @@ from swarmlet.compose.up.service import (
 )
 from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.validation import validate
-from swarmlet.rules.notices import Notice
+from swarmlet.rules.commands.notices import Notice
 
 _NOT_LOOKED_UP_AGAIN = ("missing", "if_not_present", "build")
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.control.base import cooperatively
-from swarmlet.rules.port_targets import mesh_ports
+from swarmlet.rules.services.port_targets import mesh_ports
 from swarmlet.store.tables import Tables
 
 NAMED_MAX = 3

@@ -26,12 +26,13 @@ from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.references import find_named, find_node, find_slot
 from swarmlet.control.resources.networks import resolve_networks
 from swarmlet.control.resources.services import check_references
+from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
-from swarmlet.rules.privileges import requested_privileges
-from swarmlet.rules.second_server import starts_server
-from swarmlet.rules.storage import Storage, is_on_file_server
-from swarmlet.rules.writers import guarded_mounts, own_storages, rerun_refusal, rerun_warning
+from swarmlet.rules.data.second_server import starts_server
+from swarmlet.rules.data.storage import Storage, is_on_file_server
+from swarmlet.rules.data.writers import guarded_mounts, own_storages, rerun_refusal, rerun_warning
+from swarmlet.rules.services.privileges import requested_privileges
 from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
@@ -54,10 +55,17 @@ _EXIT_CODES = {
 
 class Runs:
     def __init__(
-        self, store: Store, agents: AgentCaller, *, now: Callable[[], datetime], rng: random.Random
+        self,
+        store: Store,
+        agents: AgentCaller,
+        checks: AdmissionChecks,
+        *,
+        now: Callable[[], datetime],
+        rng: random.Random,
     ) -> None:
         self._store = store
         self._agents = agents
+        self._checks = checks
         self._now = now
         self._rng = rng
         self._served: set[str] = set()
@@ -129,7 +137,7 @@ class Runs:
     def _task(self, view: Tables, request: pb.RunTaskRequest, task_id: str, own_id: str) -> pb.Task:
         has_own_spec = request.HasField("service_spec")
         if has_own_spec:
-            service, replica = _with_spec(view, request.service_spec), None
+            service, replica = _with_spec(view, request.service_spec, self._checks), None
         else:
             service, replica = _find(view, request.reference)
         task = one_off_task(view, service, pb.ONE_OFF_RUN, task_id, self._now())
@@ -216,14 +224,14 @@ class Runs:
                 await self._store.batch(partial(_remove, task_id) for task_id in abandoned)
 
 
-def _with_spec(view: Tables, requested: pb.ServiceSpec) -> pb.Service:
+def _with_spec(view: Tables, requested: pb.ServiceSpec, checks: AdmissionChecks) -> pb.Service:
     """The service as it would be with that spec, which is checked like a new one's. Nothing is stored."""
     require_feature("a one-off task with settings of its own", RUN_SPECS_LEVEL, view.feature_level)
     spec = deepcopy(requested)
     fill_defaults(spec)
-    validate_service_spec(spec)
+    validate_service_spec(spec, checks)
     resolve_networks(view, spec)
-    check_references(view, spec)
+    check_references(view, spec, checks)
     check_allowed(view, spec)
     require_features(spec, view.feature_level)
     current = view.services.by_name(spec.name)

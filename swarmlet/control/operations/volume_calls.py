@@ -10,7 +10,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, S
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
 from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, find_host, key_of
-from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_path
+from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, users_of

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired
 from swarmlet.placement.fit import model_task
-from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_moving, is_path
+from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_moving, is_path
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import (
     awaited_claims,

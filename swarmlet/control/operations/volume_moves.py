@@ -1,4 +1,4 @@
-"""Checks that volumes can be moved, and stores the move in their claims, for `manager.volume_mover`.
+"""Checks that volumes can be moved, and stores the move in their claims, for `manager.volumes.mover`.
 
 A volume and its companions (`volume_companions`) begin in one transaction, and have one operation id.
 """
@@ -20,7 +20,7 @@ from swarmlet.control.operations.volume_calls import call_node
 from swarmlet.control.operations.volume_companions import describe_move, with_companions
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
 from swarmlet.placement.fit import NEW_DATA_FILTERS, model_task, why_never_fit, why_unfit
-from swarmlet.rules.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving, is_path
+from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving, is_path
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import (

@@ -8,10 +8,9 @@ from urllib.parse import urlsplit
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import CLUSTER_NAME
-from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unavailable
+from swarmlet.api.errors import Conflict, InvalidArgument, Unavailable
 from swarmlet.api.features import (
     DEPLOYMENTS_LEVEL,
-    ROUTE_TRAFFIC_LEVEL,
     require_feature,
 )
 from swarmlet.api.field_marks import require_features
@@ -20,16 +19,10 @@ from swarmlet.ca import rotation, tokens, unlockkey
 from swarmlet.ca.custom_root import provided_root
 from swarmlet.ca.root import CERT_EXPIRY_MIN, RootCA, is_confusable, root_digest
 from swarmlet.control.base import ControlBase
-from swarmlet.control.validation.acme_settings import check_acme_secrets, validate_acme
-from swarmlet.control.validation.backups import check_config
+from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import validate_allowed
-from swarmlet.control.validation.route_options import check_proxies
-from swarmlet.control.validation.routes import validate_router_config
 from swarmlet.raft.state import ENTRIES_FOR_TRANSFERS_MAX, HEARTBEAT_TICKS_MAX
-from swarmlet.registry.reference import have_same_registry
-from swarmlet.rules.disks import validate_cleanup
-from swarmlet.rules.routes.router import DEFAULT_IMAGE, why_no_routes
-from swarmlet.store.backups import queue_run
+from swarmlet.rules.nodes.disks import validate_cleanup
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -46,7 +39,7 @@ class Clusters(ControlBase):
         Without a spec in the request the present one stays: rotating a token needs only the version.
         """
         if request.HasField("spec"):
-            validate_cluster_spec(request.spec, cert_expiry_min=self.cert_expiry_min)
+            validate_cluster_spec(request.spec, self.checks, cert_expiry_min=self.cert_expiry_min)
 
         def update(transaction: Transaction) -> None:
             current = require_cluster(transaction.view)
@@ -57,16 +50,12 @@ class Clusters(ControlBase):
             if request.HasField("spec"):
                 require_features(request.spec, transaction.view.feature_level, current.spec)
                 validate_cluster_changes(request.spec, current.spec)
-                check_proxies(request.spec.router)
-                if request.spec.acme != current.spec.acme:
-                    check_acme_secrets(transaction.view, request.spec.acme)
-                if request.spec.backup != current.spec.backup:
-                    check_config(transaction.view, request.spec.backup)
-                    # Shows at once whether the new settings work.
-                    queue_run(changed.backups.state, self.now())
+                for check in self.checks.cluster_change:
+                    check(transaction.view, request.spec)
                 changed.spec.CopyFrom(request.spec)
                 _follow_ca_config(changed, now=self.now(), token_rng=self.token_rng)
-            _follow_router_config(transaction.view, current, changed, request.router_pull_auth)
+            for mutate in self.checks.cluster_mutators:
+                mutate(transaction.view, request, changed, self.now())
             if request.HasField("notify_url"):
                 _set_notify_url(changed, request.notify_url)
             if request.release_tasks and changed.HasField("recovery"):
@@ -97,23 +86,6 @@ def set_unlock_key(cluster: pb.Cluster, *, rotate: bool = False, rng: random.Ran
         cluster.unlock_key = b""
     elif rotate or not cluster.unlock_key:
         cluster.unlock_key = unlockkey.generate(rng)
-
-
-def _follow_router_config(view: Tables, current: pb.Cluster, changed: pb.Cluster, login: bytes) -> None:
-    """Checks the router's new settings, and stores the login for its image. Raises SwarmletError."""
-    old, new = current.spec.router, changed.spec.router
-    if new.keep_paths and not old.keep_paths:
-        # Routers on older nodes would pass /api/../admin on to the tasks of /api.
-        for node in view.nodes:
-            if not why_no_routes(node) and node.description.feature_level < ROUTE_TRAFFIC_LEVEL:
-                raise FailedPrecondition(
-                    f"--router-keep-paths needs a newer Swarmlet on {view.hostname(node.id)}: upgrade it"
-                )
-    if login:
-        require_feature("a login for the router's image", ROUTE_TRAFFIC_LEVEL, view.feature_level)
-        changed.router_pull_auth = login
-    elif not have_same_registry(old.image or DEFAULT_IMAGE, new.image or DEFAULT_IMAGE):
-        changed.router_pull_auth = b""
 
 
 def _set_notify_url(cluster: pb.Cluster, url: str) -> None:
@@ -151,7 +123,9 @@ def require_cluster(view: Tables) -> pb.Cluster:
     return cluster
 
 
-def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = CERT_EXPIRY_MIN) -> None:
+def validate_cluster_spec(
+    spec: pb.ClusterSpec, checks: AdmissionChecks, *, cert_expiry_min: timedelta = CERT_EXPIRY_MIN
+) -> None:
     """Raises InvalidArgument, in Docker's words, for an invalid setting of the cluster."""
     expiry = spec.ca_config.node_cert_expiry_ns
     # 0 stands for the default.
@@ -165,8 +139,8 @@ def validate_cluster_spec(spec: pb.ClusterSpec, *, cert_expiry_min: timedelta = 
     if spec.dispatcher.heartbeat_period_ns < 0:
         raise InvalidArgument("heartbeat time period cannot be a negative duration")
     validate_cleanup(spec.image_cleanup)
-    validate_router_config(spec.router)
-    validate_acme(spec.acme)
+    for check in checks.cluster_spec:
+        check(spec)
     validate_allowed(list(spec.allowed_privileges))
     if spec.name != CLUSTER_NAME:
         raise InvalidArgument("modification of cluster name is not allowed")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from swarmlet.api import pb
 from swarmlet.placement.overlap import Act, why_never_overlaps, why_no_overlap
-from swarmlet.rules.writers import rollout_configs, several_writers_setting, why_one_writer
+from swarmlet.rules.data.writers import rollout_configs, several_writers_setting, why_one_writer
 from swarmlet.store.tables import Tables
 
 

@@ -14,7 +14,7 @@ from swarmlet.control.resources.services import Services, check_references
 from swarmlet.control.resources.volume_warnings import sharing_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
-from swarmlet.rules.losses import describe_loss
+from swarmlet.rules.commands.losses import describe_loss
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.store.tables import Tables
 
@@ -57,8 +57,8 @@ class Previews(Services):
                 check_volumes_stay(self.store.view, current, spec)
             is_known = current is not None and spec in (current.spec, current.previous_spec)
             if not is_known and not spec.endpoint_spec.is_router:
-                validate_service_spec(spec)
-            check_references(self.store.view, _with_stored_references(self.store.view, spec))
+                validate_service_spec(spec, self.checks)
+            check_references(self.store.view, _with_stored_references(self.store.view, spec), self.checks)
             before = None if current is None else current.spec
             warnings = [
                 *(describe_loss(loss) for loss in lost if loss.service == spec.name),

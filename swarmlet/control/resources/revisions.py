@@ -11,13 +11,13 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
 from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED
 from swarmlet.control.base import ControlBase
+from swarmlet.control.changes.revision_changes import is_same_revision, scale_like
 from swarmlet.control.references import find_named
-from swarmlet.control.revision_changes import is_same_revision, scale_like
-from swarmlet.control.validation.backups import validate_policy
 from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.registry.reference import have_same_registry
-from swarmlet.rules.updates import is_verified
-from swarmlet.rules.writers import keep_stop_first
+from swarmlet.rules.data.backup_coverage import saves_nothing
+from swarmlet.rules.data.writers import keep_stop_first
+from swarmlet.rules.services.updates import is_verified
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
 
@@ -129,7 +129,7 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
 def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
     """Returns a copy of an earlier spec for a rollback, which keeps the present backups and budget.
 
-    The earlier spec keeps its own backup settings if the present ones are invalid for it, as when it has no
+    The earlier spec keeps its own backup settings if the present ones would save nothing, because it has no
     volume. Two settings are not restored: the constraint by which an imported service waited for a host that
     has since migrated, and start-first for a service that writes to a host path.
     """
@@ -144,11 +144,7 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
     spec.ClearField("backup")
     if present.HasField("backup"):
         spec.backup.CopyFrom(present.backup)
-    try:
-        validate_policy(spec)
-    except InvalidArgument:
-        return earlier
-    return spec
+    return earlier if saves_nothing(spec) else spec
 
 
 def network_names(revisions: Iterable[pb.ServiceRevision]) -> dict[str, str]:

@@ -22,17 +22,15 @@ from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_named
 from swarmlet.control.resources.services import store_changed
-from swarmlet.control.validation.acme_settings import check_acme_secret_change
-from swarmlet.control.validation.backups import check_secret_change
+from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.secret_config_spec import (
     outside_stack,
     validate_content,
     validate_payload_spec,
     validate_templating,
 )
-from swarmlet.rules import updates
-from swarmlet.rules.routes.passwords import read_passwords
-from swarmlet.rules.secret_variables import variable_value
+from swarmlet.rules.services import updates
+from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.store.in_use import describe_other_user
 from swarmlet.store.tables import Table, Tables, kind_of
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
@@ -131,7 +129,8 @@ class Payloads(ControlBase):
         new_id = id_from(table.kind, operation_id)
 
         def update(transaction: Transaction) -> None:
-            _change(transaction, table, find_named(table, reference), request, now=self.now(), new_id=new_id)
+            found = find_named(table, reference)
+            _change(transaction, table, found, request, self.checks, now=self.now(), new_id=new_id)
 
         index = await self._commit(operation_id, update)
         return table.get(new_id) or find_named(table, reference), index
@@ -153,8 +152,8 @@ class Payloads(ControlBase):
         def remove(transaction: Transaction) -> None:
             name = find_named(table, reference).spec.name
             if table.kind == "secret":
-                check_secret_change(transaction.view, name, None)
-                check_acme_secret_change(transaction.view, name, None)
+                for check in self.checks.secret_change:
+                    check(transaction.view, name, None)
             versions = table.find("name", name)
             version_ids = {version.id for version in versions}
             users = [service.spec.name for service in _users(transaction.view, table.kind, version_ids)]
@@ -179,6 +178,7 @@ def _change(
     table: Table[P],
     found: P,
     request: pb.UpdateConfigRequest | pb.UpdateSecretRequest,
+    checks: AdmissionChecks,
     *,
     new_id: str,
     now: datetime,
@@ -198,10 +198,8 @@ def _change(
     _apply_request(latest.spec, request.spec)
     validate_content(latest.spec)
     if table.kind == "secret":
-        check_secret_change(transaction.view, latest.spec.name, latest.spec.data)
-        if transaction.view.services.count("password_secret", latest.spec.name):
-            read_passwords(latest.spec.name, latest.spec.data)
-        check_acme_secret_change(transaction.view, latest.spec.name, latest.spec.data)
+        for check in checks.secret_change:
+            check(transaction.view, latest.spec.name, latest.spec.data)
     has_new_data = latest.spec.data != found.spec.data
     if request.from_stack:
         if has_new_data and found.changed_outside_stack and not request.force:

@@ -20,8 +20,10 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import PAUSED, is_rolling_back, still_paused_warning
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase
-from swarmlet.control.names import generate_name
+from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.control.references import find_named
+from swarmlet.control.resources.extra_hosts import shadowed_host_warnings
+from swarmlet.control.resources.names import generate_name
 from swarmlet.control.resources.networks import lan_warnings, resolve_networks
 from swarmlet.control.resources.order_warnings import order_warnings
 from swarmlet.control.resources.revisions import (
@@ -34,36 +36,33 @@ from swarmlet.control.resources.revisions import (
 )
 from swarmlet.control.resources.volume_warnings import data_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
-from swarmlet.control.revision_changes import is_same_revision
-from swarmlet.control.validation import backups
+from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.import_guard import (
     check_import_guard,
     restore_import_guard,
     save_import_guard,
 )
+from swarmlet.control.validation.managed_services import check_removable, restarted_router
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.privileges import check_allowed
-from swarmlet.control.validation.route_options import check_passwords, option_warnings
-from swarmlet.control.validation.routes import check_removable, restarted_router
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import (
     fill_defaults,
     validate_service_spec,
 )
 from swarmlet.control.validation.unrunnable import check_runnable, unrunnable_warnings
-from swarmlet.rules import updates
-from swarmlet.rules.constraints import constraint_warnings
-from swarmlet.rules.dependencies import dependencies_of
-from swarmlet.rules.engineoptions import engine_warnings, volume_warnings
-from swarmlet.rules.extra_hosts import shadowed_host_warnings
-from swarmlet.rules.port_targets import is_ipv6_only
-from swarmlet.rules.project_files import folder_names, saved_files
-from swarmlet.rules.revision import (
+from swarmlet.rules.data.project_files import folder_names, saved_files
+from swarmlet.rules.data.writers import rollback_refusal, second_writer_refusal
+from swarmlet.rules.nodes.constraints import constraint_warnings
+from swarmlet.rules.services import updates
+from swarmlet.rules.services.dependencies import dependencies_of
+from swarmlet.rules.services.engine_options import engine_warnings, volume_warnings
+from swarmlet.rules.services.port_targets import is_ipv6_only
+from swarmlet.rules.services.revision import (
     is_held_back,
     is_unseen,
 )
-from swarmlet.rules.secret_variables import variable_value
-from swarmlet.rules.writers import rollback_refusal, second_writer_refusal
+from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.store.following import add_follow_status
 from swarmlet.store.former_addresses import remember_virtual_ips
 from swarmlet.store.store import Transaction
@@ -117,7 +116,7 @@ class Services(ControlBase):
         if not requested.name:
             view = self.store.view
             requested.name = generate_name(self.rng, lambda name: view.services.by_name(name) is not None)
-        validate_service_spec(requested)
+        validate_service_spec(requested, self.checks)
         check_settings(requested)
         check_deployment(request.deployment)
 
@@ -132,11 +131,15 @@ class Services(ControlBase):
                 service.job_status.CopyFrom(_first_status(requested, self.now()))
             resolve_networks(transaction.view, service.spec)
             check_ports(
-                transaction.view, service.spec, service_id=service_id, moving_routes=request.moving_routes
+                transaction.view,
+                service.spec,
+                self.checks,
+                service_id=service_id,
+                moving=request.moving_routes,
             )
-            check_references(transaction.view, service.spec)
+            check_references(transaction.view, service.spec, self.checks)
             check_allowed(transaction.view, service.spec)
-            check_supported(transaction.view, service.spec)
+            check_supported(transaction.view, service.spec, self.checks)
             restore_import_guard(transaction, service.spec)
             transaction.create(service)
 
@@ -174,7 +177,7 @@ class Services(ControlBase):
             elif is_rollback:
                 changed = current if is_rolling_back(current) else self._rolled_back(view, current)
             else:
-                spec = updated_spec(view, current, request.spec)
+                spec = updated_spec(view, current, request.spec, self.checks)
                 changed = after_event(view, current, updates.SpecSubmitted(spec), self.now())
                 if (dependencies := dependencies_of(request.deployment)) is not None:
                     changed.dependencies.CopyFrom(dependencies)
@@ -186,9 +189,11 @@ class Services(ControlBase):
             if is_job(changed.spec.mode) and changed.spec != current.spec:
                 _update_runs(changed, self.now())
             if changed.spec.endpoint_spec != current.spec.endpoint_spec:
-                check_ports(view, changed.spec, service_id=current.id, moving_routes=request.moving_routes)
-            check_references(view, changed.spec, _ROLLBACK_ADVICE if is_rollback else "")
-            check_supported(view, changed.spec)
+                check_ports(
+                    view, changed.spec, self.checks, service_id=current.id, moving=request.moving_routes
+                )
+            check_references(view, changed.spec, self.checks, _ROLLBACK_ADVICE if is_rollback else "")
+            check_supported(view, changed.spec, self.checks)
             check_volumes_stay(view, current, changed.spec)
             store_changed(transaction, changed)
 
@@ -223,7 +228,7 @@ class Services(ControlBase):
             *data_warnings(self.store.view, spec, before),
             *order_warnings(self.store.view, spec, before),
             *lan_warnings(self.store.view, spec),
-            *option_warnings(spec),
+            *(warning for warn in self.checks.service_warnings for warning in warn(spec)),
             *unrunnable_warnings(self.store.view, spec),
             *constraint_warnings(template.placement.constraints),
             *engine_warnings(template.container_spec, self.store.view.nodes),
@@ -276,7 +281,9 @@ class Services(ControlBase):
         return after_event(view, current, updates.RollbackRequested(previous), self.now())
 
 
-def updated_spec(view: Tables, current: pb.Service, requested: pb.ServiceSpec) -> pb.ServiceSpec:
+def updated_spec(
+    view: Tables, current: pb.Service, requested: pb.ServiceSpec, checks: AdmissionChecks
+) -> pb.ServiceSpec:
     """Returns the validated spec for an update, with defaults, omitted fields and credentials filled in.
 
     Raises InvalidArgument, and FailedPrecondition for what an update may not change.
@@ -296,7 +303,7 @@ def updated_spec(view: Tables, current: pb.Service, requested: pb.ServiceSpec) -
         raise FailedPrecondition("renaming services is not supported")
     if spec.mode.WhichOneof("mode") != current.spec.mode.WhichOneof("mode"):
         raise FailedPrecondition("service mode change is not allowed")
-    validate_service_spec(spec)
+    validate_service_spec(spec, checks)
     check_settings(spec, current.spec)
     check_import_guard(current.spec, spec)
     _check_autoscaled(spec.name, current.spec.mode.replicated, spec.mode.replicated)
@@ -352,7 +359,7 @@ def _update_runs(job: pb.Service, now: datetime) -> None:
         begin_run(job.job_status, now, beside=is_beside)
 
 
-def check_supported(view: Tables, spec: pb.ServiceSpec) -> None:
+def check_supported(view: Tables, spec: pb.ServiceSpec, checks: AdmissionChecks) -> None:
     """Raises FailedPrecondition for settings that need a higher feature level, or can never work."""
     require_features(spec, view.feature_level)
     if any(
@@ -367,13 +374,15 @@ def check_supported(view: Tables, spec: pb.ServiceSpec) -> None:
         require_feature("a writable folder of a project", PROJECT_FOLDERS_LEVEL, view.feature_level)
     if saved_files(spec.task_template.container_spec):
         require_feature("keeping a writable file of a project", SAVED_FILES_LEVEL, view.feature_level)
-    backups.check_service(view, spec)
+    for check in checks.service_support:
+        check(view, spec)
     check_runnable(view, spec)
 
 
-def check_references(view: Tables, spec: pb.ServiceSpec, advice: str = "") -> None:
+def check_references(view: Tables, spec: pb.ServiceSpec, checks: AdmissionChecks, advice: str = "") -> None:
     """Raises InvalidArgument when a secret or config does not exist under that name, or cannot be used."""
-    check_passwords(view, spec)
+    for check in checks.service_references:
+        check(view, spec)
     container = spec.task_template.container_spec
     references: dict[str, list[tuple[str, pb.Secret | pb.Config | None]]] = {
         "secret": [(secret.secret_name, view.secrets.get(secret.secret_id)) for secret in container.secrets],

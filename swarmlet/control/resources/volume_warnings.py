@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.project_files import is_folder
-from swarmlet.rules.storage import data_mounts
-from swarmlet.rules.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
-from swarmlet.rules.writers import second_writer_warning
+from swarmlet.rules.data.project_files import is_folder
+from swarmlet.rules.data.storage import data_mounts
+from swarmlet.rules.data.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
+from swarmlet.rules.data.writers import second_writer_warning
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, ignores_claims, is_pinned
 

@@ -12,10 +12,9 @@ from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_node
-from swarmlet.rules.backups.coverage import saved_volumes
-from swarmlet.rules.departure import takes_tasks
-from swarmlet.rules.storage import is_data_path
-from swarmlet.rules.volumes import (
+from swarmlet.rules.data.backup_coverage import saved_volumes
+from swarmlet.rules.data.storage import is_data_path
+from swarmlet.rules.data.volumes import (
     NAME,
     SHARED,
     VolumeKey,
@@ -27,6 +26,7 @@ from swarmlet.rules.volumes import (
     volume_argument,
     volume_names,
 )
+from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import (

@@ -14,7 +14,7 @@ from swarmlet.api.errors import InvalidArgument, Superseded
 from swarmlet.api.features import WORK_LEVEL, require_feature
 from swarmlet.api.ids import id_from
 from swarmlet.control.base import ControlBase
-from swarmlet.rules.work import LEASE_SECONDS, describe_work, is_alive, unfinished
+from swarmlet.rules.commands.records import LEASE_SECONDS, describe_work, is_alive, unfinished
 from swarmlet.store.authors import current_author
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables

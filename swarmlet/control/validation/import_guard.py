@@ -9,8 +9,8 @@ them on, because it refuses whatever `manager.preview` finds.
 This cannot be part of `manager.preview`, for three reasons. That is a preview, which a client may ask for and
 Docker's own does not, whereas this refuses in the transaction that writes the spec. That finds data by claims
 and tasks, whereas the data of a host that has not moved yet is known only from the guard. And that takes many
-turns of the event loop, which a transaction cannot. Both ask `rules.storage.finds_data` whether a mount was
-dropped.
+turns of the event loop, which a transaction cannot. Both ask `rules.data.storage.finds_data` whether a mount
+was dropped.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from google.protobuf.json_format import MessageToJson, Parse, ParseError
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.rules.constraints import parse_constraints
-from swarmlet.rules.storage import finds_data, mounts_by_target, storages
+from swarmlet.rules.data.storage import finds_data, mounts_by_target, storages
+from swarmlet.rules.nodes.constraints import parse_constraints
 from swarmlet.store.store import Transaction
 from swarmlet.store.volumes import ignores_claims
 

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.networks import ENCRYPTED_DATA_PATH_PORT, VXLAN_PORT, vxlan_id, vxlan_port
-from swarmlet.control.validation.routes import check_routes
+from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.store.tables import Tables
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import ALTERNATE_PORT, tls_ports
@@ -20,17 +20,23 @@ _Port = tuple[int, int]
 
 
 def check_ports(
-    view: Tables, spec: pb.ServiceSpec, *, service_id: str, moving_routes: Collection[str] = ()
+    view: Tables,
+    spec: pb.ServiceSpec,
+    checks: AdmissionChecks,
+    *,
+    service_id: str,
+    moving: Collection[str] = (),
 ) -> None:
     """Raises a SwarmletError that names the service with a port or route which `service_id` wants."""
-    check_routes(view, spec, moving_routes)
+    for check in checks.service_endpoint:
+        check(view, spec, moving)
     routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
     on_host = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_HOST)
     if not routed and not on_host:
         return
     _check_own_ports(view, routed - _accepted_earlier(view.services.get(service_id)))
     for other in view.services:
-        # The router comes and goes with the routes, for which `routes.check_routes` keeps its ports.
+        # The router comes and goes with the routes, whose own check keeps its ports free.
         if other.id == service_id or other.spec.endpoint_spec.is_router:
             continue
         for port in (*other.spec.endpoint_spec.ports, *_chosen_ports(other)):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.rules.privileges import PRIVILEGES, refusal, spec_refusal
+from swarmlet.rules.services.privileges import PRIVILEGES, refusal, spec_refusal
 from swarmlet.store.tables import Tables
 
 

@@ -15,7 +15,7 @@ from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.control.validation.service_spec import TEMPLATES_CHECKED_MAX
 from swarmlet.registry.reference import ImageReference, is_image_reference
-from swarmlet.rules.constraints import node_fact
+from swarmlet.rules.nodes.constraints import node_fact
 from swarmlet.transport.addresses import is_ip_address
 
 HOSTNAME_BYTES_MAX = 64

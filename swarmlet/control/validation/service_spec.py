@@ -18,12 +18,11 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.jobs import schedule_of, validate_schedule
 from swarmlet.api.modes import is_job
 from swarmlet.api.tasktemplates import context_for, expand_container_spec
-from swarmlet.control.validation.backups import validate_policy
-from swarmlet.control.validation.routes import canonicalize_routes
+from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.registry.reference import is_image_reference
-from swarmlet.rules.constraints import parse_constraints
-from swarmlet.rules.project_files import is_project_file
-from swarmlet.rules.secret_variables import validate_secret_variables
+from swarmlet.rules.data.project_files import is_project_file
+from swarmlet.rules.nodes.constraints import parse_constraints
+from swarmlet.rules.services.secret_variables import validate_secret_variables
 from swarmlet.transport.addresses import is_unspecified
 
 NAME_LENGTH_MAX = 63
@@ -73,10 +72,11 @@ def fill_defaults(spec: pb.ServiceSpec) -> None:
             spec.ClearField(gate)
 
 
-def validate_service_spec(spec: pb.ServiceSpec) -> None:
-    """Validates the spec, and brings its routes into their stored form. Raises InvalidArgument."""
+def validate_service_spec(spec: pb.ServiceSpec, checks: AdmissionChecks) -> None:
+    """Validates the spec, and brings it into its stored form. Raises InvalidArgument."""
     validate_name(spec.name)
-    canonicalize_routes(spec)
+    for normalize in checks.service_normalizers:
+        normalize(spec)
     _validate_task(spec.task_template)
     _validate_templates(spec)
     _validate_mode(spec.mode)
@@ -86,7 +86,8 @@ def validate_service_spec(spec: pb.ServiceSpec) -> None:
     _validate_update(spec.rollback_config, "rollback")
     _validate_gates(spec)
     _validate_budget(spec)
-    validate_policy(spec)
+    for check in checks.service_spec:
+        check(spec)
     _validate_endpoint(spec.endpoint_spec)
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.rules.stop_settings import is_signal
+from swarmlet.rules.tasks.stop_settings import is_signal
 from swarmlet.store.tables import Tables
 from swarmlet.transport.addresses import is_ip_address
 

@@ -11,7 +11,7 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_POINTS, USAGE_STEP_SECONDS
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.frontend import Node
+from swarmlet.control.serving.frontend import Node
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.util.task_set import cancel
 

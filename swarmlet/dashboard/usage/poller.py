@@ -13,7 +13,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.frontend import Node
+from swarmlet.control.serving.frontend import Node
 from swarmlet.monitoring.shared_poller import SharedPoller
 
 _RETRY_SECONDS: Final = 2.0

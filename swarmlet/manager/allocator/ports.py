@@ -13,7 +13,7 @@ from itertools import chain
 
 from swarmlet.api import pb
 from swarmlet.manager.allocator import AllocationError
-from swarmlet.rules.port_targets import mesh_ports
+from swarmlet.rules.services.port_targets import mesh_ports
 
 DYNAMIC_PORTS = range(30000, 32768)
 

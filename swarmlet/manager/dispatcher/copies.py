@@ -19,8 +19,8 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, SwarmletError, Unavailable
 from swarmlet.manager.dispatcher.liveness import Liveness
-from swarmlet.rules.copies import REPORT_SECONDS, describe_copy
-from swarmlet.rules.departure import is_silent, restart_grace_seconds
+from swarmlet.rules.nodes.copies import REPORT_SECONDS, describe_copy
+from swarmlet.rules.nodes.departure import is_silent, restart_grace_seconds
 from swarmlet.store.store import Store, Transaction
 from swarmlet.transport.addresses import host_of
 

@@ -36,7 +36,7 @@ from swarmlet.manager.dispatcher.assignments.endpoint_table import ClusterEndpoi
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, takes_connections
 from swarmlet.manager.dispatcher.assignments.networks import ShownNetworks
 from swarmlet.manager.dispatcher.assignments.node_addresses import NodeAddresses
-from swarmlet.manager.dispatcher.assignments.router import RouterSecrets, concerns_routers
+from swarmlet.manager.dispatcher.assignments.sources import AssignmentSource
 from swarmlet.manager.dispatcher.copies import Copies, caller_of
 from swarmlet.manager.dispatcher.draining import DrainingTasks
 from swarmlet.manager.dispatcher.liveness import Liveness, unknown_node
@@ -45,8 +45,8 @@ from swarmlet.manager.dispatcher.node_clocks import NodeClocks
 from swarmlet.manager.dispatcher.session import MessageSink, Session, begun
 from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.statuses import Descriptions, Report, StatusWriter
+from swarmlet.manager.heartbeats import HEARTBEAT_JITTER, heartbeat_period_seconds
 from swarmlet.manager.usage import INTERVAL_MAX, UsageCache, interval_of
-from swarmlet.rules.heartbeats import HEARTBEAT_JITTER, heartbeat_period_seconds
 from swarmlet.store.store import Store
 from swarmlet.store.watch import ObjectChange, WatchOverflow
 from swarmlet.util.histogram import Histogram
@@ -68,6 +68,7 @@ class Dispatcher:
         self,
         store: Store,
         *,
+        sources: Iterable[Callable[[Store], AssignmentSource]],
         now: Callable[[], datetime],
         rng: random.Random,
         managers: Callable[[], Sequence[pb.ManagerAddress]],
@@ -85,7 +86,7 @@ class Dispatcher:
         self.store = store
         self.sessions = Sessions(store)
         self.networks = ShownNetworks(store)
-        self.router_secrets = RouterSecrets(store)
+        self.sources = [create(store) for create in sources]
         self.table = ClusterEndpointTable()
         self.addresses = NodeAddresses()
         self.transport = pb.SESSION_TRANSPORT_GRPC
@@ -161,7 +162,8 @@ class Dispatcher:
         """
         self.table = ClusterEndpointTable()
         self.addresses = NodeAddresses()
-        self.router_secrets.invalidate()
+        for source in self.sources:
+            source.invalidate()
         self._liveness.begin()
         view = self.store.view
         await self._for_each([node.id for node in view.nodes], NODES_AT_A_TIME, self._refresh_address)
@@ -192,7 +194,8 @@ class Dispatcher:
 
     def _read_everything(self) -> None:
         """Resynchronises all tables and sessions from the store, after the watch has overflowed."""
-        self.router_secrets.invalidate()
+        for source in self.sources:
+            source.invalidate()
         self._send_session_settings()
         self._send_info()
         left = self._refresh_services(dict.fromkeys({*self._known_services(), *self.table.service_ids}))
@@ -220,10 +223,13 @@ class Dispatcher:
         """Updates the tables from the store's changes, and marks what each session must send."""
         services: dict[str, set[str] | None] = {}
         tasks: defaultdict[str, dict[str, None]] = defaultdict(dict)
-        are_routers_concerned = False
+        is_source_affected = False
         for change in changes:
             self.tasks.note(change)
-            are_routers_concerned = are_routers_concerned or concerns_routers(change)
+            for source in self.sources:
+                if source.is_affected_by(change):
+                    source.invalidate()
+                    is_source_affected = True
             match change.current:
                 case pb.Task() as task:
                     if task.node_id and change.differs(change_filters.agent_facts):
@@ -256,10 +262,9 @@ class Dispatcher:
                     services.update(dict.fromkeys(self._network_changed(network, change)))
                 case pb.Node() as node:
                     services.update(dict.fromkeys(self._node_changed(node, change)))
-        if are_routers_concerned:
-            self.router_secrets.invalidate()
+        if is_source_affected:
             for open_session in self.sessions:
-                open_session.router_secrets_changed()
+                open_session.sources_changed()
         left = self._refresh_services(services)
         for node_id, task_ids in tasks.items():
             session = self.sessions.get(node_id)

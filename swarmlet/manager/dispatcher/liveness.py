@@ -21,7 +21,8 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.api.features import CAUSES_LEVEL, SIGNING_TIME_LEVEL
-from swarmlet.rules.departure import (
+from swarmlet.manager.heartbeats import MISSED_PERIODS
+from swarmlet.rules.nodes.departure import (
     CERTIFICATE_EXPIRED,
     HEARTBEAT_FAILURE,
     NOT_RESTARTED,
@@ -29,8 +30,7 @@ from swarmlet.rules.departure import (
     down_cause,
     restart_grace_seconds,
 )
-from swarmlet.rules.heartbeats import MISSED_PERIODS
-from swarmlet.rules.renewal_grace import grace_left, has_expired
+from swarmlet.rules.nodes.renewal_grace import grace_left, has_expired
 from swarmlet.store.hostnames import note_hostname
 from swarmlet.store.store import Store, Transaction
 from swarmlet.util.locks import Locks

@@ -21,7 +21,7 @@ from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState
 from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments, ResyncRequired
 from swarmlet.manager.dispatcher.assignments.networks import Source as SurroundingsSource
-from swarmlet.manager.dispatcher.assignments.router import RouterAssignments, RouterSecrets
+from swarmlet.manager.dispatcher.assignments.sources import AssignmentSource
 from swarmlet.store.time_slicer import TimeSlicer
 
 VERSIONS_UNCONFIRMED_MAX = 10_000
@@ -48,7 +48,7 @@ log = structlog.get_logger(__name__)
 class Source(SurroundingsSource, Protocol):
     """What a session reads when it makes a message."""
 
-    router_secrets: RouterSecrets
+    sources: list[AssignmentSource]
 
     @property
     def leads(self) -> bool:
@@ -145,7 +145,7 @@ class Session:
         self._secret_users: dict[str, set[str]] = {}
         self._config_users: dict[str, set[str]] = {}
         self._network_assignments = NetworkAssignments(node_id, source, hello)
-        self._router = RouterAssignments(source.router_secrets)
+        self._trackers = [extension.new_tracker() for extension in source.sources]
         self._on: set[str] = set()
         """The networks on which the registry knows the node."""
         self._complete_due = True
@@ -187,10 +187,11 @@ class Session:
         self._dirty_networks.update(dict.fromkeys(network_ids))
         self.schedule_deltas()
 
-    def router_secrets_changed(self) -> None:
-        """Schedules sending changed certificates and passwords, if the node runs a router."""
-        if self._router.tasks:
-            self.tasks_changed(self._router.tasks)
+    def sources_changed(self) -> None:
+        """Schedules sending what has changed in the assignment sources that the node's tasks need."""
+        for tracker in self._trackers:
+            if tracker.tasks:
+                self.tasks_changed(tracker.tasks)
 
     def everything_changed(self) -> None:
         """Schedules sending the complete assignments."""
@@ -331,11 +332,12 @@ class Session:
         self._sent.clear()
         self._secret_users.clear()
         self._config_users.clear()
-        self._router = RouterAssignments(self._source.router_secrets)
+        self._trackers = [extension.new_tracker() for extension in self._source.sources]
         assignments = pb.Assignments(complete=True)
         for task in self._source.store.view.tasks.find("node", self.node_id):
             self._add_task(assignments, task)
-        self._router.send(assignments)
+        for tracker in self._trackers:
+            tracker.send(assignments)
         return self._numbered(assignments, self._network_assignments.send_all(assignments))
 
     def _difference(self) -> list[_Parts]:
@@ -392,7 +394,8 @@ class Session:
             elif self._sent.pop(task_id, None) is not None:
                 assignments.removed_task_ids.append(task_id)
                 self._release_files(assignments, task_id)
-        self._router.send(assignments)
+        for tracker in self._trackers:
+            tracker.send(assignments)
         parts = self._network_assignments.notify(
             assignments,
             tasks_changed=self._dirty_tasks,
@@ -455,7 +458,8 @@ class Session:
     def _add_files(self, assignments: pb.Assignments, task: pb.Task) -> None:
         """Adds the task's secrets and configs that the agent does not have yet."""
         view = self._source.store.view
-        self._router.note(task)
+        for tracker in self._trackers:
+            tracker.note(task)
         container = task.spec.container_spec
         if not container.secrets and not container.configs:
             return
@@ -470,7 +474,8 @@ class Session:
 
     def _release_files(self, assignments: pb.Assignments, task_id: str) -> None:
         """Adds the removal of the secrets and configs that only this task used."""
-        self._router.tasks.discard(task_id)
+        for tracker in self._trackers:
+            tracker.tasks.discard(task_id)
         assignments.removed_secret_ids.extend(_without_user(self._secret_users, task_id))
         assignments.removed_config_ids.extend(_without_user(self._config_users, task_id))
 

@@ -20,8 +20,8 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.api.taskcause import has_cause
 from swarmlet.manager.dispatcher.session import Session
-from swarmlet.rules.rejections import is_excused
-from swarmlet.rules.revision import Revision, revision_digest
+from swarmlet.rules.nodes.rejections import is_excused
+from swarmlet.rules.services.revision import Revision, revision_digest
 from swarmlet.store.hostnames import note_hostname
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key

@@ -11,9 +11,9 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.rules.callers import CALLS_MAX
-from swarmlet.rules.error_redaction import redact_error
-from swarmlet.rules.readiness import PORTS_MAX
+from swarmlet.rules.services.callers import CALLS_MAX
+from swarmlet.rules.services.readiness import PORTS_MAX
+from swarmlet.rules.tasks.error_redaction import redact_error
 from swarmlet.store.tables import Table
 
 FIRST_MESSAGES = ("hello", "not_ready", "copy", "indirect_heartbeat")

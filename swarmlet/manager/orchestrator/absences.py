@@ -22,7 +22,7 @@ from swarmlet.manager.orchestrator.dependencies import (
     servers_needed_by,
 )
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
-from swarmlet.rules.dependencies import dependencies_of
+from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange

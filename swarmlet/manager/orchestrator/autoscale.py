@@ -16,7 +16,7 @@ from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
 from swarmlet.manager.usage import UsageCache, interval_of
-from swarmlet.rules.privileges import spec_refusal
+from swarmlet.rules.services.privileges import spec_refusal
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables

@@ -18,13 +18,13 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_ready, is_running, is_terminal, ready_since
+from swarmlet.manager.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
 from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan, edit
-from swarmlet.rules.budget import budget_group
-from swarmlet.rules.departure import REPORT_DELAY, takes_tasks
-from swarmlet.rules.heartbeats import MISSED_PERIODS, heartbeat_period_seconds
-from swarmlet.rules.slot_tasks import age_order, ended_by_itself
+from swarmlet.rules.nodes.departure import REPORT_DELAY, takes_tasks
+from swarmlet.rules.services.budget import budget_group
+from swarmlet.rules.tasks.slot_tasks import age_order, ended_by_itself
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.transaction import Transaction

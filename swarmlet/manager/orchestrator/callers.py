@@ -1,6 +1,7 @@
 """Stores in each service which other services call it, from what their tasks report.
 
-The rules are in `rules.callers`. `known_ports` then derives the ports that the called service must keep.
+The rules are in `rules.services.callers`. `known_ports` then derives the ports that the called service must
+keep.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.rules.callers import callers_after
-from swarmlet.rules.revision import Revision
+from swarmlet.rules.services.callers import callers_after
+from swarmlet.rules.services.revision import Revision
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange

@@ -31,10 +31,10 @@ from swarmlet.manager.orchestrator.tasks import (
 )
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act, why_no_overlap
-from swarmlet.rules.revision import Revision, is_held_back
-from swarmlet.rules.slot_tasks import SlotTasks, age_order
-from swarmlet.rules.spec_changes import update_config_of
-from swarmlet.rules.updates import last_good_spec
+from swarmlet.rules.services.revision import Revision, is_held_back
+from swarmlet.rules.services.spec_changes import update_config_of
+from swarmlet.rules.services.updates import last_good_spec
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
 

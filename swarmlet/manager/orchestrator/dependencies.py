@@ -15,7 +15,7 @@ from swarmlet.api.modes import is_global, is_job
 from swarmlet.api.taskstate import is_desired_up, is_running_healthy
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_for
 from swarmlet.manager.reconcile import edit
-from swarmlet.rules.slot_tasks import Key, is_given_up, slot_of
+from swarmlet.rules.tasks.slot_tasks import Key, is_given_up, slot_of
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 

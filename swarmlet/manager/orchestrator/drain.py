@@ -24,9 +24,9 @@ from swarmlet.manager.orchestrator.replacement import LEAVE_WAIT_MAX
 from swarmlet.manager.orchestrator.slot_updates import waits_for_node
 from swarmlet.manager.orchestrator.tasks import awaits_turn, is_drained, is_over
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
-from swarmlet.rules.departure import EVACUATE_SECONDS, is_shutting_down
-from swarmlet.rules.slot_tasks import age_order, grace_of, is_awaited
-from swarmlet.rules.waits import waits_for_busy_node
+from swarmlet.rules.nodes.departure import EVACUATE_SECONDS, is_shutting_down
+from swarmlet.rules.tasks.slot_tasks import age_order, grace_of, is_awaited
+from swarmlet.rules.tasks.waits import waits_for_busy_node
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key

@@ -14,7 +14,7 @@ from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot_updates import SlotUpdate, ended_before_update, waits_for_node
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import ReconcilePlan
-from swarmlet.rules.slot_tasks import Progress, ended_by_itself, is_done, reached_running_at
+from swarmlet.rules.tasks.slot_tasks import Progress, ended_by_itself, is_done, reached_running_at
 
 WAIT_MAX = timedelta(seconds=10)
 """The first batch has to stay up for the monitor time, but at most for this long."""

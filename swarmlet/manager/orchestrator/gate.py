@@ -17,8 +17,8 @@ from swarmlet.api.updatestate import UNFINISHED
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.tasks import task_model, time_of, unchanged_service
 from swarmlet.manager.reconcile import edit
-from swarmlet.rules import updates
-from swarmlet.rules.revision import (
+from swarmlet.rules.services import updates
+from swarmlet.rules.services.revision import (
     Revision,
     has_gates,
     is_held_back,

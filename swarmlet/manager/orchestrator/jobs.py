@@ -26,9 +26,9 @@ from swarmlet.manager.orchestrator.services import (
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, replace
 from swarmlet.manager.orchestrator.tasks import NodeFit, mode_of, stop, unchanged_service
 from swarmlet.manager.reconcile import ReconcilePlan, edit
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.departure import takes_tasks
-from swarmlet.rules.slot_tasks import is_given_up, may_follow
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.tasks.slot_tasks import is_given_up, may_follow
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 

@@ -1,6 +1,6 @@
 """Stores the ports of each service's last good revision, and keeps its tasks' expected ports up to date.
 
-The rules are in `rules.readiness`. A new task gets its expected ports when it is created.
+The rules are in `rules.services.readiness`. A new task gets its expected ports when it is created.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_ready, is_running
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.rules.readiness import expected_ports, learn_ports
-from swarmlet.rules.revision import Revision, revision_digest
-from swarmlet.rules.updates import is_verified
+from swarmlet.rules.services.readiness import expected_ports, learn_ports
+from swarmlet.rules.services.revision import Revision, revision_digest
+from swarmlet.rules.services.updates import is_verified
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange

@@ -10,10 +10,10 @@ from swarmlet.control.resources.revisions import (
     with_present_safeguards,
 )
 from swarmlet.manager.orchestrator.tasks import task_model
-from swarmlet.rules.privileges import spec_refusal
-from swarmlet.rules.revision import is_held_back
-from swarmlet.rules.updates import is_verified, last_good_spec
-from swarmlet.rules.writers import rollback_refusal
+from swarmlet.rules.data.writers import rollback_refusal
+from swarmlet.rules.services.privileges import spec_refusal
+from swarmlet.rules.services.revision import is_held_back
+from swarmlet.rules.services.updates import is_verified, last_good_spec
 from swarmlet.store.tables import REFERENCES, Tables
 
 

@@ -22,9 +22,9 @@ from swarmlet.manager.orchestrator.tasks import is_over, stop, time_of, unchange
 from swarmlet.manager.orchestrator.update_events import fail_update
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.registry.reference import ImageReference
-from swarmlet.rules import updates
-from swarmlet.rules.privileges import spec_refusal
-from swarmlet.rules.rejections import cause_of
+from swarmlet.rules.nodes.rejections import cause_of
+from swarmlet.rules.services import updates
+from swarmlet.rules.services.privileges import spec_refusal
 from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction

@@ -4,7 +4,7 @@ A task is deleted once it is meant to be removed and has stopped (or was never a
 keeps its newest ended tasks, up to the cluster's task history limit. It keeps more if the restart policy
 counts them, and at least one while an update needs to see which task was replaced. The completed tasks of a
 job's run stay until the next run. Rejected tasks stay while they show which nodes cannot run the service
-(`rules.rejections`).
+(`rules.nodes.rejections`).
 
 A service that is scaled to 0 keeps its history, also once it starts again, so that users can read its logs.
 Those tasks have the desired state REMOVE, and so they count as no replica.
@@ -26,8 +26,8 @@ from swarmlet.api.updatestate import UPDATING
 from swarmlet.manager.orchestrator.tasks import shut_down, was_assigned
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
-from swarmlet.rules.rejections import Rejections, cause_of
-from swarmlet.rules.slot_tasks import age_order, ended_by_itself, is_attempt
+from swarmlet.rules.nodes.rejections import Rejections, cause_of
+from swarmlet.rules.tasks.slot_tasks import age_order, ended_by_itself, is_attempt
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key

@@ -19,7 +19,7 @@ from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act
-from swarmlet.rules.slot_tasks import SlotTasks, age_order, ended_by_itself
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, ended_by_itself
 
 OVERLAP_MAX = timedelta(seconds=10)
 """The longest time that an old task runs beside its ready successor, if no other slot awaits its update."""

@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import RESTART_DELAY_NS
 from swarmlet.api.taskstate import ended_at
 from swarmlet.manager.orchestrator.tasks import is_over, time_of
-from swarmlet.rules.slot_tasks import ended_by_itself
+from swarmlet.rules.tasks.slot_tasks import ended_by_itself
 
 GROWING_DELAY_NS_MIN = 10**9
 """The base of the exponential backoff if the policy's delay is shorter than this."""

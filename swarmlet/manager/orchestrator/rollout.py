@@ -3,7 +3,7 @@ rollback.
 
 Called by the service planners with all slots of a service. Nothing is kept between two calls, so a new
 leader continues where the old one stopped: `slot_updates` reads the progress from the tasks, and each
-result is sent as an event to the state machine, `rules.updates`.
+result is sent as an event to the state machine, `rules.services.updates`.
 
 Unlike in SwarmKit (manager/orchestrator/update), the `first_batch` must pass before others start, and slots
 in which nothing serves are replaced before those that serve. While the `gate` is at its canaries, only their
@@ -37,16 +37,16 @@ from swarmlet.manager.orchestrator.tasks import (
 )
 from swarmlet.manager.orchestrator.update_events import fail_update, send_event
 from swarmlet.manager.reconcile import Edit, ReconcilePlan
-from swarmlet.rules import updates
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.readiness import is_overdue
-from swarmlet.rules.slot_tasks import (
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.services import updates
+from swarmlet.rules.services.readiness import is_overdue
+from swarmlet.rules.tasks.slot_tasks import (
     Phase,
     Progress,
     SlotTasks,
     age_order,
 )
-from swarmlet.rules.task_errors import name_with_node
+from swarmlet.rules.tasks.task_errors import name_with_node
 
 
 def plan_rollout(

@@ -17,8 +17,8 @@ from swarmlet.manager.orchestrator.slot import numbered_model, replace
 from swarmlet.manager.orchestrator.tasks import is_over, time_of, unchanged_service
 from swarmlet.manager.orchestrator.update_events import send_event
 from swarmlet.manager.reconcile import ReconcilePlan, edit
-from swarmlet.rules import updates
-from swarmlet.rules.slot_tasks import SlotTasks, ended_by_itself
+from swarmlet.rules.services import updates
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, ended_by_itself
 from swarmlet.store.transaction import Transaction
 
 

@@ -23,11 +23,12 @@ from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
 from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
 from swarmlet.manager.reconcile import Key, ReconcilePlan
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.identity import has_identity
-from swarmlet.rules.revision import is_held_back, is_unseen
-from swarmlet.rules.routes.router import availability_for, why_no_routes
-from swarmlet.rules.slot_tasks import SlotTasks
+from swarmlet.rules.nodes.availability import availability_for
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.routes.router import why_no_routes
+from swarmlet.rules.services.identity import has_identity
+from swarmlet.rules.services.revision import is_held_back, is_unseen
+from swarmlet.rules.tasks.slot_tasks import SlotTasks
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.watch import ObjectChange
 

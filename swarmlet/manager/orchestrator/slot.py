@@ -32,11 +32,10 @@ from swarmlet.manager.orchestrator.tasks import (
 )
 from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.placement.overlap import exclude_each_other, guarded_share
-from swarmlet.rules.backups.jobs import stopped_until
-from swarmlet.rules.departure import HEARTBEAT_FAILURE
-from swarmlet.rules.revision import Revision, is_held_back, is_unseen
-from swarmlet.rules.slot_tasks import SlotTasks, age_order, may_follow
-from swarmlet.rules.stop_settings import grace_period_ns
+from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE
+from swarmlet.rules.services.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, may_follow
+from swarmlet.rules.tasks.stop_settings import grace_period_ns, stopped_until
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.volumes import claimed_keys
@@ -79,12 +78,12 @@ def _has_to_make_room(context: PlanContext, new: pb.Task, old: pb.Task) -> bool:
 def _start_when_due(
     context: PlanContext, task: pb.Task, beside: pb.Task | None, slot: SlotTasks, plan: ReconcilePlan
 ) -> None:
-    """Plans to start a prepared task once no backup, delay, dependency or predecessor holds it back.
+    """Plans to start a prepared task once no stop, delay, dependency or predecessor holds it back.
 
     `beside` is the slot's old task, if that keeps running for now.
     """
-    if (backup_deadline := stopped_until(context.service, context.now)) is not None:
-        plan.requeue_at(backup_deadline)
+    if (held_until := stopped_until(context.service, context.now)) is not None:
+        plan.requeue_at(held_until)
         return
     if not restart.start_is_due(task, context.now):
         plan.requeue_at(time_of(task.start_after))

@@ -24,15 +24,15 @@ from swarmlet.manager.orchestrator.tasks import (
     time_of,
     was_assigned,
 )
-from swarmlet.rules.readiness import is_overdue
-from swarmlet.rules.slot_tasks import (
+from swarmlet.rules.services.readiness import is_overdue
+from swarmlet.rules.tasks.slot_tasks import (
     Progress,
     SlotTasks,
     ended_by_itself,
     has_failed,
     reached_running_at,
 )
-from swarmlet.rules.waits import NO_NODE_SECONDS
+from swarmlet.rules.tasks.waits import NO_NODE_SECONDS
 
 NO_NODE_MAX = timedelta(seconds=NO_NODE_SECONDS)
 

@@ -19,12 +19,11 @@ from swarmlet.api.taskstate import MISPLACED, awaits_ports, is_desired_up, is_ru
 from swarmlet.manager.allocator import AllocationError
 from swarmlet.manager.allocator.requirements import is_allocated, make_ready
 from swarmlet.manager.reconcile import edit
-from swarmlet.rules.backups.jobs import stopped_until
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.departure import is_shutting_down
-from swarmlet.rules.readiness import expected_ports
-from swarmlet.rules.routes.router import availability_for
-from swarmlet.rules.stop_settings import take_stop_settings
+from swarmlet.rules.nodes.availability import availability_for
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.nodes.departure import is_shutting_down
+from swarmlet.rules.services.readiness import expected_ports
+from swarmlet.rules.tasks.stop_settings import stopped_until, take_stop_settings
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key

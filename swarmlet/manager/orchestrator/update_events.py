@@ -10,7 +10,7 @@ from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.last_good import prepare_earlier_spec
 from swarmlet.manager.orchestrator.tasks import unchanged_service
 from swarmlet.manager.reconcile import edit
-from swarmlet.rules import updates
+from swarmlet.rules.services import updates
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.opened_paths import opened_paths
 from swarmlet.store.routes import route_conflict

@@ -7,8 +7,8 @@ from itertools import product
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.rules.second_server import image_keys
-from swarmlet.rules.storage import Storage
+from swarmlet.rules.data.second_server import image_keys
+from swarmlet.rules.data.storage import Storage
 from swarmlet.store.tables import Tables
 
 

@@ -9,11 +9,11 @@ from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_desired_up, is_running, is_server
 from swarmlet.manager.preview.change import is_stopped
 from swarmlet.placement.overlap import why_never_overlaps
-from swarmlet.rules.revision import Revision
+from swarmlet.rules.data.writers import allows_writers, writable_paths
 from swarmlet.rules.routes.spec import route_name
-from swarmlet.rules.slot_tasks import slot_of
-from swarmlet.rules.spec_changes import Change, classify, update_config_of
-from swarmlet.rules.writers import allows_writers, writable_paths
+from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.services.spec_changes import Change, classify, update_config_of
+from swarmlet.rules.tasks.slot_tasks import slot_of
 from swarmlet.store.tables import Tables, volumes_of
 
 

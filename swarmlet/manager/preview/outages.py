@@ -9,7 +9,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.manager.scheduler.trial import Trial
-from swarmlet.rules.slot_tasks import may_follow, slot_of
+from swarmlet.rules.tasks.slot_tasks import may_follow, slot_of
 from swarmlet.store.tables import StoredObject, Tables, slot_key
 
 

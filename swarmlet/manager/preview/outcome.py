@@ -19,15 +19,15 @@ from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.manager.preview.change import ProposedChange, is_stopped
 from swarmlet.manager.preview.slots import SlotData, slots_with_data
 from swarmlet.manager.scheduler.trial import Trial
-from swarmlet.manager.volume_claims import VolumeClaims
+from swarmlet.manager.volumes.claims import VolumeClaims
 from swarmlet.placement.fit import model_task
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.departure import takes_tasks
-from swarmlet.rules.project_files import writable_copies
-from swarmlet.rules.slot_tasks import slot_of
-from swarmlet.rules.storage import claimable_names, written_paths
-from swarmlet.rules.task_changes import Slot, task_changes
-from swarmlet.rules.writers import rollout_configs
+from swarmlet.rules.data.project_files import writable_copies
+from swarmlet.rules.data.storage import claimable_names, written_paths
+from swarmlet.rules.data.writers import rollout_configs
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.tasks.slot_tasks import slot_of
+from swarmlet.rules.tasks.task_changes import Slot, task_changes
 from swarmlet.store.tables import StoredObject, Tables
 from swarmlet.store.volumes import ignores_claims
 

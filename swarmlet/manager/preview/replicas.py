@@ -10,9 +10,9 @@ from swarmlet.api.taskstate import is_running
 from swarmlet.manager.orchestrator.budget import Budget, until
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.manager.preview.outcome import LossTrial, Outcome
-from swarmlet.rules.budget import describe_wait
-from swarmlet.rules.revision import Revision
-from swarmlet.rules.slot_tasks import slot_of
+from swarmlet.rules.services.budget import describe_wait
+from swarmlet.rules.services.revision import Revision
+from swarmlet.rules.tasks.slot_tasks import slot_of
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import ignores_claims
 

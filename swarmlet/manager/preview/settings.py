@@ -9,8 +9,8 @@ from swarmlet.api.features import STOP_SETTINGS_LEVEL
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.manager.preview.change import ProposedChange
-from swarmlet.rules.stop_settings import stop_warnings
-from swarmlet.rules.storage import Storage
+from swarmlet.rules.data.storage import Storage
+from swarmlet.rules.tasks.stop_settings import stop_warnings
 from swarmlet.store.tables import Tables
 
 

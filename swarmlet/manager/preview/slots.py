@@ -13,12 +13,12 @@ from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import has_run, is_desired, is_running
 from swarmlet.manager.preview.change import is_stopped
 from swarmlet.placement.fit import model_task
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.slot_tasks import age_order, slot_of
-from swarmlet.rules.storage import Storage, is_shared, name_for, written_paths
-from swarmlet.rules.task_changes import Slot
-from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_path
+from swarmlet.rules.data.project_files import folder_names
+from swarmlet.rules.data.storage import Storage, is_shared, name_for, written_paths
+from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.tasks.slot_tasks import age_order, slot_of
+from swarmlet.rules.tasks.task_changes import Slot
 from swarmlet.store.tables import Tables
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
 from swarmlet.store.volumes import (

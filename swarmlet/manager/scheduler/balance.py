@@ -20,9 +20,9 @@ from swarmlet.manager.scheduler.spread import FAILURES_MAX, spread_labels
 from swarmlet.placement.fit import model_task, why_unfit_now
 from swarmlet.placement.node_set import NodeInfo
 from swarmlet.placement.overlap import is_exclusive, why_stays
-from swarmlet.rules.constraints import node_fact
-from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.storage import claimable_names, unnamed_storages
+from swarmlet.rules.data.project_files import folder_names
+from swarmlet.rules.data.storage import claimable_names, unnamed_storages
+from swarmlet.rules.nodes.constraints import node_fact
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import data_storages, written_copies
 

@@ -1,18 +1,18 @@
 """Chooses the node for a task whose project folder has no claim.
 
 The node with the folder's data comes first, then a node where other tasks mount the folder. A task waits only
-for a node with data. `manager.volume_claims` claims a folder once a task has written to it.
+for a node with data. `manager.volumes.claims` claims a folder once a task has written to it.
 """
 
 from __future__ import annotations
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.departure import takes_tasks
-from swarmlet.rules.project_files import folder_names, saved_files, writable_configs, writable_copies
-from swarmlet.rules.slot_tasks import age_order
-from swarmlet.rules.volumes import local_mounts
+from swarmlet.rules.data.project_files import folder_names, saved_files, writable_configs, writable_copies
+from swarmlet.rules.data.volumes import local_mounts
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.tasks.slot_tasks import age_order
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import has_replicas, written_copies
 

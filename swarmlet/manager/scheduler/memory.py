@@ -16,7 +16,7 @@ from swarmlet.api.taskstate import is_ready
 from swarmlet.manager.measured_memory import MeasuredMemory
 from swarmlet.placement.filters import Check, Filter
 from swarmlet.placement.node_set import NodeInfo
-from swarmlet.rules.memory import NO_ROOM, nearly_full_bytes
+from swarmlet.rules.nodes.memory import NO_ROOM, nearly_full_bytes
 from swarmlet.store.tables import Tables
 
 RECHECK: Final = timedelta(seconds=5)

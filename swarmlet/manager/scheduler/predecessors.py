@@ -9,11 +9,11 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_to_run
 from swarmlet.manager.scheduler.folders import takes_over_data
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
-from swarmlet.rules.departure import takes_tasks
-from swarmlet.rules.project_files import is_folder
-from swarmlet.rules.slot_tasks import age_order
-from swarmlet.rules.storage import storages
-from swarmlet.rules.volumes import has_mounts, local_mounts, written_names, written_volumes
+from swarmlet.rules.data.project_files import is_folder
+from swarmlet.rules.data.storage import storages
+from swarmlet.rules.data.volumes import has_mounts, local_mounts, written_names, written_volumes
+from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.tasks.slot_tasks import age_order
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import holders_of, ignores_claims, is_superseded, placement_of
 

@@ -22,9 +22,9 @@ from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.balance import Balance, Move, Replicas, is_arriving
 from swarmlet.placement.node_set import FAILURES_WINDOW, NodeSet
 from swarmlet.placement.overlap import Act, why_no_overlap
-from swarmlet.rules.departure import takes_tasks
-from swarmlet.rules.revision import is_held_back, is_unseen
-from swarmlet.rules.slot_tasks import ended_by_itself
+from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.services.revision import is_held_back, is_unseen
+from swarmlet.rules.tasks.slot_tasks import ended_by_itself
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key

@@ -34,10 +34,10 @@ from swarmlet.manager.scheduler.spread import Branch, spread_labels
 from swarmlet.manager.scheduler.volumes import INVENTORY_DELAY, Binding, Bindings, claim_all
 from swarmlet.placement.filters import FILTERS, NODE_DOWN, VOLUME, Filter, Pipeline, is_inactive_for
 from swarmlet.placement.node_set import NodeInfo, NodeSet, Reservation
-from swarmlet.rules.memory import NO_ROOM
-from swarmlet.rules.rejections import Rejections
-from swarmlet.rules.storage import is_shared, written_paths
-from swarmlet.rules.volumes import VolumeKey, has_mounts, volume_names
+from swarmlet.rules.data.storage import is_shared, written_paths
+from swarmlet.rules.data.volumes import VolumeKey, has_mounts, volume_names
+from swarmlet.rules.nodes.memory import NO_ROOM
+from swarmlet.rules.nodes.rejections import Rejections
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key

@@ -2,7 +2,8 @@
 
 A service has the data while one of its tasks is on the data's node. Between two of its tasks, as in a restart
 or a move of the volume, the service that ran last keeps the data, and failing that the older one.
-`rules.exclusive_servers` says which programs exclude each other. One-off tasks have checks of their own.
+`manager.scheduler.exclusive_servers` says which programs exclude each other. One-off tasks have checks of
+their own.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.exclusive_servers import Program
-from swarmlet.rules.storage import Storage, is_on_file_server, name_for
-from swarmlet.rules.volumes import describe_claimed, has_mounts
-from swarmlet.rules.writers import several_writers_setting
+from swarmlet.manager.scheduler.exclusive_servers import Program
+from swarmlet.rules.data.storage import Storage, is_on_file_server, name_for
+from swarmlet.rules.data.volumes import describe_claimed, has_mounts
+from swarmlet.rules.data.writers import several_writers_setting
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.tables import Tables
 
 _Revision = tuple[str, int]

@@ -23,8 +23,8 @@ from swarmlet.api import pb
 from swarmlet.manager.scheduler.memory import MemoryRank
 from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.node_set import NodeInfo, Reservation
-from swarmlet.rules.constraints import node_fact
-from swarmlet.rules.volumes import volume_names
+from swarmlet.rules.data.volumes import volume_names
+from swarmlet.rules.nodes.constraints import node_fact
 
 _ANY_NODE = pb.Node()
 

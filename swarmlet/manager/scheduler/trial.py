@@ -24,8 +24,8 @@ from swarmlet.placement.filters import Pipeline
 from swarmlet.placement.fit import model_task
 from swarmlet.placement.node_set import NodeInfo, NodeSet
 from swarmlet.placement.overlap import Act, why_no_overlap
-from swarmlet.rules.slot_tasks import slot_of
-from swarmlet.rules.task_changes import Slot, slots_of, task_changes
+from swarmlet.rules.tasks.slot_tasks import slot_of
+from swarmlet.rules.tasks.task_changes import Slot, slots_of, task_changes
 from swarmlet.store.tables import StoredObject, Tables, unwrap
 from swarmlet.store.transaction import Transaction
 

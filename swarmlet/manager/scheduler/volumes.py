@@ -13,10 +13,9 @@ from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL
 from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.scheduler.folders import preferred_node, required_node
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.storage import is_shared, written_paths
-from swarmlet.rules.volumes import (
+from swarmlet.rules.data.project_files import folder_names
+from swarmlet.rules.data.storage import is_shared, written_paths
+from swarmlet.rules.data.volumes import (
     SHARED,
     VolumeKey,
     describe_claimed,
@@ -26,6 +25,7 @@ from swarmlet.rules.volumes import (
     is_path,
     volume_argument,
 )
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.paths import locate_path
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction

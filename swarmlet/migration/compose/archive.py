@@ -20,7 +20,7 @@ from swarmlet.compose.up.checkout.git import GitFailed, blob_ids, committed_blob
 from swarmlet.compose.up.translation import Translation
 from swarmlet.migration.compose.old_server import MOUNT_POINT
 from swarmlet.migration.compose.tracking import Index
-from swarmlet.rules.project_files import (
+from swarmlet.rules.data.project_files import (
     BYTECODE,
     FILE_LABEL,
     INNER_LABEL,

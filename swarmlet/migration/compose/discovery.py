@@ -20,9 +20,9 @@ from swarmlet.migration.compose.archive import ProjectFiles, project_files, subf
 from swarmlet.migration.compose.old_server import OldServer
 from swarmlet.migration.compose.tracking import Tracking
 from swarmlet.migration.engine import Json
-from swarmlet.rules.project_files import FILE_LABEL, archive_targets, is_folder
-from swarmlet.rules.storage import Storage, is_data_path
-from swarmlet.rules.volumes import (
+from swarmlet.rules.data.project_files import FILE_LABEL, archive_targets, is_folder
+from swarmlet.rules.data.storage import Storage, is_data_path
+from swarmlet.rules.data.volumes import (
     ANONYMOUS,
     describe_claimed,
     inherits_unnamed,

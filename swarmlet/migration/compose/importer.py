@@ -22,8 +22,8 @@ from swarmlet.migration.compose.archive import Contents
 from swarmlet.migration.compose.discovery import is_running, is_task, writers
 from swarmlet.migration.compose.old_server import OldServer
 from swarmlet.migration.compose.placement import Placed, Swarm
-from swarmlet.rules.notices import Notice
-from swarmlet.rules.volumes import describe_claimed, import_name, is_path
+from swarmlet.rules.commands.notices import Notice
+from swarmlet.rules.data.volumes import describe_claimed, import_name, is_path
 from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_size
 

@@ -25,7 +25,7 @@ from swarmlet.client.client import Address
 from swarmlet.client.errors import CliError
 from swarmlet.client.remote import session
 from swarmlet.migration.engine import EngineError, Json
-from swarmlet.rules.volumes import is_path
+from swarmlet.rules.data.volumes import is_path
 
 MOUNT_POINT = "data"
 """The first name in each archive."""

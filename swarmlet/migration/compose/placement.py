@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import COMPOSE_IMPORT_LEVEL
 from swarmlet.client.errors import CliError
 from swarmlet.migration.compose.discovery import Item
-from swarmlet.rules.volumes import SHARED, VolumeKey, is_moving, is_path, reported_folder
+from swarmlet.rules.data.volumes import SHARED, VolumeKey, is_moving, is_path, reported_folder
 from swarmlet.stack.volume_nodes import VolumeNodes
 
 _REASONS_MAX = 3

@@ -21,7 +21,7 @@ from swarmlet.client.upload import send_data
 from swarmlet.migration.compose.archive import Contents, read_contents, repack
 from swarmlet.migration.compose.old_server import OldServer
 from swarmlet.migration.compose.placement import Placed
-from swarmlet.rules.volumes import SHARED, import_name
+from swarmlet.rules.data.volumes import SHARED, import_name
 
 
 def find_old_node(client: Client, server: OldServer, nodes: Sequence[pb.Node]) -> str:

@@ -8,9 +8,9 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.client.client import Client
 from swarmlet.migration.swarm.plan import MigrationPlan
-from swarmlet.rules.constraints import parse_constraints
-from swarmlet.rules.storage import storages
-from swarmlet.rules.volumes import expected_node_id
+from swarmlet.rules.data.storage import storages
+from swarmlet.rules.data.volumes import expected_node_id
+from swarmlet.rules.nodes.constraints import parse_constraints
 
 
 def conflicts(client: Client, plan: MigrationPlan, joined: Collection[str]) -> list[str]:

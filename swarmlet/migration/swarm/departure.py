@@ -21,9 +21,9 @@ from swarmlet.migration.swarm.plan import MigrationPlan, role_constraints
 from swarmlet.migration.swarm.source import DockerSwarm, hostname_of, stop_service, stopped_state
 from swarmlet.provision.host import Refused
 from swarmlet.provision.waiting import wait_until
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.storage import unnamed_storages
-from swarmlet.rules.volumes import ANONYMOUS
+from swarmlet.rules.data.storage import unnamed_storages
+from swarmlet.rules.data.volumes import ANONYMOUS
+from swarmlet.rules.nodes.constraints import node_matches
 
 _TASK_LABEL = "com.docker.swarm.task.id"
 _SERVICE_LABEL = "com.docker.swarm.service.name"

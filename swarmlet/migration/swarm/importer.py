@@ -23,7 +23,7 @@ from swarmlet.migration.swarm.conflicts import conflicts
 from swarmlet.migration.swarm.plan import MigrationPlan, make_plan, role_constraints
 from swarmlet.migration.swarm.secrets import read_secrets
 from swarmlet.migration.swarm.source import DockerSwarm, attached_containers, hostname_of, read_swarm
-from swarmlet.rules.volumes import expected_node_id
+from swarmlet.rules.data.volumes import expected_node_id
 
 MANAGER_LABEL = "swarmlet.docker-manager"
 """The swarm's label with the [user@]host[:port] that it was imported from, until Docker's last host moves."""

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import click
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import SwarmletError
@@ -101,7 +102,7 @@ def refusals(specs: Specs) -> Iterator[Refusal]:
             elif isinstance(spec, pb.ConfigSpec):
                 validate_payload_spec(spec)
             elif isinstance(spec, pb.ServiceSpec):
-                validate_service_spec(spec)
+                validate_service_spec(spec, CHECKS)
                 check_settings(spec)
         except SwarmletError as error:
             yield Refusal(kind_of(spec), spec.name, error.message)

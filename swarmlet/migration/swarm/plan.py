@@ -20,9 +20,9 @@ from swarmlet.migration.engine import Json
 from swarmlet.migration.swarm import objects
 from swarmlet.migration.swarm.secrets import why_unreadable
 from swarmlet.migration.swarm.source import STOPPED_LABEL, DockerSwarm, hostname_of, stopped_state
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.storage import Storage, storages, unnamed_storages
-from swarmlet.rules.volumes import SHARED, VolumeKey, is_local, local_mounts, volume_keys
+from swarmlet.rules.data.storage import Storage, storages, unnamed_storages
+from swarmlet.rules.data.volumes import SHARED, VolumeKey, is_local, local_mounts, volume_keys
+from swarmlet.rules.nodes.constraints import node_matches
 
 _NODE_ID = re.compile(r"\s*node\.id\s*([!=]=)\s*(\w+)\s*", re.IGNORECASE)
 _ID_TEMPLATE = re.compile(r"\.(Node|Service)\.ID\b")

@@ -8,18 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.monitoring.health import START_SECONDS, Health
-from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
-from swarmlet.monitoring.rows import Row
-from swarmlet.rules.backups.coverage import (
-    ADVICE,
-    PATH_ADVICE,
-    data_volumes,
-    describe_paths,
-    saved_volumes,
-    unsaved_paths,
-)
-from swarmlet.rules.backups.jobs import (
+from swarmlet.backups.jobs import (
     CHECK,
     CLUSTER_JOBS,
     PRUNE,
@@ -29,7 +18,18 @@ from swarmlet.rules.backups.jobs import (
     rehearsal_job,
     service_job,
 )
-from swarmlet.rules.volumes import describe_volumes, unwritten_folders
+from swarmlet.monitoring.health import START_SECONDS, Health
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
+from swarmlet.monitoring.rows import Row
+from swarmlet.rules.data.backup_coverage import (
+    ADVICE,
+    PATH_ADVICE,
+    data_volumes,
+    describe_paths,
+    saved_volumes,
+    unsaved_paths,
+)
+from swarmlet.rules.data.volumes import describe_volumes, unwritten_folders
 
 
 class BackupProblems:

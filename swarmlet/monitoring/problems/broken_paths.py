@@ -8,7 +8,7 @@ from swarmlet.control.diagnostics.network_state import elide
 from swarmlet.control.diagnostics.reachability import vmware_hint
 from swarmlet.monitoring.problems.detection import CRITICAL, Problem
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.broken_paths import Cut, Report, cuts
+from swarmlet.rules.nodes.broken_paths import Cut, Report, cuts
 
 _MEANWHILE = "Meanwhile each node sends requests only to the tasks that it reaches, if a service has any."
 

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
-from swarmlet.control.quorum_errors import describe_offset
+from swarmlet.control.serving.quorum_errors import describe_offset
 from swarmlet.monitoring.problems.detection import WARNING, Problem
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.clocks import SET_CLOCK_ADVICE, moment
+from swarmlet.rules.nodes.clocks import SET_CLOCK_ADVICE, moment
 
 _NODES_MAX: Final = 10
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from swarmlet.monitoring.problems.detection import CRITICAL, LATE_REASON, WARNING, Problem
 from swarmlet.monitoring.rows import FAILS_HEALTH_CHECK, Row
-from swarmlet.rules.task_errors import format_failures, together
+from swarmlet.rules.tasks.task_errors import format_failures, together
 
 _ADVICE = "Make the program listen on 0.0.0.0, or correct the route's port."
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from swarmlet.api import pb
-from swarmlet.control.quorum_errors import election_timeout_advice
+from swarmlet.control.serving.quorum_errors import election_timeout_advice
 from swarmlet.monitoring.problems.detection import WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
 

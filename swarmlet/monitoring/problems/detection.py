@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 from swarmlet.monitoring.health import FAILURE_SECONDS, START_SECONDS, Health
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.closed_ports import advise_no_check
-from swarmlet.rules.copies import REMEDY
-from swarmlet.rules.memory import NO_ROOM, is_oom_error
-from swarmlet.rules.task_errors import START_FAILED
-from swarmlet.rules.waits import NOT_READY, Wait
+from swarmlet.rules.nodes.copies import REMEDY
+from swarmlet.rules.nodes.memory import NO_ROOM, is_oom_error
+from swarmlet.rules.tasks.closed_ports import advise_no_check
+from swarmlet.rules.tasks.task_errors import START_FAILED
+from swarmlet.rules.tasks.waits import NOT_READY, Wait
 
 CRITICAL, WARNING = "critical", "warning"
 _SEVERITIES: Final = (CRITICAL, WARNING)

@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.disks import FULL
+from swarmlet.rules.nodes.disks import FULL
 from swarmlet.util.quantities import format_size
 
 _CRITICAL_PERCENT: Final = 3

@@ -14,8 +14,8 @@ from swarmlet.monitoring.health import FAILURE_SECONDS, failed_tasks, since_of
 from swarmlet.monitoring.problems.detection import CRITICAL, Evidence, Fault, Problem, sorted_problems
 from swarmlet.monitoring.rows import Row
 from swarmlet.placement.filters import VOLUME
-from swarmlet.rules.slot_tasks import SlotTasks
-from swarmlet.rules.storage import claimable_names
+from swarmlet.rules.data.storage import claimable_names
+from swarmlet.rules.tasks.slot_tasks import SlotTasks
 
 Holders = Mapping[str, Collection[str]]
 """The ids of the nodes with a claim, by the name of the volume or path."""

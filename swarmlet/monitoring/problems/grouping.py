@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Group, Problem, sorted_problems
-from swarmlet.rules.task_errors import together
+from swarmlet.rules.tasks.task_errors import together
 from swarmlet.util.plurals import first_few
 
 GROUP_MIN: Final = 3

@@ -15,8 +15,8 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.monitoring.health import START_SECONDS, Health, failed_tasks, since_of
 from swarmlet.monitoring.problems.detection import WARNING, Evidence, Problem, task_advice
 from swarmlet.monitoring.rows import Row, seconds
-from swarmlet.rules.slot_tasks import Phase, SlotTasks
-from swarmlet.rules.task_errors import never_started
+from swarmlet.rules.tasks.slot_tasks import Phase, SlotTasks
+from swarmlet.rules.tasks.task_errors import never_started
 
 
 def job_problem(job: Row, health: Health, slots: Collection[SlotTasks], now: float) -> Problem | None:

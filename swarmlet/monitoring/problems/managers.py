@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from swarmlet.api.wire import SCHEDULES_PAUSED
-from swarmlet.control.quorum_errors import NO_LEADER
+from swarmlet.control.serving.quorum_errors import NO_LEADER
 from swarmlet.monitoring.problems.detection import CRITICAL, REPLACE_ADVICE, WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
 

@@ -12,8 +12,8 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import ended_at, is_desired
 from swarmlet.monitoring.problems.detection import STATS_ADVICE, WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row, seconds
-from swarmlet.rules.memory import ENABLE_LIMITS_ADVICE, is_node_oom_error, is_oom_error, oom_kill_count
-from swarmlet.rules.revision import Revision
+from swarmlet.rules.nodes.memory import ENABLE_LIMITS_ADVICE, is_node_oom_error, is_oom_error, oom_kill_count
+from swarmlet.rules.services.revision import Revision
 
 KILL_SECONDS: Final = 24 * 3600.0
 """How long a kill is listed, unless another release replaces its task."""

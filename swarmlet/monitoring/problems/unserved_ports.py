@@ -14,9 +14,9 @@ from swarmlet.api.taskstate import is_running
 from swarmlet.monitoring.health import since_of
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
 from swarmlet.monitoring.rows import Row
-from swarmlet.rules.closed_ports import advise_no_check, describe_closed, named_ports
-from swarmlet.rules.readiness import stall_seconds
-from swarmlet.rules.slot_tasks import SlotTasks
+from swarmlet.rules.services.readiness import stall_seconds
+from swarmlet.rules.tasks.closed_ports import advise_no_check, describe_closed, named_ports
+from swarmlet.rules.tasks.slot_tasks import SlotTasks
 from swarmlet.util.plurals import counted
 
 _ADDRESSES_SHOWN = 10

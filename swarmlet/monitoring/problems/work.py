@@ -7,7 +7,7 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import WARNING, Problem
-from swarmlet.rules.work import (
+from swarmlet.rules.commands.records import (
     REBOOT_LABEL,
     RESUME_SECONDS,
     describe_work,

@@ -36,7 +36,7 @@ from swarmlet.network.proxy.backends import Backend, PublishedPort, Route
 from swarmlet.network.proxy.port_probes import NOBODY, PROBES_MAX, note_refusal, refusal_of
 from swarmlet.network.proxy.server import Listeners, Place
 from swarmlet.network.table import EndpointTable, ServiceReader
-from swarmlet.rules.port_targets import ipv6_address
+from swarmlet.rules.services.port_targets import ipv6_address
 
 _REFUSED_SECONDS = 1.0
 """How long a task that refused a datagram over IPv6 is not tried there: its kernel limits such refusals."""

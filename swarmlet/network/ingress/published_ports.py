@@ -44,7 +44,7 @@ from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import SERVING, EndpointTable, ServiceReader
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.watch import NamespaceWatch
-from swarmlet.rules.port_targets import in_use_by, is_ipv6_only, mesh_ports
+from swarmlet.rules.services.port_targets import in_use_by, is_ipv6_only, mesh_ports
 
 NO_PLACE = "the node has no address on the ingress network yet"
 _REMEDY = "stop that, or publish another port, or only on an address that it does not use (host_ip)"

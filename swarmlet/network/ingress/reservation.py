@@ -26,7 +26,7 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import ANYWHERE
 from swarmlet.network.proxy.port_probes import is_here
-from swarmlet.rules.port_targets import in_use_by, is_ipv6_only
+from swarmlet.rules.services.port_targets import in_use_by, is_ipv6_only
 from swarmlet.util.files import replace_file
 from swarmlet.util.listeners import UNKNOWN_PROGRAM, PortSocket, own_inodes, program_of, sockets_at
 

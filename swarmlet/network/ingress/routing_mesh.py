@@ -43,7 +43,7 @@ from swarmlet.network.table import KEEPS_CONNECTIONS
 from swarmlet.network.traffic import Traffic, TrafficCount
 from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.network.watch import NamespaceWatch, Scope
-from swarmlet.rules.port_targets import is_ipv6_only, mesh_ports, with_targets
+from swarmlet.rules.services.port_targets import is_ipv6_only, mesh_ports, with_targets
 
 _HEADERS_BYTES = 40
 """IPv4's and TCP's, in front of every segment."""

@@ -17,7 +17,7 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.pb import PortProtocol
 from swarmlet.network.table import KEEPS_CONNECTIONS
-from swarmlet.rules.port_targets import mesh_ports, with_targets
+from swarmlet.rules.services.port_targets import mesh_ports, with_targets
 
 ANYWHERE = "0.0.0.0"
 PENALTY_SECONDS = 3.0

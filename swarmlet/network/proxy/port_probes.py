@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from swarmlet.api import pb
 from swarmlet.network.proxy.backends import ANYWHERE
 from swarmlet.network.proxy.udp import datagram_socket
-from swarmlet.rules.port_targets import mesh_ports
+from swarmlet.rules.services.port_targets import mesh_ports
 
 PORTS_MAX = 500
 """In one report."""

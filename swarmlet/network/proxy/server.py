@@ -30,7 +30,7 @@ from swarmlet.network.proxy.port_probes import NOBODY, PROBES_MAX, note_refusal,
 from swarmlet.network.proxy.tcp import WAIT_SECONDS, ClientConnection
 from swarmlet.network.proxy.udp import UdpForwarder
 from swarmlet.network.table import EndpointTable, ServiceReader
-from swarmlet.rules.port_targets import ALL_IPV6, ipv6_address
+from swarmlet.rules.services.port_targets import ALL_IPV6, ipv6_address
 from swarmlet.transport.addresses import is_unspecified
 
 BIND_RETRY_SECONDS = 1.0

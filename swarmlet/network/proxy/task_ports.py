@@ -29,7 +29,7 @@ from swarmlet.network.proxy.backends import ANYWHERE, Backend, BackendPool, Dial
 from swarmlet.network.proxy.port_probes import is_here, refusals
 from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen, until_idle
 from swarmlet.network.proxy.tcp import ClientConnection
-from swarmlet.rules.port_targets import ALL_IPV6, is_ipv6_only
+from swarmlet.rules.services.port_targets import ALL_IPV6, is_ipv6_only
 from swarmlet.util.listeners import sockets_at
 
 RELAY_PORTS = range(23000, 24000)

@@ -19,10 +19,10 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
 from swarmlet.ca.keyring import KeyRing
-from swarmlet.control.bootstrap import single_manager_transaction
-from swarmlet.control.forwarding import ForwardingControl
 from swarmlet.control.interface import CallOptions
-from swarmlet.control.recovery_plan import recovery_transaction
+from swarmlet.control.membership.bootstrap import single_manager_transaction
+from swarmlet.control.membership.recovery_plan import recovery_transaction
+from swarmlet.control.serving.forwarding import ForwardingControl
 from swarmlet.node.backup.state import BACKUP_FORMAT, current_state
 from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import RaftNode

@@ -16,7 +16,7 @@ from swarmlet.dashboard.server import Certificate, Dashboard, GetCertificate
 from swarmlet.node.config import DaemonConfig
 
 if TYPE_CHECKING:
-    from swarmlet.control.frontend import Node
+    from swarmlet.control.serving.frontend import Node
     from swarmlet.node.swarm import SwarmNode
 
     class Owner(Node, Protocol):

@@ -19,8 +19,8 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2_grpc
-from swarmlet.control.grpc import ControlSource, add_control_to_server, options_of, reporting_errors
 from swarmlet.control.interface import CallOptions, ControlInterface
+from swarmlet.control.serving.grpc import ControlSource, add_control_to_server, options_of, reporting_errors
 from swarmlet.node.clients.problems import list_problems
 from swarmlet.node.process.exit_reason import reason_of
 from swarmlet.node.sockets.config_networks import ConfigNetworks

@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.control.interface import CallOptions
 
 if TYPE_CHECKING:
-    from swarmlet.control.frontend import Node
+    from swarmlet.control.serving.frontend import Node
 
 
 async def list_problems(

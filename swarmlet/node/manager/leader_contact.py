@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from swarmlet.control.quorum_errors import CERTAIN_SECONDS
+from swarmlet.control.serving.quorum_errors import CERTAIN_SECONDS
 from swarmlet.monitoring.notify.notifier import Outage
 from swarmlet.raft.node import RaftNode
 from swarmlet.store.store import Store

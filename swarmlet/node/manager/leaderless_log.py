@@ -9,7 +9,7 @@ from typing import Final
 import structlog
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.quorum_errors import NO_LEADER, STALLED_SECONDS, is_cut_off
+from swarmlet.control.serving.quorum_errors import NO_LEADER, STALLED_SECONDS, is_cut_off
 from swarmlet.raft.consensus import Consensus
 
 REPEAT_SECONDS: Final = 60.0

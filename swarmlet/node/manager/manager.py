@@ -18,6 +18,7 @@ from typing import Any
 import grpc
 import structlog
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import (
     FailedPrecondition,
@@ -28,20 +29,22 @@ from swarmlet.api.errors import (
     UnknownOutcome,
 )
 from swarmlet.api.v1 import ca_pb2_grpc, control_pb2_grpc, dispatcher_pb2_grpc, raft_pb2_grpc
+from swarmlet.backups.scheduled.history import recall_backups
+from swarmlet.backups.scheduled.runner import BackupRunner
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import join_certificates, split_certificates
 from swarmlet.ca.rotation import trusted_roots_pem
-from swarmlet.control.certificates import CertificateAuthority
-from swarmlet.control.control import Control
-from swarmlet.control.forwarding import PAUSE_SECONDS, ForwardingControl
-from swarmlet.control.grpc import add_control_to_server, call, forwarded_author, reporting_errors
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.control.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.control.membership.certificates import CertificateAuthority
 from swarmlet.control.resources.webhooks import call_as_hook
-from swarmlet.manager.agent_rpc import AgentRpc
-from swarmlet.manager.backups.history import recall_backups
-from swarmlet.manager.backups.runner import BackupRunner
-from swarmlet.manager.certificates.issuer import default_dependencies, keep_certificates
+from swarmlet.control.serving.forwarding import PAUSE_SECONDS, ForwardingControl
+from swarmlet.control.serving.grpc import add_control_to_server, call, forwarded_author, reporting_errors
+from swarmlet.control.serving.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.https.certificates.issuer import default_dependencies, keep_certificates
+from swarmlet.manager.calls.agent_rpc import AgentRpc
+from swarmlet.manager.calls.forwarded_calls import CallsToLeader
+from swarmlet.manager.calls.logbroker import LogBroker
+from swarmlet.manager.calls.reports import ReportCollector
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.session import Session
@@ -50,23 +53,21 @@ from swarmlet.manager.dispatcher.transport_switch import migrate_sessions
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
-from swarmlet.manager.expired_certificates import record_expiries
-from swarmlet.manager.forwarded_calls import CallsToLeader
 from swarmlet.manager.grpc import DispatcherService, ForwardedCallsService
-from swarmlet.manager.image_follower import CheckTag, ImageFollower
-from swarmlet.manager.image_replicator import ImageReplicator
+from swarmlet.manager.images.follower import CheckTag, ImageFollower
+from swarmlet.manager.images.replicator import ImageReplicator
 from swarmlet.manager.leader_clock import LeaderClock
-from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.preview import find_losses
 from swarmlet.manager.reconcile import ReconcileLoop
-from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
+from swarmlet.manager.security.expired_certificates import record_expiries
 from swarmlet.manager.supervisor import Job, supervise
-from swarmlet.manager.volume_marks import reconcile_marks
-from swarmlet.manager.volume_mover import run_moves
+from swarmlet.manager.volumes.marks import reconcile_marks
+from swarmlet.manager.volumes.mover import run_moves
 from swarmlet.monitoring.notify.notifier import Outage, run_notifier
 from swarmlet.node.backup.state import sealed_state
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.manager.extensions import ASSIGNMENT_SOURCES, CONTROLLERS, FullControl
 from swarmlet.node.manager.leader_contact import record_outages
 from swarmlet.node.manager.leaderless_log import log_leaderless
 from swarmlet.node.manager.membership import MembershipReconciler, MembershipServicer
@@ -149,6 +150,7 @@ class Manager:
         self.store.attach(self.raft)
         self.dispatcher = Dispatcher(
             self.store,
+            sources=ASSIGNMENT_SOURCES,
             now=self._clock.now,
             rng=rng,
             managers=self.manager_addresses,
@@ -163,8 +165,9 @@ class Manager:
         self._broker = LogBroker(self.store, self.dispatcher.sessions, now=now, rng=rng)
         self._reports = ReportCollector(self.store, self.dispatcher.sessions, now=now, rng=rng)
         self._calls = AgentRpc(self.dispatcher.sessions, rng=rng, bulk_transfer=self.raft.bulk_transfer)
-        self._control = Control(
+        self._control = FullControl(
             self.store,
+            checks=CHECKS,
             now=self._clock.now,
             rng=rng,
             consensus=self.raft,
@@ -498,7 +501,7 @@ class Manager:
         store, now = self.store, self._now
         self.controllers = [
             ReconcileLoop(store, each, now=self._clock.now)
-            for each in all_controllers(self.dispatcher.usage, self.dispatcher.has_reported)
+            for each in all_controllers(CONTROLLERS, self.dispatcher.usage, self.dispatcher.has_reported)
         ]
         jobs: dict[str, Job] = {
             "clock": self._clock.run,

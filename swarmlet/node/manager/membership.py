@@ -13,8 +13,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotLeader, SwarmletError, Unavailable, from_code
 from swarmlet.api.v1 import raft_pb2_grpc
 from swarmlet.api.wire import LEADER_TRAILER
-from swarmlet.control.grpc import RESPONSE_TRAILER, reporting_errors
-from swarmlet.control.quorum_errors import would_have_majority
+from swarmlet.control.serving.grpc import RESPONSE_TRAILER, reporting_errors
+from swarmlet.control.serving.quorum_errors import would_have_majority
 from swarmlet.manager.grpc import host_of
 from swarmlet.raft.membership import LOSS_OF_QUORUM, keeps_majority
 from swarmlet.raft.node import RaftNode

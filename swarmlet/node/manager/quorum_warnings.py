@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from swarmlet.control.quorum_errors import would_have_majority
+from swarmlet.control.serving.quorum_errors import would_have_majority
 from swarmlet.raft.consensus import Consensus
 from swarmlet.raft.membership import fault_tolerance_warning, keeps_majority
 

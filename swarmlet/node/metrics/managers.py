@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.taskstate import is_desired, is_desired_up
+from swarmlet.backups.jobs import backup_jobs
 from swarmlet.ca.certificate_state import state_of
 from swarmlet.control.base import cooperatively
 from swarmlet.control.resources.services import service_status
@@ -19,7 +20,6 @@ from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics.catalogue import Samples
 from swarmlet.placement.filters import REASONS, reason_of
 from swarmlet.raft.node import RaftNode
-from swarmlet.rules.backups.jobs import backup_jobs
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 

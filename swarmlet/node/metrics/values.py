@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 import structlog
 
 from swarmlet import __version__
-from swarmlet.agent.router.traffic import RouteKey, RouteTraffic
 from swarmlet.agent.stats import name_of
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.https.agent.traffic import RouteKey, RouteTraffic
 from swarmlet.network.traffic import AtAddress
 from swarmlet.node.metrics import catalogue as c
 from swarmlet.node.metrics.catalogue import Samples
@@ -65,7 +65,7 @@ async def measured(state_dir: Path, swarm: SwarmNode | None) -> Samples:
         collect_node(samples, swarm)
         await collect_engine_disk(samples, swarm)
         await collect_traffic(samples, swarm.network)
-        collect_routes(samples, await swarm.agent.route_traffic())
+        collect_routes(samples, await swarm.routers.traffic() or {})
         collect_tasks(samples, await swarm.task_usages())
         if swarm.manager is not None:
             from swarmlet.node.metrics.managers import collect_manager

@@ -41,7 +41,7 @@ from swarmlet.transport.grpc_credentials import channel
 from swarmlet.transport.grpc_streams import raise_if_cancelled
 
 if TYPE_CHECKING:
-    from swarmlet.control.certificates import CertificateAuthority
+    from swarmlet.control.membership.certificates import CertificateAuthority
 
 SignOwn = Callable[[], Awaitable[Identity | None]]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from swarmlet.api.errors import AlreadyExists
 from swarmlet.network.proxy.port_probes import is_here
-from swarmlet.rules.copies import REMEDY
+from swarmlet.rules.nodes.copies import REMEDY
 from swarmlet.transport.addresses import host_of
 from swarmlet.transport.dialer import Dialer
 from swarmlet.util.files import make_directory, replace_file

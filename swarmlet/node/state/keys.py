@@ -22,7 +22,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.ca import unlockkey
 from swarmlet.ca.keyring import KeyRing, SealBroken, SealingKey
-from swarmlet.control.not_manager import LOCKED
+from swarmlet.control.serving.not_manager import LOCKED
 from swarmlet.util.files import replace_file
 
 FILE_NAME = "keys"

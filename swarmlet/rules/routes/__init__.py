@@ -1,1 +1,1 @@
-"""Routes: their syntax and targets (`spec`), their `options`, and the facts about the `router` service."""
+"""Stored routes, as far as the core needs them: names, target ports, and the router's service."""

@@ -1,8 +1,10 @@
-"""When two certificates of a route are the same. Pure."""
+"""How large a route's certificate may be, and when two are the same. Pure."""
 
 from __future__ import annotations
 
 from swarmlet.api import pb
+
+PEM_BYTES_MAX = 64 * 1024
 
 
 def served_content(issued: pb.IssuedCertificate) -> tuple[str, str]:

@@ -28,18 +28,6 @@ def is_router(task: pb.Task) -> bool:
     return task.endpoint.spec.is_router
 
 
-def availability_for(node: pb.Node, endpoint: pb.EndpointSpec) -> pb.NodeAvailability.ValueType:
-    """Returns the node's availability for a service with this endpoint.
-
-    Like the routing mesh, the router stays on drained nodes. A node that cannot write to its disk counts as
-    paused: its tasks stay, and it gets no new ones.
-    """
-    availability = pb.NODE_AVAILABILITY_ACTIVE if endpoint.is_router else node.spec.availability
-    if availability == pb.NODE_AVAILABILITY_ACTIVE and node.description.disk.fault:
-        return pb.NODE_AVAILABILITY_PAUSE
-    return availability
-
-
 def why_no_routes(node: pb.Node) -> str:
     """Why the node can run neither the router nor tasks with routes; empty if it can."""
     if not networks.is_attached(node):

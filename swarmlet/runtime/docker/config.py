@@ -13,8 +13,8 @@ from typing import Any, Final
 from swarmlet.api import docker_json, pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.tasktemplates import container_name, expand_container_spec
-from swarmlet.rules.port_targets import is_ipv6_only
-from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.data.project_files import is_folder
+from swarmlet.rules.services.port_targets import is_ipv6_only
 from swarmlet.runtime.base import TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.runtime.environment import secret_variables, task_variables
 from swarmlet.runtime.task_files import TaskFile

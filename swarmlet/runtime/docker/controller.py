@@ -19,12 +19,12 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.rules.engineoptions import newer_options
-from swarmlet.rules.stop_settings import grace_period_ns, stop_signal
-from swarmlet.rules.task_errors import START_FAILED
-from swarmlet.rules.unpinned_images import is_unpinned
-from swarmlet.rules.volumes import volume_names
-from swarmlet.rules.waits import OTHER_STARTS
+from swarmlet.rules.data.volumes import volume_names
+from swarmlet.rules.services.engine_options import newer_options
+from swarmlet.rules.services.unpinned_images import is_unpinned
+from swarmlet.rules.tasks.stop_settings import grace_period_ns, stop_signal
+from swarmlet.rules.tasks.task_errors import START_FAILED
+from swarmlet.rules.tasks.waits import OTHER_STARTS
 from swarmlet.runtime.base import (
     Execution,
     LogRecord,

@@ -14,7 +14,7 @@ from datetime import datetime
 from docker import APIClient
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.rules import memory
+from swarmlet.rules.nodes import memory
 from swarmlet.runtime import procfs
 from swarmlet.runtime.base import TaskFailed, TaskInterrupted
 from swarmlet.runtime.container_state import HOST_SHUTDOWN, exit_message

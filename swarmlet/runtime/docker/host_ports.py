@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
-from swarmlet.rules.port_targets import in_use_by, is_ipv6_only
+from swarmlet.rules.services.port_targets import in_use_by, is_ipv6_only
 from swarmlet.runtime.base import TaskFailed
 from swarmlet.util.listeners import own_inodes, program_of, sockets_at
 

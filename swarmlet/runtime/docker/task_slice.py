@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import structlog
 
-from swarmlet.rules.memory import TASK_SLICE
+from swarmlet.rules.nodes.memory import TASK_SLICE
 from swarmlet.runtime import kernel_memory
 from swarmlet.runtime.docker.support import why_unsupported
 from swarmlet.runtime.kernel_memory import HEADROOM_BYTES

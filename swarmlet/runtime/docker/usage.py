@@ -12,7 +12,7 @@ from typing import Any
 from docker import APIClient
 
 from swarmlet.api import pb
-from swarmlet.rules.volumes import ANONYMOUS
+from swarmlet.rules.data.volumes import ANONYMOUS
 from swarmlet.runtime.base import Usage
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json

@@ -17,7 +17,7 @@ import structlog
 from docker import APIClient
 
 from swarmlet.api.errors import SwarmletError
-from swarmlet.rules.disks import FAILING, FULL, READ_ONLY
+from swarmlet.rules.nodes.disks import FAILING, FULL, READ_ONLY
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.images.disk import EngineDisk

@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.tasktemplates import expand, expand_container_spec
-from swarmlet.rules.stop_settings import stop_signal
+from swarmlet.rules.tasks.stop_settings import stop_signal
 from swarmlet.runtime.base import TaskFailed, TaskRejected, TaskResources, rejected_if_invalid
 from swarmlet.runtime.environment import secret_variables, task_variables
 from swarmlet.runtime.process.health import HealthCheck

@@ -39,8 +39,8 @@ from typing import Any, TypeVar
 from swarmlet import __version__
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.rules.memory import OUT_OF_MEMORY
-from swarmlet.rules.stop_settings import grace_period_ns
+from swarmlet.rules.nodes.memory import OUT_OF_MEMORY
+from swarmlet.rules.tasks.stop_settings import grace_period_ns
 from swarmlet.runtime import procfs
 from swarmlet.runtime.base import (
     Execution,

@@ -15,6 +15,8 @@ from swarmlet.agent.task_store import FileTaskStore, TaskStore
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.pb import TaskState
+from swarmlet.backups.dump_pipe import pipe_dump
+from swarmlet.https.agent.routers import Routers
 from swarmlet.network.table import ServiceProxy
 from tests.builders import NOW, a_service, a_task
 from tests.simulated import NoProxy, SimulatedRuntime
@@ -180,6 +182,8 @@ def make_agent(
         rng=random.Random(1),
         boot_id="boot",
         address="127.0.0.1",
+        hooks=Routers(),
+        pipe_output=pipe_dump,
         journal=journal or FileTaskStore(state_dir / "tasks"),
         **options,
     )

@@ -3,8 +3,8 @@ import socket
 import aiohttp
 import pytest
 
-from swarmlet.agent.router.challenge import answering_challenges
-from swarmlet.agent.router.config import CHALLENGE_PATH, THUMBPRINT_HEADER
+from swarmlet.https.agent.challenge import answering_challenges
+from swarmlet.https.agent.config import CHALLENGE_PATH, THUMBPRINT_HEADER
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from swarmlet.agent.dump import ERROR_BYTES_MAX, pipe_dump
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.restic import frames
+from swarmlet.backups.dump_pipe import ERROR_BYTES_MAX, pipe_dump
+from swarmlet.backups.restic import frames
 
 OUT, ERR = pb.LOG_STREAM_STDOUT, pb.LOG_STREAM_STDERR
 
@@ -18,7 +18,7 @@ async def piped(*outputs, exit_code=0):
     machine = Mock(controller=Mock(execute=AsyncMock(return_value=command)))
     restic = AsyncMock()
 
-    await pipe_dump(Mock(machine={"t1": machine}.get), pb.ExecCall(task_id="t1"), restic)
+    await pipe_dump(machine.controller, pb.ExecSpec(), restic)
 
     command.close.assert_awaited_once()
     return [call.args[0] for call in restic.write.await_args_list]
@@ -51,6 +51,6 @@ async def test_a_failed_dump_ends_with_its_reason(outputs, exit_code, reason):
 async def test_a_task_that_has_gone_is_a_failure():
     restic = AsyncMock()
 
-    await pipe_dump(Mock(machine={}.get), pb.ExecCall(task_id="t1"), restic)
+    await pipe_dump(None, pb.ExecSpec(), restic)
 
     assert b"its task is not on the node any more" in restic.write.await_args.args[0]

@@ -5,10 +5,10 @@ import re
 
 import pytest
 
-from swarmlet.agent.router.config import CHALLENGE_PATH, traefik_config
-from swarmlet.agent.router.options import UNAVAILABLE, Access, passwords_in
 from swarmlet.api import pb
 from swarmlet.cli.commands.service.routes import parse_added
+from swarmlet.https.agent.config import CHALLENGE_PATH, traefik_config
+from swarmlet.https.agent.options import UNAVAILABLE, Access, passwords_in
 from swarmlet.network.table import EndpointTable
 from swarmlet.rules.routes.older_nodes import with_placeholders
 from tests.unit.network.test_reachability import a_table as routed_table

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from swarmlet.agent.router import instance
-from swarmlet.agent.router.config import MARKER_STATUS
-from swarmlet.agent.router.instance import Instance
+from swarmlet.https.agent import instance
+from swarmlet.https.agent.config import MARKER_STATUS
+from swarmlet.https.agent.instance import Instance
 
 RESPONSES = {b"/current": b"%d Teapot\r\n\r\n" % MARKER_STATUS, b"/metrics": b"200 OK\r\nA: b\r\n\r\nup 1\n"}
 

@@ -6,11 +6,12 @@ from copy import deepcopy
 
 import pytest
 
-from swarmlet.agent.router.access_log import redacted
-from swarmlet.agent.router.config import traefik_config
-from swarmlet.agent.router.hooks import UNKNOWN_PER_SECOND_MAX, HookRelay
-from swarmlet.agent.router.traffic import Totals, TrafficMeter, route_traffic
+from swarmlet.agent.extensions import Totals
 from swarmlet.api.errors import NotFound, NotLeader, ResourceExhausted, Unavailable
+from swarmlet.https.agent.access_log import redacted
+from swarmlet.https.agent.config import traefik_config
+from swarmlet.https.agent.hooks import UNKNOWN_PER_SECOND_MAX, HookRelay
+from swarmlet.https.agent.traffic import TrafficMeter, route_traffic
 from tests.unit.network.endpoints import make_table
 from tests.unit.network.test_reachability import HERE, a_table
 

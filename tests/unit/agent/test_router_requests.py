@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 import pytest
 
-from swarmlet.agent.router import options
-from swarmlet.agent.router.config import MARKER_STATUS, traefik_config
 from swarmlet.api import pb
 from swarmlet.cli.commands.service.routes import parse_added
-from swarmlet.manager.router import router_spec
+from swarmlet.https.agent import options
+from swarmlet.https.agent.config import MARKER_STATUS, traefik_config
+from swarmlet.https.router.controller import router_spec
 from swarmlet.network.table import EndpointTable
 from swarmlet.rules.routes.older_nodes import with_placeholders
 from swarmlet.rules.routes.router import CONFIG_DIRECTORY

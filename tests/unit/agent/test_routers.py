@@ -7,10 +7,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from swarmlet.agent.router import instance, routers
-from swarmlet.agent.router.config import credentials_in
-from swarmlet.agent.router.routers import REQUESTS_SECONDS, START_SECONDS, WRITE_AGAIN_SECONDS, Routers
 from swarmlet.api import pb
+from swarmlet.https.agent import instance, routers
+from swarmlet.https.agent.config import credentials_in
+from swarmlet.https.agent.routers import REQUESTS_SECONDS, START_SECONDS, WRITE_AGAIN_SECONDS, Routers
 from swarmlet.runtime.base import TaskFailed
 from swarmlet.runtime.task_files import ROUTER_DIRECTORY, TaskFiles
 from swarmlet.util.task_set import cancel

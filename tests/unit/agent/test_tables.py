@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.port_targets import hide_ipv6_addresses
+from swarmlet.rules.services.port_targets import hide_ipv6_addresses
 from tests.simulated import NoProxy, SimulatedRuntime
 from tests.unit.agent.fakes import TIMEOUT_SECONDS, FakeManager, an_agent
 

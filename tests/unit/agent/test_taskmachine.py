@@ -11,6 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.agent.taskmachine import LOST_MESSAGE, TaskMachine
 from swarmlet.api import pb
+from swarmlet.https.agent.routers import Routers
 from swarmlet.runtime.base import LogRecord, TaskFailed, TaskInterrupted
 from tests.builders import NOW, a_service, a_task
 from tests.simulated import Behaviour, NoProxy, SimulatedController, SimulatedRuntime
@@ -59,6 +60,7 @@ class Node:
             changed=lambda machine: self.statuses.append(machine.status),
             stopping=lambda _: [node.machine for node in predecessors if node.machine.is_stopping],
             running=self._running,
+            start_wait_reason=Routers().wait_reason(self.task),
             has_session=self.has_session,
             has_older_leader=self.has_older_leader,
             hostname="host1",

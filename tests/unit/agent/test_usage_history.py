@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmlet.agent.router.routers import Routers
 from swarmlet.agent.usage_history import UsageHistory
 from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_POINTS
-from swarmlet.control import usage_history
+from swarmlet.control.streams import usage_history
+from swarmlet.https.agent.routers import Routers
 from swarmlet.runtime.base import Usage
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_node, a_service, a_task
@@ -43,7 +43,7 @@ def a_machine(task_id: str, service_id: str, cpus: float, used_before: float = 0
 def test_a_replaced_task_makes_no_dip_and_one_that_was_taken_over_no_spike() -> None:
     async def hours():
         machines = [a_machine("old", "web", 0.5, used_before=9999), a_machine("other", "db", 1)]
-        history = UsageHistory(SimpleNamespace(machines=lambda: machines, routers=Routers()))
+        history = UsageHistory(SimpleNamespace(machines=lambda: machines, hooks=Routers()))
         running = asyncio.create_task(history.run())
         await asyncio.sleep(600.001)
         machines[0] = a_machine("new", "web", 0.5)

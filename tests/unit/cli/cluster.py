@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from swarmlet.api import pb
 from swarmlet.api.v1.control_pb2_grpc import LocalSwarmServicer, add_LocalSwarmServicer_to_server
 from swarmlet.cli.root import cli
-from swarmlet.control.grpc import add_control_to_server
+from swarmlet.control.serving.grpc import add_control_to_server
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.transport.ttrpc.server import Server

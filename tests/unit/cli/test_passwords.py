@@ -15,7 +15,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.cli.images import build
 from swarmlet.control.audit import AuthoredControl
-from swarmlet.control.difference import Difference
+from swarmlet.control.changes.difference import Difference
 from swarmlet.dashboard.actions import ACTIONS
 from swarmlet.monitoring.rows import ROWS
 from swarmlet.stack.redaction import Redaction

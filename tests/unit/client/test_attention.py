@@ -5,7 +5,7 @@ from click.testing import CliRunner
 
 from swarmlet.client import attention
 from swarmlet.client.losses import Warnings
-from swarmlet.rules.notices import Notice
+from swarmlet.rules.commands.notices import Notice
 
 KEPT = Notice("a is not sent", "Add this:\nx-swarmlet:\n  files: [./a]")
 REMOVED = Notice("removing b\nc", "Bring it back", is_destructive=True)

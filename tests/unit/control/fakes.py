@@ -11,15 +11,17 @@ from typing import Any
 
 import grpc.aio
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, Unavailable
 from swarmlet.control.control import Control
-from swarmlet.control.forwarding import ForwardingControl
-from swarmlet.control.grpc import add_control_to_server
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.control.logs import LogSubject
+from swarmlet.control.serving.forwarding import ForwardingControl
+from swarmlet.control.serving.grpc import add_control_to_server
+from swarmlet.control.streams.logs import LogSubject
 from swarmlet.manager.preview import find_losses
 from swarmlet.manager.scheduler.trial import try_placement
+from swarmlet.node.manager.extensions import FullControl
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import StoredObject, T
 from tests.builders import NOW, an_id, make_store
@@ -167,8 +169,9 @@ def make_desk(*objects: StoredObject, consensus: FakeConsensus | None = None) ->
     consensus = consensus or FakeConsensus()
     # Another sequence than the store's: equal operation ids would mean the same operation.
     logs, reports, agents = FakeLogs(), FakeReports(), FakeAgents()
-    control = Control(
+    control = FullControl(
         store,
+        checks=CHECKS,
         now=lambda: NOW,
         rng=random.Random("control"),
         consensus=consensus,

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import random
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca.identity import new_key_and_csr
 from swarmlet.ca.root import RootCA
-from swarmlet.control.bootstrap import write_initial_cluster
-from swarmlet.control.certificates import CertificateAuthority
+from swarmlet.control.membership.bootstrap import write_initial_cluster
+from swarmlet.control.membership.certificates import CertificateAuthority
 from swarmlet.store.store import Store
 from swarmlet.transport.authorization import Peer
 from tests.builders import NOW, make_store
@@ -47,6 +48,7 @@ async def an_office() -> ControlFixture:
     store = make_store()
     cluster = await write_initial_cluster(
         store,
+        checks=CHECKS,
         cluster_id="c1",
         node_id="one",
         hostname="alpha",

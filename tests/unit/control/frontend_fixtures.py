@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 
 from swarmlet.api import pb
-from swarmlet.control.forwarding import ForwardingControl
+from swarmlet.control.serving.forwarding import ForwardingControl
 from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk
 
 MEMBERS = ["one", "two", "three"]

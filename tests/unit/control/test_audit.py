@@ -19,10 +19,10 @@ from swarmlet.api.errors import NotFound, NotLeader, PermissionDenied
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.control.audit import AuthoredControl
-from swarmlet.control.events import EVENTS_PER_PAGE
-from swarmlet.control.grpc import add_control_to_server, forwarded_author
 from swarmlet.control.interface import OPERATIONS, CallOptions, Handling
 from swarmlet.control.resources.access import PermittedControl, author_of
+from swarmlet.control.serving.grpc import add_control_to_server, forwarded_author
+from swarmlet.control.streams.events import EVENTS_PER_PAGE
 from swarmlet.store import history as history_module
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store

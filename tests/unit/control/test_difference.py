@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.control.difference import differences
+from swarmlet.control.changes.difference import differences
 
 
 def of_containers(old: dict, new: dict) -> list[str]:

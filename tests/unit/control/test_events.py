@@ -11,7 +11,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.control import events as events_module
+from swarmlet.control.streams import events as events_module
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import T
 from tests.builders import NOW, a_node, a_secret, a_service, a_task

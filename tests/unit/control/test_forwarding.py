@@ -11,9 +11,9 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.v1 import control_pb2_grpc
-from swarmlet.control import forwarding as forward_module
-from swarmlet.control.not_manager import NotManagerControl
-from swarmlet.control.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN
+from swarmlet.control.serving import forwarding as forward_module
+from swarmlet.control.serving.not_manager import NotManagerControl
+from swarmlet.control.serving.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN
 from tests.builders import a_node, a_service, a_task
 from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk, serving
 from tests.unit.control.frontend_fixtures import MEMBERS, Front, Memory, a_front, a_leader

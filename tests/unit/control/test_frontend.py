@@ -9,8 +9,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.control import frontend
 from swarmlet.control.interface import ControlInterface
+from swarmlet.control.serving import frontend
 
 
 class Leaders(ControlInterface):

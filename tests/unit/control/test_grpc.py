@@ -25,9 +25,15 @@ from swarmlet.api.errors import (
     UnknownOutcome,
 )
 from swarmlet.api.v1 import control_pb2, control_pb2_grpc
-from swarmlet.control.grpc import INTERNAL_ERROR, ConnectionLost, call, duplex, stream
 from swarmlet.control.interface import OPERATIONS, A, ControlInterface, Handling, Operation, Q
-from swarmlet.control.not_manager import LOCKED, MANAGER_NOT_READY, NOT_IN_SWARM, WORKER, NotManagerControl
+from swarmlet.control.serving.grpc import INTERNAL_ERROR, ConnectionLost, call, duplex, stream
+from swarmlet.control.serving.not_manager import (
+    LOCKED,
+    MANAGER_NOT_READY,
+    NOT_IN_SWARM,
+    WORKER,
+    NotManagerControl,
+)
 from tests.builders import a_node, a_service, a_task
 from tests.unit.control.fakes import a_spec, make_desk, serving
 

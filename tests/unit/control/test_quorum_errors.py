@@ -4,7 +4,12 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.wire import ELECTION_TICKS_MAX, TICK_NS
-from swarmlet.control.quorum_errors import QuorumLost, describe_offset, election_timeout_advice, no_leader
+from swarmlet.control.serving.quorum_errors import (
+    QuorumLost,
+    describe_offset,
+    election_timeout_advice,
+    no_leader,
+)
 from swarmlet.node.manager.membership import left_behind_warning
 from swarmlet.node.manager.quorum_warnings import manager_leave_warning
 from swarmlet.store.tables import Tables

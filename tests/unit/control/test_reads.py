@@ -15,10 +15,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.api.wire import MAJORITY_LOST_TRAILER, STALE_METADATA
-from swarmlet.control import forwarding as forward_module
 from swarmlet.control.interface import OPERATIONS, CallOptions, Handling, Operation
-from swarmlet.control.not_manager import NotManagerControl
-from swarmlet.control.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN, QuorumLost, QuorumLostMeanwhile
+from swarmlet.control.serving import forwarding as forward_module
+from swarmlet.control.serving.not_manager import NotManagerControl
+from swarmlet.control.serving.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN, QuorumLost, QuorumLostMeanwhile
 from tests.builders import a_node, a_service, a_task
 from tests.unit.control.fakes import serving
 from tests.unit.control.frontend_fixtures import Front, Memory, a_front, a_leader

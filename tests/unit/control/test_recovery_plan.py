@@ -6,8 +6,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.wire import WAITS_FOR_RESTORE
-from swarmlet.control.recovery_plan import assign_hosts, recovery_transaction
-from swarmlet.rules.volumes import LOST, VolumeKey
+from swarmlet.control.membership.recovery_plan import assign_hosts, recovery_transaction
+from swarmlet.rules.data.volumes import LOST, VolumeKey
 from tests.builders import (
     NOW,
     a_cluster,

@@ -20,9 +20,9 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca import renewal_proof, rotation
 from swarmlet.ca.identity import Identity, new_key_and_csr
 from swarmlet.ca.root import RootCA, join_certificates, split_certificates
-from swarmlet.control.bootstrap import single_manager_transaction
-from swarmlet.manager.expired_certificates import record_expiries
-from swarmlet.rules.departure import CERTIFICATE_EXPIRED
+from swarmlet.control.membership.bootstrap import single_manager_transaction
+from swarmlet.manager.security.expired_certificates import record_expiries
+from swarmlet.rules.nodes.departure import CERTIFICATE_EXPIRED
 from swarmlet.transport.authorization import Peer
 from tests.builders import NOW
 from tests.sim.harness.world.clock import run_virtually

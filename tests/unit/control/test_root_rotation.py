@@ -8,13 +8,14 @@ from datetime import timedelta
 
 import pytest
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.ca.identity import new_key_and_csr
 from swarmlet.ca.root import RootCA, split_certificates
 from swarmlet.ca.tokens import parse
-from swarmlet.control.bootstrap import write_initial_cluster
-from swarmlet.control.certificates import CertificateAuthority
+from swarmlet.control.membership.bootstrap import write_initial_cluster
+from swarmlet.control.membership.certificates import CertificateAuthority
 from tests.builders import NOW
 from tests.unit.ca.external_roots import ecdsa, pem_of, public_key_bytes, root_of
 from tests.unit.control.fakes import Desk, make_desk
@@ -28,6 +29,7 @@ async def a_swarm() -> Desk:
     desk = make_desk()
     await write_initial_cluster(
         desk.store,
+        checks=CHECKS,
         cluster_id="c1",
         node_id="one",
         hostname="alpha",

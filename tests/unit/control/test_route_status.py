@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.control.resources.routes import Routes, route_status
+from swarmlet.https.control.routes import Routes, route_status
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 
 ROUTE = pb.Route(host="shop.test", target_port=8080)

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader
-from swarmlet.control import watch as watch_module
-from swarmlet.control.logs import LogSubject
+from swarmlet.control.streams import watch as watch_module
+from swarmlet.control.streams.logs import LogSubject
 from swarmlet.store import watch as store_watch
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import unwrap

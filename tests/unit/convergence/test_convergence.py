@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.cli.wait.timeout import parse_wait_timeout
 from swarmlet.convergence.results import NotConverged
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.revision import Revision
+from swarmlet.rules.services.revision import Revision
 from tests.unit.cli.fakes import NODE_IDS, lines, node, seen, service, task
 from tests.unit.cli.watched import Watched
 

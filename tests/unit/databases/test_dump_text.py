@@ -2,9 +2,9 @@
 
 import pytest
 
-from swarmlet.databases import dump_text
-from swarmlet.databases.dump_formats import is_plain_sql
-from swarmlet.databases.dump_text import ClientErrors, DumpContents
+from swarmlet.backups.databases import dump_text
+from swarmlet.backups.databases.dump_formats import is_plain_sql
+from swarmlet.backups.databases.dump_text import ClientErrors, DumpContents
 
 POSTGRES = rb"""\connect shop
 CREATE FUNCTION f() AS $$

@@ -13,7 +13,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api import pb
 from swarmlet.control.interface import CallOptions, ControlInterface
-from swarmlet.control.not_manager import WORKER, NotManagerControl
+from swarmlet.control.serving.not_manager import WORKER, NotManagerControl
 from swarmlet.engineapi.application import make_application
 from swarmlet.store.tables import StoredObject
 from tests.unit.control.fakes import Desk, make_desk

@@ -7,7 +7,7 @@ import struct
 from collections.abc import AsyncGenerator
 
 from swarmlet.api import pb
-from swarmlet.control.logs import LogSubject
+from swarmlet.control.streams.logs import LogSubject
 from tests.unit.engineapi.api import Api
 
 

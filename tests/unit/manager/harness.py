@@ -24,8 +24,9 @@ from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_r
 from swarmlet.manager.controllers import all_controllers
 from swarmlet.manager.reconcile import Controller, Edit, Key
 from swarmlet.manager.usage import UsageCache
-from swarmlet.rules import updates
-from swarmlet.rules.constraints import node_matches
+from swarmlet.node.manager.extensions import CONTROLLERS
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.services import updates
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import StoredObject, T, slot_key
 from swarmlet.store.updates import after_event
@@ -215,7 +216,7 @@ class Cluster:
         """Fresh controllers that know nothing but the store."""
         self._stack.close()
         self._watcher = self._stack.enter_context(self.store.watching())
-        self._controllers = all_controllers(self.usage)
+        self._controllers = all_controllers(CONTROLLERS, self.usage)
         self._queues: dict[str, dict[Key, None]] = {}
         self._timers: dict[str, dict[Key, datetime]] = {}
         for controller in self._controllers:

@@ -14,9 +14,9 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, Unavailable
 from swarmlet.control.agents import request_each
-from swarmlet.manager.agent_rpc import AgentRpc
+from swarmlet.manager.calls.agent_rpc import AgentRpc
+from swarmlet.manager.calls.logbroker import LogBroker
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.logbroker import LogBroker
 from swarmlet.runtime.base import Execution
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.sim.harness.world.clock import run_virtually

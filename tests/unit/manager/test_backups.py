@@ -10,19 +10,19 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import BACKUPS_LEVEL
+from swarmlet.backups.jobs import service_job
+from swarmlet.backups.repository import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
+from swarmlet.backups.restore.dump_loader import Loaded
+from swarmlet.backups.restore.volume_restores import NoRoom
+from swarmlet.backups.scheduled.copies import check_readable, copies_of
+from swarmlet.backups.scheduled.runner import REHEARSAL_PERIOD, RETRY_DELAY, BackupRunner
+from swarmlet.backups.state import editing_status
 from swarmlet.control.agents import TransientError
-from swarmlet.control.operations.dump_loader import Loaded
-from swarmlet.control.operations.restic import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
-from swarmlet.control.operations.volume_restores import NoRoom
-from swarmlet.manager.backups.copies import check_readable, copies_of
-from swarmlet.manager.backups.runner import REHEARSAL_PERIOD, RETRY_DELAY, BackupRunner
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.slot import replace
 from swarmlet.monitoring.view_model import ViewModel
-from swarmlet.rules.backups.coverage import unsaved_volumes
-from swarmlet.rules.backups.jobs import service_job
-from swarmlet.rules.volumes import VolumeKey
-from swarmlet.store.backups import editing_status
+from swarmlet.rules.data.backup_coverage import unsaved_volumes
+from swarmlet.rules.data.volumes import VolumeKey
 from swarmlet.store.tables import wrap
 from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_cluster, a_node, a_secret, a_service, a_task, make_store

@@ -11,9 +11,9 @@ from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, Unavailable
 from swarmlet.api.v1 import dispatcher_pb2_grpc
-from swarmlet.manager import forwarded_calls
 from swarmlet.manager import grpc as adapter
-from swarmlet.manager.forwarded_calls import CallsToLeader
+from swarmlet.manager.calls import forwarded_calls
+from swarmlet.manager.calls.forwarded_calls import CallsToLeader
 from swarmlet.transport.authorization import Peer
 
 

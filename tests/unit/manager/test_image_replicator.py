@@ -11,8 +11,8 @@ from swarmlet.api.features import LAST_GOOD_LEVEL, PUSHED_IMAGES_LEVEL
 from swarmlet.api.pushed_images import pushed_name
 from swarmlet.control.operations import pushed_images
 from swarmlet.control.operations.pushed_images import ImageTransfers, holders_of
-from swarmlet.manager import image_replicator
-from swarmlet.manager.image_replicator import ImageReplicator
+from swarmlet.manager.images import replicator as image_replicator
+from swarmlet.manager.images.replicator import ImageReplicator
 from tests.builders import NOW, a_cluster, a_node, a_service, a_task
 from tests.unit.control.fakes import a_spec, created, make_desk
 

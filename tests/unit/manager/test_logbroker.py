@@ -11,11 +11,11 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
-from swarmlet.control.logs import LogSubject
-from swarmlet.manager import logbroker
+from swarmlet.control.streams.logs import LogSubject
+from swarmlet.manager.calls import logbroker
+from swarmlet.manager.calls.logbroker import LogBroker
 from swarmlet.manager.dispatcher import session_registry
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.logbroker import LogBroker
 from swarmlet.store.store import Store
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, FakeAgent, leading

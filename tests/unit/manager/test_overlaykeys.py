@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from swarmlet.api import networks, pb
-from swarmlet.manager.overlaykeys import ROTATION, SECRET_BYTES
+from swarmlet.manager.security.overlay_keys import ROTATION, SECRET_BYTES
 from swarmlet.store.store import Transaction
 from tests.builders import a_network, a_node, a_service
 from tests.unit.manager.harness import Cluster

@@ -17,8 +17,8 @@ from swarmlet.dashboard.stacks import cluster_of
 from swarmlet.manager.preview import losses_in_steps, outcome
 from swarmlet.manager.preview.change import ProposedChange
 from swarmlet.manager.preview.outcome import LossTrial
-from swarmlet.rules.losses import describe_loss
-from swarmlet.rules.project_files import FOLDER_LABEL
+from swarmlet.rules.commands.losses import describe_loss
+from swarmlet.rules.data.project_files import FOLDER_LABEL
 from swarmlet.stack.losses import read_losses
 from swarmlet.stack.rollback import rollback_target
 from tests.builders import NOW, a_cluster, a_config, a_node, a_service, a_task, make_store

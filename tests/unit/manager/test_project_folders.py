@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
-from swarmlet.rules.project_files import FILE_LABEL, FOLDER_LABEL
+from swarmlet.rules.data.project_files import FILE_LABEL, FOLDER_LABEL
 from swarmlet.store.volumes import is_unwritten
 from tests.unit.manager.harness import Cluster
 from tests.unit.manager.test_volume_claims import a_host, a_user, change, claims, node, places, start, why

@@ -9,11 +9,11 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound
-from swarmlet.manager import reports
+from swarmlet.manager.calls import reports
+from swarmlet.manager.calls.reports import ReportCollector
 from swarmlet.manager.dispatcher import session_registry
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.validation import NETWORK_REPORT_BYTES_MAX
-from swarmlet.manager.reports import ReportCollector
 from swarmlet.store.store import Store
 from tests.builders import NOW, a_node, make_store
 from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, FakeAgent, leading

@@ -7,8 +7,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.manager.orchestrator.reaper import ORPHANED_AFTER
-from swarmlet.rules.departure import HEARTBEAT_FAILURE, REPORT_DELAY
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.rules.data.volumes import VolumeKey
+from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE, REPORT_DELAY
 from swarmlet.store.volumes import write_claim
 from tests.builders import a_global_service, a_job, a_service
 from tests.unit.manager.harness import Cluster

@@ -10,7 +10,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.ca import rotation
 from swarmlet.ca.root import RootCA
-from swarmlet.manager.rotation import ROOT_ROTATION
+from swarmlet.manager.security.rotation import ROOT_ROTATION
 from swarmlet.store.store import Store
 from tests.builders import NOW, a_node, make_store
 

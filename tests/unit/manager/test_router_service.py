@@ -7,9 +7,9 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import ROUTES_LEVEL
-from swarmlet.manager.router import router_spec
+from swarmlet.https.router.controller import router_spec
+from swarmlet.https.routes.parsing import parse_route
 from swarmlet.rules.routes.router import DEFAULT_IMAGE, ROUTER_NAME
-from swarmlet.rules.routes.spec import parse_route
 from tests.builders import a_cluster, a_node, a_service
 from tests.unit.control.fakes import a_spec, created, make_desk, updated, with_image
 from tests.unit.engineapi.api import an_api

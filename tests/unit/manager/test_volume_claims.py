@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
-from swarmlet.rules.volumes import VolumeKey, expected_node_id
+from swarmlet.rules.data.volumes import VolumeKey, expected_node_id
 from swarmlet.store.volumes import write_claim
 from tests.builders import GIB, a_node, a_service
 from tests.unit.manager.harness import Cluster

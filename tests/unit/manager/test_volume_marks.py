@@ -8,11 +8,11 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, Unavailable
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
-from swarmlet.control.bootstrap import single_manager_transaction
+from swarmlet.control.membership.bootstrap import single_manager_transaction
 from swarmlet.control.operations.volume_moves import begin_replacement
-from swarmlet.manager.volume_marks import reconcile_marks
-from swarmlet.manager.volume_mover import run_moves
-from swarmlet.rules.volumes import VolumeKey, is_moving, reported_mark
+from swarmlet.manager.volumes.marks import reconcile_marks
+from swarmlet.manager.volumes.mover import run_moves
+from swarmlet.rules.data.volumes import VolumeKey, is_moving, reported_mark
 from tests.builders import NOW, a_cluster
 from tests.unit.control.fakes import make_desk
 from tests.unit.control.volumes import a_host

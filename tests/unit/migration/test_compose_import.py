@@ -15,7 +15,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.migration.compose.archive import Contents, read_contents, repack
 from swarmlet.migration.compose.discovery import Discovery, Item, writers
 from swarmlet.migration.compose.placement import Swarm
-from swarmlet.rules.project_files import RECORD
+from swarmlet.rules.data.project_files import RECORD
 from swarmlet.runtime import folder_files
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node, a_service

@@ -12,9 +12,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.control import watch
 from swarmlet.control.interface import CallOptions
-from swarmlet.control.not_manager import MANAGER_NOT_READY, NotManagerControl
+from swarmlet.control.serving.not_manager import MANAGER_NOT_READY, NotManagerControl
+from swarmlet.control.streams import watch
 from swarmlet.dashboard import websocket
 from swarmlet.monitoring import feed
 from swarmlet.monitoring.report import report

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
-from swarmlet.rules.memory import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY
+from swarmlet.rules.nodes.memory import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
 from tests.unit.monitoring.test_folding import ended, of, pending, titles

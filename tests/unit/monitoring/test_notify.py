@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.ca.root import RootCA
-from swarmlet.ca.route_certificates import sign_with_root
+from swarmlet.https.certificates.key_pairs import sign_with_root
 from swarmlet.monitoring.notify import notifier, tracker, webhook
 from swarmlet.monitoring.notify.tracker import Tracker
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem

@@ -14,7 +14,7 @@ from swarmlet.monitoring.problems.gaps import gap_problem
 from swarmlet.monitoring.problems.managers import manager_problems
 from swarmlet.monitoring.rows import node_row, service_row
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
-from swarmlet.rules.slot_tasks import group_slots
+from swarmlet.rules.tasks.slot_tasks import group_slots
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_job, a_node, a_service, a_task
 

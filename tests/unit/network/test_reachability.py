@@ -8,9 +8,9 @@ from itertools import groupby
 
 import pytest
 
-from swarmlet.agent.router.config import credentials_in, traefik_config
 from swarmlet.agent.task_store import TableFile
 from swarmlet.api import networks, pb
+from swarmlet.https.agent.config import credentials_in, traefik_config
 from swarmlet.network.connections.rules import NodePath
 from swarmlet.network.ingress.routing_mesh import ingress_ports
 from swarmlet.network.proxy.backends import routes_of

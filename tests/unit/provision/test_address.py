@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.client.client import Client
 from swarmlet.client.errors import DaemonError
-from swarmlet.control.grpc import reporting_errors
+from swarmlet.control.serving.grpc import reporting_errors
 from swarmlet.node.host import advertise
 from swarmlet.provision.enroll import _with_address
 from tests.unit.cli import fakes

@@ -3,7 +3,7 @@ import time
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.rules.data.volumes import VolumeKey
 from tests.builders import a_service, a_task
 from tests.unit.provision.swarm import IN_ORDER, nodes
 

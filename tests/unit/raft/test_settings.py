@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
-from swarmlet.control.bootstrap import initial_spec
+from swarmlet.control.membership.bootstrap import initial_spec
 from swarmlet.raft.state import RaftSettings
 
 
-@pytest.mark.parametrize("config", [pb.RaftConfig(), initial_spec(pb.SwarmInitRequest()).raft])
+@pytest.mark.parametrize("config", [pb.RaftConfig(), initial_spec(pb.SwarmInitRequest(), CHECKS).raft])
 def test_defaults_change_nothing(config: pb.RaftConfig) -> None:
     assert RaftSettings().tuned(config) == RaftSettings()
 

@@ -5,8 +5,8 @@ import subprocess
 import pytest
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.restic import credentials, frames
-from swarmlet.restic.credentials import ENTRYPOINT, parse_credentials, setup_line
+from swarmlet.backups.restic import credentials, frames
+from swarmlet.backups.restic.credentials import ENTRYPOINT, parse_credentials, setup_line
 
 S3, SFTP = "s3:https://s3.test/bucket", "sftp:me@files.test:/backups"
 PASSWORDS = "RESTIC_PASSWORD=hidden1\nSWARMLET_BACKUP_PASSPHRASE=hidden2\n"

@@ -3,7 +3,7 @@
 from copy import deepcopy
 
 from swarmlet.api import pb
-from swarmlet.rules.callers import callers_after
+from swarmlet.rules.services.callers import callers_after
 from tests.builders import a_service
 
 FRONT = a_service("front")

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.closed_ports import describe_closed
+from swarmlet.rules.tasks.closed_ports import describe_closed
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.error_redaction import redact_error
+from swarmlet.rules.tasks.error_redaction import redact_error
 from swarmlet.runtime.container_state import _one_line
 
 NOT_FOUND = "executable file not found in $PATH"

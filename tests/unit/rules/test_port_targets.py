@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.ports import parse_port
-from swarmlet.rules.port_targets import serves, targets_in_task
+from swarmlet.rules.services.port_targets import serves, targets_in_task
 
 
 def ports(*texts: str) -> list[pb.PortConfig]:

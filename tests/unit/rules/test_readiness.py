@@ -3,8 +3,8 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules import readiness
-from swarmlet.rules.revision import revision_digest
+from swarmlet.rules.services import readiness
+from swarmlet.rules.services.revision import revision_digest
 from tests.builders import a_service, a_task
 
 TCP, UDP, SCTP = pb.PORT_PROTOCOL_TCP, pb.PORT_PROTOCOL_UDP, pb.PORT_PROTOCOL_SCTP

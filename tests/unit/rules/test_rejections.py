@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.rejections import cause_of
+from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.runtime.docker.images.pulls import _not_pulled
 
 

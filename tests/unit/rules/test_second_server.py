@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.second_server import starts_second_server
+from swarmlet.rules.data.second_server import starts_second_server
 
 
 def a_spec(name, image, args=""):

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.spec_changes import Change, carry_over, classify
+from swarmlet.rules.services.spec_changes import Change, carry_over, classify
 
 
 def spec(image="app:2", *, placement=None, login=b"", replicas=3, port=None, **fields):

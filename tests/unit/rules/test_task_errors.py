@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.rules.task_errors import REASONS_MAX, format_failures
+from swarmlet.rules.tasks.task_errors import REASONS_MAX, format_failures
 
 
 @pytest.mark.parametrize(("more", "last_line"), [(1, "and 1 other reason"), (2, "and 2 other reasons")])

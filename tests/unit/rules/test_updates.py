@@ -8,9 +8,9 @@ from typing import get_args
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules import updates
-from swarmlet.rules.revision import revision_digest
-from swarmlet.rules.updates import (
+from swarmlet.rules.services import updates
+from swarmlet.rules.services.revision import revision_digest
+from swarmlet.rules.services.updates import (
     Completed,
     Held,
     Promoted,

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.storage import is_shared
+from swarmlet.rules.data.storage import is_shared
 from swarmlet.runtime.docker.volumes.mount_table import read_mounts
 
 MOUNTED = r"""

@@ -6,7 +6,7 @@ from functools import partial
 
 from swarmlet.api import pb
 from swarmlet.control.audit import AuthoredControl
-from swarmlet.control.frontend import send_request
+from swarmlet.control.serving.frontend import send_request
 from tests.builders import a_node
 from tests.unit.compose.compose_files import a_stack
 from tests.unit.stack.swarm import Swarm

@@ -7,13 +7,14 @@ import random
 from contextlib import suppress
 from functools import partial
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.convert import Stack
-from swarmlet.control.control import Control
-from swarmlet.control.frontend import send_request
+from swarmlet.control.serving.frontend import send_request
 from swarmlet.manager.preview import find_losses
 from swarmlet.manager.scheduler.trial import try_placement
+from swarmlet.node.manager.extensions import FullControl
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.preview import Preview, preview_plan
@@ -29,8 +30,9 @@ class Swarm(Cluster):
         super().__init__(*objects)
         self.checks.clear()
         self.commit(_use_all_features)
-        self.control = Control(
+        self.control = FullControl(
             self.store,
+            checks=CHECKS,
             now=lambda: self.now,
             rng=random.Random("control"),
             consensus=FakeConsensus(),

@@ -6,7 +6,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.rules.routes.spec import parse_route, target_in_task
+from swarmlet.https.routes.parsing import parse_route
+from swarmlet.rules.routes.spec import target_in_task
 from swarmlet.stack.deployment import Deployment
 from swarmlet.store.routes import all_routes
 from tests.unit.compose.compose_files import a_stack

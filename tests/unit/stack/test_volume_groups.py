@@ -5,7 +5,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.rules.project_files import FOLDER_LABEL
+from swarmlet.rules.data.project_files import FOLDER_LABEL
 from swarmlet.stack.volume_groups import plan_claims
 from swarmlet.stack.volume_nodes import VolumeNodes
 from tests.builders import a_node, a_service, a_task

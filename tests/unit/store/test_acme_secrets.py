@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.store.acme_secrets import dns_options
+from swarmlet.https.certificates.acme_secrets import dns_options
 from tests.builders import a_secret, make_store
 
 

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import serialization
 import swarmlet.api.v1
 from swarmlet.ca.identity import Identity
 from swarmlet.ca.root import MANAGER_NAME, split_certificates
-from swarmlet.ca.route_certificates import sign_with_root
+from swarmlet.https.certificates.key_pairs import sign_with_root
 from swarmlet.transport.authorization import FOR_ALL_NODES, FOR_MANAGERS, Peer
 from swarmlet.transport.grpc_credentials import CHANNEL_OPTIONS, SERVER_OPTIONS, channel, server_credentials
 from tests.unit.ca.builders import CLUSTER_ID, MANAGER, WORKER, Cluster

@@ -15,7 +15,7 @@ from swarmlet.client.losses import Warnings
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.compose.up.checkout.git import head_commit, lacks_commit
 from swarmlet.compose.up.loading.discovery import Origin
-from swarmlet.rules.notices import Notice
+from swarmlet.rules.commands.notices import Notice
 from swarmlet.stack.history import ServiceHistory, read_histories
 
 _REMEDY = 'To keep them, get that commit, as with "git pull --no-rebase", and run "swarmlet compose up" again'

@@ -32,7 +32,7 @@ from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, stack_filter, warn
-from swarmlet.rules.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import age_order
 
 _PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complete": for_flag(files)}
 _SERVICES: dict[str, Any] = {"usage": "[OPTIONS] [SERVICE...]", "completes": project.complete}

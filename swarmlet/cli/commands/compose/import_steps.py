@@ -23,9 +23,9 @@ from swarmlet.migration.compose.discovery import Discovery
 from swarmlet.migration.compose.importer import Importer
 from swarmlet.migration.compose.old_server import OldServer
 from swarmlet.migration.compose.placement import Swarm
-from swarmlet.rules.notices import Notice
-from swarmlet.rules.storage import is_shared
-from swarmlet.rules.volumes import is_path
+from swarmlet.rules.commands.notices import Notice
+from swarmlet.rules.data.storage import is_shared
+from swarmlet.rules.data.volumes import is_path
 
 
 @attention.block()

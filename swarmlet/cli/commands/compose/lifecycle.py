@@ -35,11 +35,11 @@ from swarmlet.client.work import CommandRecord
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.service import restarting_dependencies
 from swarmlet.compose.up.swarm.deployed import untracked_sources
-from swarmlet.rules.backups.coverage import describe_paths
-from swarmlet.rules.project_files import folder_names
-from swarmlet.rules.scaling import how_to_stop
-from swarmlet.rules.storage import storages
-from swarmlet.rules.volumes import describe_volumes, local_mounts, written_volumes
+from swarmlet.rules.data.backup_coverage import describe_paths
+from swarmlet.rules.data.project_files import folder_names
+from swarmlet.rules.data.storage import storages
+from swarmlet.rules.data.volumes import describe_volumes, local_mounts, written_volumes
+from swarmlet.rules.services.scaling import how_to_stop
 from swarmlet.stack.history import needed_services, plan_specs, read_histories
 from swarmlet.stack.restarts import restarted_with, with_dependents
 

@@ -14,7 +14,7 @@ from swarmlet.compose.convert import Stack
 from swarmlet.compose.up.checkout import git
 from swarmlet.compose.up.loading.discovery import Origin
 from swarmlet.compose.up.names import service_name
-from swarmlet.rules.notices import Notice
+from swarmlet.rules.commands.notices import Notice
 
 
 def other_checkouts(client: Client, origin: Origin, stack: Stack) -> Iterator[Notice]:

@@ -19,7 +19,7 @@ from swarmlet.compose.up.ownership.amendment import amended
 from swarmlet.compose.up.ownership.owners import Owner
 from swarmlet.compose.up.ownership.proposal import Entry, as_lists, as_yaml
 from swarmlet.compose.yaml_loader import parse
-from swarmlet.rules.notices import Notice
+from swarmlet.rules.commands.notices import Notice
 
 _MEANING = (
     'What is below "files" is sent from the checkout, and replaced and removed with it.\n'

@@ -43,11 +43,11 @@ from swarmlet.compose.up.kinds import LOCAL
 from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.translation import Translation, check_contexts, with_builds
-from swarmlet.rules.project_files import is_folder
-from swarmlet.rules.second_server import starts_second_server
-from swarmlet.rules.storage import Storage
-from swarmlet.rules.volumes import is_remote
-from swarmlet.rules.writers import allows_writers, own_storages
+from swarmlet.rules.data.project_files import is_folder
+from swarmlet.rules.data.second_server import starts_second_server
+from swarmlet.rules.data.storage import Storage
+from swarmlet.rules.data.volumes import is_remote
+from swarmlet.rules.data.writers import allows_writers, own_storages
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import ServiceChange, make_plan
 from swarmlet.stack.state import read_state

@@ -35,7 +35,7 @@ from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.swarm.deployed import Deployed, find_deployed
 from swarmlet.compose.up.sync.stale_files import stale_file_notices
 from swarmlet.compose.up.translation import Translation, translate, with_builds
-from swarmlet.rules.notices import Notice
+from swarmlet.rules.commands.notices import Notice
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.references import versions_of

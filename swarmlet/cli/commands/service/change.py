@@ -76,7 +76,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 @click.pass_context
 def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
     """Scale one or multiple replicated services"""
-    from swarmlet.rules.scaling import set_replicas
+    from swarmlet.rules.services.scaling import set_replicas
 
     desired = [_scale_argument(ctx, args, position) for position in range(len(args))]
     options: GlobalOptions = ctx.obj

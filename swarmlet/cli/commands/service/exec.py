@@ -26,7 +26,7 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.losses import Warnings
 from swarmlet.client.options import GlobalOptions
-from swarmlet.rules.writers import rerun_warning
+from swarmlet.rules.data.writers import rerun_warning
 
 _CHUNK_BYTES = 32 << 10
 _DETACH_KEYS = b"\x10\x11"

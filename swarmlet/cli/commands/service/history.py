@@ -17,7 +17,7 @@ from swarmlet.client.options import GlobalOptions
 from swarmlet.client.terminal import one_line
 
 if TYPE_CHECKING:
-    from swarmlet.control.revision_changes import HistoryEntry
+    from swarmlet.control.changes.revision_changes import HistoryEntry
 
 _HEADERS = {
     "Revision": "REVISION",
@@ -47,7 +47,7 @@ def history(
     Who changed what, and when. Scaling makes no revision. "swarmlet service rollback --to"
     goes back to one.
     """
-    from swarmlet.control.revision_changes import history_of
+    from swarmlet.control.changes.revision_changes import history_of
 
     client = options.connect()
     entries = list(
@@ -87,8 +87,8 @@ def _row(entry: HistoryEntry, last: int) -> dict[str, Any]:
 
 def _details(entry: HistoryEntry, last: int, specs: list[pb.ServiceSpec]) -> list[str]:
     """Describes a revision; `specs` are those of all revisions."""
-    from swarmlet.control.difference import NOT_SHOWN, differences
-    from swarmlet.control.revision_changes import readable_spec
+    from swarmlet.control.changes.difference import NOT_SHOWN, differences
+    from swarmlet.control.changes.revision_changes import readable_spec
     from swarmlet.stack.redaction import Redaction
 
     revision, row = entry.revision, _row(entry, last)

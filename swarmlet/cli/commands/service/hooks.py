@@ -57,9 +57,9 @@ def create(options: GlobalOptions, args: tuple[str, ...], route: str | None) -> 
 def _routed_url(client: Client, service_id: str, host: str | None) -> tuple[str, str] | None:
     """Returns the beginning of a hook's URL under a routed name, and a warning; None if no name suits."""
     from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
+    from swarmlet.https.router.traffic import HOOK_PATH
+    from swarmlet.https.routes.parsing import canonical_host
     from swarmlet.rules.routes.router import why_no_routes
-    from swarmlet.rules.routes.spec import canonical_host
-    from swarmlet.rules.routes.traffic import HOOK_PATH
 
     # The router of an older node would pass the secret on to the route's tasks.
     nodes = [node for node in client.find(pb.Node) if not why_no_routes(node)]

@@ -10,8 +10,9 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL, require_feature
 from swarmlet.cli.values import parse_fields
 from swarmlet.client.errors import CliError
-from swarmlet.rules.routes.options import canonical_ranges, parse_options
-from swarmlet.rules.routes.spec import canonical_route, in_order, parse_route, route_name, route_text
+from swarmlet.https.routes.options import canonical_ranges, parse_options
+from swarmlet.https.routes.parsing import canonical_route, parse_route
+from swarmlet.rules.routes.spec import in_order, route_name, route_text
 
 if TYPE_CHECKING:
     from swarmlet.client.client import Client

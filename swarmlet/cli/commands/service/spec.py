@@ -20,7 +20,7 @@ from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import set_given, warn
 from swarmlet.registry.reference import with_tag
-from swarmlet.rules.privileges import capabilities
+from swarmlet.rules.services.privileges import capabilities
 from swarmlet.util.textfile import decode
 
 AUTOSCALE_REFUSAL = "autoscale can only be used with replicated mode"

@@ -36,8 +36,8 @@ from swarmlet.cli.commands.service.spec import (
 from swarmlet.cli.output.tasks import host_port
 from swarmlet.client.errors import CliError
 from swarmlet.client.requests import set_given
-from swarmlet.rules.privileges import ALL_CAPABILITIES, capabilities
-from swarmlet.rules.scaling import set_replicas
+from swarmlet.rules.services.privileges import ALL_CAPABILITIES, capabilities
+from swarmlet.rules.services.scaling import set_replicas
 from swarmlet.util.fields import LONG_SYNTAX, parse_fields
 
 _MAY_GO_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout", "dry_run", "exit_code", "template")

@@ -26,7 +26,7 @@ from swarmlet.client.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.work import CommandRecord
 from swarmlet.compose.convert import Stack
-from swarmlet.rules.volumes import describe_claimed
+from swarmlet.rules.data.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.overwritten import overwritten_settings

@@ -217,7 +217,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout
     """Remove one or more stacks"""
     from swarmlet.cli.commands.stack.remove import remove_stacks
     from swarmlet.client.work import CommandRecord
-    from swarmlet.rules.work import stack_subject
+    from swarmlet.rules.commands.records import stack_subject
 
     names = [_stack_name(name) for name in args]
     client = options.connect()

@@ -15,8 +15,8 @@ from swarmlet.compose.up.changes import short_names
 from swarmlet.compose.up.checkout.archive import read_archive
 from swarmlet.compose.up.ownership.nesting import shown
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
-from swarmlet.rules.notices import Notice
-from swarmlet.rules.project_files import is_folder
+from swarmlet.rules.commands.notices import Notice
+from swarmlet.rules.data.project_files import is_folder
 from swarmlet.stack.plan import DeploymentPlan
 
 _ROOT = Path("/dev/null")

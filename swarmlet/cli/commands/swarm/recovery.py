@@ -19,6 +19,7 @@ import click
 from swarmlet.api import pb
 from swarmlet.api.taskcause import has_cause
 from swarmlet.api.wire import SCHEDULES_PAUSED
+from swarmlet.backups.databases.databases import dump_command
 from swarmlet.cli.commands.context import select
 from swarmlet.cli.commands.volume.restore import restore_volume
 from swarmlet.cli.images.resolve import list_images, lost_images
@@ -27,13 +28,12 @@ from swarmlet.client.errors import CliError, NotFound, fail_with, failures_of
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import warn
 from swarmlet.client.stalled import not_running
-from swarmlet.databases.databases import dump_command
 from swarmlet.provision import enroll
 from swarmlet.provision.host import Host, Refused
 from swarmlet.provision.repository import Repository
 from swarmlet.provision.waiting import wait_until
-from swarmlet.rules.storage import claimable_names
-from swarmlet.rules.volumes import SHARED, is_moving, is_path, volume_argument, written_volumes
+from swarmlet.rules.data.storage import claimable_names
+from swarmlet.rules.data.volumes import SHARED, is_moving, is_path, volume_argument, written_volumes
 
 _MOVE_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 1.0

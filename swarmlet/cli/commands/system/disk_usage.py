@@ -18,7 +18,7 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, DaemonError, fail_with
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, hostnames
-from swarmlet.rules.disks import used_percent
+from swarmlet.rules.nodes.disks import used_percent
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
 _HEADERS = {

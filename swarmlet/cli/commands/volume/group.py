@@ -93,8 +93,8 @@ def _copy(volume: pb.Volume, *, has_others: bool) -> str:
 
 def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:
     """Returns, by volume name, the state of its backup, or "none" if it needs one and has none."""
-    from swarmlet.rules.backups.coverage import saved_volumes, unsaved_volumes
-    from swarmlet.rules.backups.jobs import service_job
+    from swarmlet.backups.jobs import service_job
+    from swarmlet.rules.data.backup_coverage import saved_volumes, unsaved_volumes
 
     services = client.find(pb.Service)
     unsaved = unsaved_volumes(services, volumes, client.find(pb.Node))
@@ -131,7 +131,7 @@ def _services(found: pb.Volume) -> str:
 
 
 def _claim(found: pb.Volume) -> str:
-    from swarmlet.rules.volumes import SHARED, is_moving
+    from swarmlet.rules.data.volumes import SHARED, is_moving
 
     if not found.HasField("claim"):
         return ""

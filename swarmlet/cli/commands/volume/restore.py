@@ -230,7 +230,7 @@ def _live_data(client: Client, plan: pb.RestoreVolumeResponse) -> str:
 
 def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb.VolumeMove]:
     """Returns the restore's moves by volume, once they have ended: any leader finishes one that has begun."""
-    from swarmlet.rules.volumes import is_moving
+    from swarmlet.rules.data.volumes import is_moving
 
     started_at = time.monotonic()
     while (waited_seconds := time.monotonic() - started_at) < MOVE_TIMEOUT_SECONDS:

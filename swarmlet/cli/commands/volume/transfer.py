@@ -197,7 +197,7 @@ def wait_for_users(client: Client, ids: Collection[str], *, timeout: WaitTimeout
 
 def _follow_move(client: Client, begun: pb.MoveVolumeResponse, display: Display) -> list[pb.VolumeClaim]:
     """Shows the move's progress; returns its claims once it has ended."""
-    from swarmlet.rules.volumes import is_moving
+    from swarmlet.rules.data.volumes import is_moving
 
     known: dict[str, pb.VolumeClaim] = {}
     for response in client.stream(client.control.Watch, lambda: pb.WatchRequest(kinds=["volume_claim"])):

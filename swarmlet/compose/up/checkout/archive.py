@@ -1,4 +1,4 @@
-"""Writes and reads the archive of a mounted file or folder. `rules.project_files` describes it."""
+"""Writes and reads the archive of a mounted file or folder. `rules.data.project_files` describes it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from swarmlet.compose.up.checkout.folders import CannotSend, Entry, check_limits
-from swarmlet.rules.project_files import (
+from swarmlet.rules.data.project_files import (
     ARCHIVE_ROOT,
     GENERATION_HEADER,
     GIT_HEADER,

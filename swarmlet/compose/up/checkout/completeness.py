@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.compose.up.checkout import git
 from swarmlet.compose.up.checkout.dockerignore import ignore_rule
-from swarmlet.rules.notices import Notice
-from swarmlet.rules.project_files import PLACEHOLDERS
+from swarmlet.rules.commands.notices import Notice
+from swarmlet.rules.data.project_files import PLACEHOLDERS
 
 _POINTER = b"version https://git-lfs.github.com/spec/v1"
 _NAMES_MAX = 10

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Callable, Iterator, Set
 from pathlib import Path
 
-from swarmlet.rules.project_files import BYTECODE, ENTRIES_MAX, PLACEHOLDERS, UNPACKED_BYTES_MAX
+from swarmlet.rules.data.project_files import BYTECODE, ENTRIES_MAX, PLACEHOLDERS, UNPACKED_BYTES_MAX
 
 _DATABASE_FILES = {"PG_VERSION", "ibdata1", "aria_log_control", "WiredTiger", "dump.rdb", "appendonlydir"}
 _SQLITE = b"SQLite format 3\0"

@@ -17,8 +17,8 @@ from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
 from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.swarm.deployed import Deployed
-from swarmlet.rules.notices import Notice
-from swarmlet.rules.project_files import INNER_LABEL
+from swarmlet.rules.commands.notices import Notice
+from swarmlet.rules.data.project_files import INNER_LABEL
 
 INNER = "x-inner"
 """Marks a mount that takes over what the data folder around it has at that place."""

@@ -21,7 +21,7 @@ from swarmlet.compose.up.ownership import guesses
 from swarmlet.compose.up.ownership.nesting import Nesting, shown
 from swarmlet.compose.up.ownership.owners import WILDCARD, Owner, Owners
 from swarmlet.compose.up.swarm.deployed import Deployed
-from swarmlet.rules.project_files import PLACEHOLDERS
+from swarmlet.rules.data.project_files import PLACEHOLDERS
 
 
 class Sources:

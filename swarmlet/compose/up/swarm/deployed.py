@@ -11,7 +11,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import PATH_CLAIMS_LEVEL, PROJECT_FOLDERS_LEVEL, SAVED_FILES_LEVEL
 from swarmlet.compose.up.checkout.archive import merged, read_archive
 from swarmlet.compose.up.swarm.layout import Layout
-from swarmlet.rules.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names
+from swarmlet.rules.data.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, folder_names
 
 SOURCE_LABEL = "io.swarmlet.compose.source"
 """On the configs of a mount: its source, relative to the project's folder."""

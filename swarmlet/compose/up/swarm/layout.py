@@ -8,8 +8,8 @@ from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.features import DATA_FOLDERS_LEVEL
-from swarmlet.rules.project_files import is_known_as_empty
-from swarmlet.rules.volumes import SHARED, is_path
+from swarmlet.rules.data.project_files import is_known_as_empty
+from swarmlet.rules.data.volumes import SHARED, is_path
 
 
 @dataclass(frozen=True)

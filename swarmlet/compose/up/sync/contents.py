@@ -24,7 +24,7 @@ from swarmlet.compose.up.ownership.owners import WILDCARD, Owner
 from swarmlet.compose.up.ownership.sources import Sources
 from swarmlet.compose.up.sync import replacement
 from swarmlet.compose.up.sync.retention import Retention
-from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
+from swarmlet.rules.data.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
 
 
 class Contents:

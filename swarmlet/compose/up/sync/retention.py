@@ -18,7 +18,7 @@ from swarmlet.compose.up.kinds import Kind
 from swarmlet.compose.up.ownership.guesses import Guesses
 from swarmlet.compose.up.ownership.owners import WILDCARD, Owner
 from swarmlet.compose.up.ownership.sources import Sources
-from swarmlet.rules.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
+from swarmlet.rules.data.project_files import BYTECODE, PLACEHOLDERS, TRACKED, UNTRACKED
 
 
 @dataclass(frozen=True)

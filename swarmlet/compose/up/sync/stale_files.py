@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 
 from swarmlet.api import pb
 from swarmlet.compose.up.changes import listed
-from swarmlet.rules.notices import Notice
-from swarmlet.rules.project_files import is_folder, saved_files
+from swarmlet.rules.commands.notices import Notice
+from swarmlet.rules.data.project_files import is_folder, saved_files
 
 
 def stale_file_notices(

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from swarmlet.api import networks, pb, taskstate
 from swarmlet.manager.usage import interval_of
-from swarmlet.rules.departure import is_silent
+from swarmlet.rules.nodes.departure import is_silent
 from swarmlet.store.watch import ObjectChange
 
 

@@ -11,12 +11,12 @@ from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.manager.dispatcher.assignments import standalone_containers
 from swarmlet.manager.orchestrator.stand_ins import why_no_stand_in
 from swarmlet.manager.scheduler.volumes import Bindings
-from swarmlet.rules.departure import is_silent
-from swarmlet.rules.port_targets import hide_ipv6_addresses, mesh_ports, targets_in_task
-from swarmlet.rules.readiness import misses_called_ports, ports_for_callers
+from swarmlet.rules.nodes.departure import is_silent
 from swarmlet.rules.routes.older_nodes import task_routes, with_placeholders
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.routes.spec import target_ports
+from swarmlet.rules.services.port_targets import hide_ipv6_addresses, mesh_ports, targets_in_task
+from swarmlet.rules.services.readiness import misses_called_ports, ports_for_callers
 from swarmlet.store.tables import Tables
 
 _HOSTNAME_TEMPLATE_MAX = 1024

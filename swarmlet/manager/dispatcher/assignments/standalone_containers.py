@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmlet.api import networks, pb
-from swarmlet.rules.departure import is_silent
+from swarmlet.rules.nodes.departure import is_silent
 from swarmlet.store.tables import Tables
 
 _SHORT_ID = 12

@@ -6,7 +6,7 @@ import shlex
 from itertools import count
 
 from swarmlet.api import pb
-from swarmlet.rules.volumes import SHARED, VolumeKey, is_path, volume_argument
+from swarmlet.rules.data.volumes import SHARED, VolumeKey, is_path, volume_argument
 from swarmlet.store.tables import Tables
 
 COPIED_EARLY = "was copied while it was still in use"

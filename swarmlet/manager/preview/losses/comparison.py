@@ -23,10 +23,22 @@ from swarmlet.manager.preview.outcome import LossTrial, Outcome
 from swarmlet.manager.preview.slots import Data, SlotData, filled_at
 from swarmlet.placement.filters import VOLUME, Pipeline
 from swarmlet.placement.fit import model_task
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.project_files import archive_targets, folder_names, is_known_as_empty, writable_copies
-from swarmlet.rules.storage import Storage, claimable_names, finds_data, is_shared, mounts_by_target, name_for
-from swarmlet.rules.volumes import VolumeKey, describe_claimed, is_path, volume_argument
+from swarmlet.rules.data.project_files import (
+    archive_targets,
+    folder_names,
+    is_known_as_empty,
+    writable_copies,
+)
+from swarmlet.rules.data.storage import (
+    Storage,
+    claimable_names,
+    finds_data,
+    is_shared,
+    mounts_by_target,
+    name_for,
+)
+from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path, volume_argument
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
 from swarmlet.store.volumes import ignores_claims, way_off_node
 

@@ -17,10 +17,10 @@ from swarmlet.manager.preview.change import ProposedChange, is_same_program, is_
 from swarmlet.manager.preview.losses.advice import COPIED_EARLY, how_to_claim, how_to_copy
 from swarmlet.manager.preview.slots import filled_at
 from swarmlet.placement.fit import model_task
-from swarmlet.rules.constraints import node_matches
-from swarmlet.rules.losses import loses_data
-from swarmlet.rules.storage import Storage, claimable_names, name_for
-from swarmlet.rules.volumes import describe_claimed, is_path
+from swarmlet.rules.commands.losses import loses_data
+from swarmlet.rules.data.storage import Storage, claimable_names, name_for
+from swarmlet.rules.data.volumes import describe_claimed, is_path
+from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import ignores_claims, writers_of
 

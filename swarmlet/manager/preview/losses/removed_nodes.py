@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired
 from swarmlet.manager.preview.change import ProposedChange
 from swarmlet.manager.preview.outcome import LossTrial
-from swarmlet.rules.volumes import (
+from swarmlet.rules.data.volumes import (
     VolumeKey,
     describe_claimed,
     describe_volumes,

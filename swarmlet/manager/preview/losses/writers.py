@@ -15,10 +15,9 @@ from swarmlet.manager.preview.outcome import LossTrial, Outcome
 from swarmlet.manager.preview.slots import filled_at
 from swarmlet.placement.node_set import host_ports
 from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
-from swarmlet.rules.slot_tasks import slot_of
-from swarmlet.rules.storage import Storage, is_shared, storages, written_paths
-from swarmlet.rules.volumes import written_volumes
-from swarmlet.rules.writers import (
+from swarmlet.rules.data.storage import Storage, is_shared, storages, written_paths
+from swarmlet.rules.data.volumes import written_volumes
+from swarmlet.rules.data.writers import (
     allows_writers,
     guarded_mounts,
     rollout_configs,
@@ -28,6 +27,7 @@ from swarmlet.rules.writers import (
     stop_first_flags,
     writable_paths,
 )
+from swarmlet.rules.tasks.slot_tasks import slot_of
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import data_storages
 

@@ -22,7 +22,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.pushed_images import is_pushed
 from swarmlet.registry.reference import with_tag
-from swarmlet.rules.disks import thresholds, used_percent
+from swarmlet.rules.nodes.disks import thresholds, used_percent
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from swarmlet.api import pb
-from swarmlet.rules.disks import NEARLY_FULL_PERCENT, used_percent
+from swarmlet.rules.nodes.disks import NEARLY_FULL_PERCENT, used_percent
 from swarmlet.runtime.docker.api.engine import Json
 from swarmlet.runtime.docker.images.image_store import image_directory
 

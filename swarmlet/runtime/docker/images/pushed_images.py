@@ -1,7 +1,7 @@
 """The pushed images of a node's engine: lists them, answers the leader's calls, and lets tasks wait for one.
 
 A node never asks for an image. The leader sees which tasks wait on a node that does not report theirs, and
-sends either the image or the reason why it cannot: `manager/image_replicator.py`.
+sends either the image or the reason why it cannot: `manager/images/replicator.py`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ import structlog
 from docker import APIClient
 
 from swarmlet.api import pb
-from swarmlet.rules.volumes import describe_mark, written_names
+from swarmlet.rules.data.volumes import describe_mark, written_names
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json

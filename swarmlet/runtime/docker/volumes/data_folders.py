@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 from docker import APIClient
 
 from swarmlet.api import pb
-from swarmlet.rules.project_files import DATA_LABEL, INNER_LABEL, data_volumes
-from swarmlet.rules.volumes import local_mounts
+from swarmlet.rules.data.project_files import DATA_LABEL, INNER_LABEL, data_volumes
+from swarmlet.rules.data.volumes import local_mounts
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.info import Confinement

@@ -19,8 +19,8 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.networks import CONFIG_ONLY_DRIVER
-from swarmlet.rules.project_files import FOLDER_LABEL, RECORD, REMOTE_VOLUMES_MAX
-from swarmlet.rules.volumes import ANONYMOUS, is_local
+from swarmlet.rules.data.project_files import FOLDER_LABEL, RECORD, REMOTE_VOLUMES_MAX
+from swarmlet.rules.data.volumes import ANONYMOUS, is_local
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.volumes.mount_table import read_mounts
 from swarmlet.runtime.docker.volumes.volume_files import (

@@ -12,7 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.rules.volumes import SHARED_FILE_SYSTEM
+from swarmlet.rules.data.volumes import SHARED_FILE_SYSTEM
 
 MOUNTS_MAX = 200
 

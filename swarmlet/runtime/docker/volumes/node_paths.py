@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.rules.storage import is_data_path
+from swarmlet.rules.data.storage import is_data_path
 from swarmlet.runtime import archives
 from swarmlet.runtime.docker.api.engine import Json
 from swarmlet.runtime.docker.volumes.volume_files import has_entries

@@ -21,7 +21,7 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.tasktemplates import container_name
-from swarmlet.rules.project_files import (
+from swarmlet.rules.data.project_files import (
     DATA_LABEL,
     FILE_LABEL,
     FOLDER_LABEL,
@@ -30,7 +30,7 @@ from swarmlet.rules.project_files import (
     writable_configs,
     writable_copies,
 )
-from swarmlet.rules.volumes import local_mounts
+from swarmlet.rules.data.volumes import local_mounts
 from swarmlet.runtime import folder_copies
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.info import Confinement

@@ -19,8 +19,8 @@ from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmletError, Unavailable
-from swarmlet.rules.project_files import FOLDER_LABEL, RECORD
-from swarmlet.rules.volumes import import_name, is_path
+from swarmlet.rules.data.project_files import FOLDER_LABEL, RECORD
+from swarmlet.rules.data.volumes import import_name, is_path
 from swarmlet.runtime import archives
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL

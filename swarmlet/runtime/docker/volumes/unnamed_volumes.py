@@ -20,8 +20,8 @@ from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.rules.project_files import PLACEHOLDERS, archive_targets
-from swarmlet.rules.volumes import ANONYMOUS, inherits_unnamed, is_local
+from swarmlet.rules.data.project_files import PLACEHOLDERS, archive_targets
+from swarmlet.rules.data.volumes import ANONYMOUS, inherits_unnamed, is_local
 from swarmlet.runtime import archives
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json

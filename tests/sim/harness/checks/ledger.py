@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from swarmlet.api import pb
-from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.data.project_files import folder_names
 from swarmlet.runtime.base import TaskResources
 from tests.sim.harness.world.volumes import Copy, VolumeEngine
 from tests.simulated import Behaviour, SimulatedController, _SimulatedTask

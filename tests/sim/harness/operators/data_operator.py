@@ -10,9 +10,9 @@ from typing import Any, cast
 from unittest import mock
 
 from swarmlet.api import pb
-from swarmlet.control.operations.restic import Restic, ResticError
-from swarmlet.restic import layout
-from swarmlet.rules.volumes import is_moving
+from swarmlet.backups.repository import Restic, ResticError
+from swarmlet.backups.restic import layout
+from swarmlet.rules.data.volumes import is_moving
 from tests.sim.harness.operators.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT
 from tests.sim.harness.operators.shop import STACK, VOLUME, Release, ShopEngine
 from tests.sim.harness.operators.stack_operator import STEADY_TIMEOUT_SECONDS, StackOperator

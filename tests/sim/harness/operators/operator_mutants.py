@@ -14,8 +14,8 @@ from swarmlet.compose import convert
 from swarmlet.control.operations import runs
 from swarmlet.control.resources import secrets_configs, services
 from swarmlet.convergence.convergence import Convergence
-from swarmlet.manager import volume_mover
 from swarmlet.manager.preview.losses import writers
+from swarmlet.manager.volumes import mover as volume_mover
 from swarmlet.stack import preview
 from swarmlet.store import volumes
 from swarmlet.store.transaction import Transaction

@@ -21,7 +21,7 @@ from unittest import mock
 import yaml
 
 from swarmlet.api import pb, taskstate
-from swarmlet.control.operations.restic import Restic
+from swarmlet.backups.repository import Restic
 from swarmlet.store.watch import ObjectChange
 from tests.sim.harness.checks.ledger import TARGET, DatabaseEngine, Ledger
 from tests.sim.harness.operators.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from swarmlet.api import pb, taskstate
-from swarmlet.rules.revision import Revision, is_unseen
+from swarmlet.rules.services.revision import Revision, is_unseen
 from tests.sim.harness.checks.deployment_invariants import DeploymentChecker, key_of
 from tests.sim.harness.checks.final_checks import differences
 from tests.sim.harness.operators.operator_base import SETTLE_SECONDS, WAIT_TIMEOUT, Operator

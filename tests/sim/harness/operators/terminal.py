@@ -27,8 +27,8 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2
 from swarmlet.cli import root
 from swarmlet.client import client
-from swarmlet.control.grpc import add_control_to_server
 from swarmlet.control.interface import CallOptions
+from swarmlet.control.serving.grpc import add_control_to_server
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.monitoring import report
 from swarmlet.registry import distribution, pinning

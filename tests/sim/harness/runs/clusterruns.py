@@ -14,7 +14,7 @@ import structlog
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.rules.revision import is_held_back, is_unseen
+from swarmlet.rules.services.revision import is_held_back, is_unseen
 from tests.sim.harness.checks.final_checks import broken_promises, differences
 from tests.sim.harness.checks.registers import Registers
 from tests.sim.harness.runs.clusterschedule import cluster_schedule

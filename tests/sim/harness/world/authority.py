@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cached_property
 
-from swarmlet.manager.certificates.outside import (
+from swarmlet.https.certificates.outside import (
     NameCheck,
     NameServer,
     OrderError,

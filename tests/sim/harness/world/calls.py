@@ -13,8 +13,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.control.control import Control
 from swarmlet.control.interface import OPERATIONS, Handling
-from swarmlet.manager.agent_rpc import AgentRpc
-from swarmlet.manager.reports import ReportCollector
+from swarmlet.manager.calls.agent_rpc import AgentRpc
+from swarmlet.manager.calls.reports import ReportCollector
 from swarmlet.transport.grpc_streams import sending
 from tests.sim.harness.world.network import (
     Connection,
@@ -185,7 +185,7 @@ class _NoChannel:
 
 
 class CallsToLeader:
-    """As `manager.forwarded_calls.CallsToLeader`."""
+    """As `manager.calls.forwarded_calls.CallsToLeader`."""
 
     def __init__(self, channel: Channel, address: str, node_id: str) -> None:
         self._channel = channel

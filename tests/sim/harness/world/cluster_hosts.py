@@ -19,21 +19,24 @@ from typing import Any, Protocol, cast
 
 import grpc.aio
 
+from swarmlet.admission import CHECKS
 from swarmlet.agent.agent import Agent
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError
-from swarmlet.control.control import Control
-from swarmlet.control.forwarding import ForwardingControl
-from swarmlet.manager.agent_rpc import AgentRpc
+from swarmlet.backups.dump_pipe import pipe_dump
+from swarmlet.control.serving.forwarding import ForwardingControl
+from swarmlet.https.agent.routers import Routers
+from swarmlet.manager.calls.agent_rpc import AgentRpc
+from swarmlet.manager.calls.logbroker import LogBroker
+from swarmlet.manager.calls.reports import ReportCollector
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.relay import Relay
 from swarmlet.manager.dispatcher.transports.relay_server import RelayedSessions
 from swarmlet.manager.dispatcher.transports.stream import AgentStreams
 from swarmlet.manager.leader_clock import LeaderClock
-from swarmlet.manager.logbroker import LogBroker
 from swarmlet.manager.preview import find_losses
-from swarmlet.manager.reports import ReportCollector
 from swarmlet.manager.scheduler.trial import try_placement
+from swarmlet.node.manager.extensions import ASSIGNMENT_SOURCES, FullControl
 from swarmlet.node.manager.manager import Manager
 from swarmlet.node.manager.membership import MembershipReconciler
 from swarmlet.raft.directory import RaftFiles
@@ -157,6 +160,8 @@ class Daemon:
             rng=random.Random(host.rng.random()),
             boot_id=f"{host.name}-{host.boots}",
             address=host.name,
+            hooks=Routers(),
+            pipe_output=pipe_dump,
             journal=host.journal,
             measure_memory=host.engine.measure_memory,
             probe_paths=partial(self.ground.overlay_paths.probe, host.name)
@@ -216,6 +221,7 @@ class SimManager(Manager):
         self.store.attach(self.raft)
         self.dispatcher = Dispatcher(
             self.store,
+            sources=ASSIGNMENT_SOURCES,
             now=self._clock.now,
             rng=rng,
             managers=self.manager_addresses,
@@ -240,8 +246,9 @@ class SimManager(Manager):
         self._broker = LogBroker(self.store, self.dispatcher.sessions, now=host.now, rng=rng)
         self._reports = ReportCollector(self.store, self.dispatcher.sessions, now=host.now, rng=rng)
         self._calls = AgentRpc(self.dispatcher.sessions, rng=rng, bulk_transfer=self.raft.bulk_transfer)
-        self._control = Control(
+        self._control = FullControl(
             self.store,
+            checks=CHECKS,
             now=self._clock.now,
             rng=rng,
             consensus=self.raft,

@@ -14,9 +14,10 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.ca.root import RootCA
-from swarmlet.control.bootstrap import new_node, write_initial_cluster
+from swarmlet.control.membership.bootstrap import new_node, write_initial_cluster
 from swarmlet.manager.dispatcher.transport_switch import LARGE_NODES_MIN
 from swarmlet.raft.state import RaftSettings
 from swarmlet.store.store import Transaction
@@ -113,6 +114,7 @@ class ClusterWorld:
             _root.append(RootCA.create(EPOCH))
         await write_initial_cluster(
             leader.store,
+            checks=CHECKS,
             cluster_id="simulated",
             node_id=leader.address,
             hostname=leader.address,

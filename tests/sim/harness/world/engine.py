@@ -22,8 +22,8 @@ from swarmlet.api.errors import Unavailable
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.table import EndpointTable
-from swarmlet.rules.disks import FULL
-from swarmlet.rules.volumes import written_names
+from swarmlet.rules.data.volumes import written_names
+from swarmlet.rules.nodes.disks import FULL
 from swarmlet.runtime.base import TaskFailed, TaskInterrupted, TaskRejected, TaskResources
 from swarmlet.runtime.docker.config import TASK_NAME_LABEL
 from swarmlet.runtime.docker.volumes.checks import other_writer

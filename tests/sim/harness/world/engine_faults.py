@@ -6,7 +6,7 @@ import random
 from collections.abc import Iterator
 from typing import Any
 
-from swarmlet.rules.disks import FULL, READ_ONLY
+from swarmlet.rules.nodes.disks import FULL, READ_ONLY
 from tests.sim.harness.runs.schedule import Step
 from tests.sim.harness.world.clusterworld import ClusterWorld
 from tests.sim.harness.world.engine import EVENTS_SECONDS

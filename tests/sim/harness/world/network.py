@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from swarmlet.api.errors import SwarmletError, Unavailable, UnknownOutcome
-from swarmlet.control.grpc import ConnectionLost
+from swarmlet.control.serving.grpc import ConnectionLost
 from tests.sim.harness.world.processes import Process
 
 KEEPALIVE_SECONDS = 8.0
@@ -261,7 +261,7 @@ async def call(
     """One call, answered in the process on `target` by what `handler` returns there.
 
     Raises what the handler raises; Unavailable("failed to connect"), ConnectionLost and
-    UnknownOutcome as gRPC's errors are read by `swarmlet.control.grpc`.
+    UnknownOutcome as gRPC's errors are read by `swarmlet.control.serving.grpc`.
     """
     await wait_for_connect(network, client, target)
     answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()

@@ -9,7 +9,7 @@ from typing import Any, cast
 from unittest import mock
 
 from swarmlet.api import pb
-from swarmlet.control.bootstrap import inherit_labels, new_node
+from swarmlet.control.membership.bootstrap import inherit_labels, new_node
 from swarmlet.node.backup import recovery
 from swarmlet.raft.snapshot import Snapshot
 from swarmlet.store.authors import USER

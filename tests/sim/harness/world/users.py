@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import new_id
 from swarmlet.api.modes import is_job
-from swarmlet.control.grpc import ConnectionLost
+from swarmlet.control.serving.grpc import ConnectionLost
 from tests.sim.harness.checks.registers import Registers, Response, State, Use
 from tests.sim.harness.world.cluster_hosts import manager_on
 from tests.sim.harness.world.clusterworld import ClusterWorld

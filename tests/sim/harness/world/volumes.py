@@ -13,7 +13,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound
-from swarmlet.rules.volumes import import_name, volume_names
+from swarmlet.rules.data.volumes import import_name, volume_names
 from swarmlet.runtime.base import TaskRejected
 from tests.sim.harness.world.cluster_hosts import EPOCH
 from tests.sim.harness.world.engine import Engine

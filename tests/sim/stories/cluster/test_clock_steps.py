@@ -13,7 +13,7 @@ from unittest import mock
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.manager import leader_clock
-from swarmlet.rules.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import age_order
 from tests.sim.harness.scenario import Scenario, cluster
 from tests.sim.harness.story import story
 from tests.sim.harness.world.users import a_spec

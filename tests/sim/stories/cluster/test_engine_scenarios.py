@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from swarmlet.api import pb
-from swarmlet.rules.disks import FULL, READ_ONLY
+from swarmlet.rules.nodes.disks import FULL, READ_ONLY
 from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.story import story
 from tests.sim.harness.world.engine import DISK_CHECK_SECONDS

@@ -7,7 +7,7 @@ import os
 
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.liveness import RETURN_SECONDS
-from swarmlet.rules.heartbeats import HEARTBEAT_SECONDS, MISSED_PERIODS
+from swarmlet.manager.heartbeats import HEARTBEAT_SECONDS, MISSED_PERIODS
 from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.story import story
 from tests.sim.harness.world.users import a_spec

@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.control.quorum_errors import NO_LEADER, lost_seconds
+from swarmlet.control.serving.quorum_errors import NO_LEADER, lost_seconds
 from swarmlet.manager.dispatcher.transports.relay import LINK_SECONDS
 from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.story import story

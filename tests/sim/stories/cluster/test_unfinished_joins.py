@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.control.bootstrap import new_node
+from swarmlet.control.membership.bootstrap import new_node
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.runs.search import without_collection
 from tests.sim.harness.world.clock import run_virtually

@@ -6,8 +6,8 @@ import re
 from unittest import mock
 
 from swarmlet.api import pb
-from swarmlet.control.operations.restic import Restic
-from swarmlet.restic import layout
+from swarmlet.backups.repository import Restic
+from swarmlet.backups.restic import layout
 from tests.sim.harness.checks.ledger import SHARE
 from tests.sim.harness.operators.database_user import database
 from tests.sim.harness.story import story

@@ -11,8 +11,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.client import losses
-from swarmlet.manager import volume_mover
-from swarmlet.rules.volumes import is_moving, volume_names
+from swarmlet.manager.volumes import mover as volume_mover
+from swarmlet.rules.data.volumes import is_moving, volume_names
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.runs.search import without_collection
 from tests.sim.harness.world.clock import run_virtually

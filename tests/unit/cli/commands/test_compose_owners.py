@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.rules.project_files import folder_names
+from swarmlet.rules.data.project_files import folder_names
 from tests.builders import a_node
 from tests.unit.compose.up.temporary_projects import write
 

@@ -9,10 +9,10 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.cli.commands.network import diagnose
 from swarmlet.client.errors import CliError
-from swarmlet.control.bootstrap import new_node
+from swarmlet.control.membership.bootstrap import new_node
 from swarmlet.provision import enroll, replace
-from swarmlet.rules.departure import CERTIFICATE_EXPIRED
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.rules.data.volumes import VolumeKey
+from swarmlet.rules.nodes.departure import CERTIFICATE_EXPIRED
 from swarmlet.store.volumes import write_claim
 from tests.unit.cli.provisioning import MANAGER, WORKER, Interrupted, Server
 

@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.client import contexts
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.rules.data.volumes import VolumeKey
 from swarmlet.store.volumes import write_claim
 from tests.builders import a_service, a_task
 from tests.unit.cli.provisioning import WORKER, Interrupted, Server

@@ -7,7 +7,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
 from swarmlet.cli.commands.service.routes import parse_added
 from swarmlet.compose.export import describe
-from swarmlet.rules.routes.options import option_texts
+from swarmlet.https.routes.options import option_texts
 from swarmlet.stack.deployment import _postponed
 from swarmlet.stack.plan import ServiceChange
 from tests.unit.cli.commands.test_certificate import change

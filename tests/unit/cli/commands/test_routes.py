@@ -3,8 +3,8 @@
 import pytest
 
 from swarmlet.compose.export import describe
+from swarmlet.https.router.traffic import traffic_arguments
 from swarmlet.rules.routes.spec import route_text
-from swarmlet.rules.routes.traffic import traffic_arguments
 from tests.builders import a_network
 from tests.unit.cli.cluster import Cluster
 

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.up.swarm.deployed import Deployed, find_deployed
 from swarmlet.compose.yaml_loader import ComposeError
-from swarmlet.rules.project_files import DATA_LABEL, PACKED_BYTES_MAX
+from swarmlet.rules.data.project_files import DATA_LABEL, PACKED_BYTES_MAX
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node
 from tests.unit.compose.up.temporary_projects import translated, write

@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.operations.backup_exports import PATH_LENGTH_MAX, export_backup
+from swarmlet.backups.exports import PATH_LENGTH_MAX, export_backup
 from tests.builders import a_cluster, make_store
 from tests.unit.control.operations.test_dump_loader import ARCHIVE, pg_dump
 from tests.unit.control.operations.test_restores import DUMP, FILES
@@ -54,7 +54,7 @@ async def export(repository, service, **fields):
 
 
 async def test_a_dump_warns_of_itself_and_in_its_first_lines_only_if_it_is_sql(monkeypatch):
-    monkeypatch.setattr("swarmlet.control.operations.dump_sources.HEAD_BYTES", 60)
+    monkeypatch.setattr("swarmlet.backups.restore.dump_sources.HEAD_BYTES", 60)
 
     text, warning = await export(Repository({("1", "/db.dump"): pg_dump()}), "db")
 

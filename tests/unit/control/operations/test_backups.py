@@ -6,9 +6,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.control.operations import backups
-from swarmlet.rules.backups.jobs import CHECK, PRUNE, REHEARSAL, STATE
-from swarmlet.store.backups import job_of
+from swarmlet.backups import control as backups
+from swarmlet.backups.jobs import CHECK, PRUNE, REHEARSAL, STATE
+from swarmlet.backups.state import job_of
 from tests.builders import a_cluster, a_service, make_store
 from tests.unit.control.backups import a_swarm_with_backups
 from tests.unit.control.fakes import make_desk

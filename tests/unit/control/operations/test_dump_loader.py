@@ -10,9 +10,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.control.operations.dump_loader import DumpLoader
-from swarmlet.control.operations.dump_sources import UploadedDump
-from swarmlet.databases.databases import DATABASES
+from swarmlet.backups.databases.databases import DATABASES
+from swarmlet.backups.restore.dump_loader import DumpLoader
+from swarmlet.backups.restore.dump_sources import UploadedDump
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 
 ROWS = "CREATE TABLE t (s text);\nCOPY t (s) FROM stdin;\nGrüße\nlast\n\\.\n"
@@ -114,7 +114,7 @@ async def load(dump, *, declared="", by_command=True, is_copy=True, node=None, m
 @pytest.fixture(params=[1 << 20, 200], ids=["at once", "in chunks"])
 def in_chunks(request, monkeypatch):
     """What follows the head arrives byte by byte."""
-    monkeypatch.setattr("swarmlet.control.operations.dump_sources.HEAD_BYTES", request.param)
+    monkeypatch.setattr("swarmlet.backups.restore.dump_sources.HEAD_BYTES", request.param)
 
 
 @each_dump

@@ -7,9 +7,9 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.control.operations import restic
-from swarmlet.control.operations.restic import INCOMPLETE, RETRYING_SECONDS_MAX, Restic, ResticError
-from swarmlet.restic.layout import DEFAULT_IMAGE
+from swarmlet.backups import repository as restic
+from swarmlet.backups.repository import INCOMPLETE, RETRYING_SECONDS_MAX, Restic, ResticError
+from swarmlet.backups.restic.layout import DEFAULT_IMAGE
 from tests.builders import NOW, a_node, make_store
 from tests.sim.harness.world.clock import run_virtually
 from tests.unit.control.backups import a_swarm_with_backups

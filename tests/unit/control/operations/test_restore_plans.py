@@ -5,9 +5,9 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.control.operations.restore_plans import plan_restore
+from swarmlet.backups.restore.restore_plans import plan_restore
 from swarmlet.control.operations.volume_moves import check_replacement
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.rules.data.volumes import VolumeKey
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 
 DATA = VolumeKey("data")

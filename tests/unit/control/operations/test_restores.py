@@ -10,13 +10,13 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.control.operations import task_commands, volume_restores
-from swarmlet.control.operations.restore_plans import plan_load
-from swarmlet.control.operations.scratch_volumes import ScratchVolumes
-from swarmlet.control.operations.snapshots import choose_snapshot, choose_source, snapshots_of
-from swarmlet.databases.databases import DATABASES
-from swarmlet.manager.backups.history import recall_backups
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.backups.databases.databases import DATABASES
+from swarmlet.backups.restore import task_commands, volume_restores
+from swarmlet.backups.restore.restore_plans import plan_load
+from swarmlet.backups.restore.scratch_volumes import ScratchVolumes
+from swarmlet.backups.scheduled.history import recall_backups
+from swarmlet.backups.snapshots import choose_snapshot, choose_source, snapshots_of
+from swarmlet.rules.data.volumes import VolumeKey
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 from tests.unit.control.fakes import FakeAgents

@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.defaults import STOP_GRACE_PERIOD_NS
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
@@ -29,7 +30,7 @@ class Swarm:
         desk = desk_with(*objects, level=level)
         self.store, self.agents = desk.store, desk.agents
         self.agents.answers = {node: [pb.AgentAnswer(exec=each) for each in OUTPUTS] for node in "ab"}
-        self.runs = Runs(self.store, self.agents, now=lambda: NOW, rng=random.Random(1))
+        self.runs = Runs(self.store, self.agents, CHECKS, now=lambda: NOW, rng=random.Random(1))
 
     @property
     def task(self):

@@ -9,12 +9,12 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.control.operations import volume_restores
-from swarmlet.control.operations.dump_loader import Loaded
-from swarmlet.control.operations.dump_sources import SavedDump, UploadedDump
+from swarmlet.backups.restore import volume_restores
+from swarmlet.backups.restore.dump_loader import Loaded
+from swarmlet.backups.restore.dump_sources import SavedDump, UploadedDump
+from swarmlet.backups.restore.volume_restores import EMPTY_DATABASE_BYTES, NoRoom, Restores
 from swarmlet.control.operations.volume_moves import SPARE_BYTES, kept_name
-from swarmlet.control.operations.volume_restores import EMPTY_DATABASE_BYTES, NoRoom, Restores
-from swarmlet.rules.volumes import VolumeKey, is_moving
+from swarmlet.rules.data.volumes import VolumeKey, is_moving
 from swarmlet.util.task_set import cancel
 from tests.builders import GIB, NOW, a_cluster, a_task, make_store
 from tests.unit.control.operations.test_restores import DUMP, FILES, a_host, a_user

@@ -7,12 +7,13 @@ from contextlib import nullcontext
 
 import pytest
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.api.features import FEATURE_LEVEL, ROUTE_TRAFFIC_LEVEL, ROUTES_LEVEL
 from swarmlet.ca import tokens, unlockkey
 from swarmlet.ca.root import RootCA
-from swarmlet.control.bootstrap import write_initial_cluster
+from swarmlet.control.membership.bootstrap import write_initial_cluster
 from swarmlet.store.store import Store
 from tests.builders import NOW, a_cluster, a_node, a_secret, make_store
 from tests.unit.control.backups import CREDENTIALS, REPOSITORY
@@ -24,6 +25,7 @@ HOUR_NS = 3600 * 10**9
 async def initialise(store: Store, **options: object) -> pb.Cluster:
     return await write_initial_cluster(
         store,
+        checks=CHECKS,
         cluster_id="c1",
         node_id="one",
         hostname="alpha",

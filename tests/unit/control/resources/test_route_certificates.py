@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.control.resources import route_certificates
+from swarmlet.https.control import certificates as route_certificates
 from tests.builders import NOW, a_cluster, a_service
 from tests.certificates import DAY, a_certificate, a_leaf
 from tests.unit.control.fakes import make_desk

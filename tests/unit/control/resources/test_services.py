@@ -8,6 +8,7 @@ import re
 
 import pytest
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import (
     AlreadyExists,
@@ -16,7 +17,7 @@ from swarmlet.api.errors import (
     NotLeader,
 )
 from swarmlet.api.ids import ID_LENGTH
-from swarmlet.control.names import generate_name
+from swarmlet.control.resources.names import generate_name
 from swarmlet.control.validation.ports import check_ports
 from swarmlet.control.validation.service_spec import validate_service_spec
 from tests.builders import (
@@ -151,7 +152,7 @@ async def test_a_service_without_a_name_gets_one() -> None:
 
     service = await created(desk, a_spec(name=""))
 
-    validate_service_spec(service.spec)
+    validate_service_spec(service.spec, CHECKS)
 
 
 def test_an_invented_name_is_free_even_when_most_are_taken() -> None:
@@ -273,7 +274,7 @@ async def test_a_service_of_an_earlier_release_keeps_the_alternate_port_of_the_m
     view = make_store(manager, service).view
     service.spec.endpoint_spec.ports.add(published_port=8080, target_port=80)
 
-    check_ports(view, service.spec, service_id="s1")
+    check_ports(view, service.spec, CHECKS, service_id="s1")
 
 
 # ---- what a service refers to

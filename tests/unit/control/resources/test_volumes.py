@@ -5,7 +5,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.control.event_mapping import events_of, is_event
+from swarmlet.control.streams.event_mapping import events_of, is_event
 from tests.builders import a_task
 from tests.unit.control.volumes import a_database, a_host, desk_with
 

@@ -11,7 +11,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Superseded
 from swarmlet.api.features import WORK_LEVEL
 from swarmlet.control.resources import work as records
 from swarmlet.monitoring.problems.work import UNRECORDED_SECONDS, WorkProblems
-from swarmlet.rules.work import LEASE_SECONDS, RESUME_SECONDS
+from swarmlet.rules.commands.records import LEASE_SECONDS, RESUME_SECONDS
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_cluster, a_node
 from tests.unit.control.fakes import a_spec, make_desk

@@ -4,12 +4,12 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.ca.route_certificates import PEM_BYTES_MAX
-from swarmlet.control.validation.acme_settings import (
+from swarmlet.https.validation.acme_settings import (
     check_acme_secret_change,
     check_acme_secrets,
     validate_acme,
 )
+from swarmlet.rules.routes.certificates import PEM_BYTES_MAX
 from tests.builders import a_cluster, a_secret, make_store
 from tests.certificates import an_authority
 
@@ -36,8 +36,8 @@ def test_a_private_authority_with_all_settings_is_accepted(resolver):
         **BINDING,
     )
 
-    validate_acme(settings)
-    check_acme_secrets(view_with(), settings)
+    validate_acme(pb.ClusterSpec(acme=settings))
+    check_acme_secrets(view_with(), pb.ClusterSpec(acme=settings))
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_a_private_authority_with_all_settings_is_accepted(resolver):
 )
 def test_a_malformed_setting_is_refused(field, value, reason):
     with pytest.raises(InvalidArgument, match=reason):
-        validate_acme(pb.ACMEConfig(**{field: value}))
+        validate_acme(pb.ClusterSpec(acme=pb.ACMEConfig(**{field: value})))
 
 
 @pytest.mark.parametrize(
@@ -77,13 +77,13 @@ def test_a_malformed_setting_is_refused(field, value, reason):
 )
 def test_a_provider_or_binding_without_usable_credentials_is_refused(settings, reason):
     with pytest.raises(InvalidArgument, match=reason):
-        check_acme_secrets(view_with(), pb.ACMEConfig(**settings))
+        check_acme_secrets(view_with(), pb.ClusterSpec(acme=pb.ACMEConfig(**settings)))
 
 
 def test_a_swarm_keeps_a_provider_that_needs_packages():
     settings = DNS | {"dns_provider": "route53"}
 
-    check_acme_secrets(view_with(**settings), pb.ACMEConfig(**settings, **BINDING))
+    check_acme_secrets(view_with(**settings), pb.ClusterSpec(acme=pb.ACMEConfig(**settings, **BINDING)))
 
 
 @pytest.mark.parametrize(("name", "data"), [("dns", OPTIONS), ("eab", KEY)])

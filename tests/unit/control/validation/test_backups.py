@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError
-from swarmlet.control.validation.backups import (
+from swarmlet.backups.validation import (
     COMMAND_LENGTH_MAX,
     TIMEOUT_DAYS_MAX,
     URL_LENGTH_MAX,
@@ -122,20 +122,35 @@ def test_settings_of_the_swarm_that_cannot_work_are_refused(settings, reason):
     ).view
 
     with pytest.raises(SwarmletError, match=reason):
-        check_config(view, pb.BackupConfig(**{"repository": REPOSITORY, "secret": "backup", **settings}))
+        check_config(
+            view,
+            pb.ClusterSpec(
+                backup=pb.BackupConfig(**{"repository": REPOSITORY, "secret": "backup", **settings})
+            ),
+        )
 
 
 def test_a_password_that_looks_like_a_comment_may_stay_as_the_repository_has_it():
     view = make_store(*a_swarm_with_backups(COMMENTED)).view
 
-    check_config(view, pb.BackupConfig(repository=REPOSITORY, secret="backup", image="restic/restic:0.19.0"))
+    check_config(
+        view,
+        pb.ClusterSpec(
+            backup=pb.BackupConfig(repository=REPOSITORY, secret="backup", image="restic/restic:0.19.0")
+        ),
+    )
 
 
 def test_backups_can_be_turned_off_only_once_no_service_has_any():
-    check_config(make_store(*a_swarm_with_backups(), a_database()).view, pb.BackupConfig())
+    check_config(
+        make_store(*a_swarm_with_backups(), a_database()).view, pb.ClusterSpec(backup=pb.BackupConfig())
+    )
 
     with pytest.raises(FailedPrecondition, match=r"services still have backups \(db\)"):
-        check_config(make_store(*a_swarm_with_backups(), with_policy(a_database())).view, pb.BackupConfig())
+        check_config(
+            make_store(*a_swarm_with_backups(), with_policy(a_database())).view,
+            pb.ClusterSpec(backup=pb.BackupConfig()),
+        )
 
 
 @pytest.mark.parametrize(("data", "reason"), [(None, "in use"), (b"", "has no line"), (COMMENTED, "comment")])

@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
-from swarmlet.rules.privileges import requested_privileges
+from swarmlet.rules.services.privileges import requested_privileges
 from tests.builders import a_cluster, a_secret
 from tests.unit.control.fakes import Desk, a_spec, make_desk
 

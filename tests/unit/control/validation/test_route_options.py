@@ -8,14 +8,11 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.control.validation import route_options, routes
-from swarmlet.control.validation.route_options import (
-    check_options,
-    check_passwords,
-    check_proxies,
-    option_warnings,
-)
+from swarmlet.https.validation import route_options, routes
+from swarmlet.https.validation.route_options import check_options, check_passwords, option_warnings
+from swarmlet.https.validation.router_settings import check_proxies
 from swarmlet.rules.routes.router import ROUTER_NAME
+from swarmlet.store.tables import Tables
 from tests.builders import a_cluster, a_secret, a_service, make_store
 from tests.unit.control.fakes import make_desk
 
@@ -62,12 +59,14 @@ def test_a_password_file_must_be_usable_and_within_the_limit(monkeypatch, secret
 
 
 def test_proxies_are_trusted_only_by_their_own_addresses():
-    check_proxies(pb.RouterConfig(proxy_protocol=True, trusted_proxies=["10.0.0.0/8"]))
+    check_proxies(
+        Tables(), pb.ClusterSpec(router=pb.RouterConfig(proxy_protocol=True, trusted_proxies=["10.0.0.0/8"]))
+    )
 
     with pytest.raises(InvalidArgument, match="needs a trusted proxy"):
-        check_proxies(pb.RouterConfig(proxy_protocol=True))
+        check_proxies(Tables(), pb.ClusterSpec(router=pb.RouterConfig(proxy_protocol=True)))
     with pytest.raises(InvalidArgument, match="every client could claim any address"):
-        check_proxies(pb.RouterConfig(trusted_proxies=["::/0"]))
+        check_proxies(Tables(), pb.ClusterSpec(router=pb.RouterConfig(trusted_proxies=["::/0"])))
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.control.validation.service_spec import (
@@ -30,7 +31,7 @@ def refusal(change: Callable[[pb.ServiceSpec], object]) -> str:
     spec = a_valid_spec()
     change(spec)
     with pytest.raises(InvalidArgument) as caught:
-        validate_service_spec(spec)
+        validate_service_spec(spec, CHECKS)
     return caught.value.message
 
 
@@ -70,7 +71,7 @@ def test_a_dns_label_is_a_name(name: str) -> None:
     spec = a_valid_spec()
     spec.name = name
 
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +158,7 @@ def test_the_smallest_resources_are_accepted() -> None:
     spec.task_template.resources.limits.nano_cpus = 1_000_000
     spec.task_template.resources.limits.memory_bytes = 4 * MIB
 
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
 
 @pytest.mark.parametrize(
@@ -317,7 +318,7 @@ def test_the_same_port_of_two_protocols_or_chosen_by_the_cluster_is_no_duplicate
         ]
     )
 
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
 
 @pytest.mark.parametrize(
@@ -337,10 +338,10 @@ def test_a_port_of_the_host_may_be_published_on_several_addresses(
     spec.endpoint_spec.ports.extend(ports)
 
     if is_valid:
-        validate_service_spec(spec)
+        validate_service_spec(spec, CHECKS)
     else:
         with pytest.raises(InvalidArgument, match="duplicate published ports"):
-            validate_service_spec(spec)
+            validate_service_spec(spec, CHECKS)
 
 
 def test_ports_may_name_their_address_and_keep_the_clients() -> None:
@@ -350,7 +351,7 @@ def test_ports_may_name_their_address_and_keep_the_clients() -> None:
         a_port(published=8081, host_ip="2001:db8::1", publish_mode=pb.PUBLISH_MODE_HOST)
     )
 
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
 
 def test_dnsrr_goes_with_host_ports_only() -> None:
@@ -358,14 +359,14 @@ def test_dnsrr_goes_with_host_ports_only() -> None:
     spec.endpoint_spec.mode = pb.ENDPOINT_MODE_DNSRR
     spec.endpoint_spec.ports.append(a_port(publish_mode=pb.PUBLISH_MODE_HOST))
 
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
     spec.endpoint_spec.ports[0].publish_mode = pb.PUBLISH_MODE_INGRESS
     with pytest.raises(
         InvalidArgument,
         match="EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
     ):
-        validate_service_spec(spec)
+        validate_service_spec(spec, CHECKS)
 
 
 def a_secret_reference(
@@ -415,18 +416,18 @@ def test_a_wrong_template_is_refused_before_there_are_tasks(
     spec = a_valid_spec()
     spec.labels["tier"] = "front"
     container(spec).hostname = "{{.Service.Labels.tier}}-{{.Task.Slot}}.{{.Node.Hostname}}"
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
     change(container(spec))
 
     with pytest.raises(InvalidArgument, match=text):
-        validate_service_spec(spec)
+        validate_service_spec(spec, CHECKS)
 
 
 def test_a_config_for_the_runtime_needs_no_file() -> None:
     spec = a_valid_spec()
     container(spec).configs.add(config_id="c1", config_name="conf").runtime.SetInParent()
 
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
 
 @pytest.mark.parametrize(
@@ -461,7 +462,7 @@ def test_a_global_service_is_accepted() -> None:
     spec = a_valid_spec()
     getattr(spec.mode, "global").SetInParent()
 
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
 
 def with_resources(**fields: object) -> Callable[[pb.ServiceSpec], object]:
@@ -473,7 +474,7 @@ def test_swap_needs_a_memory_limit_and_values_that_the_kernel_takes() -> None:
     for swappiness in (-1, 100):
         spec = a_valid_spec()
         with_resources(**limited, swap_bytes=-1, memory_swappiness=swappiness)(spec)
-        validate_service_spec(spec)
+        validate_service_spec(spec, CHECKS)
 
     assert "no memory-limit was set" in refusal(with_resources(swap_bytes=0))
     assert "invalid memory swap -2" in refusal(with_resources(**limited, swap_bytes=-2))
@@ -501,7 +502,7 @@ def test_a_secret_cannot_be_writable() -> None:
 def test_a_tasks_durations_may_be_zero_and_no_less(part: str, field: str, flag: str) -> None:
     spec = a_valid_spec()
     setattr(getattr(spec.task_template, part), field, 0)
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
     assert f"{flag} cannot be negative" in refusal(
         lambda spec: setattr(getattr(spec.task_template, part), field, -1)
@@ -514,6 +515,6 @@ def test_templates_that_would_take_the_leader_too_long_together_are_left_to_the_
     container(spec).env.append(wrong)
     container(spec).mounts.add(type=pb.MOUNT_TYPE_BIND, source=f"/{half}", target="/data")
 
-    validate_service_spec(spec)
+    validate_service_spec(spec, CHECKS)
 
     assert "Nothing" in refusal(lambda spec: container(spec).env.append(wrong))

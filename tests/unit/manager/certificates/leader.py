@@ -7,7 +7,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.ca.certificate_state import state_of
 from swarmlet.ca.root import RootCA
-from swarmlet.manager.certificates.issuer import keep_certificates
+from swarmlet.https.certificates.issuer import keep_certificates
 from swarmlet.store.certificates import certificate_for
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_secret, a_service, make_store

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from swarmlet.manager.certificates.issuer import NO_PROVIDER
-from swarmlet.manager.certificates.outside import NameCheck
+from swarmlet.https.certificates.issuer import NO_PROVIDER
+from swarmlet.https.certificates.outside import NameCheck
 from tests.unit.manager.certificates.test_issuer import BLOG, DAY, HOUR, SHOP, virtually, with_new_leaders
 
 WILDCARD, BASE = "*.example.com", "example.com"

@@ -7,7 +7,7 @@ import pytest
 
 TWO_THREADS = """
 import sys, threading
-from swarmlet.manager.certificates.issuer import _new_account
+from swarmlet.https.certificates.issuer import _new_account
 
 second, importers = threading.Thread(target=_new_account, name="second"), set()
 

@@ -7,10 +7,10 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.ca.root import RootCA, split_certificates
-from swarmlet.ca.route_certificates import parse_certificate
+from swarmlet.https.certificates import issuer, lifecycle
+from swarmlet.https.certificates.key_pairs import parse_certificate
+from swarmlet.https.certificates.outside import NameCheck, OrderError, RateLimited
 from swarmlet.manager import reconcile
-from swarmlet.manager.certificates import issuer, lifecycle
-from swarmlet.manager.certificates.outside import NameCheck, OrderError, RateLimited
 from tests.builders import NOW
 from tests.certificates import a_leaf
 from tests.sim.harness.world.authority import DIRECTORY, Authority

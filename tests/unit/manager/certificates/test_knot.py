@@ -11,9 +11,9 @@ import psutil
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.manager.certificates import dns_challenge, dns_provider, issuer
-from swarmlet.manager.certificates.outside import ProviderError
-from swarmlet.store.acme_secrets import dns_options
+from swarmlet.https.certificates import dns_challenge, dns_provider, issuer
+from swarmlet.https.certificates.acme_secrets import dns_options
+from swarmlet.https.certificates.outside import ProviderError
 from tests.builders import a_secret, make_store
 from tests.knot import needs_knot, running_knot
 from tests.pebble import Response, needs_pebble, running_pebble
@@ -127,7 +127,7 @@ async def test_provider_that_hangs_is_ended_and_costs_all_waiting_names_one_time
 
 def test_credentials_are_taken_out_of_errors_in_every_form():
     # Not while tests are collected: lexicon has modules that warn whenever they are inspected.
-    from swarmlet.manager.certificates.lexicon_call import redacted
+    from swarmlet.https.certificates.lexicon_call import redacted
 
     options = {"auth_token": "hmac:acme:a+b/c d=", "auth_password": "back\\slash"}
     text = "403 for https://dns.test/a%2Bb/c%20d%3D?sign=derived with a+b/c d= and 'back\\\\slash'"

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.x509.verification import PolicyBuilder, Store
 
 from swarmlet.ca.root import split_certificates
-from swarmlet.manager.certificates import backoff, issuer, name_check
+from swarmlet.https.certificates import backoff, issuer, name_check
 from swarmlet.store.certificates import challenge_thumbprint
 from tests.freeport import free_port
 from tests.pebble import Response, needs_pebble, problem, running_pebble

@@ -12,10 +12,11 @@ from unittest.mock import patch
 from swarmlet.agent.worker import changed_entry
 from swarmlet.api import pb
 from swarmlet.api.pb import TaskState
+from swarmlet.manager import heartbeats
 from swarmlet.manager.dispatcher import draining, statuses
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
-from swarmlet.rules import heartbeats
+from swarmlet.node.manager.extensions import ASSIGNMENT_SOURCES
 from swarmlet.store.store import Store
 from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_network, a_service, a_task
@@ -228,6 +229,7 @@ async def leading(
 
     dispatcher = Dispatcher(
         store,
+        sources=ASSIGNMENT_SOURCES,
         now=lambda: NOW,
         rng=random.Random(1),
         managers=lambda: managers,

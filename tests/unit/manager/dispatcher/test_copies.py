@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, SwarmletError
 from swarmlet.monitoring import rows
 from swarmlet.monitoring.problems import detection as problems
-from swarmlet.rules.copies import describe_copies
+from swarmlet.rules.nodes.copies import describe_copies
 from swarmlet.util.task_set import cancel
 from tests.builders import a_node, make_store
 from tests.sim.harness.world.clock import run_virtually

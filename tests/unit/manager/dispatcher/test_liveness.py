@@ -8,13 +8,14 @@ from datetime import timedelta
 
 import pytest
 
+from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.control.bootstrap import initial_spec
+from swarmlet.control.membership.bootstrap import initial_spec
 from swarmlet.manager.dispatcher.liveness import Liveness
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
-from swarmlet.rules.heartbeats import HEARTBEAT_JITTER, HEARTBEAT_SECONDS
-from swarmlet.rules.renewal_grace import set_grace
+from swarmlet.manager.heartbeats import HEARTBEAT_JITTER, HEARTBEAT_SECONDS
+from swarmlet.rules.nodes.renewal_grace import set_grace
 from swarmlet.store.store import Store, Transaction
 from tests.builders import NOW, LocalProposer, a_cluster, a_node, make_store
 from tests.sim.harness.world.clock import VirtualLoop, run_virtually
@@ -80,7 +81,7 @@ async def test_a_node_that_can_run_no_tasks_is_down_with_its_reason() -> None:
 @pytest.mark.integration
 @pytest.mark.parametrize(("nodes", "seconds"), [(999, 1.0), (3_000, 3.0), (9_000, 5.0)])
 async def test_nodes_of_a_large_swarm_send_heartbeats_less_often(nodes: int, seconds: float) -> None:
-    cluster = a_cluster(spec=initial_spec(pb.SwarmInitRequest()))
+    cluster = a_cluster(spec=initial_spec(pb.SwarmInitRequest(), CHECKS))
     store = make_store(cluster, *(a_node(f"n{number}", id=f"n{number}") for number in range(nodes)))
     async with leading(store, heartbeat_seconds=HEARTBEAT_SECONDS) as dispatcher:
         agent = await FakeAgent(dispatcher, "n0").connect()

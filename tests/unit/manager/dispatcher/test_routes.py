@@ -4,9 +4,10 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import ROUTE_OPTIONS_LEVEL
-from swarmlet.manager.router import router_spec
+from swarmlet.https.router.controller import router_spec
+from swarmlet.https.routes.parsing import parse_route
 from swarmlet.rules.routes.older_nodes import real_routes
-from swarmlet.rules.routes.spec import parse_route, target_in_endpoint
+from swarmlet.rules.routes.spec import target_in_endpoint
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import FakeAgent, an_overlay, leading
 

@@ -16,9 +16,9 @@ from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, Unavailable
 from swarmlet.manager import grpc as adapter
+from swarmlet.manager.calls.logbroker import LogBroker
 from swarmlet.manager.dispatcher import transport_switch
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.logbroker import LogBroker
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import Dialer

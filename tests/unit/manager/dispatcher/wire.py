@@ -16,10 +16,10 @@ from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.v1 import dispatcher_pb2_grpc
 from swarmlet.manager import grpc as adapter
-from swarmlet.manager.agent_rpc import AgentRpc
+from swarmlet.manager.calls.agent_rpc import AgentRpc
+from swarmlet.manager.calls.logbroker import LogBroker
+from swarmlet.manager.calls.reports import ReportCollector
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
-from swarmlet.manager.logbroker import LogBroker
-from swarmlet.manager.reports import ReportCollector
 from swarmlet.transport.authorization import Peer
 from tests.builders import NOW, a_node, make_store
 from tests.simulated import Behaviour, SimulatedRuntime

@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying, is_running
 from swarmlet.manager.orchestrator.drain import MOVES_MAX
-from swarmlet.rules.departure import EVACUATE_SECONDS
+from swarmlet.rules.nodes.departure import EVACUATE_SECONDS
 from tests.builders import a_global_service, a_node, a_service
 from tests.unit.manager.harness import Cluster
 

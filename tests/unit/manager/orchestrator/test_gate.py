@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator import gate
-from swarmlet.rules.revision import revision_digest
+from swarmlet.rules.services.revision import revision_digest
 from tests.builders import NOW, a_node
 from tests.unit.manager.plans.rollout_state import (
     RolloutState,

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.stand_ins import leftovers
 from swarmlet.manager.orchestrator.tasks import NodeFit
-from swarmlet.rules.slot_tasks import is_given_up
+from swarmlet.rules.tasks.slot_tasks import is_given_up
 from tests.builders import (
     NOW,
     a_service,

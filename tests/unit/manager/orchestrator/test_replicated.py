@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.services import REPLICATED
-from swarmlet.rules.task_changes import task_changes
+from swarmlet.rules.tasks.task_changes import task_changes
 from tests.builders import (
     NOW,
     a_node,

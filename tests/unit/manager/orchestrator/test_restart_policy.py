@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator import restart
-from swarmlet.rules import slot_tasks
+from swarmlet.rules.tasks import slot_tasks
 from tests.builders import NOW
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.slot_state import task

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.update_events import fail_update
-from swarmlet.rules.updates import TaskFailed
+from swarmlet.rules.services.updates import TaskFailed
 from tests.builders import a_config, a_secret, a_service
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.rollout_state import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.revision import revision_digest
+from swarmlet.rules.services.revision import revision_digest
 from tests.builders import NOW, a_secret
 from tests.unit.manager.plans.rollout_state import RolloutState, deploy_again, new, old, web
 from tests.unit.manager.plans.task_states import FAILED, STARTING

@@ -21,7 +21,7 @@ from swarmlet.manager.orchestrator.tasks import (
     unchanged_service,
     was_assigned,
 )
-from swarmlet.rules.slot_tasks import age_order, ended_by_itself, reached_running_at
+from swarmlet.rules.tasks.slot_tasks import age_order, ended_by_itself, reached_running_at
 from tests.builders import (
     NOW,
     a_cluster,

@@ -5,7 +5,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.orchestrator.replacement import Handover, handover_of
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
-from swarmlet.rules.project_files import FOLDER_LABEL
+from swarmlet.rules.data.project_files import FOLDER_LABEL
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.slot_state import (
     DIRECTORY,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from swarmlet.api import pb
-from swarmlet.rules.project_files import FOLDER_LABEL
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.rules.data.project_files import FOLDER_LABEL
+from swarmlet.rules.data.volumes import VolumeKey
 
 
 def volume(source="data", target="", **fields):

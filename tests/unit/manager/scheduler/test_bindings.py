@@ -5,7 +5,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.manager.scheduler import volumes
 from swarmlet.manager.scheduler.volumes import Bindings
-from swarmlet.rules.volumes import VolumeKey, expected_node_id
+from swarmlet.rules.data.volumes import VolumeKey, expected_node_id
 from tests.builders import a_cluster, a_node, a_task
 from tests.unit.manager.plans.nodes import DOWN, host
 from tests.unit.manager.plans.parameters import in_both_orders

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.rules.constraints import node_matches, parse_constraints
+from swarmlet.rules.nodes.constraints import node_matches, parse_constraints
 from tests.builders import a_node
 
 

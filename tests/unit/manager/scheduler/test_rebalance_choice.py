@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.rules.project_files import FOLDER_LABEL
+from swarmlet.rules.data.project_files import FOLDER_LABEL
 from tests.builders import GIB, a_network, a_task
 from tests.unit.manager.plans.nodes import node, nodes
 from tests.unit.manager.plans.rebalance_state import (

@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.scheduler.folders import preferred_node, required_node, takes_over_data
-from swarmlet.rules.project_files import FILE_LABEL
+from swarmlet.rules.data.project_files import FILE_LABEL
 from tests.builders import a_task
 from tests.unit.manager.plans.nodes import DOWN, DRAINED, host
 from tests.unit.manager.plans.parameters import in_both_orders

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmlet.api import pb
-from swarmlet.manager.overlaykeys import rotated
+from swarmlet.manager.security.overlay_keys import rotated
 from swarmlet.network.netlink import xfrm
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest
 from swarmlet.network.netlink.xfrm import Policy, State

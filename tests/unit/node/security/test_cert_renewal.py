@@ -14,7 +14,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, PermissionDenied, SwarmletError, Unauthenticated
 from swarmlet.ca.identity import Identity
-from swarmlet.control.certificates import CertificateAuthority
+from swarmlet.control.membership.certificates import CertificateAuthority
 from swarmlet.node.connection_warnings import certificate_remedy
 from swarmlet.node.security.cert_renewal import CertificateRenewer
 from swarmlet.transport.authorization import Peer

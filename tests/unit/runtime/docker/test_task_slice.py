@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from swarmlet.api import pb
 from swarmlet.install.host import packaged
-from swarmlet.rules.memory import TASK_SLICE
+from swarmlet.rules.nodes.memory import TASK_SLICE
 from swarmlet.runtime.docker.containers import Containers
 from swarmlet.runtime.docker.task_slice import TaskSlice
 from swarmlet.runtime.kernel_memory import HEADROOM_BYTES

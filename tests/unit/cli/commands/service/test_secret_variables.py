@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.engineapi.preserve_fields import preserve_fields
-from swarmlet.rules.secret_variables import VALUE_BYTES_MAX, variable_value
+from swarmlet.rules.services.secret_variables import VALUE_BYTES_MAX, variable_value
 
 CREATE = ("service", "create", "-d", "--name", "app")
 STACK = """

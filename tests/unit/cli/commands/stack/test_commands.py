@@ -19,7 +19,7 @@ from swarmlet.cli.commands.stack import deploy as stack_deploy
 from swarmlet.cli.commands.stack import remove as stack_remove
 from swarmlet.cli.images.resolve import put_images
 from swarmlet.cli.output.screen import Display, PlainDisplay, TerminalDisplay
-from swarmlet.control.logs import LogSubject
+from swarmlet.control.streams.logs import LogSubject
 from swarmlet.stack.deployment import Deployment
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import StoredObject

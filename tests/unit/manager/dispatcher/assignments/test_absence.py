@@ -4,8 +4,8 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoints_of
-from swarmlet.rules.departure import HEARTBEAT_FAILURE
-from swarmlet.rules.volumes import VolumeKey
+from swarmlet.rules.data.volumes import VolumeKey
+from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE
 from tests.builders import a_node, make_store
 from tests.unit.manager.dispatcher.fakes import a_service_on, an_attached_task, an_overlay
 

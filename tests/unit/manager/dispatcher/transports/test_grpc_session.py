@@ -18,10 +18,10 @@ from swarmlet.agent.manager_client import ManagerClient
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, Unavailable
 from swarmlet.api.v1 import dispatcher_pb2_grpc
-from swarmlet.control.logs import LogSubject
+from swarmlet.control.streams.logs import LogSubject
 from swarmlet.manager import grpc as adapter
-from swarmlet.manager.logbroker import LogBroker
-from swarmlet.manager.reports import ReportCollector
+from swarmlet.manager.calls.logbroker import LogBroker
+from swarmlet.manager.calls.reports import ReportCollector
 from swarmlet.store.store import Store
 from swarmlet.transport.grpc_credentials import CHANNEL_OPTIONS
 from tests.builders import NOW, a_service, a_task, make_store

@@ -15,7 +15,7 @@ from swarmlet.agent.readiness import Readiness
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader, SwarmletError, Unavailable
 from swarmlet.manager import grpc as adapter
-from swarmlet.manager.logbroker import LogBroker
+from swarmlet.manager.calls.logbroker import LogBroker
 from swarmlet.transport.authorization import Peer
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import Dialer

@@ -9,7 +9,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.monitoring.problems.disks import disk_problem
 from swarmlet.monitoring.rows import node_row
-from swarmlet.rules.disks import validate_cleanup
+from swarmlet.rules.nodes.disks import validate_cleanup
 from swarmlet.runtime.docker.images import image_store
 from swarmlet.runtime.docker.images.disk import EngineDisk
 from swarmlet.runtime.docker.images.image_records import ImageRecords

@@ -1,0 +1,237 @@
+"""Tells from a dump's own text which program has made it, and whether it is whole.
+
+A database's client loads an empty file, or half of a dump, without an error. So a restore checks the dump's
+beginning before it starts a server, and its end before it closes the client's input.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.backups.databases.databases import DATABASES, MYSQL, POSTGRES
+from swarmlet.util.textfile import encoding_of
+
+HEAD_BYTES = 256 << 10
+"""So much of a dump's start is searched for its settings, and for its kind."""
+_BINARY_TEST_BYTES = 512
+_OVERLAP_BYTES = 100
+"""More than any line that is looked for, which may lie in two chunks."""
+_NO_STATEMENT = re.compile(rb"(?:[\s\0]++|--[^\r\n]*+|/\*M!999999[^\r\n]*+|USE mysql;)*+")
+_TABLE = re.compile(rb"\n(?:CREATE (?:[A-Z]+ ){0,3}TABLE|COPY|INSERT INTO|REPLACE INTO|LOCK TABLES) ")
+_OF_MARIADB = re.compile(rb"^-- (MariaDB dump |Server version\t.*MariaDB)", re.MULTILINE)
+_OF_MYSQL = re.compile(rb"^-- MySQL dump ", re.MULTILINE)
+_LOGIN = '-U "${POSTGRES_USER:-postgres}" -d "$POSTGRES_DB"'
+"""Without a name, the database is that of the user, as in the official image."""
+
+
+class Section(NamedTuple):
+    """The lines with which a program begins and ends its output."""
+
+    openings: tuple[bytes, ...]
+    closings: tuple[bytes, ...]
+
+
+class Format(NamedTuple):
+    family: str
+    """The databases that can load it, as `Database.family` names them."""
+    start: re.Pattern[bytes]
+    """Found in its head."""
+    sections: tuple[Section, ...] = ()
+    """The dump's own, and those that it may contain. An archive has none: its reader notices a cut."""
+    name: str = ""
+    reader: str = ""
+    """The command that loads it, if `database` cannot. `name` says what it is then."""
+
+    @property
+    def is_text(self) -> bool:
+        return bool(self.sections)
+
+
+_PG_DUMPALL = Section((b"\n-- PostgreSQL database cluster dump\n",), (DATABASES["postgres"].last_words,))
+_PG_DUMP = Section((b"\n-- PostgreSQL database dump\n",), (b"\n-- PostgreSQL database dump complete\n",))
+# Its comments can be turned off, so the statements count that save and restore the session's settings.
+_MYSQLDUMP = Section(
+    (b" SET @OLD_CHARACTER_SET_CLIENT=", b" SET @OLD_SQL_MODE="),
+    (b"=@OLD_CHARACTER_SET_CLIENT", b"=@OLD_SQL_MODE", b"=IFNULL(@OLD_SQL_MODE,"),
+)
+_SQLITE = Section((b"\nBEGIN TRANSACTION;\n",), (b"\nCOMMIT;",))
+_ARCHIVE = Format(
+    POSTGRES,
+    re.compile(rb"(?s)(?:toc\.dat\0.{504})?PGDMP"),
+    name="an archive of pg_dump, in its custom or tar format",
+    reader=f"pg_restore {_LOGIN} --clean --if-exists --no-owner --no-acl --exit-on-error",
+)
+_TEXTS = (
+    Format(POSTGRES, re.compile(rb"(?m)^-- PostgreSQL database cluster dump\r?$"), (_PG_DUMPALL, _PG_DUMP)),
+    Format(
+        POSTGRES,
+        re.compile(rb"(?m)^-- PostgreSQL database dump\r?$"),
+        (_PG_DUMP,),
+        name="a dump of pg_dump, which has one database and no accounts",
+        reader=f"psql {_LOGIN} -v ON_ERROR_STOP=1",
+    ),
+    Format(
+        MYSQL,
+        re.compile(
+            rb"(?m)^(?:-- (?:MariaDB|MySQL) dump \d|/\*!\d+ SET @OLD_(?:CHARACTER_SET_CLIENT|SQL_MODE)=)"
+        ),
+        (_MYSQLDUMP,),
+    ),
+    Format("SQLite", re.compile(rb"(?m)^PRAGMA foreign_keys=OFF;\r?\nBEGIN TRANSACTION;"), (_SQLITE,)),
+)
+
+
+class DumpReader:
+    """Checks one dump as it passes by, and undoes what Windows has added to it.
+
+    Only SQL of a known program is changed, or checked for its end: other dumps may be binary.
+    """
+
+    def __init__(self, head: bytes) -> None:
+        """`head` is the dump's first HEAD_BYTES or more, or all of it."""
+        mark, self._encoding = encoding_of(head)
+        self._is_binary = b"\0" in head[:_BINARY_TEST_BYTES]
+        text = head.removeprefix(mark)
+        if self._encoding != "utf-8":
+            text = text.decode(self._encoding, "replace").encode()
+        self.format = _format_of(text)
+        is_whole = len(head) < HEAD_BYTES or not text.strip(b"\0")
+        self._is_empty = is_whole and not self.format and bool(_NO_STATEMENT.fullmatch(text))
+        self._is_text = self.format is not None and self.format.is_text
+        self._has_crlf = self.format is not None and self._is_text and _has_crlf(text, self.format)
+        self._mark = mark
+        """What is still to be skipped of its byte order mark."""
+        self.head = text.replace(b"\r\n", b"\n") if self._has_crlf else text
+        self._held = b""
+        self._overlap = b""
+        self._open = set(self.format.sections[:1] if self.format else ())
+        """The sections that have not ended."""
+        self._has_table = False
+
+    @property
+    def database(self) -> str:
+        """The name of the database that has made the dump; empty if it is unknown."""
+        family = self.format.family if self.format else ""
+        if family == MYSQL and _OF_MARIADB.search(self.head):
+            return DATABASES["mariadb"].title
+        if family == MYSQL and _OF_MYSQL.search(self.head):
+            return DATABASES["mysql"].title
+        return family
+
+    @property
+    def is_truncated(self) -> bool:
+        """After the last chunk: whether the dump lacks the lines with which its program ends it."""
+        return bool(self._open)
+
+    @property
+    def has_no_table(self) -> bool:
+        """After the last chunk: whether it is known to have neither a table nor a row."""
+        return self._is_text and not self._has_table
+
+    @property
+    def advice(self) -> str:
+        """Says what the dump is and which command loads it; empty unless `database` cannot load it."""
+        if self.format is None or not self.format.reader:
+            return ""
+        return f"This is {self.format.name}. To load it, give\n  --command '{self.format.reader}'"
+
+    def needs_other_command(self, command: str) -> bool:
+        """Whether the dump is an archive, and the command does not run the program that reads those."""
+        return self.format is _ARCHIVE and _ARCHIVE.reader.split()[0] not in command
+
+    def check_head(self, database: str, *, is_loaded_by_command: bool) -> None:
+        """Raises FailedPrecondition if the dump cannot be loaded. `database` is the target's, if known."""
+        if self._is_empty:
+            raise FailedPrecondition("the dump is empty: check the command that has made it")
+        target = DATABASES.get(database)
+        if target is not None and self.format is not None and self.format.family != target.family:
+            raise FailedPrecondition(
+                f"this is a dump of {self.database}, which cannot be loaded into {target.title}. "
+                "Check the names of the dump and of the service, and --database if you gave it"
+            )
+        is_marked_archive = self.format is _ARCHIVE and bool(self._mark)
+        if is_marked_archive or (self.format is not None and self._encoding != "utf-8"):
+            raise FailedPrecondition(self._describe_encoding())
+        if is_loaded_by_command or target is None:
+            return
+        if self.advice:
+            raise FailedPrecondition(f'"database: {database}" cannot load this dump. {self.advice}')
+        if self._is_binary:
+            raise FailedPrecondition(
+                f'the dump is not SQL in UTF-8, which "database: {database}" needs. If it is compressed, '
+                "other than with gzip, unpack it first. For another format, give --command with the "
+                "command that reads it"
+            )
+
+    def take(self, chunk: bytes) -> bytes:
+        """Returns the next chunk as the database is to get it."""
+        if not self._is_text:
+            return chunk
+        data = self._held + chunk
+        self._held = b""
+        if self._mark:
+            # The first chunks may be shorter than the mark.
+            skipped = min(len(self._mark), len(data))
+            self._mark = self._mark[skipped:]
+            data = data[skipped:]
+        if self._has_crlf:
+            # It may be the first half of a line's end.
+            if data.endswith(b"\r"):
+                self._held = b"\r"
+            data = data.removesuffix(self._held).replace(b"\r\n", b"\n")
+        self._scan(data)
+        return data
+
+    def _scan(self, data: bytes) -> None:
+        assert self.format is not None
+        text = self._overlap + data
+        self._overlap = text[-_OVERLAP_BYTES:]
+        # Several dumps may follow each other, and the user's own statements may follow the last.
+        for section in self.format.sections:
+            opened_at = max(map(text.rfind, section.openings))
+            closed_at = max(map(text.rfind, section.closings))
+            if opened_at > closed_at:
+                self._open.add(section)
+            elif closed_at > opened_at:
+                self._open.discard(section)
+        self._has_table = self._has_table or bool(_TABLE.search(text))
+
+    def _describe_encoding(self) -> str:
+        # It is not converted: PowerShell has read the dump in the console's code page, not as UTF-8.
+        encoding = self._encoding.removesuffix("-le").removesuffix("-be").upper()
+        cause = (
+            f'the dump was saved as text in {encoding}. PowerShell does that with ">" and Out-File, and '
+            "damages binary data and letters such as ü on the way. Make the dump again, and let the program "
+            'write the file: "pg_dump --file", "mariadb-dump --result-file" or '
+            '"swarmlet backup export --output"'
+        )
+        if not self._is_text:
+            return cause
+        # With the byte order in its name, iconv turns a mark into UTF-8's, which is no obstacle.
+        source = encoding + self._encoding[-2:].upper()
+        return f'{cause}. If its text is intact, convert it with "iconv -f {source} -t UTF-8"'
+
+
+def is_plain_sql(head: bytes) -> bool:
+    """Whether a dump that begins so is the text of a known program, to which comments can be added."""
+    found = _format_of(head)
+    return found is not None and found.is_text and head.startswith((b"--", b"/*", b"USE mysql;"))
+
+
+def _format_of(head: bytes) -> Format | None:
+    if _ARCHIVE.start.match(head):
+        return _ARCHIVE
+    # Other archives may have dumps inside.
+    if b"\0" in head[:_BINARY_TEST_BYTES]:
+        return None
+    # The first one counts: a dump of pg_dumpall has those of pg_dump inside, and a row may have any text.
+    starts = {found.start(): each for each in _TEXTS if (found := each.start.search(head))}
+    return starts[min(starts)] if starts else None
+
+
+def _has_crlf(head: bytes, known: Format) -> bool:
+    """Whether the program's own first line ends with CRLF. Lines before it may be from elsewhere."""
+    found = known.start.search(head)
+    return found is not None and head[found.start() :].partition(b"\n")[0].endswith(b"\r")

@@ -1,0 +1,285 @@
+"""Decides what a restore fills and replaces, on which node, and which service loads a dump. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired
+from swarmlet.backups.databases.databases import DATABASES, can_load
+from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES
+from swarmlet.backups.snapshots import is_dump_of, writers_of, written_keys
+from swarmlet.control.operations.volume_calls import node_with
+from swarmlet.control.operations.volume_moves import following_tasks, is_kept_name
+from swarmlet.control.references import find_node
+from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.control.resources.volumes import copies_of, key_of
+from swarmlet.placement.fit import model_task, room_for, why_never_fit
+from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, import_name
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claim_of, claimed_keys, ignores_claims, users_of
+
+_REASONS_MAX = 3
+
+
+@dataclass
+class RestorePlan:
+    snapshot: pb.BackupSnapshot
+    """Without an id for a dump from a file."""
+    node: pb.Node
+    keys: list[VolumeKey]
+    """The volumes that are replaced: a dump fills all that belong to its service alone."""
+    service: pb.Service | None
+    """Whose program loads a dump."""
+    is_claimed: bool
+    """False for a volume that each node has for itself, as the tasks of a global service do."""
+    policy: pb.BackupPolicy = field(default_factory=pb.BackupPolicy)
+    """How a dump is loaded."""
+    is_copy: bool = False
+    """Whether the data comes from another service's backup or from a file, not from the service's own."""
+    stands_for: str = ""
+    """The service's volume in whose place its program fills a volume that no service has."""
+    originals: list[VolumeKey] = field(default_factory=list)
+    """The volumes whose present size tells how much a dump takes once it is loaded."""
+    kept_name: str = ""
+    """The volume that has the data already, if it does not come from the snapshot."""
+    suffix: str = FILLED_SUFFIX
+
+    @property
+    def filled_names(self) -> list[str]:
+        return [self.filled(key) for key in self.keys]
+
+    def filled(self, key: VolumeKey) -> str:
+        """Returns the name of the new volume for `key`."""
+        return key.name[: NAME_LENGTH_MAX - len(self.suffix)] + self.suffix
+
+    def source(self, key: VolumeKey) -> str:
+        """Returns the name of the volume whose data replaces that of `key`."""
+        return self.kept_name or self.filled(key)
+
+
+def plan_restore(
+    view: Tables, key: VolumeKey, snapshot: pb.BackupSnapshot, node: pb.Node | None, origin: str
+) -> RestorePlan:
+    """Plans to give a volume its own backup."""
+    service = _maker(view, snapshot)
+    keys = [key]
+    if snapshot.kind == DUMP:
+        if service is None:
+            raise NotFound(f"service {snapshot.service} was removed: deploy it, so that it can load its dump")
+        name = service.spec.name
+        if not can_load(service.spec.backup):
+            raise FailedPrecondition(
+                f"the backup is a dump, and service {name} has no command that loads it: set one "
+                f'with "swarmlet service update --backup-restore-command COMMAND {name}", or '
+                f'get it as a file with "swarmlet backup export {snapshot.service}"'
+            )
+        keys = _filled_together(view, service, key)
+    # A restore claims the volume, so that its tasks go to the restored data. But where each node has data of
+    # its own, a claim would supersede that of all the others.
+    is_per_node = bool(snapshot.node or origin) or _is_global(service)
+    is_claimed = claim_of(view, key) is not None or not is_per_node
+    _check_node_is_known(key, node, is_claimed=is_claimed)
+    policy = (service or pb.Service()).spec.backup
+    return RestorePlan(
+        snapshot, node or _choose_node(view, key), keys, service, is_claimed, policy, originals=keys
+    )
+
+
+def plan_load(
+    view: Tables, request: pb.LoadVolumeRequest, snapshot: pb.BackupSnapshot, node: pb.Node | None
+) -> RestorePlan:
+    """Plans to give a volume the backup of another, or a dump from a file. The original is never touched."""
+    key = _target_key(view, request.name)
+    maker = _maker(view, snapshot)
+    writers = writers_of(view, key)
+    if snapshot.id:
+        _check_is_other(key, snapshot, maker)
+    is_claimed = claim_of(view, key) is not None or not any(map(_is_global, writers))
+    _check_node_is_known(key, node, is_claimed=is_claimed)
+    if snapshot.kind != DUMP:
+        if request.database or request.restore_command:
+            raise InvalidArgument("--database and --command are for dumps, and this is a backup of files")
+        service = next(iter(writers), None)
+        return RestorePlan(
+            snapshot, node or _choose_node(view, key), [key], service, is_claimed, is_copy=True
+        )
+    # A dump is loaded by a database. That is the target's own service if it has one, and else the original's
+    # program, started on the new volume.
+    originals = written_keys(maker) if maker is not None else []
+    if writers:
+        service = _loading_service(key, writers)
+        keys = _filled_together(view, service, key)
+        policy = _loading_policy(request, service, maker)
+        node = node or _choose_node(view, key, service)
+        return RestorePlan(
+            snapshot, node, keys, service, is_claimed, policy, is_copy=True, originals=originals or keys
+        )
+    if maker is None or len(originals) != 1:
+        raise FailedPrecondition(
+            f"a dump needs a database to load it: first create a service that writes to volume {key.name}"
+        )
+    policy = _loading_policy(request, maker, None)
+    # A new volume is best made where the original is, because that node has the image.
+    node = node or _choose_node(view, key if copies_of(view, key.name) else originals[0], maker)
+    return RestorePlan(
+        snapshot, node, [key], maker, is_claimed, policy, stands_for=originals[0].name, originals=originals
+    )
+
+
+def plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest, own_id: str) -> RestorePlan:
+    """Plans to give a volume the data that an earlier restore has kept, or that an import has verified."""
+    name = request.kept_name
+    if request.HasField("at") or request.origin:
+        raise InvalidArgument("--from takes no backup, so it cannot be combined with --at or --origin")
+    if not is_kept_name(name, key.name) and name != import_name(key.name):
+        raise InvalidArgument(
+            f"--from needs the former data that a restore has kept, {key.name}.superseded-TIME in "
+            f'"swarmlet volume ls". For a copy on another node, use "swarmlet volume claim --force"'
+        )
+    node = find_node(view, node_with(view, name, request.node, own_id=own_id, uses_claim=False), own_id="")
+    if claims := view.volume_claims.find("name", name):
+        raise FailedPrecondition(
+            f"volume {name} is claimed on {claims[0].spec.hostname}, for use by its own name"
+        )
+    return RestorePlan(
+        pb.BackupSnapshot(), node, [key], None, claim_of(view, key) is not None, kept_name=name
+    )
+
+
+def candidates(view: Tables, key: VolumeKey, service: pb.Service | None = None) -> list[pb.Node]:
+    """Returns the nodes that could run the volume's tasks. Raises FailedPrecondition if there is none."""
+    claims = [claim.spec for claim in view.volume_claims.find("name", key.name) if not claim.spec.released]
+    taken = {claim.node_id for claim in claims if claim.replica != key.replica}
+    tasks = _tasks_to_run(view, key, service)
+    refusals = {node.id: why_never_fit(node, tasks) for node in view.nodes if node.id not in taken}
+    nodes = [node for node in view.nodes if refusals.get(node.id) == ""]
+    if not nodes:
+        reasons = "; ".join(sorted(refusals.values())[:_REASONS_MAX]) or "each has another replica's volume"
+        raise FailedPrecondition(f"no node can run the services of volume {key.name}: {reasons}")
+    return nodes
+
+
+def _tasks_to_run(view: Tables, key: VolumeKey, service: pb.Service | None) -> list[pb.Task]:
+    """The tasks that will follow the volume, and one of each of its services that has none at the moment."""
+    tasks = following_tasks(view, key)
+    followers = (
+        each
+        for each in writers_of(view, key)
+        if not (_is_global(each) or ignores_claims(each.spec.task_template.placement))
+    )
+    services = {each.id: each for each in (*followers, service) if each is not None}
+    idle = (each for each in services.values() if all(task.service_id != each.id for task in tasks))
+    tasks += (model_task(each, (1, ""), view.networks.get) for each in idle)
+    # Without any service, it still has to be a node that takes tasks.
+    return tasks or [pb.Task(service_name=BACKUP_SERVICE)]
+
+
+def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None) -> pb.Node:
+    """Returns the volume's node if that can run its tasks, else the best of those that can.
+
+    A task needs all its volumes on one node. So a node where its tasks are, or its other volumes, comes
+    before the host that has replaced the lost one.
+    """
+    users = [task for task in users_of(view, key) if is_desired(task)]
+    claimed_id = (claim_of(view, key) or pb.VolumeClaim()).spec.node_id
+    others = (claim_of(view, other) for task in users for other in claimed_keys(view, task))
+    with_others = {claim.spec.node_id for claim in others if claim is not None}
+    successors = {
+        host.hostname for host in require_cluster(view).recovery.hosts if claimed_id in host.replaces
+    }
+    tasks = _tasks_to_run(view, key, service)
+    user_ids = {task.id for task in users}
+    return max(
+        candidates(view, key, service),
+        key=lambda node: (
+            node.id == claimed_id,
+            any(task.node_id == node.id for task in users),
+            node.id in with_others,
+            node.description.hostname in successors,
+            room_for(node, tasks, (t for t in view.tasks.find("node", node.id) if t.id not in user_ids)),
+            key.name in node.description.volumes.names,
+            node.description.hostname,
+        ),
+    )
+
+
+def _maker(view: Tables, snapshot: pb.BackupSnapshot) -> pb.Service | None:
+    """Returns the service that has made the snapshot, or has inherited that dump."""
+    heirs = (service for service in view.services if is_dump_of(view, snapshot, service))
+    return view.services.by_name(snapshot.service) or next(heirs, None)
+
+
+def _filled_together(view: Tables, service: pb.Service, key: VolumeKey) -> list[VolumeKey]:
+    """A dump has all of a database, so it replaces all the service's volumes, except those of others too."""
+    shared = {each for other in view.services if other.id != service.id for each in written_keys(other)}
+    return [key, *(each for each in written_keys(service) if each != key and each not in shared)]
+
+
+def _is_global(service: pb.Service | None) -> bool:
+    return service is not None and service.spec.mode.HasField("global")
+
+
+def _check_node_is_known(key: VolumeKey, node: pb.Node | None, *, is_claimed: bool) -> None:
+    if node is None and not is_claimed:
+        raise InvalidArgument(f"each node has its own volume {key.name}: choose one with --node")
+
+
+def _target_key(view: Tables, name: str) -> VolumeKey:
+    """Returns the volume of that name, which may be new. If only a service has the name, its volume."""
+    key = key_of(name)
+    service = view.services.by_name(name)
+    if name.endswith(TEMPORARY_SUFFIXES):
+        raise InvalidArgument(f"names that end like {name} are for the scratch volumes of restores")
+    if service is not None and not (writers_of(view, key) or copies_of(view, name)):
+        keys = written_keys(service)
+        if not keys:
+            raise FailedPrecondition(
+                f"service {name} writes to no named local volume that could get the data"
+            )
+        if len(keys) > 1:
+            names = ", ".join(each.name for each in keys)
+            raise InvalidArgument(f"service {name} has several volumes: name one of {names}")
+        return keys[0]
+    return key
+
+
+def _check_is_other(key: VolumeKey, snapshot: pb.BackupSnapshot, maker: pb.Service | None) -> None:
+    """Raises InvalidArgument if the target is the original, which a user of `--into` expects to stay."""
+    if snapshot.kind == DUMP:
+        is_original = maker is not None and key in written_keys(maker)
+    else:
+        is_original = key.name == snapshot.volume
+    if is_original:
+        raise InvalidArgument(
+            f"volume {key.name} is the one that was backed up: name another with --into. "
+            f'To replace its data, run "swarmlet volume restore {key.name}"'
+        )
+
+
+def _loading_service(key: VolumeKey, writers: list[pb.Service]) -> pb.Service:
+    able = [service for service in writers if can_load(service.spec.backup)] or writers
+    if len(able) > 1:
+        names = ", ".join(sorted(service.spec.name for service in able))
+        raise FailedPrecondition(
+            f"several services write to volume {key.name} ({names}): let only the database write to it"
+        )
+    return able[0]
+
+
+def _loading_policy(
+    request: pb.LoadVolumeRequest, service: pb.Service, maker: pb.Service | None
+) -> pb.BackupPolicy:
+    """Returns how the dump is loaded: as the request says, or the target's service, or the original's."""
+    given = pb.BackupPolicy(database=request.database, restore_command=request.restore_command)
+    if given.database and (given.restore_command or given.database not in DATABASES):
+        raise InvalidArgument(f"give either --command, or --database with one of {', '.join(DATABASES)}")
+    policies = (given, service.spec.backup, (maker or pb.Service()).spec.backup)
+    policy = next(filter(can_load, policies), None)
+    if policy is None:
+        raise FailedPrecondition(
+            f"it is not known how service {service.spec.name} loads this dump: add --database with one of "
+            f"{', '.join(DATABASES)}, or --command with a command that reads it"
+        )
+    return policy

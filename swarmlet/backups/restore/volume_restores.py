@@ -1,0 +1,417 @@
+"""`volume restore`: fills a new volume from a backup or a dump, then lets it replace the present one.
+
+The present volume and its tasks are untouched until the new one is complete. The filling lasts as long as the
+client's call; the replacement is a move, which any leader finishes. A rehearsal is a filling without the
+replacement. `restore_plans` decides what is filled, and `scratch_volumes` removes what is left over.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, suppress
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.api.ids import new_id
+from swarmlet.api.taskstate import is_desired, is_occupying, is_running
+from swarmlet.backups.databases.data_files import directory_in, families_with, file_patterns
+from swarmlet.backups.databases.databases import DATABASES, can_load
+from swarmlet.backups.jobs import REHEARSAL
+from swarmlet.backups.repository import Restic
+from swarmlet.backups.restic.layout import DUMP, SCRATCH_SUFFIX, VOLUME, volume_path
+from swarmlet.backups.restore.dump_loader import DumpLoader, Loaded
+from swarmlet.backups.restore.dump_sources import DumpSource, SavedDump, UploadedDump
+from swarmlet.backups.restore.restore_plans import (
+    RestorePlan,
+    candidates,
+    plan_load,
+    plan_restore,
+    plan_return,
+)
+from swarmlet.backups.restore.scratch_volumes import ScratchVolumes
+from swarmlet.backups.restore.task_commands import until_database_answers
+from swarmlet.backups.snapshots import choose_snapshot, choose_source, writers_of
+from swarmlet.backups.state import editing_status
+from swarmlet.control.agents import AgentCaller
+from swarmlet.control.operations.runs import Runs
+from swarmlet.control.operations.volume_calls import complete_call, has_data, inspect_volume
+from swarmlet.control.operations.volume_moves import (
+    SPARE_BYTES,
+    begin_replacement,
+    check_replacement,
+    kept_name,
+    starting_services,
+)
+from swarmlet.control.references import find_node
+from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, key_of
+from swarmlet.rules.data.backup_coverage import inner_volumes
+from swarmlet.rules.data.volumes import VolumeKey, import_name, is_moving, is_path, local_mounts
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claim_of, users_of
+from swarmlet.util.quantities import format_size
+from swarmlet.util.task_set import run_to_completion
+
+NODES_TRIED_MAX = 10
+EMPTY_DATABASE_BYTES = 64 << 20
+"""About what a new server takes, with its log."""
+
+
+class NoRoom(FailedPrecondition):
+    """A node's disk is too full for the restored data."""
+
+
+@dataclass
+class Restores:
+    store: Store
+    agents: AgentCaller
+    runs: Runs
+    restic: Restic
+    now: Callable[[], datetime]
+    rng: random.Random
+    _filling: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.scratch = ScratchVolumes(self.store, self.agents)
+
+    async def restore(
+        self, request: pb.RestoreVolumeRequest, *, own_id: str
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+        """Yields the plan, and then the result. Raises NotFound, InvalidArgument, FailedPrecondition."""
+        view = self.store.view
+        is_import = request.kept_name == import_name(request.name)
+        key = (claim_key if is_import else key_of)(request.name, request.replica)
+        if request.kept_name:
+            yield await self._undo_restore(plan_return(view, key, request, own_id))
+            return
+        node = find_node(view, request.node, own_id=own_id) if request.node else None
+        snapshot = choose_snapshot(view, key, await self._snapshots(), request, node)
+        async with aclosing(
+            self._carry_out(plan_restore(view, key, snapshot, node, request.origin))
+        ) as responses:
+            async for response in responses:
+                yield response
+
+    async def load(
+        self, requests: AsyncIterator[pb.LoadVolumeRequest], *, own_id: str
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+        """As `restore`, but with another volume's backup, or with the dump in the later requests."""
+        view = self.store.view
+        first = await anext(requests, pb.LoadVolumeRequest())
+        node = find_node(view, first.node, own_id=own_id) if first.node else None
+        if first.HasField("backup"):
+            snapshot = choose_source(view, await self._snapshots(), first.backup)
+            upload = None
+        else:
+            snapshot = pb.BackupSnapshot(kind=DUMP, size_bytes=first.size_bytes)
+            upload = UploadedDump(requests)
+        async with aclosing(self._carry_out(plan_load(view, first, snapshot, node), upload)) as responses:
+            async for response in responses:
+                yield response
+
+    async def rehearse(self, snapshot: pb.BackupSnapshot, key: VolumeKey, home: pb.Node | None) -> Loaded:
+        """Fills scratch volumes from the snapshot, and removes them. Raises NoRoom and FailedPrecondition.
+
+        `home` is the node with the present data, which is tried first.
+        """
+        view = self.store.view
+        nodes = sorted(candidates(view, key), key=lambda node: (home is None or node.id != home.id, node.id))
+        plan = replace(plan_restore(view, key, snapshot, nodes[0], ""), suffix=SCRATCH_SUFFIX)
+        # Nobody waits for a rehearsal, so it leaves the services more of their disk.
+        needed_bytes = max(await self._needed_bytes(plan), 2 * snapshot.size_bytes + SPARE_BYTES)
+        unnamed: set[str] = set()
+        async with self.scratch.reserved(plan.filled_names):
+            try:
+                await self._clean_up(plan)
+                for node in nodes[:NODES_TRIED_MAX]:
+                    if (await self._inspect(node.id, plan.filled(key))).free_bytes >= needed_bytes:
+                        plan.node = node
+                        return await self._fill(plan, None, unnamed)
+                raise NoRoom(f"no node has room for it: it needs {format_size(needed_bytes, 3)}")
+            finally:
+                with suppress(SwarmletError):
+                    await run_to_completion(self._clean_up(plan, *unnamed))
+
+    async def misplaced_data(self, service: pb.Service) -> list[str]:
+        """Says where running tasks have data in their image's own volume, inside a named one."""
+        view = self.store.view
+        return [
+            reason
+            for task in filter(is_running, list(view.tasks.find("service", service.id)))
+            for name, reason in inner_volumes(service.spec, task)
+            if await has_data(view, self.agents, task.node_id, name)
+        ]
+
+    async def _snapshots(self) -> list[pb.BackupSnapshot]:
+        return await self.restic.snapshots("--host", require_cluster(self.store.view).id)
+
+    async def _carry_out(
+        self, plan: RestorePlan, upload: DumpSource | None = None
+    ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
+        """Yields the plan once it is checked, and the result once the new data is in place.
+
+        Until `_put_in_place`, only scratch volumes are written. So a backup that is damaged, a dump that does
+        not load, or a client that leaves costs no present data, and the service keeps running meanwhile.
+        """
+        names = {each.name for each in plan.keys}
+        if busy := names & self._filling:
+            raise FailedPrecondition(f"volume {min(busy)} is being restored already")
+        response = pb.RestoreVolumeResponse(
+            snapshot=plan.snapshot,
+            hostname=self.store.view.hostname(plan.node.id),
+            volumes=sorted(names),
+            move_id=new_id(self.rng) if plan.is_claimed else "",
+        )
+        unnamed: set[str] = set()
+        # The next restore waits for this one's clean-up, instead of failing.
+        async with self.scratch.reserved(plan.filled_names):
+            self._filling |= names
+            try:
+                await self._prepare(plan)
+                yield response
+                result = deepcopy(response)
+                result.warnings.extend((await self._fill(plan, upload, unnamed)).warnings)
+                await self.scratch.until_unused(plan.filled_names)
+                result.MergeFrom(await self._put_in_place(plan, response.move_id))
+            finally:
+                self._filling -= names
+                with suppress(SwarmletError):
+                    await run_to_completion(self._clean_up(plan, *unnamed))
+        await self._await_database(plan, result)
+        yield result
+
+    async def _undo_restore(self, plan: RestorePlan) -> pb.RestoreVolumeResponse:
+        """Gives a volume the data that an earlier restore has kept. If that fails, the data stays there."""
+        view = self.store.view
+        (key,) = plan.keys
+        if not plan.is_claimed:
+            _check_unused(view, key, plan.node)
+        if not (await self._inspect(plan.node.id, plan.kept_name)).exists:
+            raise NotFound(f"node {view.hostname(plan.node.id)} has no volume {plan.kept_name}")
+        result = await self._put_in_place(plan, new_id(self.rng))
+        # It is empty now. After a move, the mover may have been first.
+        with suppress(SwarmletError):
+            removal = pb.VolumeCall(name=plan.kept_name, remove=True)
+            await complete_call(view, self.agents, plan.node.id, removal)
+        result.hostname = view.hostname(plan.node.id)
+        result.volumes[:] = [key.name]
+        await self._await_database(plan, result)
+        return result
+
+    async def _put_in_place(self, plan: RestorePlan, move_id: str) -> pb.RestoreVolumeResponse:
+        """Gives the volumes their new data. The former data is never deleted: it is kept as superseded."""
+        users = [task for key in plan.keys for task in users_of(self.store.view, key) if is_desired(task)]
+        if plan.is_claimed:
+            kept = await self._replace(plan, move_id)
+        else:
+            kept = await self._install(plan)
+        service_ids, warnings = starting_services(self.store.view, users, plan.node.id)
+        return pb.RestoreVolumeResponse(is_done=True, kept=kept, service_ids=service_ids, warnings=warnings)
+
+    async def _await_database(self, plan: RestorePlan, result: pb.RestoreVolumeResponse) -> None:
+        """Waits until a database that was started again answers, and notes in the result if it does not."""
+        view = self.store.view
+        if require_cluster(view).recovery.holds_tasks:
+            return
+        loader_id = plan.service.id if plan.service else ""
+        for service in writers_of(view, plan.keys[0]):
+            policy = plan.policy if service.id == loader_id and can_load(plan.policy) else service.spec.backup
+            if service.id not in result.service_ids or policy.database not in DATABASES:
+                continue
+            if reason := await until_database_answers(
+                view, self.agents, service.id, DATABASES[policy.database]
+            ):
+                result.is_unanswered = True
+                result.warnings.append(f"the database of {service.spec.name} does not answer: {reason}")
+
+    async def _prepare(self, plan: RestorePlan) -> None:
+        """Checks all that can be known before the data is read."""
+        view = self.store.view
+        for key in plan.keys:
+            if plan.is_claimed:
+                # The move will stop the volume's tasks.
+                check_replacement(view, key, plan.node)
+            else:
+                _check_unused(view, key, plan.node)
+        if plan.snapshot.kind == VOLUME and plan.service is not None:
+            # The service would go on with the data in its image's own volume, whatever is restored around it.
+            misplaced = await self.misplaced_data(plan.service)
+            if misplaced:
+                raise FailedPrecondition(f"a restore would not bring the data back: {misplaced[0]}")
+        if plan.snapshot.kind == VOLUME and plan.is_copy:
+            await self._check_files(plan)
+        # An interrupted restore may have left a half-filled volume, which must not be filled further.
+        await self._clean_up(plan)
+        facts = await self._inspect(plan.node.id, plan.filled(plan.keys[0]))
+        needed_bytes = await self._needed_bytes(plan)
+        if facts.free_bytes < needed_bytes:
+            raise NoRoom(
+                f"node {view.hostname(plan.node.id)} has no room for the restored data: "
+                f"it needs {format_size(needed_bytes, 3)}, and {format_size(facts.free_bytes, 3)} are free. "
+                "Make room, or choose another node with --node"
+            )
+
+    async def _check_files(self, plan: RestorePlan) -> None:
+        """Raises FailedPrecondition if a database's files would be replaced by files of another kind."""
+        (key,) = plan.keys
+        snapshot = plan.snapshot
+        for service in writers_of(self.store.view, key):
+            directory = directory_in(service.spec, key.name)
+            if directory is None:
+                continue
+            patterns = file_patterns(volume_path(snapshot.volume))
+            arguments = ["find", "--no-lock", "--json", "--snapshot", snapshot.id, *patterns]
+            output = await self.restic.run(arguments, node_id=plan.node.id)
+            found = families_with(match["path"] for each in json.loads(output) for match in each["matches"])
+            if directory.family not in found:
+                contents = f"those of {found[0]}" if found else "no files of a database"
+                raise FailedPrecondition(
+                    f"service {service.spec.name} keeps the files of {directory.family} in volume "
+                    f"{key.name}, but the backup of {snapshot.volume} has {contents}. Check both names"
+                )
+
+    async def _needed_bytes(self, plan: RestorePlan) -> int:
+        """Returns the room that the filling needs, on a disk that it shares with services in use."""
+        view = self.store.view
+        size_bytes = plan.snapshot.size_bytes
+        if plan.snapshot.kind != DUMP:
+            return size_bytes + SPARE_BYTES
+        # A loaded dump also needs indexes and a log. The present data is the best guide to those.
+        present_bytes = 0
+        for key in plan.originals:
+            existing = (each for each in copies_of(view, key.name) if each.exists)
+            unmarked = (each for each in existing if not each.HasField("superseded"))
+            ready = [each for each in unmarked if _is_ready(view, each.node_id)]
+            if present := max(ready, key=lambda each: each.is_current, default=None):
+                # A node that has just failed still counts as ready, and may be the reason for the restore.
+                with suppress(FailedPrecondition):
+                    present_bytes += (await self._inspect(present.node_id, key.name)).size_bytes
+        least_bytes = EMPTY_DATABASE_BYTES if plan.policy.database else 0
+        return 2 * size_bytes + max(present_bytes, least_bytes) + SPARE_BYTES
+
+    async def _fill(self, plan: RestorePlan, upload: DumpSource | None, unnamed: set[str]) -> Loaded:
+        """Adds to `unnamed` the volumes without a name that it makes on the way."""
+        snapshot = plan.snapshot
+        node_id = plan.node.id
+        key = plan.keys[0]
+        if snapshot.kind == DUMP:
+            assert plan.service is not None
+            loader = DumpLoader(
+                self.store,
+                self.agents,
+                self.runs,
+                self.scratch,
+                self.now,
+                service=plan.service,
+                policy=plan.policy,
+                dump=upload or SavedDump(self.restic, snapshot, node_id),
+                node_id=node_id,
+                filled={plan.stands_for or each.name: plan.filled(each) for each in plan.keys},
+                target=key.name,
+                is_copy=plan.is_copy,
+                unnamed_volumes=unnamed,
+            )
+            return await loader.load()
+        mount = pb.Mount(
+            type=pb.MOUNT_TYPE_VOLUME, source=plan.filled(key), target=volume_path(snapshot.volume)
+        )
+        for task in users_of(self.store.view, key)[:1]:
+            for used in local_mounts(task.spec):
+                if used.source == key.name:
+                    mount.volume_options.labels.update(used.volume_options.labels)
+        # To "/", because a restore of the directory itself loses its owner and mode. Without a lock, so that
+        # neither a stale one nor read-only credentials are in the way; restic verifies all that it reads.
+        arguments = ["restore", "--no-lock", "--quiet", "--sparse", "--target", "/", snapshot.id]
+        await self.restic.run(arguments, node_id=node_id, mounts=[mount])
+        return Loaded()
+
+    async def _replace(self, plan: RestorePlan, move_id: str) -> list[pb.Volume]:
+        """Moves the claims. Returns the volumes that keep the former data, as superseded."""
+        view = self.store.view
+        before = {key: claim_of(view, key) for key in plan.keys}
+
+        def begin(tx: Transaction) -> None:
+            # All volumes of one dump begin in one transaction, so no task starts on a mix of old and new.
+            node = find_node(view, plan.node.id, own_id="")
+            for key in plan.keys:
+                begin_replacement(
+                    tx, key, node, filled=plan.source(key), operation_id=move_id, now=self.now()
+                )
+            if plan.service is None or plan.is_copy:
+                return
+            # A restore of all that the service's backup saves has proved as much as a rehearsal would.
+            saved = plan.service.backup_status.volumes
+            if saved and {key.name for key in plan.keys}.issuperset(saved):
+                with editing_status(tx, plan.service.id + REHEARSAL) as status:
+                    status.last_success.FromDatetime(self.now())
+
+        # If the client leaves now, the clean-up has to know whether the move has begun.
+        await run_to_completion(self.store.update(begin))
+        await self.store.until(lambda: not _are_moving(view, plan))
+        kept = []
+        for key, old in before.items():
+            move = (claim_of(view, key) or pb.VolumeClaim()).move
+            if move.operation_id != move_id or move.state != pb.VOLUME_MOVE_STATE_DONE:
+                raise FailedPrecondition(
+                    f"volume {key.name} was not replaced: {move.error or 'it was moved'}"
+                )
+            # On another node, the former data keeps its name. On this one, it had to make way.
+            was_here = old is None or old.spec.node_id == plan.node.id
+            if old is not None and not was_here and view.nodes.get(old.spec.node_id):
+                kept.append(pb.Volume(name=key.name, hostname=old.spec.hostname, is_current=True))
+            kept += await self._kept(plan.node.id, move.kept_as, was_current=was_here)
+        return kept
+
+    async def _install(self, plan: RestorePlan) -> list[pb.Volume]:
+        """Replaces volumes that one node has for itself, without a claim. Returns as `_replace` does."""
+        view = self.store.view
+        kept = []
+        for key in plan.keys:
+            name = key.name
+            mark = pb.VolumeMark(name=name, id=new_id(self.rng), successor=view.hostname(plan.node.id))
+            # The files in a path without a claim may be anybody's, so the node does not move them aside.
+            kept_as = "" if is_path(name) else kept_name(name, self.now())
+            install = pb.VolumeInstall(filled=plan.source(key), kept_as=kept_as, mark=mark)
+            call = pb.VolumeCall(name=name, install=install)
+            await run_to_completion(complete_call(view, self.agents, plan.node.id, call))
+            kept += await self._kept(plan.node.id, install.kept_as, was_current=True)
+        return kept
+
+    async def _kept(self, node_id: str, name: str, *, was_current: bool) -> list[pb.Volume]:
+        exists = bool(name) and (await self._inspect(node_id, name)).exists
+        hostname = self.store.view.hostname(node_id)
+        return [pb.Volume(name=name, hostname=hostname, is_current=was_current)] if exists else []
+
+    async def _clean_up(self, plan: RestorePlan, *unnamed: str) -> None:
+        """Removes what is left of the new volumes, unless a move still needs them."""
+        is_rehearsal = plan.suffix == SCRATCH_SUFFIX
+        if is_rehearsal or not _are_moving(self.store.view, plan):
+            await self.scratch.remove([*plan.filled_names, *unnamed], plan.node.id)
+
+    async def _inspect(self, node_id: str, name: str) -> pb.VolumeFacts:
+        return await inspect_volume(self.store.view, self.agents, node_id, name)
+
+
+def _is_ready(view: Tables, node_id: str) -> bool:
+    return (view.nodes.get(node_id) or pb.Node()).status.state == pb.NODE_STATE_READY
+
+
+def _check_unused(view: Tables, key: VolumeKey, node: pb.Node) -> None:
+    check_not_moving(view, key.name)
+    for task in view.tasks.find("local_volume", key.name):
+        if task.node_id == node.id and is_occupying(task):
+            hostname = view.hostname(node.id)
+            raise FailedPrecondition(
+                f"service {task.service_name} uses volume {key.name} on {hostname}: first stop it there, for "
+                f'example with "swarmlet service update --constraint-add node.hostname!={hostname}"'
+            )
+
+
+def _are_moving(view: Tables, plan: RestorePlan) -> bool:
+    return any(is_moving(claim_of(view, key) or pb.VolumeClaim()) for key in plan.keys)

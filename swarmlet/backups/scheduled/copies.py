@@ -1,0 +1,109 @@
+"""Which volumes or which task a service's backup reads, and on which nodes. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import datetime
+from typing import NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.taskstate import is_desired_up, is_running
+from swarmlet.backups.databases.databases import dump_command
+from swarmlet.control.agents import TransientError
+from swarmlet.rules.data.volumes import VolumeKey, is_moving, volume_keys
+from swarmlet.store.one_off import one_off_task
+from swarmlet.store.tables import Tables
+from swarmlet.store.volumes import claim_of, claimed_keys, is_serving, is_superseded
+
+
+class VolumeCopy(NamedTuple):
+    """One node's copy of a volume, as the source of a backup."""
+
+    key: VolumeKey
+    node_id: str
+    """Empty if it is not known which node has the data."""
+    is_mounted: bool
+    """By a running task. A node reports a new volume only a little later."""
+    node_tag: str = ""
+    """The node's hostname, if the service uses this volume on several nodes."""
+
+
+def copies_of(view: Tables, service: pb.Service, now: datetime) -> list[VolumeCopy]:
+    """Each volume that the service's tasks use, on each node; without tasks, those of its first replica."""
+    tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
+    tasks = tasks or [one_off_task(view, service, pb.ONE_OFF_RUN, "", now)]
+    mounted: dict[tuple[VolumeKey, str], bool] = {}
+    for task in tasks:
+        for key in volume_keys(task, service.spec.task_template.placement):
+            node_id = _node_with(view, task, key)
+            runs_there = is_running(task) and task.node_id == node_id
+            mounted[key, node_id] = mounted.get((key, node_id), False) or runs_there
+    node_counts = Counter(key for key, node_id in mounted if node_id)
+    is_global = not tasks[0].slot
+    found = []
+    for (key, node_id), is_mounted in sorted(mounted.items()):
+        if not node_id and node_counts[key]:
+            # This task has no node yet, and the volume is saved from the nodes of the others.
+            continue
+        # Each node's data needs a series of backups of its own, or one node's would displace another's.
+        is_per_node = is_global or node_counts[key] > 1
+        found.append(VolumeCopy(key, node_id, is_mounted, view.hostname(node_id) if is_per_node else ""))
+    return found
+
+
+def dump_task(view: Tables, service: pb.Service) -> pb.Task | None:
+    """The task in which the service's backup command runs; None if no task serves."""
+    tasks = view.tasks.find("service", service.id)
+    serving = (task for task in tasks if is_desired_up(task) and is_serving(view, task))
+    return min(serving, key=lambda each: (each.slot, each.node_id), default=None)
+
+
+def is_in_transition(view: Tables, service: pb.Service, now: datetime) -> bool:
+    """Whether a move or the start of a task has to end before the service can be backed up."""
+    claims = (claim_of(view, copy.key) for copy in copies_of(view, service, now))
+    if any(claim is not None and is_moving(claim) for claim in claims):
+        return True
+    if not dump_command(service.spec.backup) or dump_task(view, service) is not None:
+        return False
+    return any(
+        is_desired_up(task) and not is_running(task) and (task.node_id or not task.status.err)
+        for task in view.tasks.find("service", service.id)
+    )
+
+
+def check_readable(view: Tables, copy: VolumeCopy) -> None:
+    """Raises FailedPrecondition unless the node has the current data.
+
+    An engine creates a missing volume without complaint. The backup of an empty or outdated volume would
+    succeed, become the newest one, and in time push the good ones out.
+    """
+    name = copy.key.name
+    node = view.nodes.get(copy.node_id)
+    claim = claim_of(view, copy.key)
+    if claim is not None and is_moving(claim):
+        raise TransientError(f"volume {name} is being moved or restored")
+    if node is None:
+        raise FailedPrecondition(
+            f'it is not clear which node has the volume {name}: see "swarmlet volume ls"'
+        )
+    hostname = view.hostname(node.id)
+    if node.status.state != pb.NODE_STATE_READY:
+        raise TransientError(f"{hostname}, which has the volume {name}, is down")
+    if node.description.engine.runtime != "docker":
+        raise FailedPrecondition(f"restic runs in a container, and {hostname} has no Docker Engine")
+    if is_superseded(view, name, node):
+        raise FailedPrecondition(f"the copy of the volume {name} on {hostname} is superseded")
+    if not copy.is_mounted and name not in node.description.volumes.names:
+        raise FailedPrecondition(f"{hostname} has no volume {name}")
+
+
+def _node_with(view: Tables, task: pb.Task, key: VolumeKey) -> str:
+    if key in claimed_keys(view, task) and (claim := claim_of(view, key)) is not None:
+        return claim.spec.node_id
+    if task.node_id:
+        return task.node_id
+    holders = [
+        node for node in view.nodes.find("volume", key.name) if not is_superseded(view, key.name, node)
+    ]
+    return holders[0].id if len(holders) == 1 else ""

@@ -1,0 +1,283 @@
+"""What each backup job does with restic."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.features import BACKUPS_LEVEL
+from swarmlet.api.taskstate import is_desired_up
+from swarmlet.backups.databases.databases import dump_command, in_shell
+from swarmlet.backups.jobs import DEFAULT_RETENTION
+from swarmlet.backups.repository import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
+from swarmlet.backups.restic import frames, layout
+from swarmlet.backups.restore.volume_restores import Restores
+from swarmlet.backups.scheduled.copies import (
+    VolumeCopy,
+    check_readable,
+    copies_of,
+    dump_task,
+    is_in_transition,
+)
+from swarmlet.backups.scheduled.stopping import stop_service
+from swarmlet.backups.snapshots import dumped_volumes, is_dump_of, written_keys
+from swarmlet.backups.state import credentials_of, repository_of
+from swarmlet.control.agents import TransientError
+from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.rules.data.backup_coverage import VOLUMES_SHOWN_MAX
+from swarmlet.rules.data.volumes import VolumeKey, volume_keys
+from swarmlet.store.store import Store
+from swarmlet.store.tables import Tables
+from swarmlet.store.watch import ObjectChange
+
+StateSource = Callable[[str], Awaitable[bytes]]
+"""Returns the file of `system backup`, encrypted with that passphrase."""
+
+TRANSITION_SECONDS_MAX = 120.0
+"""How long a backup waits for a move, or for a task to start. All other backups wait behind it."""
+CHECKED_SHARE = "5%"
+"""Of the data, chosen at random; the repository's structure is checked completely."""
+_MOVE_ADVICE = (
+    '. That does not move the data: restore a dump afterwards, or use "swarmlet volume export" first'
+)
+
+
+class Outcome(NamedTuple):
+    size_bytes: int = 0
+    volumes: Sequence[str] = ()
+    summary: str = ""
+
+
+class _TaskReplaced(TransientError):
+    """An update, a drain or a move has stopped the task during its dump."""
+
+
+class Operations:
+    """All methods raise SwarmletError."""
+
+    def __init__(
+        self,
+        store: Store,
+        restic: Restic,
+        restores: Restores,
+        state_source: StateSource,
+        now: Callable[[], datetime],
+    ) -> None:
+        self._restores = restores
+        self._store = store
+        self._view = store.view
+        self._restic = restic
+        self._state_source = state_source
+        self._now = now
+
+    async def back_up_service(self, service: pb.Service, deadline: datetime) -> Outcome:
+        """Backs up the service's dump or volumes.
+
+        With `stop`, the service stays stopped until the caller stores the outcome, or the deadline.
+        """
+        await self._until_settled(service)
+        misplaced = await self._restores.misplaced_data(service)
+        # What can be saved is still worth having.
+        outcome = await self._back_up_data(service, deadline)
+        if misplaced:
+            raise FailedPrecondition(f"it could not be restored: {misplaced[0]}{_MOVE_ADVICE}")
+        return outcome
+
+    async def rehearse(self, service: pb.Service) -> Outcome:
+        """Restores the service's newest dump, or the newest backup of each of its volumes, into scratch."""
+        name = service.spec.name
+        policy = service.spec.backup
+        listed = await self._restic.snapshots("--host", require_cluster(self._view).id)
+        copies = copies_of(self._view, service, self._now())
+        if dump_command(policy):
+            copies = [copy for copy in copies if copy.key in written_keys(service)][:1]
+        elif misplaced := await self._restores.misplaced_data(service):
+            raise FailedPrecondition(misplaced[0])
+        if not copies:
+            raise FailedPrecondition(f"{name} has no named local volume that its dump could be loaded into")
+        size_bytes = 0
+        for copy in copies:
+            snapshot = layout.newest(
+                (each for each in listed if _is_of(self._view, each, copy, service)), None
+            )
+            if snapshot is None:
+                raise FailedPrecondition(
+                    f'volume {copy.key.name} has no backup yet: run "swarmlet backup now {name}"'
+                )
+            loaded = await self._restores.rehearse(snapshot, copy.key, self._view.nodes.get(copy.node_id))
+            size_bytes += snapshot.size_bytes
+        if not policy.database:
+            return Outcome(size_bytes)
+        summary = f"tables: {loaded.tables}, rows: {loaded.rows}"
+        if not loaded.rows:
+            raise FailedPrecondition(f"the newest dump holds no data ({summary})")
+        return Outcome(size_bytes, summary=summary)
+
+    async def _back_up_data(self, service: pb.Service, deadline: datetime) -> Outcome:
+        if dump_command(service.spec.backup):
+            try:
+                return await self._back_up_dump(service)
+            except _TaskReplaced:
+                await self._until_settled(service)
+                return await self._back_up_dump(service)
+        copies = copies_of(self._view, service, self._now())
+        if service.spec.backup.stop:
+            for copy in copies:
+                check_readable(self._view, copy)
+            # Pulls the image and tries the repository while the service still runs.
+            for node_id in dict.fromkeys(copy.node_id for copy in copies):
+                await self._run(["cat", "config"], node_id=node_id, creates_repository=True)
+            await stop_service(self._store, service.id, deadline, self._now)
+        size_bytes = 0
+        errors: list[FailedPrecondition] = []
+        for copy in copies:
+            try:
+                size_bytes += await self._back_up_volume(service, copy)
+            except ResticError as error:
+                if error.exit_code != INCOMPLETE:
+                    raise
+                errors.append(error)
+            except FailedPrecondition as error:
+                # The backups of the other volumes and nodes are still worth having.
+                errors.append(error)
+        if errors:
+            raise errors[0]
+        return Outcome(size_bytes, sorted({copy.key.name for copy in copies})[:VOLUMES_SHOWN_MAX])
+
+    async def back_up_state(self) -> Outcome:
+        passphrase = credentials_of(self._view, repository_of(self._view)).passphrase
+        state = await self._state_source(passphrase)
+
+        def framed() -> Iterable[pb.ExecInput]:
+            for start in range(0, len(state), frames.FRAME_BYTES):
+                yield pb.ExecInput(stdin=frames.frame(state[start : start + frames.FRAME_BYTES]))
+            yield pb.ExecInput(stdin=frames.END)
+
+        return Outcome(
+            await self._save(layout.STATE, frames.backup_arguments(layout.STATE_PATH), inputs=framed)
+        )
+
+    async def prune(self) -> Outcome:
+        """Deletes the snapshots that the retention no longer covers; never another swarm's."""
+        keep = repository_of(self._view).keep.ListFields() or DEFAULT_RETENTION.ListFields()
+        options = [f"--keep-{field.name}={count}" for field, count in keep]
+        # A service's dumps are one series, whichever volumes their tags name. The path has its name.
+        dumps = ["--tag", layout.DUMP, *self._own_snapshots("host,paths")]
+        await self._run(["forget", "--quiet", *dumps, *options])
+        await self._run(["forget", "--quiet", "--prune", *self._own_snapshots(), *options])
+        return Outcome()
+
+    async def check(self) -> Outcome:
+        await self._run(["check", "--quiet", f"--read-data-subset={CHECKED_SHARE}"])
+        return Outcome()
+
+    async def _until_settled(self, service: pb.Service) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(TRANSITION_SECONDS_MAX):
+                await self._store.until(
+                    lambda: not is_in_transition(self._view, service, self._now()), _is_task_or_claim
+                )
+
+    async def _back_up_volume(self, service: pb.Service, copy: VolumeCopy) -> int:
+        check_readable(self._view, copy)
+        path = layout.volume_path(copy.key.name)
+        mount = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source=copy.key.name, target=path, read_only=True)
+        mount.volume_options.no_copy = True
+        tags = layout.tags(
+            layout.VOLUME, service=service.spec.name, replica=copy.key.replica, node=copy.node_tag
+        )
+        return await self._save(tags, [path], node_id=copy.node_id, mounts=[mount])
+
+    async def _back_up_dump(self, service: pb.Service) -> Outcome:
+        name = service.spec.name
+        task = dump_task(self._view, service)
+        if task is None:
+            raise TransientError(f"no task of {name} is running, so its backup command cannot run")
+        if (self._view.nodes.get(task.node_id) or pb.Node()).description.feature_level < BACKUPS_LEVEL:
+            hostname = self._view.hostname(task.node_id)
+            raise FailedPrecondition(f"Swarmlet on {hostname} is too old for backup commands: upgrade it")
+        command = pb.ExecSpec(command=in_shell(dump_command(service.spec.backup)))
+        pipe = pb.ExecInput(pipe_from=pb.ExecCall(task_id=task.id, spec=command))
+        try:
+            size_bytes = await self._save(
+                layout.tags(layout.DUMP, service=name, volumes=dumped_volumes(service)),
+                frames.backup_arguments(layout.dump_path(name)),
+                node_id=task.node_id,
+                inputs=lambda: [pipe],
+            )
+        except ResticError as error:
+            current = self._view.tasks.get(task.id)
+            if current is not None and is_desired_up(current):
+                raise
+            raise _TaskReplaced(f"{name} was stopped during its backup command") from error
+        return Outcome(size_bytes, [key.name for key in volume_keys(task, task.spec.placement)])
+
+    async def _save(self, tags: str, what: Sequence[str], **how: Any) -> int:
+        """Makes a snapshot, and returns its size. `how` is for `_run`."""
+        args = ["backup", "--json", "--quiet", *self._own_snapshots(), "--tag", tags, *what]
+        try:
+            return int(
+                _summary(await self._run(args, creates_repository=True, **how))["total_bytes_processed"]
+            )
+        except ResticError as error:
+            if error.exit_code == INCOMPLETE and (snapshot_id := _summary(error.output).get("snapshot_id")):
+                # Without its tags, no restore takes it for the newest backup.
+                await self._run(["tag", "--set", "incomplete", snapshot_id])
+            raise
+
+    def _own_snapshots(self, group_by: str = "host,paths,tags") -> list[str]:
+        """Returns restic's flags that group this swarm's snapshots.
+
+        Without a fixed host, restic would find no earlier snapshot, and read every file again.
+        """
+        return ["--host", require_cluster(self._view).id, "--group-by", group_by]
+
+    async def _run(
+        self,
+        args: Sequence[str],
+        *,
+        node_id: str = "",
+        mounts: Sequence[pb.Mount] = (),
+        inputs: Callable[[], Iterable[pb.ExecInput]] = tuple,
+        creates_repository: bool = False,
+    ) -> bytes:
+        """Runs restic; once more after creating a missing repository, or removing expired locks."""
+
+        async def messages() -> AsyncIterator[pb.ExecInput]:
+            for message in inputs():
+                yield message
+
+        try:
+            return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
+        except ResticError as error:
+            if error.exit_code == LOCKED:
+                await self._restic.run(["unlock"], node_id=node_id)
+            elif error.exit_code == NO_REPOSITORY and creates_repository:
+                await self._restic.run(["init"], node_id=node_id)
+            else:
+                raise
+        return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
+
+
+def _is_of(view: Tables, snapshot: pb.BackupSnapshot, copy: VolumeCopy, service: pb.Service) -> bool:
+    if dump_command(service.spec.backup):
+        return is_dump_of(view, snapshot, service)
+    saved = (snapshot.kind, snapshot.service, VolumeKey(snapshot.volume, snapshot.replica), snapshot.node)
+    return saved == (layout.VOLUME, service.spec.name, copy.key, copy.node_tag)
+
+
+def _is_task_or_claim(change: ObjectChange) -> bool:
+    return isinstance(change.current, (pb.Task, pb.VolumeClaim))
+
+
+def _summary(output: bytes) -> dict[str, Any]:
+    """The last line of `restic backup --json`; empty if there is none."""
+    with suppress(ValueError, IndexError):
+        return dict(json.loads(output.splitlines()[-1]))
+    return {}

@@ -1,0 +1,73 @@
+"""Stops a service for its backup.
+
+Each task is replaced by one on the same node, which the orchestrator keeps at READY while the service's
+`stopped_until` lies ahead. So the service starts again by that time, whatever becomes of the backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime, timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.taskstate import is_desired_up, is_terminal
+from swarmlet.backups.state import editing_status
+from swarmlet.manager.orchestrator.context import PlanContext
+from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.tables import Tables
+from swarmlet.store.watch import ObjectChange
+
+MARGIN = timedelta(seconds=30)
+"""Between the backup's deadline and the service's start: restic has to end first."""
+
+
+async def stop_service(
+    store: Store, service_id: str, deadline: datetime, now: Callable[[], datetime]
+) -> None:
+    """Returns when no task of the service runs. Raises FailedPrecondition."""
+    view = store.view
+
+    def mark_stopped(tx: Transaction) -> None:
+        _check_nodes(tx.view, _active_tasks(tx.view, service_id))
+        with editing_status(tx, service_id) as status:
+            status.stopped_until.FromDatetime(deadline + MARGIN)
+
+    def concerns(change: ObjectChange) -> bool:
+        found = change.current
+        return isinstance(found, pb.Node) or service_id in (found.id, getattr(found, "service_id", ""))
+
+    await store.update(mark_stopped)
+    with store.watching(concerns) as watcher:
+        while (service := view.services.get(service_id)) and (active := _active_tasks(view, service_id)):
+            context = PlanContext(view, service, now())
+            await store.batch(
+                replace(context, task, keep_revision=True, node_id=task.node_id, ignores_budget=True)
+                for task in active
+                if is_desired_up(task)
+            )
+            await watcher.changed()
+
+
+def _active_tasks(view: Tables, service_id: str) -> list[pb.Task]:
+    """The tasks that run, or may start without the orchestrator; not those of nodes that are down."""
+    active = []
+    for task in view.tasks.find("service", service_id):
+        may_start = task.desired_state == pb.TASK_STATE_RUNNING
+        has_started = task.status.state >= pb.TASK_STATE_STARTING
+        is_lost = (view.nodes.get(task.node_id) or pb.Node()).status.state == pb.NODE_STATE_DOWN
+        if (may_start or has_started) and not (is_terminal(task.status.state) or is_lost):
+            active.append(task)
+    return active
+
+
+def _check_nodes(view: Tables, tasks: list[pb.Task]) -> None:
+    for task in tasks:
+        node = view.nodes.get(task.node_id)
+        if node is not None and is_desired_up(task) and not takes_tasks(node):
+            raise FailedPrecondition(
+                f"{view.hostname(node.id)} takes no new tasks, so the service could not start again after "
+                "its stop: make the node active"
+            )

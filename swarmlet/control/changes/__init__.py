@@ -1,0 +1,1 @@
+"""Describes how two specs or revisions differ. Pure."""

@@ -1,0 +1,114 @@
+"""What tells one revision of a service from another: for control, commands and the dashboard. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Final
+
+from swarmlet.api import pb
+from swarmlet.control.changes.difference import Difference, differences
+
+_DIGEST_LENGTH: Final = len("@sha256:") + 12
+_ITEM: Final = re.compile(r"(Env|Secrets|Configs|Labels|Mounts|Networks|Ports|Routes)\[(.*?)\]")
+
+
+@dataclass(frozen=True)
+class HistoryEntry:
+    revision: pb.ServiceRevision
+    changes: list[Difference]
+    """From the revision before; empty for the first."""
+
+    @property
+    def author(self) -> str:
+        author = self.revision.author
+        return f"{author.kind}:{author.name}" if author.kind else ""
+
+    @property
+    def summary(self) -> str:
+        """One line that names what has changed. Of the values it has only images."""
+        revision = self.revision
+        changed = ", ".join(dict.fromkeys(filter(None, map(_short, self.changes))))
+        if revision.is_rollback:
+            rollback = f"rollback to {revision.restores}" if revision.restores else "rollback"
+            return f"{rollback}: {changed}" if changed else rollback
+        if revision.number == 1:
+            return "created" if revision.HasField("author") else "from before the history began"
+        return changed or "placement"
+
+
+def history_of(response: pb.ListRevisionsResponse) -> Iterator[HistoryEntry]:
+    """Yields the revisions with their changes, oldest first."""
+    before = response.base if response.HasField("base") else None
+    for revision in response.revisions:
+        yield HistoryEntry(revision, [] if before is None else changes_between(before, revision))
+        before = revision
+
+
+def changes_between(old: pb.ServiceRevision, new: pb.ServiceRevision) -> list[Difference]:
+    """Returns the differences of two revisions, without the replicas, and with the names of networks."""
+    before, after = readable_spec(old), readable_spec(new)
+    scale_like(before.mode, after.mode)
+    return differences(before, after)
+
+
+def readable_spec(revision: pb.ServiceRevision) -> pb.ServiceSpec:
+    """A copy that has the names of networks in place of their ids."""
+    spec = deepcopy(revision.spec)
+    for attachment in (*spec.task_template.networks, *spec.networks):
+        attachment.target = revision.network_names.get(attachment.target, attachment.target)
+    return spec
+
+
+def is_same_revision(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
+    """Whether the specs differ at most in their number of replicas and in registry credentials."""
+    if one == other:
+        return True
+    scaled = deepcopy(one)
+    scale_like(scaled.mode, other.mode)
+    scaled.task_template.container_spec.pull_auth = other.task_template.container_spec.pull_auth
+    return scaled == other
+
+
+def scale_like(mode: pb.ServiceMode, other: pb.ServiceMode) -> None:
+    """Sets what `service scale` sets. A service's kind of mode never changes."""
+    if mode.HasField("replicated") and other.replicated.HasField("replicas"):
+        mode.replicated.replicas = other.replicated.replicas
+        mode.replicated.stopped_replicas = other.replicated.stopped_replicas
+    elif mode.HasField("replicated_job") and other.replicated_job.HasField("total_completions"):
+        mode.replicated_job.total_completions = other.replicated_job.total_completions
+
+
+def _short(change: Difference) -> str:
+    """Returns a few words for a change.
+
+    `TaskTemplate.ContainerSpec.Env[COLOUR]` is "env COLOUR"; empty for what comes with an image.
+    """
+    path = change.path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
+    if path == "Image":
+        return f"image {_image_change(change.old or '', change.new or '')}"
+    if path == "ForceUpdate":
+        return "restart"
+    if path.startswith("Placement.Platforms") or path == "Labels[com.docker.stack.image]":
+        return ""
+    if item := _ITEM.search(path):
+        is_whole = item.end() == len(path)
+        how = (
+            " added"
+            if is_whole and change.old is None
+            else " removed"
+            if is_whole and change.new is None
+            else ""
+        )
+        return f"{item[1].lower().removesuffix('s')} {item[2]}{how}"
+    return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", re.split(r"[.\[ ]", path)[0]).lower()
+
+
+def _image_change(old: str, new: str) -> str:
+    """Describes a change of the image by its tags, or by the new digest if the tag is the same."""
+    tags = [image.partition("@")[0] for image in (old, new)]
+    if tags[0] != tags[1]:
+        return " -> ".join(tags)
+    return new[: len(tags[1]) + _DIGEST_LENGTH]

@@ -1,0 +1,192 @@
+"""Adapts the state in a backup to new hosts, for `swarm restore`, before any controller has seen it.
+
+Each former node gets a host that replaces it, with its labels and its place in constraints. Its volumes stay
+claimed for the node that is gone, so their tasks wait until a restore moves the claim. No other task starts
+either until the command has finished: `Recovery.holds_tasks`.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Iterator, MutableSequence, Sequence
+from copy import deepcopy
+from datetime import datetime
+from itertools import cycle
+
+from swarmlet.api import pb
+from swarmlet.api.ids import new_id
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import is_terminal
+from swarmlet.control.resources.clusters import require_cluster
+from swarmlet.rules.data.volumes import LOST, VolumeKey, volume_keys
+from swarmlet.rules.nodes.constraints import parse_constraints
+from swarmlet.rules.services.updates import stored_templates
+from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.transaction import Transaction
+from swarmlet.store.volumes import claim_of, claimable_keys, placement_of
+
+
+def recovery_transaction(
+    view: Tables, request: pb.RestoreRequest, *, now: datetime, rng: random.Random
+) -> pb.Transaction:
+    """Returns the changes for a request that has a `recovery`. They remove all nodes."""
+    tx = Transaction(view, lambda: new_id(rng))
+    given = request.recovery
+    recovery = pb.Recovery(
+        backup_time=request.header.time,
+        hosts=assign_hosts(list(view.nodes), given.hostnames),
+        holds_tasks=True,
+    )
+    _claim_volumes(tx, recovery)
+    _forget_tasks(tx)
+    for service in view.services:
+        changed = deepcopy(service)
+        recovery.notes.extend(
+            f"service {service.spec.name}: {change}"
+            for change in _rewrite(changed.spec.task_template.placement.constraints, recovery, view)
+        )
+        for other in stored_templates(changed)[1:]:
+            _rewrite(other.placement.constraints, recovery, view)
+        _rewrite(changed.last_good.verified_placement.constraints, recovery, view)
+        if schedule_of(service.spec.mode) is not None:
+            # A run that the backup has interrupted is not repeated.
+            changed.job_status.ClearField("last_execution")
+            changed.job_status.ClearField("earlier_iterations")
+        if changed != service:
+            tx.update(changed)
+    for node in view.nodes:
+        tx.delete(pb.Node, node.id)
+    with tx.edit(require_cluster(view)) as cluster:
+        _rewrite(cluster.spec.router.constraints, recovery, view)
+        cluster.recovery.CopyFrom(recovery)
+        cluster.spec.backup.repository = given.repository
+        cluster.spec.backup.image = given.image or cluster.spec.backup.image
+    secret = view.secrets.by_name(cluster.spec.backup.secret)
+    if secret is not None and secret.spec.data != given.credentials:
+        with tx.edit(secret) as changed_secret:
+            changed_secret.spec.data = given.credentials
+    transaction = pb.Transaction(operation_id=new_id(rng), changes=tx.changes)
+    transaction.time.FromDatetime(now)
+    return transaction
+
+
+def assign_hosts(nodes: Sequence[pb.Node], hostnames: Sequence[str]) -> list[pb.RecoveryHost]:
+    """Gives each former node a host: that of the same name, else the next free one, else each in turn."""
+
+    def precedence(node: pb.Node) -> tuple[bool, bool, str]:
+        is_down = node.status.state == pb.NODE_STATE_DOWN
+        return is_down, node.spec.role != pb.NODE_ROLE_MANAGER, node.description.hostname
+
+    nodes = sorted(nodes, key=precedence)
+    former = dict.fromkeys(node.description.hostname for node in nodes)
+    successors = {name: name for name in hostnames if name in former}
+    free = [name for name in hostnames if name not in former]
+    in_turn = cycle(hostnames)
+    for name in former:
+        if name not in successors:
+            successors[name] = free.pop(0) if free else next(in_turn)
+    hosts = [
+        _host(name, [node for node in nodes if successors[node.description.hostname] == name])
+        for name in hostnames
+    ]
+    hosts[0].spec.role = pb.NODE_ROLE_MANAGER
+    managers = [host for host in hosts if host.spec.role == pb.NODE_ROLE_MANAGER]
+    if len(managers) % 2 == 0:
+        # One fewer tolerates as many losses.
+        managers[-1].spec.role = pb.NODE_ROLE_WORKER
+    return hosts
+
+
+def _host(hostname: str, former: Sequence[pb.Node]) -> pb.RecoveryHost:
+    """Returns the host that replaces the `former` nodes, which are in the order of precedence."""
+    host = pb.RecoveryHost(
+        hostname=hostname, replaces={node.id: node.description.hostname for node in former}
+    )
+    spec = host.spec
+    for node in reversed(former):
+        spec.labels.update(node.spec.labels)
+    is_manager = any(node.spec.role == pb.NODE_ROLE_MANAGER for node in former)
+    spec.role = pb.NODE_ROLE_MANAGER if is_manager else pb.NODE_ROLE_WORKER
+    availabilities = {node.spec.availability for node in former}
+    spec.availability = availabilities.pop() if len(availabilities) == 1 else pb.NODE_AVAILABILITY_ACTIVE
+    return host
+
+
+def _claim_volumes(tx: Transaction, recovery: pb.Recovery) -> None:
+    """Claims the volumes that were in use on one node, and lists the other copies that were in use."""
+    view = tx.view
+    for claim in view.volume_claims:
+        if claim.spec.released or not claim.has_data:
+            tx.delete(pb.VolumeClaim, claim.id)
+            continue
+        with tx.edit(claim) as changed:
+            changed.spec.hostname = claim.spec.hostname.removesuffix(LOST) + LOST
+            for field in ("move", "pending_marks", "voided_marks"):
+                changed.ClearField(field)
+    users: defaultdict[VolumeKey, list[pb.Task]] = defaultdict(list)
+    for task in _newest_tasks(view):
+        for key in volume_keys(task, placement_of(view, task)):
+            users[key].append(task)
+    for key, tasks in sorted(users.items()):
+        node_ids = sorted({task.node_id for task in tasks})
+        if (claim_of(view, key) or pb.VolumeClaim()).has_data:
+            continue
+        if len(node_ids) == 1 and any(_needs_data(view, task, key) for task in tasks):
+            hostname = view.hostname(node_ids[0]) + LOST
+            spec = pb.VolumeClaimSpec(
+                name=key.name, replica=key.replica, node_id=node_ids[0], hostname=hostname
+            )
+            tx.create(pb.VolumeClaim(id=key.claim_id, spec=spec, has_data=True))
+        else:
+            for node_id in node_ids:
+                recovery.copies.add(
+                    name=key.name, replica=key.replica, node_id=node_id, hostname=view.hostname(node_id)
+                )
+
+
+def _newest_tasks(view: Tables) -> Iterator[pb.Task]:
+    """Yields the last task of each slot that had a node."""
+    for slot in view.tasks.index_keys("slot"):
+        placed = [t for t in view.tasks.find("slot", slot) if view.nodes.get(t.node_id) and not t.one_off]
+        if placed:
+            yield max(placed, key=age_order)
+
+
+def _needs_data(view: Tables, task: pb.Task, key: VolumeKey) -> bool:
+    """Whether the task follows claims, and its service has not declared that it can rebuild its data."""
+    service = view.services.get(task.service_id)
+    if service is None or key not in claimable_keys(view, task):
+        return False
+    return service.spec.HasField("backup") or not placement_of(view, task).sticky_volumes
+
+
+def _forget_tasks(tx: Transaction) -> None:
+    """Empties the slots whose task had not ended, so that they are filled whatever the restart policy is."""
+    view = tx.view
+    unfinished = {slot_key(task) for task in view.tasks if not is_terminal(task.status.state)}
+    for task in view.tasks:
+        service = view.services.get(task.service_id)
+        is_result = is_terminal(task.status.state) and service is not None and is_job(service.spec.mode)
+        if slot_key(task) in unfinished and not is_result:
+            tx.delete(pb.Task, task.id)
+
+
+def _rewrite(expressions: MutableSequence[str], recovery: pb.Recovery, view: Tables) -> list[str]:
+    """Makes the constraints that name a former node name its host. Returns the changes in words."""
+    changes = []
+    for index, constraint in enumerate(parse_constraints(expressions)):
+        key, value = constraint.key.lower(), constraint.value.casefold()
+        if key == "node.hostname" and (renamed := view.nodes.find("former_hostname", value)):
+            key, value = "node.id", renamed[0].id
+        for host in recovery.hosts:
+            hostnames = {name.casefold() for name in host.replaces.values()}
+            former = {"node.id": set(host.replaces), "node.hostname": hostnames - {host.hostname.casefold()}}
+            # A host that replaces several nodes is not excluded for one of them.
+            if value in former.get(key, ()) and (constraint.is_equality or len(hostnames) == 1):
+                rewritten = f"node.hostname{'==' if constraint.is_equality else '!='}{host.hostname}"
+                changes.append(f'the constraint "{expressions[index]}" is now "{rewritten}"')
+                expressions[index] = rewritten
+    return changes

@@ -1,0 +1,314 @@
+"""Control on every manager: reads its own state once that is current, and forwards writes to the leader.
+
+A read waits until this manager has applied everything that was committed before the read began;
+only the leader, once it has confirmed that it still leads, knows up to which entry that is.
+
+A write is repeated, with the same operation id, until a leader has answered or the deadline has
+passed; the store ensures that it is done only once. After a write on another manager the answer
+waits until the change is visible here, so that callers read their own writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import random
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from dataclasses import KW_ONLY, dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOutcome
+from swarmlet.api.ids import new_id
+from swarmlet.api.wire import AUTHOR_METADATA
+from swarmlet.control.interface import (
+    A,
+    C,
+    CallOptions,
+    ControlInterface,
+    D,
+    Handling,
+    Operation,
+    Q,
+    R,
+    Stream,
+    Unary,
+)
+from swarmlet.control.serving.grpc import ConnectionLost, call, duplex, stream
+from swarmlet.control.serving.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.store.authors import NODE
+from swarmlet.util.task_set import cancel
+
+if TYPE_CHECKING:
+    from swarmlet.control.control import Control
+    from swarmlet.raft.consensus import Consensus
+
+log = structlog.get_logger(__name__)
+
+DEADLINE_SECONDS = 10.0
+PAUSE_SECONDS = 0.2
+"""The longest wait for a change of leader before the known one is tried again."""
+APPLIED_SECONDS = 5.0
+"""The longest wait until a committed write is visible here."""
+WRITE_SECONDS = 1.0
+"""What a wait leaves of the caller's time, for the write that follows it."""
+
+LAGS_BEHIND = (
+    "This manager has not caught up with the swarm's leader in time; try again or ask another manager. "
+    "--stale shows its last known state"
+)
+
+Connect = Callable[[pb.RaftMember], Any]
+"""From a manager to a Control stub that reaches it (generated, or with the same methods)."""
+
+_RETRIED = (NotLeader, Unavailable, UnknownOutcome)
+
+
+@dataclass(eq=False, repr=False)
+class ForwardingControl(ControlInterface):
+    """Control as users reach it on any manager. Calls may run at the same time.
+
+    A call that no leader answers ends after DEADLINE_SECONDS, or the caller's shorter limit, with
+    Unavailable or UnknownOutcome in the words of `quorum_errors`.
+    """
+
+    control: Control
+    _: KW_ONLY
+    consensus: Consensus
+    connect: Connect
+    rng: random.Random
+    options: CallOptions = field(default_factory=CallOptions)
+
+    def with_options(self, options: CallOptions) -> ForwardingControl:
+        """The same control with a caller's options."""
+        return replace(self, options=options)
+
+    def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+        handlers: dict[Handling, Callable[..., Any]] = {
+            Handling.READ: self._read,
+            Handling.FOLLOW: self._follow,
+            Handling.WRITE: self._write,
+            Handling.COLLECT: self._collect,
+            Handling.DUPLEX: self._stream_duplex,
+        }
+        return functools.partial(handlers[operation.handling], operation)
+
+    async def _read(self, operation: Unary[Q, R], request: Q) -> R:
+        await self.read_barrier()
+        return await operation.of(self.control)(request)
+
+    async def _follow(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
+        await self.read_barrier()
+        async with aclosing(operation.of(self.control)(request)) as responses:
+            async for response in responses:
+                yield response
+
+    async def _write(self, operation: Unary[C, D], request: C) -> D:
+        requested = copy.deepcopy(request)
+        requested.operation_id = request.operation_id or new_id(self.rng)
+        deadline = self._deadline()
+        is_uncertain = False
+        seen = 0
+        while True:
+            try:
+                return await self._attempt(operation, requested, deadline)
+            except _RETRIED as error:
+                is_uncertain |= isinstance(error, (UnknownOutcome, ConnectionLost))
+                log.debug("a write is tried again", method=operation.rpc, reason=error.message)
+            seen = await self._pause(seen, deadline, is_uncertain=is_uncertain)
+
+    async def _collect(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
+        """Yields the leader's responses. Raises Unavailable if the leader is lost after the first one."""
+        deadline = self._deadline()
+        seen = 0
+        has_begun = False
+        while True:
+            try:
+                async with aclosing(self._leaders(operation, request)) as responses:
+                    async for response in responses:
+                        has_begun = True
+                        yield response
+                return
+            except _RETRIED as error:
+                if has_begun:
+                    raise Unavailable(
+                        f"the manager that collected the {operation.collected} was lost; try again"
+                    ) from error
+                seen = await self._pause(seen, deadline, is_uncertain=False)
+
+    def _leaders(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
+        if self.consensus.is_leader:
+            return self._own(operation)(request)
+        return stream(self._remote(self._other_leader(), operation), request)
+
+    async def remove_network(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:
+        """Waits for tasks that are stopping: scripts remove a network right after its services.
+
+        The wait is here, so that it outlasts a leader, and works with an older one.
+        """
+        # Workers load this module too, and have no store.
+        from swarmlet.control.network_users import wait_for_stopping_tasks
+
+        if not request.no_wait:
+            await self.read_barrier()
+            seconds = self.options.timeout_seconds - WRITE_SECONDS
+            await wait_for_stopping_tasks(self.control.store, request.network_id, seconds)
+        return await self._write(ControlInterface.remove_network, request)
+
+    async def read_index(self, request: pb.ReadIndexRequest) -> pb.ReadIndexResponse:
+        return pb.ReadIndexResponse(index=await self._agreed_index(self._deadline()))
+
+    async def _stream_duplex(
+        self, operation: Stream[AsyncIterator[Q], R], requests: AsyncIterator[Q]
+    ) -> AsyncGenerator[R, None]:
+        """Asks one leader, once: a command that was started must not be started again by another one."""
+        deadline = self._deadline()
+        seen = 0
+        while (leader := self.consensus.leader) is None or (
+            leader.node_id == self.consensus.node_id and not self.consensus.is_leader
+        ):
+            seen = await self._pause(seen, deadline, is_uncertain=False)
+        try:
+            if self.consensus.is_leader:
+                outputs = self._own(operation)(requests)
+            else:
+                outputs = duplex(self._remote(leader, operation), requests)
+            async with aclosing(outputs):
+                async for output in outputs:
+                    yield output
+        except NotLeader as error:
+            raise Unavailable("the swarm's leader has just changed") from error
+        except ConnectionLost as error:
+            raise UnknownOutcome("the manager that relayed the command was lost") from error
+
+    # ---- the way to the leader
+
+    def _own(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+        """The method of this manager, while it leads."""
+        return operation.of(self.control.by(self._author()))
+
+    def _remote(self, leader: pb.RaftMember, operation: Operation[Q, A]) -> Any:
+        """The method of a stub for the leader. A change carries its author along."""
+        method = getattr(self.connect(leader), operation.rpc)
+        if not operation.is_change:
+            return method
+        return functools.partial(method, metadata=[(AUTHOR_METADATA, self._author().SerializeToString())])
+
+    def _author(self) -> pb.Author:
+        hostname = self.control.store.view.hostname(self.consensus.node_id)
+        if (author := self.options.author) is None:
+            return pb.Author(kind=NODE, name=hostname)
+        return pb.Author(kind=author.kind, name=author.name, node=hostname)
+
+    def _deadline(self) -> float:
+        return asyncio.get_running_loop().time() + min(DEADLINE_SECONDS, self.options.timeout_seconds)
+
+    async def read_barrier(self) -> None:
+        """Returns once the state here is at least as new as the moment of the call."""
+        if self.options.may_be_stale:
+            return
+        deadline = self._deadline()
+        index = await self._agreed_index(deadline)
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self.consensus.wait_applied(index)
+        except TimeoutError:
+            raise Unavailable(LAGS_BEHIND) from None
+
+    async def _agreed_index(self, deadline: float) -> int:
+        """The leader's applied index, as of this call or later."""
+        seen = 0
+        while True:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    return await self._request_read_index(deadline)
+            except TimeoutError:
+                log.debug("no leader confirmed a read in time")
+            except _RETRIED as error:
+                log.debug("a read is tried again", reason=error.message)
+            seen = await self._pause(seen, deadline, is_uncertain=False)
+
+    async def _request_read_index(self, deadline: float) -> int:
+        request = pb.ReadIndexRequest()
+        if self.consensus.is_leader:
+            return (await self.control.read_index(request)).index
+        leader = self._other_leader()
+        return (await self._attempt_elsewhere(leader, ControlInterface.read_index, request, deadline)).index
+
+    async def _attempt(self, operation: Unary[C, D], request: C, deadline: float) -> D:
+        """Makes one attempt; waits up to APPLIED_SECONDS until the change is visible on this manager."""
+        if not self.consensus.is_leader:
+            response = await self._attempt_elsewhere(self._other_leader(), operation, request, deadline)
+            await self._wait_applied(response.index)
+            return response
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await self._own(operation)(request)
+        except TimeoutError:
+            raise no_leader(self.consensus, self.control.store.view, is_uncertain=True) from None
+
+    async def _attempt_elsewhere(
+        self, leader: pb.RaftMember, operation: Unary[Q, R], request: Q, deadline: float
+    ) -> R:
+        """Calls `leader`, but only until another manager leads: the old leader may be gone without a sign.
+
+        A read, which can be repeated, is also given up once there is no leader.
+        """
+        remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
+        method: Callable[..., Awaitable[R]] = self._remote(leader, operation)
+        response = asyncio.ensure_future(call(method, request, timeout=remaining))
+        waits: list[asyncio.Future[Any]] = [response]
+        try:
+            # Nearly every answer comes before it is worth looking out for another leader.
+            await asyncio.wait(waits, timeout=PAUSE_SECONDS)
+            if not response.done():
+                by_nobody = operation.handling is Handling.READ
+                waits.append(asyncio.ensure_future(self._is_succeeded(leader, by_nobody=by_nobody)))
+                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            if response.done():
+                return response.result()
+            raise UnknownOutcome("another manager leads now")
+        finally:
+            await cancel(*waits)
+
+    async def _is_succeeded(self, leader: pb.RaftMember, *, by_nobody: bool) -> None:
+        """Returns once a manager other than `leader` leads; with `by_nobody`, also once none leads."""
+        seen = 0
+        while True:
+            current = self.consensus.leader
+            if by_nobody if current is None else current.node_id != leader.node_id:
+                return
+            seen = await self.consensus.leadership(seen)
+
+    def _other_leader(self) -> pb.RaftMember:
+        leader = self.consensus.leader
+        if leader is None or leader.node_id == self.consensus.node_id:
+            # This manager is elected, but not up to date yet; or there is no leader.
+            raise NotLeader
+        return leader
+
+    async def _pause(self, seen: int, deadline: float, *, is_uncertain: bool) -> int:
+        """Waits until leadership changes, but not for long. After the deadline, raises the user's error."""
+        time = asyncio.get_running_loop().time
+        if time() < deadline and not is_certainly_lost(self.consensus):
+            try:
+                async with asyncio.timeout_at(min(time() + PAUSE_SECONDS, deadline)):
+                    return await self.consensus.leadership(seen)
+            except TimeoutError:
+                # No attempt at the deadline itself: it could not be answered in time, but might be carried
+                # out.
+                if time() < deadline:
+                    return seen
+        raise no_leader(self.consensus, self.control.store.view, is_uncertain=is_uncertain)
+
+    async def _wait_applied(self, index: int) -> None:
+        try:
+            async with asyncio.timeout(APPLIED_SECONDS):
+                await self.consensus.wait_applied(index)
+        except (TimeoutError, SwarmletError):
+            # The write is done: an error because this manager lags behind would suggest that it is not.
+            log.warning("a write is not visible here yet", index=index)

@@ -1,0 +1,1 @@
+"""Operations that stream their responses: events, watches, logs, `exec` and statistics."""

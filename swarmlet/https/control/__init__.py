@@ -1,0 +1,1 @@
+"""The control API's operations on routes and certificates."""

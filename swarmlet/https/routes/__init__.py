@@ -1,0 +1,1 @@
+"""Parses and normalizes routes, their options and their password files. Pure."""

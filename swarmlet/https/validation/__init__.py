@@ -1,0 +1,1 @@
+"""Admission checks for routes, and for the settings of the router and of ACME."""

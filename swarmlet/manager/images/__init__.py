@@ -1,0 +1,1 @@
+"""The leader's jobs for images: following tags, and replicating pushed images."""

@@ -1,0 +1,90 @@
+"""Garbage collection of earlier versions of secrets and configs that no service can return to.
+
+`control.resources.secrets_configs` creates these versions. One is kept while it is in use, or a service's
+earlier revision refers to it. Keys: ("secret" or "config", id), and "all".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from typing import Any
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_desired
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.services.in_use import Reference, references, stored_references
+from swarmlet.store.history import REVISIONS_SHOWN
+from swarmlet.store.in_use import is_referenced
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import Tables, kind_of
+from swarmlet.store.watch import ObjectChange
+
+
+class SecretGarbageCollector:
+    name = "old-versions"
+
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
+        match change.current:
+            case pb.Service() if _may_drop_revisions(change.old, change.new):
+                # What those referred to is no longer known.
+                return ["all"]
+            case pb.Service():
+                return _references(change.old) - _references(change.new)
+            case pb.Task() as task if change.new is None or not is_desired(task):
+                return _references(change.old)
+            case pb.Secret() | pb.Config() as found if change.new is not None and found.replaced_by:
+                return [(kind_of(found), found.id)]
+        return []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        return ["all"]
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        match key:
+            case "all":
+                return ReconcilePlan(gradual=_sweep(view))
+            case (str(word), str(object_id)) if _unused(view, word, object_id) is not None:
+                return ReconcilePlan([_forget(word, object_id)])
+        return ReconcilePlan()
+
+
+def _may_drop_revisions(old: object, new: object) -> bool:
+    if not isinstance(old, pb.Service):
+        return False
+    if not isinstance(new, pb.Service):
+        return True
+    return new.spec_version.index > REVISIONS_SHOWN and new.spec_version != old.spec_version
+
+
+def _sweep(view: Tables) -> Iterator[Edit | None]:
+    for word in ("secret", "config"):
+        for version in view.table_of_kind(word).find("replaced", True):
+            yield None if _unused(view, word, version.id) is None else _forget(word, version.id)
+
+
+@edit
+def _forget(tx: Transaction, word: str, object_id: str) -> None:
+    found = _unused(tx.view, word, object_id)
+    if found is not None:
+        tx.delete(type(found), object_id)
+
+
+def _unused(view: Tables, word: str, object_id: str) -> Any:
+    """The object, if it is an earlier version that no service uses or can go back to."""
+    found = view.table_of_kind(word).get(object_id)
+    return (
+        found
+        if found is not None and found.replaced_by and not is_referenced(view, (word, object_id))
+        else None
+    )
+
+
+def _references(user: object) -> set[Key]:
+    """Returns the secrets and configs that a service or a task keeps."""
+    found: Iterable[Reference] = ()
+    if isinstance(user, pb.Service):
+        found = stored_references(user)
+    elif isinstance(user, pb.Task) and is_desired(user):
+        found = references(user.spec)
+    return {reference for reference in found if reference[0] in ("secret", "config")}

@@ -1,0 +1,361 @@
+"""Reconciles volume claims. The scheduler makes a claim when it assigns the volume's first task.
+
+This controller claims the volumes of tasks that ran before they were pinned, follows a host that has joined
+again under a new id, and removes claims that protect no data. It also claims the volumes without a name that
+the tasks of pinned services report, the folders of projects to which tasks have written, and the paths
+in which pinned services had data before they were pinned. After a user's claim, it replaces the tasks that
+use other copies.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+
+from swarmlet.api import pb
+from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
+from swarmlet.manager.orchestrator.slot import force_replace
+from swarmlet.manager.orchestrator.tasks import stop
+from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.data.project_files import folder_names
+from swarmlet.rules.data.storage import claimable_names, is_shared
+from swarmlet.rules.data.volumes import VolumeKey, is_moving, is_path, local_mounts
+from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.store.paths import locate_path
+from swarmlet.store.tables import Tables, slot_key
+from swarmlet.store.transaction import Transaction
+from swarmlet.store.unnamed_volumes import keeps_unnamed, unadopted
+from swarmlet.store.volumes import (
+    CLAIMS_MAX,
+    claim_count,
+    claim_of,
+    claimable_keys,
+    has_replicas,
+    is_pinned,
+    is_serving,
+    is_unwritten,
+    may_follow,
+    missing_uses,
+    placement_of,
+    record_uses,
+    users_elsewhere,
+    users_of,
+    write_claim,
+    writers_of,
+    written_copies,
+)
+from swarmlet.store.watch import ObjectChange
+
+EVICTION_POLL = timedelta(seconds=1)
+"""The end of a task that has not run yet does not wake this controller."""
+
+
+class VolumeClaims:
+    """A key is a volume's name, or a pair that stands for several: a kind and the id of such an object."""
+
+    name = "volume-claims"
+
+    def keys(self, change: ObjectChange) -> Iterable[Key]:
+        match value := change.current:
+            case pb.VolumeClaim():
+                return [value.spec.name]
+            case pb.Task() if value.status.container_status.unnamed_volumes:
+                return [("slot", slot_key(value)), *claimable_names(value)]
+            case pb.Task() if value.status.state >= pb.TASK_STATE_RUNNING:
+                return claimable_names(value)
+            case pb.Service() if local_mounts(task := value.spec.task_template) or task.placement.pin_volumes:
+                return [("service", value.id)]
+            case pb.Node() if change.differs(
+                lambda node: (node.status.state, node.description.volumes, node.description.hostname)
+            ):
+                return [("node", value.id), *value.description.volumes.names]
+            case pb.Cluster() if change.differs(lambda c: (c.feature_level, c.spec.orchestration)):
+                return [("cluster", value.id)]
+            case _:
+                return []
+
+    def all_keys(self, view: Tables) -> Iterable[Key]:
+        pinned = [("service", s.id) for s in view.services if s.spec.task_template.placement.pin_volumes]
+        return [*view.volume_claims.index_keys("name"), *view.tasks.index_keys("local_volume"), *pinned]
+
+    def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        if view.feature_level < VOLUME_CLAIMS_LEVEL:
+            return ReconcilePlan()
+        match key:
+            case str(name):
+                claims = view.volume_claims.find("name", name)
+                reconciled = filter(None, (_reconcile_claim(view, c) for c in claims))
+                uses = [*_new_uses(view, name), *_ended_uses(view, name, now)]
+                if is_path(name):
+                    adoptions = [*_path_adoptions(view, name)]
+                else:
+                    adoptions = [*_adoptions(view, name), *_gather_folder(view, name, now)]
+                plan = ReconcilePlan([*reconciled, *adoptions, *uses])
+                for claim in claims:
+                    if claim.evicts_tasks:
+                        _evict(view, claim, now, plan)
+                return plan
+            case ("service", service_id):
+                tasks = view.tasks.find("service", service_id)
+                slots = sorted({slot_key(task) for task in tasks if unadopted(task)})
+                names = [name for task in tasks for name in claimable_names(task)]
+                return ReconcilePlan(others=[*names, *(("slot", slot) for slot in slots)])
+            case ("slot", slot):
+                tasks = view.tasks.find("slot", slot)
+                return ReconcilePlan(
+                    [_adopt_unnamed(t.id) for t in tasks if unadopted(t) and keeps_unnamed(view, t)]
+                )
+            case ("node", node_id):
+                return ReconcilePlan(
+                    others=[claim.spec.name for claim in view.volume_claims.find("node", node_id)]
+                )
+            case _:
+                return ReconcilePlan(others=list(self.all_keys(view)))
+
+
+def _evict(view: Tables, claim: pb.VolumeClaim, now: datetime, plan: ReconcilePlan) -> None:
+    """Replaces the tasks on other nodes: their successors would not see what they write.
+
+    Only a user's claim does that. After any other, such a task may have the newest data.
+    """
+    spec = claim.spec
+    tasks = [] if spec.released else users_elsewhere(view, VolumeKey(spec.name, spec.replica), spec.node_id)
+    if tasks:
+        plan.edits.extend(force_replace(view, task, now) for task in tasks)
+        plan.requeue_at(now + EVICTION_POLL)
+    else:
+        plan.edits.append(_end_eviction(claim))
+
+
+def _adoptions(view: Tables, name: str) -> Iterator[Edit]:
+    """Claims a pinned volume where it is in use, if that is on one node.
+
+    If tasks use it on several nodes, each has other data, and only a user can say which is the right one.
+    """
+    nodes: defaultdict[VolumeKey, set[str]] = defaultdict(set)
+    pinned: set[VolumeKey] = set()
+    for task in view.tasks.find("local_volume", name):
+        if not is_serving(view, task):
+            continue
+        for key in claimable_keys(view, task):
+            nodes[key].add(task.node_id)
+            # `_gather_folder` claims a project's folder, and only once it has data.
+            is_volume = key.name == name and name not in folder_names(task.spec.container_spec)
+            if is_volume and is_pinned(view, placement_of(view, task)):
+                pinned.add(key)
+    for key in sorted(pinned):
+        if len(nodes[key]) == 1 and claim_of(view, key) is None and claim_count(view) < CLAIMS_MAX:
+            yield _claim(key, view.volume_claims.get(key.claim_id), nodes[key].pop())
+
+
+def _path_adoptions(view: Tables, path: str) -> Iterator[Edit]:
+    """Claims a path where a pinned slot last wrote to it, also on a node that is down.
+
+    Slots on other nodes need claims with other numbers. The new claim has them planned again.
+    """
+    for task in filter(is_desired, view.tasks.find("local_volume", path)):
+        placement = placement_of(view, task)
+        if not placement.pin_volumes:
+            continue
+        for key in claimable_keys(view, task):
+            if key.name != path or claim_of(view, key) is not None:
+                continue
+            # A task that still runs takes a released path back, as it does a volume.
+            is_in_use = is_serving(view, task) and view.volume_claims.get(key.claim_id) is not None
+            node_id = task.node_id if is_in_use else locate_path(view, task, path, placement).node_id
+            if node_id and claim_count(view) < CLAIMS_MAX:
+                yield _claim(key, view.volume_claims.get(key.claim_id), node_id)
+                return
+
+
+def _new_uses(view: Tables, name: str) -> Iterator[Edit]:
+    """Lists in the claims the tasks that have their node already. The scheduler lists all others."""
+    claims = {c.spec.node_id: c for c in view.volume_claims.find("name", name) if not c.spec.released}
+    if not claims:
+        return
+    for task in filter(is_desired, view.tasks.find("local_volume", name)):
+        claim = claims.get(task.node_id)
+        if claim is not None and missing_uses(view, claim, task):
+            key = VolumeKey(name, claim.spec.replica)
+            if key in claimable_keys(view, task):
+                yield edit(record_uses)(key, task)
+
+
+def _ended_uses(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
+    """Notes when the writers of each claim stop. Their tasks may be deleted right after that."""
+    writers = writers_of(view, name)
+    awaited = {task.node_id for task in writers}
+    running = {task.node_id for task in writers if is_running(task)}
+    for claim in view.volume_claims.find("name", name):
+        node = view.nodes.get(claim.spec.node_id)
+        if node is None or node.status.state != pb.NODE_STATE_READY:
+            # The claim is not written now: `_follow_rejoined_host` needs the time of its last update.
+            continue
+        if not claim.uses or is_moving(claim):
+            continue
+        # A task without a node may be about to get this one.
+        has_writer = node.id in awaited or "" in awaited
+        if claim.HasField("unused_since"):
+            if node.id in running:
+                yield _set_unused(claim.id, None)
+        elif not has_writer:
+            yield _set_unused(claim.id, now)
+
+
+def _gather_folder(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
+    """Claims a project's folder on the one node where it has data, and brings its other users there.
+
+    Under Compose, all containers see one folder. Here they may run on any node while it has only the
+    project's files. After the first write, tasks on other nodes would miss that data, so they are replaced.
+    If several nodes have data in the folder, nothing is claimed: each choice would hide some of it.
+    """
+    key = VolumeKey(name)
+    users = [task for task in users_of(view, key) if name in folder_names(task.spec.container_spec)]
+    users = [task for task in users if is_desired_up(task) and not task.one_off]
+    if not users or len(written := written_copies(view, name)) != 1:
+        return
+    node = written[0]
+    elsewhere = [task for task in users if task.node_id != node.id]
+    claim = claim_of(view, key)
+    if claim is None:
+        # Replicas that may write on several nodes each keep the folder of their own node.
+        has_spread_writers = any(has_replicas(view, task) and _may_write(task, name) for task in elsewhere)
+        if not has_spread_writers and claim_count(view) < CLAIMS_MAX:
+            yield _claim(key, view.volume_claims.get(key.claim_id), node.id)
+    elif claim.spec.node_id == node.id and not is_moving(claim):
+        for task in elsewhere:
+            if not is_serving(view, task):
+                continue
+            # One that runs once, such as a migration, would not be replaced.
+            runs_once = task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE
+            is_replaced = not (runs_once or task.HasField("job_iteration")) and may_follow(view, task, node)
+            if is_replaced and is_unwritten(view, name, task.node_id):
+                yield stop(task.id, now)
+
+
+def _may_write(task: pb.Task, name: str) -> bool:
+    return any(mount.source == name and not mount.read_only for mount in task.spec.container_spec.mounts)
+
+
+def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
+    """Brings one claim in line with what the nodes report.
+
+    Without its claim, a volume's next task may start anywhere. So a claim is removed only when it is certain
+    that it protects nothing. A silent node, or an incomplete inventory, gives no such certainty.
+    """
+    spec = claim.spec
+    node = view.nodes.get(spec.node_id)
+    is_there = node is not None and spec.name in node.description.volumes.names
+    is_absent = not is_there and (node is None or node.description.volumes.is_complete)
+    if is_moving(claim):
+        return None
+    if is_path(spec.name) and node is not None and is_shared(node, spec.name):
+        # A shared path needs no claim. The node had not reported that mount yet, or the user has moved the
+        # data there. But a user's claim says that a new path has the data, until a task has used it.
+        awaits_first_use = claim.HasField("chosen_at") and not claim.uses
+        return None if awaits_first_use else _remove(claim)
+    if is_path(spec.name) and spec.released:
+        # While the swarm remembers tasks on that node, they would lead the next ones back there.
+        earlier = view.tasks.find("local_volume", spec.name)
+        is_remembered = any(task.node_id == spec.node_id for task in earlier)
+        return None if is_remembered else _remove(claim)
+    if spec.released:
+        # While any node has the volume, the released claim is needed. It keeps the next task from waiting
+        # for the former node, and from taking another node's older data unasked.
+        is_nowhere = is_absent and not view.nodes.count("volume", spec.name)
+        return _remove(claim) if is_nowhere else None
+    if node is None or node.status.state != pb.NODE_STATE_READY:
+        return _follow_rejoined_host(view, claim)
+    if claim.has_data:
+        hostname = node.description.hostname
+        return None if hostname in ("", spec.hostname) else _rename_host(claim, hostname)
+
+    # The scheduler has made this claim for a task that had not started yet.
+    users = [task for task in view.tasks.find("local_volume", spec.name) if task.node_id == node.id]
+    if is_there or any(task.HasField("running_since") for task in users):
+        return _claim(VolumeKey(spec.name, spec.replica), claim, node.id)
+    # No task got as far as making the volume, and none is still trying.
+    is_abandoned = is_absent and not any(map(is_occupying, users))
+    return _remove(claim) if is_abandoned else None
+
+
+def _follow_rejoined_host(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
+    """Gives a lost node's claim to the same host under a new id, if that host still has the volume."""
+    spec = claim.spec
+    rejoined = []
+    for other in view.nodes.find("hostname", spec.hostname):
+        has_volume = (
+            other.status.state == pb.NODE_STATE_READY and spec.name in other.description.volumes.names
+        )
+        # A machine that has had the same name all along is another one.
+        has_joined_since = other.created_at.ToNanoseconds() > claim.updated_at.ToNanoseconds()
+        if has_volume and has_joined_since:
+            rejoined.append(other)
+    if len(rejoined) != 1:
+        return None
+    return _claim(VolumeKey(spec.name, spec.replica), claim, rejoined[0].id)
+
+
+@edit
+def _claim(tx: Transaction, key: VolumeKey, seen: pb.VolumeClaim | None, node_id: str) -> None:
+    """Claims the volume for the node, unless a user or the scheduler has changed the claim meanwhile."""
+    node = tx.get(pb.Node, node_id)
+    if node is not None and tx.get(pb.VolumeClaim, key.claim_id) == seen:
+        write_claim(tx, key, node, has_data=True)
+
+
+@edit
+def _end_eviction(tx: Transaction, seen: pb.VolumeClaim) -> None:
+    claim = tx.get(pb.VolumeClaim, seen.id)
+    if claim is not None and claim.spec == seen.spec:
+        with tx.edit(claim) as changed:
+            changed.evicts_tasks = False
+
+
+@edit
+def _set_unused(tx: Transaction, claim_id: str, since: datetime | None) -> None:
+    if (claim := tx.get(pb.VolumeClaim, claim_id)) is not None:
+        with tx.edit(claim) as changed:
+            if since is None:
+                changed.ClearField("unused_since")
+            else:
+                changed.unused_since.FromDatetime(since)
+
+
+@edit
+def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
+    """Claims the task's unnamed volumes for its slot, unless a later task has its own at that path."""
+    task = tx.get(pb.Task, task_id)
+    if task is None or not (volumes := unadopted(task)):
+        return
+    view = tx.view
+    node = tx.get(pb.Node, task.node_id)
+
+    def rank(each: pb.Task) -> tuple[bool, object]:
+        return each.HasField("running_since"), age_order(each)
+
+    later = [other for other in view.tasks.find("slot", slot_key(task)) if rank(other) > rank(task)]
+    replaced = {v.target for other in later for v in other.status.container_status.unnamed_volumes}
+    for volume in volumes:
+        if node is None or volume.target in replaced or claim_count(view) >= CLAIMS_MAX:
+            continue
+        owner = pb.UnnamedVolume(service=task.service_name, slot=task.slot, target=volume.target)
+        write_claim(tx, VolumeKey(volume.name), node, has_data=True, owner=owner)
+    with tx.edit(task) as changed:
+        changed.unnamed_volumes.extend(volumes)
+
+
+@edit
+def _rename_host(tx: Transaction, seen: pb.VolumeClaim, hostname: str) -> None:
+    """Stores the claimed node's new name, by which the claim finds that host if it joins again."""
+    if tx.get(pb.VolumeClaim, seen.id) == seen:
+        with tx.edit(seen) as changed:
+            changed.spec.hostname = hostname
+
+
+@edit
+def _remove(tx: Transaction, seen: pb.VolumeClaim) -> None:
+    if tx.get(pb.VolumeClaim, seen.id) == seen:
+        tx.delete(pb.VolumeClaim, seen.id)

@@ -1,0 +1,313 @@
+"""Carries out moves of volumes on the leader: stops the users, copies, verifies, and moves the claim.
+
+The claim names the source until the data is verified and on the target's disk, and the target from then on.
+So whatever fails, tasks run on exactly one complete volume. A new leader copies again from the start.
+The source is marked as superseded before the claim moves, so no restored state can start a task on it.
+The data passes through the leader, because agents only open connections to managers.
+
+The volumes of one request are copied one after the other, in one stop of their users. Their claims move in
+one transaction or not at all, so neither a failure nor a new leader leaves a service's volumes on two nodes.
+
+A restore ends with a move too. Its data is on the target already, in a *filled* volume, so nothing is copied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from datetime import datetime
+
+import structlog
+
+from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
+from swarmlet.api.ids import id_from
+from swarmlet.api.taskstate import is_desired_up, is_occupying
+from swarmlet.control.agents import AgentCaller, InputPipe, TransientError
+from swarmlet.control.operations.volume_calls import call_node, complete_call
+from swarmlet.control.operations.volume_moves import check_still_fits
+from swarmlet.manager.orchestrator.slot import force_replace
+from swarmlet.rules.data.volumes import VolumeKey, is_moving
+from swarmlet.store.authors import acting_as, controller
+from swarmlet.store.store import Store, Transaction
+from swarmlet.store.volumes import can_mark, users_of, write_claim
+from swarmlet.util.task_set import TaskSet, first_of
+
+PROGRESS_SECONDS = 0.5
+RETRY_SECONDS = 1.0
+ATTEMPTS_MAX = 3
+
+log = structlog.get_logger(__name__)
+
+
+async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetime]) -> None:
+    """Runs until cancelled."""
+    moves = TaskSet()
+    running: dict[str, asyncio.Task[None]] = {}
+    try:
+        with store.watching(lambda change: isinstance(change.current, pb.VolumeClaim)) as watcher:
+            while True:
+                attempts: dict[str, list[pb.VolumeClaim]] = {}
+                for claim in store.view.volume_claims.find("moving", True):
+                    attempts.setdefault(_attempt(claim), []).append(claim)
+                running = {key: task for key, task in running.items() if key in attempts}
+                for key in attempts.keys() - running.keys():
+                    with acting_as(controller("volume-move")):
+                        running[key] = moves.begin(_Move(store, agents, attempts[key], now).run())
+                await watcher.changed()
+    finally:
+        await moves.cancel()
+
+
+def _attempt(claim: pb.VolumeClaim) -> str:
+    """Returns what the claims that move together have in common.
+
+    The volumes of a restore do not: each may have another source, and installing its data cannot be undone.
+    """
+    move = claim.move
+    return f"{claim.id if move.filled_volume else claim.spec.node_id} {move.operation_id}"
+
+
+@dataclass
+class _Volume:
+    """One volume of a move, and its progress."""
+
+    claim: pb.VolumeClaim
+    """As it was when this leader began the move."""
+    state: pb.VolumeMoveState.ValueType = pb.VOLUME_MOVE_STATE_STOPPING
+    copied_bytes: int = 0
+    is_on_target: bool = False
+
+    @property
+    def key(self) -> VolumeKey:
+        return VolumeKey(self.claim.spec.name, self.claim.spec.replica)
+
+    @property
+    def mark_id(self) -> str:
+        return id_from("volume-mark", self.claim.id, self.claim.move.operation_id)
+
+
+class _Move:
+    """Moves volumes that have the same source and the same target."""
+
+    def __init__(
+        self, store: Store, agents: AgentCaller, claims: Sequence[pb.VolumeClaim], now: Callable[[], datetime]
+    ) -> None:
+        self._store = store
+        self._agents = agents
+        self._volumes = sorted(map(_Volume, claims), key=lambda volume: volume.key)
+        self._names = ",".join(volume.key.name for volume in self._volumes)
+        self._source = claims[0].spec.node_id
+        self._source_hostname = claims[0].spec.hostname
+        self._target = claims[0].move.target_node_id
+        self._filled = claims[0].move.filled_volume
+        self._now = now
+
+    async def run(self) -> None:
+        try:
+            for ended in await first_of(self._prepare_with_retries(), self._report()):
+                ended.result()
+            await self._store.update(self._finish)
+            log.info("volume moved", volume=self._names, node=self._store.view.hostname(self._target))
+            if self._filled:
+                await self._discard(pb.VolumeCall(name=self._filled, remove=True))
+        except SwarmletError as error:
+            await self._abort(error.message)
+        except Exception as error:
+            log.exception("a move failed", volume=self._names)
+            await self._abort(f"internal error ({type(error).__name__}); see the leader's log")
+
+    async def _prepare_with_retries(self) -> None:
+        """Begins again if a node loses its session, as a busy one may, above all under a new leader."""
+        for _ in range(ATTEMPTS_MAX - 1):
+            try:
+                return await self._prepare_target()
+            except TransientError as error:
+                log.warning("move interrupted", volume=self._names, reason=error.message)
+        return await self._prepare_target()
+
+    async def _prepare_target(self) -> None:
+        """Does everything that comes before the claims move."""
+        view = self._store.view
+        await self._stop_users()
+        for volume in self._volumes:
+            if not volume.is_on_target:
+                await (self._install(volume) if self._filled else self._copy(volume))
+                volume.is_on_target = True
+        source = view.nodes.get(self._source)
+        # Any other source gets its marks later, from `volume_marks`.
+        if self._source != self._target and source is not None and can_mark(source):
+            for volume in self._volumes:
+                call = pb.VolumeCall(name=volume.key.name, mark=self._mark(volume))
+                await complete_call(view, self._agents, self._source, call)
+
+    def _mark(self, volume: _Volume) -> pb.VolumeMark:
+        successor = self._store.view.hostname(self._target)
+        return pb.VolumeMark(name=volume.key.name, id=volume.mark_id, successor=successor)
+
+    async def _install(self, volume: _Volume) -> None:
+        kept_as = volume.claim.move.kept_as
+        install = pb.VolumeInstall(filled=self._filled, kept_as=kept_as, mark=self._mark(volume))
+        call = pb.VolumeCall(name=volume.key.name, install=install)
+        await complete_call(self._store.view, self._agents, self._target, call)
+
+    async def _copy(self, volume: _Volume) -> None:
+        volume.state = pb.VOLUME_MOVE_STATE_COPYING
+        volume.copied_bytes = 0
+        inputs = InputPipe()
+        checksum: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        reading = self._read(volume, inputs, checksum)
+        for ended in await first_of(reading, self._write(volume, inputs, checksum)):
+            ended.result()
+
+    async def _stop_users(self) -> None:
+        """Replaces them, whatever their restart policy: the scheduler keeps the new tasks waiting."""
+        view = self._store.view
+        with self._store.watching(lambda change: isinstance(change.current, (pb.Task, pb.Node))) as watcher:
+            while users := self._users_on_source():
+                node = view.nodes.get(self._source)
+                if node is None or node.status.state == pb.NODE_STATE_DOWN:
+                    is_restore_elsewhere = bool(self._filled) and self._source != self._target
+                    if is_restore_elsewhere:
+                        # The source's data is not needed, and the orchestrator replaces its tasks.
+                        return
+                    raise FailedPrecondition(f"node {self._source_hostname} is down")
+                await self._store.batch(
+                    force_replace(view, t, self._now()) for t in users if is_desired_up(t)
+                )
+                await watcher.changed()
+
+    def _users_on_source(self) -> list[pb.Task]:
+        users = {task.id: task for each in self._volumes for task in users_of(self._store.view, each.key)}
+        return [task for task in users.values() if task.node_id == self._source and is_occupying(task)]
+
+    async def _read(self, volume: _Volume, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
+        """Ends only by an error: the copy is complete when the target says so."""
+        async with aclosing(self._call(self._source, volume, pb.VolumeCall(export=True))) as responses:
+            async for response in responses:
+                # Once, since each access copies it.
+                if data := response.data:
+                    volume.copied_bytes += len(data)
+                    await inputs.put(pb.ExecInput(stdin=data))
+                elif response.is_done:
+                    volume.state = pb.VOLUME_MOVE_STATE_VERIFYING
+                    await inputs.put(pb.ExecInput(stdin_closed=True))
+                elif response.checksum:
+                    checksum.set_result(response.checksum)
+        if not checksum.done():
+            raise FailedPrecondition(f"node {self._source_hostname} did not finish the copy")
+        await asyncio.Future()
+
+    async def _write(self, volume: _Volume, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
+        """The target gives the data the volume's name only once both nodes have the same checksum."""
+        call = pb.VolumeCall(receive=pb.VolumeReceipt(labels=volume.claim.move.labels))
+        async with aclosing(self._call(self._target, volume, call, inputs)) as responses:
+            async for response in responses:
+                if response.checksum:
+                    if response.checksum != await checksum:
+                        raise FailedPrecondition(
+                            f"the copy differs from the original: something wrote to {volume.key.name} "
+                            "meanwhile, or the target's file system cannot store all of its attributes"
+                        )
+                    await inputs.put(pb.ExecInput(commit=True))
+                elif response.is_done:
+                    return
+        raise FailedPrecondition(f"node {self._store.view.hostname(self._target)} did not finish the copy")
+
+    async def _report(self) -> None:
+        """Stores the progress for whoever watches. Raises FailedPrecondition as `_current` does."""
+
+        def report(tx: Transaction) -> None:
+            for volume in self._volumes:
+                claim = _current(tx, volume)
+                if (claim.move.state, claim.move.copied_bytes) != (volume.state, volume.copied_bytes):
+                    with tx.edit(claim) as changed:
+                        changed.move.state = volume.state
+                        changed.move.copied_bytes = volume.copied_bytes
+
+        while True:
+            await asyncio.sleep(PROGRESS_SECONDS)
+            # The copy may keep the managers' disks so busy that a write times out.
+            with suppress(Unavailable, UnknownOutcome):
+                await self._store.update(report)
+
+    def _finish(self, tx: Transaction) -> None:
+        for volume in self._volumes:
+            claim = _current(tx, volume)
+            node = tx.get(pb.Node, self._target)
+            if node is None:
+                raise FailedPrecondition("the target node was removed")
+            with tx.edit(claim) as changed:
+                changed.move.state = pb.VOLUME_MOVE_STATE_DONE
+                changed.move.copied_bytes = volume.copied_bytes
+                del changed.voided_marks[:]
+            write_claim(tx, volume.key, node, has_data=True)
+
+    async def _abort(self, reason: str) -> None:
+        """Ends the move with the claims still on the source, and removes what the target has received."""
+        failed: list[_Volume] = []
+
+        def fail(tx: Transaction) -> None:
+            failed.clear()
+            for volume in self._volumes:
+                claim = tx.get(pb.VolumeClaim, volume.claim.id)
+                # The last step may have been committed although its answer was lost.
+                if claim is None or not _is_own_attempt(claim, volume):
+                    continue
+                failed.append(volume)
+                with tx.edit(claim) as changed:
+                    changed.move.state = pb.VOLUME_MOVE_STATE_FAILED
+                    changed.move.error = reason
+                    if self._source != self._target:
+                        # The source may be marked already, but it still has the current data.
+                        changed.voided_marks[:] = [volume.mark_id]
+
+        while True:
+            try:
+                await self._store.update(fail)
+                break
+            except SwarmletError:
+                await asyncio.sleep(RETRY_SECONDS)
+        if not failed:
+            return
+        log.warning("volume not moved", volume=self._names, reason=reason)
+        # If the target is away, the next attempt replaces what it has. All removals are sent at once, so that
+        # none of them comes after a copy of that attempt.
+        removals = (pb.VolumeCall(name=v.key.name, move_id=v.claim.move.id, remove=True) for v in failed)
+        await asyncio.gather(*map(self._discard, removals))
+
+    async def _discard(self, removal: pb.VolumeCall) -> None:
+        with suppress(SwarmletError):
+            await complete_call(self._store.view, self._agents, self._target, removal)
+
+    def _call(
+        self,
+        node_id: str,
+        volume: _Volume,
+        call: pb.VolumeCall,
+        inputs: AsyncIterator[pb.ExecInput] | None = None,
+    ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        call.name = volume.key.name
+        call.move_id = volume.claim.move.id
+        return call_node(self._store.view, self._agents, node_id, call, inputs)
+
+
+def _current(tx: Transaction, volume: _Volume) -> pb.VolumeClaim:
+    """Returns the volume's claim.
+
+    Raises FailedPrecondition if a user has cancelled its move, or has since kept its tasks off the target.
+    """
+    claim = tx.get(pb.VolumeClaim, volume.claim.id)
+    if claim is None or not _is_own_attempt(claim, volume) or claim.move.is_cancelled:
+        raise FailedPrecondition("the move was cancelled")
+    target = tx.view.nodes.get(claim.move.target_node_id)
+    # A restore goes on: its source has no data to which its tasks should return.
+    if target is not None and not claim.move.filled_volume:
+        check_still_fits(tx.view, volume.key, target)
+    return claim
+
+
+def _is_own_attempt(claim: pb.VolumeClaim, volume: _Volume) -> bool:
+    return is_moving(claim) and claim.move.operation_id == volume.claim.move.operation_id

@@ -1,4 +1,0 @@
-"""What restic is given and what it stores: credentials, framed input, and the paths and tags of snapshots.
-
-Managers, agents and commands share these formats. Nothing here starts restic: see `control.operations`.
-"""

@@ -1,0 +1,1 @@
+"""Rules that commands share with managers: command records, notices, and the losses of a change."""

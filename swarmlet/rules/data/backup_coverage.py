@@ -1,0 +1,159 @@
+"""Which data the backups of services cover, and which they do not. For commands, pages and the leader."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import PurePosixPath
+
+from swarmlet.api import pb
+from swarmlet.rules.data.project_files import is_folder
+from swarmlet.rules.data.storage import storages
+from swarmlet.rules.data.volumes import describe_volumes, local_mounts, unwritten_folders, volume_names
+from swarmlet.util.plurals import plural
+
+NO_BACKUP_LABEL = "swarmlet.no-backup"
+"""A service label that lists the container paths, separated by commas, whose volumes need no backup."""
+ADVICE = (
+    'Add "backup" below x-swarmlet, or use --backup-cron. '
+    f"The service label {NO_BACKUP_LABEL}=PATH says that the volume at that path needs none"
+)
+PATH_ADVICE = (
+    "Backups do not read bind mounts: keep the data in a named volume, or save a dump with "
+    f"--backup-command. The service label {NO_BACKUP_LABEL}=PATH says that the mount at PATH needs none"
+)
+VOLUMES_SHOWN_MAX = 100
+"""The maximum number of volumes that the status of a backup lists."""
+_REPLICAS_MAX = 100
+
+
+def makes_dump(policy: pb.BackupPolicy) -> bool:
+    """Whether the policy saves the output of a command, instead of the service's volumes."""
+    return bool(policy.database or policy.command)
+
+
+def saves_nothing(spec: pb.ServiceSpec) -> bool:
+    """Whether the service has a backup policy, but neither a dump nor a volume for it to save."""
+    return spec.HasField("backup") and not makes_dump(spec.backup) and not local_mounts(spec.task_template)
+
+
+def needs_backup(spec: pb.ServiceSpec, target: str) -> bool:
+    """Whether the mount at `target` needs a backup: no label or placement setting marks it as disposable."""
+    placement = spec.task_template.placement
+    is_unpinned = placement.HasField("pin_volumes") and not placement.pin_volumes
+    if (is_unpinned or placement.sticky_volumes) and not spec.HasField("backup"):
+        return False
+    marked = spec.labels.get(NO_BACKUP_LABEL, "").split(",")
+    return posixpath.normpath(target) not in (posixpath.normpath(path.strip()) for path in marked)
+
+
+def data_volumes(service: pb.Service) -> set[str]:
+    """Returns the names of the service's volumes that need a backup, unless they are `unwritten_folders`."""
+    mounts = local_mounts(service.spec.task_template)
+    return _names(
+        service,
+        [mount for mount in mounts if not mount.read_only and needs_backup(service.spec, mount.target)],
+    )
+
+
+def unsaved_paths(spec: pb.ServiceSpec) -> list[str]:
+    """Returns the host paths with the service's data that no backup covers. Only a dump covers paths."""
+    if makes_dump(spec.backup):
+        return []
+    paths = (storage for storage in storages(spec.task_template) if storage.is_path)
+    return sorted({storage.source for storage in paths if needs_backup(spec, storage.target)})
+
+
+def describe_paths(paths: Collection[str]) -> str:
+    """Returns a text like "the node's paths /srv/a, /srv/b"."""
+    return f"the node's {plural(len(paths), 'path')} {', '.join(paths)}"
+
+
+def saved_volumes(service: pb.Service) -> set[str]:
+    """Returns the names of the volumes that the service's backup saves. A dump is of its first replica."""
+    mounts = local_mounts(service.spec.task_template) if service.spec.HasField("backup") else []
+    if makes_dump(service.spec.backup):
+        return _names(
+            service, [mount for mount in mounts if not (mount.read_only or is_folder(mount))], replicas=1
+        )
+    return _names(service, mounts)
+
+
+def added_volumes(service: pb.Service) -> list[str]:
+    """Returns the volumes that the service's next backup saves, and its last one did not."""
+    last = service.backup_status.volumes
+    return sorted(saved_volumes(service) - set(last)) if 0 < len(last) < VOLUMES_SHOWN_MAX else []
+
+
+def unsaved_volumes(
+    services: Iterable[pb.Service], volumes: Iterable[pb.Volume], nodes: Iterable[pb.Node]
+) -> dict[str, list[str]]:
+    """Returns the names of the volumes that need a backup and have none, by service name.
+
+    Anonymous volumes are looked up in `volumes`. Project folders that `nodes` report as unwritten need none.
+    """
+    by_name = {service.spec.name: service for service in services}
+    # A volume that several services mount needs the backup of only one of them.
+    saved = {name for service in by_name.values() for name in saved_volumes(service)}
+    unwritten = unwritten_folders(node.description.volumes for node in nodes)
+    unsaved = {name: data_volumes(service) - saved - unwritten for name, service in by_name.items()}
+    # No spec lists a volume without a name. It counts as data once it is claimed for a service's slot.
+    for volume in volumes:
+        spec = by_name.get(volume.unnamed.service, pb.Service()).spec
+        is_claimed_for_service = bool(spec.name) and volume.HasField("claim")
+        is_data = is_claimed_for_service and needs_backup(spec, volume.unnamed.target)
+        if is_data and not spec.HasField("backup"):
+            unsaved[spec.name].add(volume.name)
+    return {service: sorted(names) for service, names in sorted(unsaved.items()) if names}
+
+
+def unsaved_warnings(unsaved: dict[str, list[str]]) -> list[str]:
+    """Returns a warning for each service in the result of `unsaved_volumes`; the last one adds advice."""
+    lines = [f"no backup of the {describe_volumes(names)} of {service}" for service, names in unsaved.items()]
+    return [*lines[:-1], f"{lines[-1]}.\n{ADVICE}"] if lines else []
+
+
+def unsaved_path_warnings(services: Iterable[pb.Service]) -> list[str]:
+    """Returns a warning for each service with host paths that no backup covers; the last adds advice."""
+    unsaved = sorted((service.spec.name, unsaved_paths(service.spec)) for service in services)
+    lines = [f"no backup of {describe_paths(paths)} of {service}" for service, paths in unsaved if paths]
+    return [*lines[:-1], f"{lines[-1]}.\n{PATH_ADVICE}"] if lines else []
+
+
+def inner_volumes(spec: pb.ServiceSpec, task: pb.Task) -> Iterator[tuple[str, str]]:
+    """Yields the volumes that the task's image declares inside a named one: each name, and a warning."""
+    mounts = task.spec.container_spec.mounts
+    named = [mount for mount in local_mounts(task.spec) if not mount.read_only]
+    for volume in task.status.container_status.unnamed_volumes:
+        outer = mount_with(mounts, volume.target)
+        is_inside = outer in named and PurePosixPath(outer.target) != PurePosixPath(volume.target)
+        if is_inside and needs_backup(spec, volume.target):
+            reason = (
+                f"what {spec.name} writes to {volume.target} is not in the volume at {outer.target}, but in "
+                f"an anonymous one that its image declares there. Mount the named volume at {volume.target}"
+            )
+            yield volume.name, reason
+
+
+def mount_with(mounts: Iterable[pb.Mount], path: str) -> pb.Mount:
+    """Returns the innermost mount that has the path; an empty one if there is none."""
+    around = (mount for mount in mounts if PurePosixPath(path).is_relative_to(mount.target))
+    return max(around, key=lambda mount: len(PurePosixPath(mount.target).parts), default=pb.Mount())
+
+
+def _names(service: pb.Service, mounts: list[pb.Mount], replicas: int = 0) -> set[str]:
+    """Returns the names of the local volumes in `mounts`, with templates expanded for each replica.
+
+    `replicas` is the number of replicas to consider; 0 means the service's own number.
+    """
+    if not any("{{" in mount.source for mount in mounts):
+        return {mount.source for mount in mounts}
+    spec = service.spec
+    names = set()
+    for slot in range(min(replicas or spec.mode.replicated.replicas or 1, _REPLICAS_MAX)):
+        task = pb.Task(
+            slot=slot + 1, service_id=service.id, service_name=spec.name, service_labels=spec.labels
+        )
+        task.spec.container_spec.mounts.extend(mounts)
+        names.update(volume_names(task))
+    return names

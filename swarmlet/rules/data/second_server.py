@@ -1,0 +1,82 @@
+"""Whether a one-off command would start a second server on the data of a service that runs. Pure.
+
+Two database servers on one directory destroy it, and their lock files do not reach across containers. Other
+commands, such as a program's own tools, are made to run beside it.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Iterator, Sequence
+
+from swarmlet.api import pb
+from swarmlet.api.pushed_images import is_pushed
+
+_SERVERS = re.compile(
+    r"postgres|postmaster|pg_ctl|pg_ctlcluster|pg_resetwal|pg_upgrade|patroni|(mysqld|mariadbd)([_-]safe)?|mongod"
+    r"|(redis|valkey|keydb|clickhouse|rabbitmq)-server|influxd|etcd|cockroach|couchdb|cassandra|neo4j"
+    r"|elasticsearch|opensearch"
+)
+_SERVER_IMAGES = re.compile(
+    r"postgres(ql)?|postgis|pgvector|timescaledb(-ha)?|mysql(-server)?|mariadb|percona(-server)?|mongo(db)?"
+)
+"""Images that run the same servers on the same files, so that one often replaces another."""
+_WRAPPERS = re.compile(r"(ba|da|a)?sh|exec|env|nohup|nice|sudo|tini|dumb-init|.*entrypoint.*|-.*|\w+=.*")
+_USER_SWITCHES = ("gosu", "su-exec", "su", "runuser", "setuidgid", "-u")
+"""The word after one of these is a user name, which often equals the name of the server's program."""
+
+
+def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, running: pb.ServiceSpec) -> bool:
+    """Whether the request, in a task of `spec`, starts a database server, or `running`'s program."""
+    own = spec.task_template.container_spec
+    other = running.task_template.container_spec
+    has_command = bool(request.spec.command or request.entrypoint)
+    entrypoint = list(request.entrypoint or own.command)
+    args = list(request.spec.command if has_command else own.args)
+    if starts_server([*entrypoint, *args]):
+        return True
+    is_same_program = spec.name == running.name or _repository(spec) == _repository(running)
+    if not is_same_program or (request.entrypoint and entrypoint != list(other.command)):
+        return False
+    if spec.name == running.name and not has_command:
+        return True
+    if entrypoint != list(other.command) and spec.name != running.name:
+        return False
+    # The entrypoints of official images start the server if they get no arguments, or a flag comes first.
+    return not args or args[0].startswith("-") or (bool(other.args) and args[: len(other.args)] == other.args)
+
+
+def starts_server(words: Sequence[str]) -> bool:
+    """Whether a command line starts the server of a database."""
+    return any(map(_SERVERS.fullmatch, _programs(words)))
+
+
+def is_server_image(image: str) -> bool:
+    """Whether the image's own command is known to start the server of a database."""
+    return _SERVER_IMAGES.fullmatch(posixpath.basename(image_keys(image)[0])) is not None
+
+
+def image_keys(image: str) -> list[str]:
+    """Returns the image's repository; and the hash of a built image, which is named after its service."""
+    folder, _, last = image.partition("@")[0].rpartition("/")
+    name, _, tag = last.partition(":")
+    return [f"{folder}/{name}", *([tag] if is_pushed(image) else [])]
+
+
+def _programs(words: Sequence[str]) -> Iterator[str]:
+    """Yields the names of the programs that a command line starts, also from a shell's script."""
+    for command in re.split(r"[;&|\n(]", " ".join(words)):
+        left = iter(re.sub(r"[\"']", " ", command).split())
+        for word in left:
+            name = posixpath.basename(word)
+            if name in _USER_SWITCHES:
+                next((user for user in left if not user.startswith("-")), None)
+            elif not (_WRAPPERS.fullmatch(name) or _WRAPPERS.fullmatch(word)):
+                yield name
+                break
+
+
+def _repository(spec: pb.ServiceSpec) -> str:
+    """Returns the service's image name without its tag and digest."""
+    return re.sub(r"(:[^/@]*)?(@.*)?$", "", spec.task_template.container_spec.image, count=1)

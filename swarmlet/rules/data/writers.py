@@ -1,0 +1,281 @@
+"""Which data only one task may have open, and what users are told about a second writer. Pure.
+
+`guarded_mounts` defines that exclusive data for scaling, one-off tasks, updates and failover. A second writer
+of any other local volume gets a warning. With `single_writer` set to false, several writers are intended.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from copy import deepcopy
+
+from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.modes import is_global
+from swarmlet.rules.data.data_directories import database_mounts
+from swarmlet.rules.data.storage import Storage, data_mounts, is_on_file_server, storages
+from swarmlet.rules.data.volumes import (
+    describe_claimed,
+    describe_volumes,
+    is_path,
+    is_remote,
+    local_mounts,
+    written_volumes,
+)
+
+_RISK = "which can destroy a database"
+_PER_TASK = re.compile(r"\.Task\.(ID|Name|Address)\b")
+
+
+def second_writer_refusal(
+    spec: pb.ServiceSpec, before: pb.ServiceSpec | None = None, nodes: Iterable[pb.Node] = ()
+) -> str:
+    """Says why the change would give exclusive data a second writer; empty if it would not.
+
+    `before` is None for a new service. Data that its tasks share already does not count, so that services
+    from earlier releases remain changeable. A database without `single_writer` may also begin with several
+    replicas, as clusters in Docker's stack files do: that only gets a warning.
+    """
+    is_declared = spec.task_template.placement.single_writer
+    names = _shared(spec, guarded_mounts(spec, spec.task_template), nodes)
+    before = before or pb.ServiceSpec()
+    written = _written_mounts(before)
+    if not is_declared:
+        names &= {Storage.of(mount).source for mount in written}
+    if not is_declared or before.task_template.placement.single_writer:
+        names -= _shared(before, written, nodes)
+    if is_declared and is_global(spec.mode):
+        names.update(written_volumes(spec.task_template))
+    if not names:
+        return ""
+    remedy = "give each replica its own, such as data-{{.Task.Slot}}"
+    if is_global(spec.mode):
+        remedy = "use one replica"
+    elif any(_export(mount) for mount in _written_mounts(spec) if mount.source in names):
+        remedy += " in both the volume's name and its device"
+    return (
+        f"{_describe_owner(spec, names)}, and cannot have {_describe_tasks(spec.mode)}: "
+        f"{remedy}. Two database servers on the same files destroy them; only for a program that is made to "
+        f"share its files, allow several writers with {several_writers_setting(spec)}"
+    )
+
+
+def rollback_refusal(current: pb.ServiceSpec, previous: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> str:
+    """Says why a rollback to `previous` would give exclusive data a second writer; empty if it would not.
+
+    A current `single_writer` setting counts even if `previous` lacks it.
+    """
+    if current.task_template.placement.single_writer:
+        previous = deepcopy(previous)
+        previous.task_template.placement.single_writer = True
+    return second_writer_refusal(previous, current, nodes)
+
+
+def second_writer_warning(
+    spec: pb.ServiceSpec, before: pb.ServiceSpec | None, nodes: Iterable[pb.Node]
+) -> str:
+    """Returns a warning if the change lets several tasks of the service write to the same data.
+
+    It is empty if the user has set `single_writer` either way, or if the change is refused anyway.
+    """
+    task = spec.task_template
+    if task.placement.HasField("single_writer") or second_writer_refusal(spec, before, nodes):
+        return ""
+    known = set() if before is None else _shared(before, _written_mounts(before), nodes)
+    on_servers = [mount for mount in guarded_mounts(spec, task) if is_on_file_server(mount, nodes)]
+    if names := _shared(spec, on_servers, nodes) - known:
+        data = _describe_data(names)
+    elif names := _shared(spec, _volume_mounts(task), nodes) - known:
+        data = f"local {describe_volumes(names)}"
+    else:
+        return ""
+    return (
+        f"with {_describe_tasks(spec.mode)}, several tasks of service {spec.name} may write to the same "
+        f"{data}, {_RISK}. A name such as data-{{{{.Task.Slot}}}} gives each replica its own. {_choice(spec)}"
+    )
+
+
+def allows_writers(spec: pb.ServiceSpec) -> bool:
+    """Whether the service says that several writers are intended."""
+    placement = spec.task_template.placement
+    return placement.HasField("single_writer") and not placement.single_writer
+
+
+def why_one_writer(spec: pb.ServiceSpec, *earlier: pb.TaskSpec) -> str:
+    """Says why two tasks of a slot never run at once, whatever the update order; empty if they may.
+
+    `earlier` are the specs of tasks that the service still has.
+    """
+    for task in (spec.task_template, *earlier):
+        if mounts := guarded_mounts(spec, task):
+            is_single = spec.task_template.placement.single_writer
+            return (
+                "it is the single writer of its data"
+                if is_single
+                else f"it keeps a database in {mounts[0].target}"
+            )
+    return ""
+
+
+def guarded_mounts(spec: pb.ServiceSpec, task: pb.TaskSpec) -> list[pb.Mount]:
+    """The mounts of a task of this service that no two tasks may have open."""
+    if allows_writers(spec):
+        return []
+    mounts = database_mounts(task, is_database=bool(spec.backup.database))
+    if not spec.task_template.placement.single_writer:
+        return mounts
+    mounts = mounts or data_mounts(task)
+    return [*mounts, *(mount for mount in _volume_mounts(task) if mount not in mounts)]
+
+
+def own_storages(spec: pb.ServiceSpec) -> list[Storage]:
+    """Returns the service's local volumes and host paths with data, and its single-writer mounts.
+
+    A second server must not write to any of them.
+    """
+    task = spec.task_template
+    return list(dict.fromkeys([*storages(task), *map(Storage.of, guarded_mounts(spec, task))]))
+
+
+def writable_paths(spec: pb.ServiceSpec) -> set[str]:
+    """The paths of the node in which the service may keep data."""
+    return {storage.source for storage in storages(spec.task_template) if storage.is_path}
+
+
+def rollout_configs(spec: pb.ServiceSpec) -> dict[str, pb.UpdateConfig]:
+    """Returns the spec's update and rollback settings, keyed by their flags' prefix: "update", "rollback"."""
+    return {"update": spec.update_config, "rollback": spec.rollback_config}
+
+
+def stop_first_flags(kinds: Iterable[str]) -> str:
+    """Returns flags like "--update-order stop-first", one for each of `kinds` ("update", "rollback")."""
+    return " ".join(f"--{kind}-order stop-first" for kind in kinds)
+
+
+def keep_stop_first(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> None:
+    """Replaces start-first in a rollback's `earlier` spec by the present order, if it writes to host paths.
+
+    Otherwise those paths would get a second writer again. Does nothing if both specs allow several writers.
+    """
+    if (allows_writers(earlier) and allows_writers(present)) or not writable_paths(earlier):
+        return
+    for kind, config in rollout_configs(earlier).items():
+        order = rollout_configs(present)[kind].order
+        if config.order == pb.UPDATE_ORDER_START_FIRST != order:
+            config.order = order
+
+
+def rerun_refusal(spec: pb.ServiceSpec, *, has_command: bool) -> str:
+    """Returns the error for a `service run` that would start a second server on single-writer data.
+
+    It is empty if the service has no such data. `has_command`, whether the user gave a command, only selects
+    the wording.
+    """
+    names = {mount.source for mount in guarded_mounts(spec, spec.task_template)}
+    if not names:
+        return ""
+    if has_command:
+        return (
+            f"{_describe_owner(spec, names)}, and this command would start a second server there: use "
+            f'"swarmlet service exec", or first stop the service'
+        )
+    return (
+        f"{_describe_owner(spec, names)}, and without a command this "
+        f'would start its program a second time: give one, as in "swarmlet service run {spec.name} sh"'
+    )
+
+
+def rerun_warning(spec: pb.ServiceSpec) -> str:
+    """The warning for `service run` without a command while a task of the service runs; may be empty."""
+    names = written_volumes(spec.task_template)
+    if not names or allows_writers(spec) or guarded_mounts(spec, spec.task_template):
+        return ""
+    return (
+        f"without a command, this starts the program of service {spec.name} a second time on its "
+        f"{describe_volumes(names)}, {_RISK}. {_choice(spec)}"
+    )
+
+
+def several_writers_setting(spec: pb.ServiceSpec) -> str:
+    """Returns the setting that allows several writers: Compose syntax for a stack's service, else a flag."""
+    if STACK_LABEL in spec.labels:
+        return '"x-swarmlet: {single_writer: false}" for the service in its Compose file'
+    return "--single-writer=false"
+
+
+def _written_mounts(spec: pb.ServiceSpec) -> list[pb.Mount]:
+    """Returns all mounts of the service that are not read-only."""
+    return [mount for mount in spec.task_template.container_spec.mounts if not mount.read_only]
+
+
+def _volume_mounts(task: pb.TaskSpec) -> list[pb.Mount]:
+    """Returns the writable mounts of named local volumes, except project folders."""
+    names = written_volumes(task)
+    return [mount for mount in local_mounts(task) if mount.source in names and not mount.read_only]
+
+
+def _shared(spec: pb.ServiceSpec, mounts: Iterable[pb.Mount], nodes: Iterable[pb.Node]) -> set[str]:
+    """Returns the sources of those mounts that several tasks of the service may have open at once."""
+    if not _describe_tasks(spec.mode):
+        return set()
+    may_share_node = bool(_concurrency(spec.mode)) and spec.task_template.placement.max_replicas != 1
+    # Concurrent runs of a job have the same slots.
+    has_own_slots = not _has_concurrent_runs(spec.mode)
+    names = set()
+    for mount in mounts:
+        # Volumes with different names are the same data if they mount the same directory.
+        location = _export(mount) or mount.source
+        if _PER_TASK.search(location) or (has_own_slots and ".Task.Slot" in location):
+            continue
+        if may_share_node or (".Node" not in location and is_on_file_server(mount, nodes)):
+            names.add(Storage.of(mount).source)
+    return names
+
+
+def _export(mount: pb.Mount) -> str:
+    """Returns the file server's directory that a volume mounts; empty if its options name none."""
+    return mount.volume_options.driver_config.options.get("device", "") if is_remote(mount) else ""
+
+
+def _describe_data(names: Collection[str]) -> str:
+    """Returns a text like "volumes data, logs" or "path /srv/db, volume data"."""
+    if any(map(is_path, names)):
+        return ", ".join(map(describe_claimed, sorted(names)))
+    return describe_volumes(names)
+
+
+def _describe_owner(spec: pb.ServiceSpec, names: Collection[str]) -> str:
+    """Returns a text like "service db is the single writer of volume data"."""
+    role = "is the single writer of" if spec.task_template.placement.single_writer else "keeps a database in"
+    return f"service {spec.name} {role} {_describe_data(names)}"
+
+
+def _describe_tasks(mode: pb.ServiceMode) -> str:
+    """Names the setting that gives the service several tasks at once; empty if there is none."""
+    return "a task on every node" if is_global(mode) and not _concurrency(mode) else _concurrency(mode)
+
+
+def _choice(spec: pb.ServiceSpec) -> str:
+    """Returns the advice on how to allow or refuse several writers."""
+    return f"If that is intended, say so with {several_writers_setting(spec)}. Set to true, it refuses this"
+
+
+def _concurrency(mode: pb.ServiceMode) -> str:
+    """The setting that lets several tasks run on one node, in words; empty if there is none."""
+    replicated = mode.replicated
+    job = mode.replicated_job
+    if _has_concurrent_runs(mode):
+        return "concurrent runs"
+    if replicated.autoscale.max > 1:
+        return f"autoscaling to {replicated.autoscale.max} replicas"
+    if (replicas := replicated.replicas or replicated.stopped_replicas) > 1:
+        return f"{replicas} replicas"
+    tasks = min(job.max_concurrent, job.total_completions or job.max_concurrent)
+    return f"{tasks} concurrent tasks" if tasks > 1 else ""
+
+
+def _has_concurrent_runs(mode: pb.ServiceMode) -> bool:
+    """Whether the mode is a scheduled job whose runs may overlap."""
+    schedules = (mode.replicated_job.schedule, mode.global_job.schedule)
+    return any(schedule.concurrency == pb.SCHEDULE_CONCURRENCY_ALLOW for schedule in schedules)

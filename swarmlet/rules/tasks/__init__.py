@@ -1,0 +1,1 @@
+"""Rules on tasks: the state of a slot, why a task waits or has failed, and how it is stopped."""

@@ -1,0 +1,316 @@
+"""Derives the state of a slot, and the progress of its update, from the slot's tasks. Pure.
+
+The orchestrator acts on `SlotTasks`. Previews, waiting commands, `status` and the dashboard only read it.
+`waits` says what a task waits for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from enum import Enum, auto
+from functools import cached_property
+
+from swarmlet.api import pb
+from swarmlet.api.taskstate import (
+    awaits_ports,
+    ended_at,
+    has_been_ready,
+    has_completed,
+    is_desired,
+    is_desired_up,
+    is_periodic_run,
+    is_running,
+    is_starting,
+    ready_since,
+)
+from swarmlet.rules.tasks.stop_settings import grace_period_ns
+
+_OWN_ENDS = (pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED, pb.TASK_STATE_REJECTED)
+
+Key = tuple[int, str]
+"""The number of a replica, or the node of a global service's task."""
+Predicate = Callable[[pb.Task], bool]
+
+
+class Phase(Enum):
+    """The state of a slot, derived from its tasks."""
+
+    RUNNING = auto()
+    DONE = auto()
+    """Its task has succeeded, and nothing is to follow it soon."""
+    WAITING = auto()
+    """Its task is wanted, and does not run yet."""
+    EMPTY = auto()
+    """Its task has ended or should stop, and has no successor yet."""
+    GIVEN_UP = auto()
+    """Its task has failed, and the restart policy allows no further task."""
+
+
+class Progress(Enum):
+    """How far a slot is with the update."""
+
+    OUTDATED = auto()
+    """A task of another revision serves in the slot."""
+    IDLE = auto()
+    """The slot is still at another revision, and none of its tasks serves."""
+    CHANGING = auto()
+    """Its new task has not been ready yet."""
+    DONE = auto()
+
+
+class SlotTasks:
+    """The tasks of one slot at one moment, at least one. Without `is_outdated`, all are up to date."""
+
+    def __init__(self, tasks: Sequence[pb.Task], is_outdated: Predicate = lambda _: False) -> None:
+        self.tasks = sorted(tasks, key=age_order) if len(tasks) > 1 else list(tasks)
+        """From the oldest to the newest."""
+        self.current: list[pb.Task] = []
+        """The tasks that are meant to run, and are up to date with the service."""
+        self.outdated: list[pb.Task] = []
+        """The tasks that are meant to run, but belong to another revision."""
+        self._is_outdated = is_outdated
+        for task in filter(is_desired_up, self.tasks):
+            (self.outdated if is_outdated(task) else self.current).append(task)
+
+    @property
+    def newest(self) -> pb.Task:
+        return self.tasks[-1]
+
+    @property
+    def number(self) -> int:
+        """The slot's replica number; 0 for a global service."""
+        return self.newest.slot
+
+    @property
+    def is_taken(self) -> bool:
+        """Whether the slot counts as a replica: it has a desired task, or may get no further task."""
+        return bool(self.current or self.outdated) or is_given_up(self.tasks)
+
+    @cached_property
+    def task(self) -> pb.Task:
+        """The task that represents the slot.
+
+        That is a job's completed task, else the most advanced desired task, else the last task.
+        """
+        kept = [task for task in self.tasks if task.desired_state != pb.TASK_STATE_REMOVE] or self.tasks
+        begun = [task for task in kept if task.status.state >= pb.TASK_STATE_RUNNING]
+        completed, desired = list(filter(has_completed, kept)), list(filter(is_desired, kept))
+        if (
+            begun
+            and is_periodic_run(begun[-1])
+            and all(task.desired_state == pb.TASK_STATE_READY for task in desired)
+        ):
+            # The next task only waits for its restart delay, so the last run represents the slot.
+            return begun[-1]
+        return max(reversed(completed or desired), key=lambda task: task.status.state, default=kept[-1])
+
+    @cached_property
+    def phase(self) -> Phase:
+        """The slot's state: RUNNING, DONE, WAITING to start, GIVEN_UP by the restart policy, or EMPTY."""
+        if is_running(self.task):
+            return Phase.RUNNING
+        if is_done(self.task):
+            return Phase.DONE
+        if is_awaited(self.task):
+            return Phase.WAITING
+        return Phase.GIVEN_UP if has_failed(self.task) and is_given_up(self.tasks) else Phase.EMPTY
+
+    @cached_property
+    def awaited(self) -> pb.Task | None:
+        """The newest task that is yet to start, even if another task of the slot runs."""
+        return next(filter(is_awaited, reversed(self.tasks)), None)
+
+    @cached_property
+    def failures(self) -> list[pb.Task]:
+        """The slot's tasks that failed, were rejected, or exited with 0 although they should keep running."""
+        return list(filter(has_failed, self.tasks))
+
+    @cached_property
+    def errors(self) -> list[pb.Task]:
+        """The tasks that have an error message, and have ended or are no longer desired."""
+        return [task for task in self.tasks if task.status.err and not is_desired(task)]
+
+    @cached_property
+    def has_lost_task(self) -> bool:
+        """Whether a task ran when its node went down, and may still do so."""
+        return any(map(is_lost, self.tasks))
+
+    @cached_property
+    def next_run(self) -> datetime | None:
+        """When the next task starts, if the last succeeded and a long restart delay repeats it; else None."""
+        last = next(
+            (task for task in reversed(self.tasks) if is_running(task) or task.status.state in _OWN_ENDS),
+            None,
+        )
+        if last is None or not is_periodic_run(last) or has_completed(last):
+            return None
+        return ended_at(last) + timedelta(microseconds=last.spec.restart_policy.delay_ns / 1000)
+
+    def evaluated(self) -> SlotTasks:
+        """Fills the cached properties and returns self, so that thousands of slots can be read at once."""
+        _ = self.phase, self.awaited, self.failures, self.errors, self.next_run
+        return self
+
+    # ---- its update
+
+    @cached_property
+    def recent(self) -> list[pb.Task]:
+        """The tasks after the last outdated task. Earlier tasks may belong to an update long ago."""
+        since = max((i + 1 for i, task in enumerate(self.tasks) if self._is_outdated(task)), default=0)
+        return self.tasks[since:]
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the slot has had a task of another revision."""
+        return len(self.recent) < len(self.tasks)
+
+    def attempts(self, is_viable: Predicate = is_desired) -> list[pb.Task]:
+        """Returns the tasks that show whether the current revision works in this slot.
+
+        `is_viable` says whether a task runs, or can run.
+        """
+        # The task that serves may be older, if an update was reverted before the new task took over.
+        tasks = [*self.recent, *self.current[:1]]
+        if any(is_viable(old) and old.status.state >= pb.TASK_STATE_STARTING for old in self.outdated):
+            # A new task that lost its node before it took over has not changed the slot.
+            return [task for task in tasks if ended_by_itself(task) or (is_desired(task) and is_viable(task))]
+        return tasks
+
+    def progress(self, is_viable: Predicate = is_desired) -> Progress:
+        """Returns the slot's stage in the update. `is_viable` says whether a task runs, or can run.
+
+        Before the slot has a new task, it is OUTDATED if an old task serves, else IDLE. It is then CHANGING
+        until a new task has become ready or has failed to, and DONE after that.
+        """
+        if self.current:
+            is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_viable)))
+            return Progress.CHANGING if is_changing else Progress.DONE
+        if not self.outdated:
+            return Progress.DONE if self.recent else Progress.IDLE
+        old = self.outdated[0]
+        serves = is_running(old) and not awaits_ports(old) and is_viable(old)
+        return Progress.OUTDATED if serves else Progress.IDLE
+
+
+def group_slots(tasks: Iterable[pb.Task], is_outdated: Predicate = lambda _: False) -> list[SlotTasks]:
+    """Sorts tasks into their slots, by service and number. One-off tasks have none."""
+    slots: dict[tuple[str, Key], list[pb.Task]] = {}
+    for task in tasks:
+        if not task.one_off and task.desired_state != pb.TASK_STATE_REMOVE:
+            slots.setdefault((task.service_id, slot_of(task)), []).append(task)
+    return [SlotTasks(slots[key], is_outdated) for key in sorted(slots)]
+
+
+def slot_of(task: pb.Task) -> Key:
+    """Returns the key of the task's slot: (replica number, ""), or (0, node id) for a global task."""
+    return (task.slot, "" if task.slot else task.node_id)
+
+
+def age_order(task: pb.Task) -> tuple[int, int, int, int, int, str]:
+    """Returns a sort key that orders the tasks of a slot from the oldest to the newest.
+
+    The revision, the job iteration and the sequence come before the creation time. They are counters, whereas
+    a clock may be set back, or differ from the previous leader's clock.
+    """
+    created = task.created_at
+    counted = (task.spec_version.index, task.job_iteration.index, task.sequence)
+    return (*counted, created.seconds, created.nanos, task.id)
+
+
+def is_awaited(task: pb.Task) -> bool:
+    """Whether the task is wanted, and has not been ready yet."""
+    return is_desired(task) and is_starting(task)
+
+
+def is_done(task: pb.Task) -> bool:
+    """Whether the task has completed, and is either not restarted or repeated only after a long delay."""
+    is_final = (
+        task.HasField("job_iteration") or task.spec.restart_policy.condition != pb.RESTART_CONDITION_ANY
+    )
+    return is_periodic_run(task) or (is_final and task.status.state == pb.TASK_STATE_COMPLETE)
+
+
+def has_failed(task: pb.Task) -> bool:
+    """Whether the task failed, was rejected, or exited with 0 although it should keep running."""
+    return task.status.state in _OWN_ENDS and not is_done(task)
+
+
+def has_closed_ports(task: pb.Task) -> bool:
+    """Whether the task's node reports expected ports that the task has not opened."""
+    return bool(task.status.closed_ports.ports)
+
+
+def is_lost(task: pb.Task) -> bool:
+    """Whether the task was running when its node missed its heartbeats, and has not been reported since."""
+    return task.status.state == pb.TASK_STATE_RUNNING and task.HasField("node_lost_at")
+
+
+def ended_by_itself(task: pb.Task) -> bool:
+    """Whether the task ended without being told to, and without losing its node or its engine."""
+    return task.status.state in _OWN_ENDS and not task.status.interrupted
+
+
+def is_attempt(task: pb.Task) -> bool:
+    """Whether the task's end counts towards the restart policy's `max_attempts`."""
+    return ended_by_itself(task) and not task.started_without
+
+
+def reached_running_at(task: pb.Task) -> datetime | None:
+    """Returns when the task was first ready, or failed to become so; else None.
+
+    A task that was stopped before it was ready, as by a drain, has shown nothing about its revision.
+    """
+    if task.status.state < pb.TASK_STATE_RUNNING:
+        return None
+    if awaits_ports(task):
+        return task.updated_at.ToDatetime(UTC) if task.status.not_ready.is_overdue else None
+    if task.HasField("running_since") and has_been_ready(task):
+        return ready_since(task).ToDatetime(UTC)
+    return ended_at(task) if task.status.state == pb.TASK_STATE_RUNNING or ended_by_itself(task) else None
+
+
+def is_given_up(slot: Sequence[pb.Task]) -> bool:
+    """Whether the slot of these tasks is empty because the restart policy allows no further task."""
+    if any(map(is_desired_up, slot)):
+        return False
+    # Skip a stand-in that is being removed because the task that it replaced has returned.
+    last = max(
+        (task for task in slot if task.desired_state != pb.TASK_STATE_REMOVE), key=age_order, default=None
+    )
+    return last is not None and last.desired_state == pb.TASK_STATE_SHUTDOWN and not may_follow(last, slot)
+
+
+def may_follow(ended: pb.Task, slot: Sequence[pb.Task]) -> bool:
+    """Whether the restart policy allows another task after `ended`; `slot` are all tasks of its slot.
+
+    Depends only on the tasks, not on the current time.
+    """
+    policy = ended.spec.restart_policy
+    if policy.condition == pb.RESTART_CONDITION_NONE:
+        # Swarmlet itself has ended it, if the probe was the cause.
+        return ended.status.ended_after_probe
+    if not ended_by_itself(ended):
+        return True
+    if policy.condition == pb.RESTART_CONDITION_ON_FAILURE and ended.status.state == pb.TASK_STATE_COMPLETE:
+        return False
+    is_limited = policy.max_attempts and is_attempt(ended)
+    return not is_limited or _attempts_before(ended, slot) < policy.max_attempts
+
+
+def _attempts_before(ended: pb.Task, slot: Sequence[pb.Task]) -> int:
+    """How often a task of this revision has been started again in the slot, within the policy's window."""
+    window_ns = ended.spec.restart_policy.window_ns
+    since = ended_at(ended) - timedelta(microseconds=window_ns / 1000) if window_ns else None
+    return sum(
+        task.spec_version == ended.spec_version
+        and is_attempt(task)
+        and age_order(task) < age_order(ended)
+        and (since is None or ended_at(task) > since)
+        for task in slot
+    )
+
+
+def grace_of(task: pb.Task) -> float:
+    """Returns the task's stop grace period in seconds."""
+    return grace_period_ns(task) / 1e9

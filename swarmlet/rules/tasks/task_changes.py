@@ -1,0 +1,154 @@
+"""What a new spec does to the tasks of a service: which stay, which are replaced, how many come and go. Pure.
+
+For the preview of a plan, and for the manager that tries to place the new tasks.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import count, islice
+
+from swarmlet.api import pb
+from swarmlet.api.jobs import schedule_of
+from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_ready
+from swarmlet.rules.nodes.availability import availability_for
+from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.rules.nodes.departure import is_shutting_down
+from swarmlet.rules.services.identity import has_identity
+from swarmlet.rules.services.revision import Revision, has_gates, is_rotation, revision_digest
+from swarmlet.rules.tasks.slot_tasks import Key, Phase, group_slots, slot_of
+
+Slot = Key
+
+
+@dataclass
+class TaskChanges:
+    kept: list[pb.Task] = field(default_factory=list)
+    replaced: list[pb.Task] = field(default_factory=list)
+    removed: list[pb.Task] = field(default_factory=list)
+    created: list[Slot] = field(default_factory=list)
+    pre_start_steps: int = 0
+    """How many pre_start steps run before any task gets the new revision."""
+    held_after: int = 0
+    """The number of canaries, if the rollout is held at them."""
+
+
+def task_changes(
+    current: pb.ServiceSpec | None,
+    spec: pb.ServiceSpec | None,
+    tasks: Iterable[pb.Task],
+    nodes: Mapping[str, pb.Node],
+) -> TaskChanges:
+    """Predicts what happens to a service's tasks.
+
+    `current` is None for a new service, and `spec` is None for a service that is being removed. `tasks` are
+    all tasks of the service.
+    """
+    tasks = [task for task in tasks if not task.one_off]
+    if spec is None:
+        return TaskChanges(removed=list(filter(is_desired, tasks)))
+    if is_job(spec.mode):
+        running = list(filter(is_desired, tasks))
+        if not _begins_run(current, spec):
+            return TaskChanges(kept=running)
+        return TaskChanges(removed=running, created=slots_of(spec, nodes.values()))
+
+    revision = Revision(pb.Service(spec=spec), nodes.get)
+    taken = _taken_slots(tasks, revision)
+    changes = TaskChanges()
+    if spec.mode.HasField("global"):
+        eligible = dict.fromkeys(slots_of(spec, nodes.values()))
+        changes.created = [slot for slot in eligible if slot not in taken]
+        for slot in [slot for slot in taken if slot not in eligible]:
+            task, node = taken.pop(slot), nodes.get(slot[1])
+            is_paused = node is not None and _availability(spec, node) == pb.NODE_AVAILABILITY_PAUSE
+            if is_desired_up(task):
+                (changes.kept if is_paused else changes.removed).append(task)
+    else:
+        missing = spec.mode.replicated.replicas - len(taken)
+        free_slots = ((number, "") for number in count(1) if (number, "") not in taken)
+        changes.created = list(islice(free_slots, max(missing, 0)))
+        order = sorted(taken, reverse=True) if has_identity(spec.task_template) else _by_expendability(taken)
+        changes.removed = [taken.pop(slot) for slot in order[: max(-missing, 0)]]
+    for task in taken.values():
+        (changes.replaced if revision.is_outdated(task) else changes.kept).append(task)
+    return changes
+
+
+def slots_of(spec: pb.ServiceSpec, nodes: Iterable[pb.Node]) -> list[Slot]:
+    """Returns the slots that a new service, or a new run of a job, begins with."""
+    match spec.mode.WhichOneof("mode"):
+        case "replicated":
+            number = spec.mode.replicated.replicas
+        case "replicated_job":
+            number = min(spec.mode.replicated_job.max_concurrent, spec.mode.replicated_job.total_completions)
+        case _:
+            return [
+                (0, node.id) for node in nodes if _availability(spec, node) == pb.NODE_AVAILABILITY_ACTIVE
+            ]
+    return [(slot, "") for slot in range(1, number + 1)]
+
+
+def has_failed_permanently(service: pb.Service, tasks: Iterable[pb.Task]) -> bool:
+    """Whether a job, or a service that runs once, has a task that has failed and is not restarted."""
+    if schedule_of(service.spec.mode) is not None:
+        return False
+    run = (task for task in tasks if task.job_iteration == service.job_status.job_iteration)
+    return any(slot.phase is Phase.GIVEN_UP for slot in group_slots(run))
+
+
+def _begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:
+    """Whether deploying `spec` starts a run of the job at once. `current` is None for a new job."""
+    if current is None:
+        return schedule_of(spec.mode) is None
+    is_forced = spec.task_template.force_update > current.task_template.force_update
+    is_scheduled = schedule_of(spec.mode) is not None or schedule_of(current.mode) is not None
+    return is_forced or (spec != current and not is_scheduled)
+
+
+def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.ValueType:
+    """Returns the node's availability for a global service: drained if that may not run there."""
+    is_away = node.status.state == pb.NODE_STATE_DOWN or is_shutting_down(node)
+    if is_away or not node_matches(spec.task_template.placement.constraints, node):
+        return pb.NODE_AVAILABILITY_DRAIN
+    return availability_for(node, spec.endpoint_spec)
+
+
+def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:
+    """Maps each occupied slot to its task: one that fits the new spec, or the last of an ended slot."""
+    taken = (slot for slot in group_slots(tasks, revision.is_outdated) if slot.is_taken)
+    return {slot_of(slot.newest): (slot.current or slot.outdated or slot.tasks)[-1] for slot in taken}
+
+
+def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:
+    """Sorts slots in the order of a scale-down: idle ones first, then those on the nodes with most tasks."""
+    on_node: Counter[str] = Counter()
+    ranks = []
+    for slot, task in taken.items():
+        on_node[task.node_id] += is_ready(task)
+        ranks.append((not is_ready(task), on_node[task.node_id] * is_ready(task), slot))
+    return [slot for *_, slot in sorted(ranks, reverse=True)]
+
+
+def add_gates(changes: TaskChanges, current: pb.Service | None, spec: pb.ServiceSpec) -> None:
+    """Sets in `changes` the pre_start steps and canaries that will hold back the rollout of `spec`.
+
+    Do not call it for a rollback, which has no gates.
+    """
+    if not has_gates(spec):
+        return
+    gate, digest = pb.RolloutGate() if current is None else current.gate, revision_digest(spec)
+    is_new = current is None or digest != revision_digest(current.spec)
+    if digest == gate.stable_digest or not (is_new or gate.stage):
+        return
+    if is_new:
+        is_exempt = current is not None and is_rotation(current, spec)
+        changes.pre_start_steps = 0 if is_exempt else len(spec.pre_start.steps)
+    elif gate.stage == pb.ROLLOUT_STAGE_PRE_START:
+        changes.pre_start_steps = len(spec.pre_start.steps) - gate.step
+    slots = len(changes.kept) + len(changes.replaced) + len(changes.created)
+    if changes.replaced and spec.canary.tasks < slots:
+        changes.held_after = spec.canary.tasks
