@@ -20,7 +20,7 @@ from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
 from swarmlet.rules.tasks.stop_settings import grace_period_ns
 from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
-from swarmlet.runtime.container_state import raise_for_exit
+from swarmlet.runtime.container_state import exit_message
 from swarmlet.runtime.kernel_memory import MemorySample
 from swarmlet.runtime.process.execution import NEWS, Attachment
 
@@ -266,7 +266,8 @@ class SimulatedController:
     async def wait(self) -> None:
         task = self._existing()
         await task.ended.wait()
-        raise_for_exit(task.exit_code)
+        if task.exit_code:
+            raise TaskFailed(exit_message(task.exit_code), task.exit_code)
 
     async def confirm_health(self, listens: asyncio.Event) -> None:
         return

@@ -45,6 +45,17 @@ def provided_root(certificate_pem: bytes, key_pem: bytes, now: datetime) -> Root
     return RootCA(join_certificates([certificate]), key_to_pem(key))
 
 
+def supported_key(key: object, what: str) -> SigningKey:
+    """Returns the key if its algorithm and size are supported. Raises InvalidArgument about `what`."""
+    if isinstance(key, rsa.RSAPrivateKey) and key.key_size >= RSA_BITS_MIN:
+        return key
+    if isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, _CURVES):
+        return key
+    raise InvalidArgument(
+        f"{what} must be RSA of at least {RSA_BITS_MIN} bits, or ECDSA on P-256, P-384 or P-521"
+    )
+
+
 def _certificate(pem: bytes) -> x509.Certificate:
     if len(pem) > _FILE_BYTES_MAX:
         raise InvalidArgument(f"the CA certificate is larger than {_FILE_BYTES_MAX} bytes")
@@ -118,13 +129,7 @@ def _key(pem: bytes) -> SigningKey:
     except (ValueError, UnsupportedAlgorithm):
         # Without its cause, which may quote what it read.
         raise InvalidArgument("the CA key is not a private key in PEM") from None
-    if isinstance(key, rsa.RSAPrivateKey) and key.key_size >= RSA_BITS_MIN:
-        return key
-    if isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, _CURVES):
-        return key
-    raise InvalidArgument(
-        f"the CA key must be RSA of at least {RSA_BITS_MIN} bits, or ECDSA on P-256, P-384 or P-521"
-    )
+    return supported_key(key, "the CA key")
 
 
 def _extension(extensions: x509.Extensions, kind: type[Extension]) -> Extension | None:

@@ -134,11 +134,6 @@ def human_duration(seconds: float) -> str:
     return f"{int(seconds / 3600) // 24 // 365} years"
 
 
-def ellipsis(text: str, width: int) -> str:
-    """`text`, cut to `width` characters with an ellipsis as the last."""
-    return text if len(text) <= width else text[: width - 1] + "…"
-
-
 def short_id(identifier: str) -> str:
     return identifier.partition(":")[2][:12] if ":" in identifier else identifier[:12]
 

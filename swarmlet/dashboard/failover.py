@@ -5,8 +5,6 @@ They are expected at this one's port, and by name if the page uses this manager'
 
 from __future__ import annotations
 
-import ipaddress
-
 from aiohttp import web
 
 from swarmlet.api import pb
@@ -14,7 +12,7 @@ from swarmlet.api.errors import InvalidArgument
 from swarmlet.dashboard.request_context import PARTS
 from swarmlet.monitoring.quorum_status import managers_of
 from swarmlet.monitoring.rows import Row, node_row
-from swarmlet.transport.addresses import join_address, split_address
+from swarmlet.transport.addresses import is_loopback, join_address, split_address
 
 
 async def other_pages(request: web.Request) -> list[Row]:
@@ -29,7 +27,7 @@ async def other_pages(request: web.Request) -> list[Row]:
             continue
         host = _host_of(manager, node.hostname.lower(), (request.url.host or "").lower())
         # Without TLS there is none but on loopback.
-        if host and (request.secure or _is_loopback(host)):
+        if host and (request.secure or is_loopback(host)):
             scheme = "https" if request.secure else "http"
             found.append({"name": node_row(manager)["name"], "url": f"{scheme}://{join_address(host, port)}"})
     return found
@@ -48,10 +46,3 @@ def _host_of(manager: pb.Node, own_name: str, requested: str) -> str:
         return split_address(found)[0]
     except InvalidArgument:
         return ""
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False

@@ -33,6 +33,7 @@ from swarmlet.rules.nodes.departure import describe_departure
 from swarmlet.rules.nodes.disks import describe_fault
 from swarmlet.rules.routes.router import why_no_routes
 from swarmlet.rules.services.secret_variables import has_secret_variables
+from swarmlet.util.plurals import counted
 
 _WITHOUT_PLUGIN = {("Volume", ""), ("Volume", "local"), ("Log", ""), ("Log", "none")}
 _STANDINGS = {
@@ -384,14 +385,10 @@ class Pipeline:
         lacking = self._lacking[node_filter].most_common()
         lacking.sort(key=lambda entry: (-entry[1], entry[0] if entry[1] < count else ""))
         wants = [
-            want if node_count == count else f"{want} ({_nodes(node_count)})" for want, node_count in lacking
+            want if node_count == count else f"{want} ({counted(node_count, 'node')})"
+            for want, node_count in lacking
         ]
-        return f"{node_filter.message.format(_nodes(count))}: {', '.join(wants)}"
-
-
-def _nodes(count: int) -> str:
-    """Returns "1 node" or "N nodes"."""
-    return "1 node" if count == 1 else f"{count} nodes"
+        return f"{node_filter.message.format(counted(count, 'node'))}: {', '.join(wants)}"
 
 
 def _size(count_bytes: int) -> str:

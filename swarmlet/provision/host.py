@@ -104,14 +104,14 @@ class Host:
         click.echo(f"{self}: {text}", err=True)
 
     @contextmanager
-    def step(self, what: str, *, then: str = RUN_AGAIN) -> Iterator[None]:
+    def step(self, what: str) -> Iterator[None]:
         """Turns errors into StepFailed."""
         try:
             yield
         except StepFailed:
             raise
         except (CliError, SwarmletError, OSError) as error:
-            advice = "" if isinstance(error, Refused) else f"\n{then}"
+            advice = "" if isinstance(error, Refused) else f"\n{RUN_AGAIN}"
             raise StepFailed(f'{self}: failed at the step "{what}": {error}{advice}') from None
 
     @functools.cached_property

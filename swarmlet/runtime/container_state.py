@@ -163,12 +163,6 @@ def exit_message(exit_code: int, cause: str = "") -> str:
     return ": ".join(filter(None, ("task", f"non-zero exit ({exit_code})" if exit_code else "", cause)))
 
 
-def raise_for_exit(exit_code: int | None) -> None:
-    """Raises TaskFailed for any exit code but 0."""
-    if exit_code:
-        raise TaskFailed(exit_message(exit_code), exit_code)
-
-
 def _one_line(output: str) -> str:
     """The end of a program's output, where the reason usually is, without what controls a terminal."""
     text = " ".join("".join(c if c.isprintable() else " " for c in output).split())

@@ -21,6 +21,7 @@ from swarmlet.rules.services.updates import is_verified
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.state import Cluster, State
 from swarmlet.store.authors import CONTROLLER
+from swarmlet.util.plurals import first_few
 
 Setting = tuple[str, str]
 """The path of a key; and an entry, if the key has a list of texts."""
@@ -153,5 +154,4 @@ def _listed(settings: set[Setting]) -> str:
     """The paths of the settings, without those inside an entry that is named as a whole."""
     paths = {path for path, _ in settings}
     outer = sorted(path for path in paths if "]." not in path or path.partition("].")[0] + "]" not in paths)
-    more = f" and {len(outer) - _NAMES_MAX} more" if len(outer) > _NAMES_MAX else ""
-    return ", ".join(outer[:_NAMES_MAX]) + more
+    return first_few(outer, _NAMES_MAX)

@@ -1,4 +1,4 @@
-"""Nouns in the singular or plural, and short lists of names, for messages."""
+"""Nouns in the singular or plural, and shortened lists and texts, for messages."""
 
 from collections.abc import Sequence
 
@@ -17,3 +17,8 @@ def first_few(names: Sequence[str], count: int = 3) -> str:
     """Returns "a, b" or "a, b, c and 4 more"."""
     rest = len(names) - count
     return ", ".join(names[:count]) + (f" and {rest} more" if rest > 0 else "")
+
+
+def ellipsis(text: str, width: int) -> str:
+    """`text`, cut to `width` characters with an ellipsis as the last."""
+    return text if len(text) <= width else text[: width - 1] + "…"

@@ -14,7 +14,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from swarmlet.util.plurals import plural
+from swarmlet.util.plurals import first_few, plural
 
 _LINE = re.compile(rb"^account ((?:[0-9a-fA-F]{2})+) ([01]) ([0-9a-fA-F]*)$", re.MULTILINE)
 _NAMES_MAX = 20
@@ -77,6 +77,5 @@ def account_warnings(
 
 
 def _describe(names: Collection[str]) -> str:
-    shown = sorted(bytes.fromhex(name).decode(errors="replace") for name in names)[:_NAMES_MAX]
-    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
-    return f"{plural(len(names), 'account')} {', '.join(shown)}{more}"
+    decoded = sorted(bytes.fromhex(name).decode(errors="replace") for name in names)
+    return f"{plural(len(names), 'account')} {first_few(decoded, _NAMES_MAX)}"

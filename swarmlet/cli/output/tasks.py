@@ -12,7 +12,6 @@ from swarmlet.api.enum_names import word_of
 from swarmlet.api.taskstate import in_state_since, is_desired, is_running, is_terminal, place_of
 from swarmlet.cli.output.formatting import pretty_word, write_rows
 from swarmlet.cli.values import (
-    ellipsis,
     familiar_image,
     format_duration,
     human_duration,
@@ -22,6 +21,7 @@ from swarmlet.cli.values import (
 from swarmlet.client.client import Client
 from swarmlet.rules.tasks.closed_ports import summarize_not_ready
 from swarmlet.rules.tasks.waits import Stopping, stopping_tasks, wait_of
+from swarmlet.util.plurals import ellipsis
 
 if TYPE_CHECKING:
     from swarmlet.rules.services.revision import Revision

@@ -13,9 +13,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import networks, pb
-from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState, elide
+from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState
 from swarmlet.control.diagnostics.port_findings import port_findings, without_secondary_findings
 from swarmlet.control.diagnostics.reachability import CUT, path_findings
+from swarmlet.util.plurals import first_few
 
 CLOCK_SECONDS_MAX = 2.0
 FINDINGS_MAX = 1_000
@@ -119,7 +120,7 @@ def _beside_data_path(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator
         yield pb.NetworkFinding(
             kind="data-path",
             node_id=of.node_id,
-            text=f"packets to {elide(others)} do not leave by the data path interface {interface}",
+            text=f"packets to {first_few(others)} do not leave by the data path interface {interface}",
             advice="give those nodes a --data-path-addr on that network, after an upgrade if their version "
             f"lacks the flag; or route their addresses through {interface}",
         )
@@ -151,7 +152,8 @@ def _overlaps(facts: NetworkState, network_ids: frozenset[str], node: pb.Node) -
                     kind="overlap",
                     node_id=node.id,
                     network_id=network.id,
-                    text=f"the subnet {subnet} overlaps {elide(shared)}, which the host or its engine uses: "
+                    text=f"the subnet {subnet} overlaps {first_few(shared)}, "
+                    "which the host or its engine uses: "
                     "tasks cannot reach those addresses, or cannot start here",
                     advice="create the network again: the swarm then chooses another subnet, or use --subnet",
                 )
@@ -190,7 +192,7 @@ def _kernel(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.Networ
             kind=kind,
             node_id=of.node_id,
             network_id=address.network_id,
-            text=f"{where}{elide(texts)}",
+            text=f"{where}{first_few(texts)}",
             advice=_PUT_RIGHT,
         )
 
@@ -212,7 +214,7 @@ def _unattached(
     for network_id, addresses in missing.items():
         gone = [a for a in addresses if a not in known and tuple(a) not in lost]
         if network_id in network_ids and gone:
-            tasks = elide([after.residents[address].name for address in gone])
+            tasks = first_few([after.residents[address].name for address in gone])
             service = after.residents[gone[0]].service_name
             command = f'"swarmlet service update --force {service}"' if service else "a new task"
             yield pb.NetworkFinding(
@@ -245,7 +247,7 @@ def _names(
                 kind="stale-name",
                 node_id=of.node_id,
                 network_id=probe.network_id,
-                text=f"in {resident.name} the name {probe.name} resolves to {elide(sorted(stale))}, "
+                text=f"in {resident.name} the name {probe.name} resolves to {first_few(sorted(stale))}, "
                 "which belongs to no container of that name",
                 advice="if this persists, restart the node's daemon: its tasks keep running",
             )
@@ -262,7 +264,7 @@ def _names(
             kind="no-names",
             node_id=of.node_id,
             network_id=network_id,
-            text=f"in {task} DNS does not answer for {elide(names)}: {error}",
+            text=f"in {task} DNS does not answer for {first_few(names)}: {error}",
             advice="check that the node's daemon runs, and that nothing in the container uses or blocks "
             "port 53",
         )

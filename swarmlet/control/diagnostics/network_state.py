@@ -13,9 +13,6 @@ from swarmlet.control.base import cooperatively
 from swarmlet.rules.services.port_targets import mesh_ports
 from swarmlet.store.tables import Tables
 
-NAMED_MAX = 3
-"""How many of a long list are named."""
-
 
 class NetworkIP(NamedTuple):
     """The address of a task or container on a network."""
@@ -166,9 +163,3 @@ def _named(service: pb.Service) -> NamedService:
 
 def _plain(address: str) -> str:
     return address.partition("/")[0]
-
-
-def elide(names: Sequence[str], count: int = NAMED_MAX) -> str:
-    """The first few of the names, and how many more there are."""
-    more = len(names) - count
-    return ", ".join(names[:count]) + (f" and {more} more" if more > 0 else "")

@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb
-from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState, elide
+from swarmlet.control.diagnostics.network_state import NetworkIP, NetworkState
+from swarmlet.util.plurals import first_few
 
 
 class UnderlayProtocol(NamedTuple):
@@ -151,7 +152,7 @@ def _dropped(
     alone = [node for node in cut if len(cut[node]) > 1 and cut[node] == tried[node]]
     if len(alone) == len(tried) > 2:
         everywhere = [_where(facts, node) for node in sorted(alone, key=facts.hostname)]
-        yield _drop(carrier, "", f"between all nodes ({elide(everywhere)})")
+        yield _drop(carrier, "", f"between all nodes ({first_few(everywhere)})")
         return
     rest = set(pairs)
     for node in sorted(alone, key=facts.hostname):
@@ -160,7 +161,7 @@ def _dropped(
             yield _drop(
                 carrier,
                 node,
-                f"between {_where(facts, node)} and every other node tried ({elide(others)})",
+                f"between {_where(facts, node)} and every other node tried ({first_few(others)})",
             )
         rest -= {_pair(node, other) for other in cut[node]}
     for one, other in sorted(rest):
@@ -189,7 +190,7 @@ def _one_way(
         yield pb.NetworkFinding(
             kind="unreachable",
             node_id=node_id,
-            text=f"{facts.hostname(node_id)} reaches {elide(sorted(names))}, but is not reached at "
+            text=f"{facts.hostname(node_id)} reaches {first_few(sorted(names))}, but is not reached at "
             f"{facts.address(node_id)}, the address that it advertises",
             advice="if it is behind NAT, let it leave and join again with its public address as "
             f"--advertise-addr; else check the routes to it, and allow {carrier.let_pass} in its firewall",
@@ -228,17 +229,17 @@ def _silent(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.Netwo
             continue
         target = facts.residents[address]
         where = f"{target.name} ({address.ip}) on {facts.hostname(target.node_id)}"
-        errors = elide(sorted({probe.error for _, probe in failed if probe.error}))
+        errors = first_few(sorted({probe.error for _, probe in failed if probe.error}))
         why = f" ({errors})" if errors else ""
         if address in mute:
-            askers = elide(sorted({facts.hostname(node_id) for node_id, _ in failed}))
+            askers = first_few(sorted({facts.hostname(node_id) for node_id, _ in failed}))
             node_id, text = target.node_id, f"{where} does not answer at all; tried from {askers}{why}"
         else:
             senders = ((node_id, NetworkIP(address.network_id, p.from_address)) for node_id, p in failed)
             sources = {f"{facts.residents[ip].name} on {facts.hostname(n)}" for n, ip in senders}
             node_id, text = (
                 failed[0][0],
-                f"{elide(sorted(sources))} does not reach {where}; others do{why}",
+                f"{first_few(sorted(sources))} does not reach {where}; others do{why}",
             )
         yield pb.NetworkFinding(
             kind="no-answer",
@@ -273,14 +274,15 @@ def _without_tcp(
     concerned = {node for pair in cut for node in pair}
     suspects = sorted(concerned - working or concerned, key=facts.hostname)
     interface = reported.get(suspects[0], pb.NetworkReport()).underlay_interface or "INTERFACE"
-    between = elide([f"{_where(facts, one)} and {_where(facts, other)}" for one, other in cut])
+    between = first_few([f"{_where(facts, one)} and {_where(facts, other)}" for one, other in cut])
     yield pb.NetworkFinding(
         kind="tcp-dropped",
         node_id=suspects[0] if len(suspects) == 1 else "",
         text=f"containers answer echo requests, but no TCP connection opens, between {between}",
         advice="some network cards, such as VMware's vmxnet3, damage packets inside VXLAN with checksum "
         f'offload: try "ethtool -K {interface} tx-checksum-ip-generic off" on '
-        f"{elide([facts.hostname(node) for node in suspects])}; else look for a firewall that inspects VXLAN",
+        f"{first_few([facts.hostname(node) for node in suspects])}; "
+        "else look for a firewall that inspects VXLAN",
     )
 
 
@@ -303,9 +305,8 @@ def _too_large(
         needed = probe.bytes_tried + carrier.overhead_bytes
         if node_id:
             others = sorted({o for p, _ in cases for o in p if o != node_id} or {node_id}, key=facts.hostname)
-            where = (
-                f"between {_where(facts, node_id)} and {elide([_where(facts, other) for other in others])}"
-            )
+            peers = first_few([_where(facts, other) for other in others])
+            where = f"between {_where(facts, node_id)} and {peers}"
             mtu = reported[node_id].underlay_mtu
             advice = f"its interface has MTU {mtu}, but needs {needed}"
         else:

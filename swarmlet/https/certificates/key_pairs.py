@@ -12,24 +12,22 @@ from datetime import datetime, timedelta
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from swarmlet.api import ids, pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.ca.custom_root import supported_key
 from swarmlet.ca.root import CLOCK_SKEW, RootCA, SigningKey, join_certificates, key_to_pem, split_certificates
 from swarmlet.rules.routes.certificates import PEM_BYTES_MAX
 
 SIGNED_LIFETIME = timedelta(days=90)
 SIGNED_COMMON_NAME = "swarmlet route"
-RSA_BITS_MIN = 2048
 
 _KEY_BYTES_MAX = 8 * 1024
 """Enough for 8,192 bits of RSA; checking larger keys would take minutes."""
 _KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]*-----END [A-Z ]*PRIVATE KEY-----")
 _NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
 _NAME_OF_A_NODE = re.compile(rf"swarm-[^.]*|[a-z0-9]{{{ids.ID_LENGTH}}}")
-_CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 _UNREADABLE = (ValueError, TypeError, UnsupportedAlgorithm, x509.DuplicateExtension)
 
 
@@ -98,13 +96,7 @@ def _key(pem: bytes) -> SigningKey:
     except _UNREADABLE:
         # Without its cause, which may quote what it read.
         raise InvalidArgument("the private key is damaged or encrypted") from None
-    if isinstance(key, rsa.RSAPrivateKey) and key.key_size >= RSA_BITS_MIN:
-        return key
-    if isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, _CURVES):
-        return key
-    raise InvalidArgument(
-        f"the private key must be RSA of at least {RSA_BITS_MIN} bits, or ECDSA on P-256, P-384 or P-521"
-    )
+    return supported_key(key, "the private key")
 
 
 def _check_usable(leaf: x509.Certificate, now: datetime) -> None:

@@ -23,13 +23,13 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.api.ids import new_id
 from swarmlet.api.logposition import LogPosition
-from swarmlet.control.diagnostics.network_state import elide
 from swarmlet.control.streams.logs import LogSubject
 from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.validation import check_log_batch
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.watch import ObjectChange, WatchOverflow
+from swarmlet.util.plurals import first_few
 from swarmlet.util.task_set import cancel
 
 QUEUE_BATCHES_MAX = 64
@@ -349,7 +349,7 @@ class _Reading:
         if not updates or len(self._reported) >= REPORTED_MAX or len(self._warnings) >= WARNINGS_MAX:
             return
         self._reported.update((node_id, name, what) for name in updates)
-        listed = elide(updates, TASKS_LISTED_MAX)
+        listed = first_few(updates, TASKS_LISTED_MAX)
         hostname = self._broker.store.view.hostname(node_id)
         text = f"incomplete log stream: node {hostname} {what}"
         self._warnings[f"{text} ({listed})" if listed else text] = None

@@ -15,6 +15,7 @@ from typing import Final, Generic, TypeVar
 
 from swarmlet.api import pb
 from swarmlet.monitoring.problems.detection import CRITICAL, Problem
+from swarmlet.util.plurals import ellipsis
 
 SETTLE_SECONDS: Final = 10.0
 """From a problem's first appearance until it is posted: a task that restarts once is no news."""
@@ -107,7 +108,7 @@ def _open(entry: pb.NotifiedProblem, problem: Problem, lasting: Sequence[str], n
     if entry.is_resolved and entry.is_pending:
         # Nobody has heard that it was over.
         entry.is_resolved = entry.is_pending = False
-    title = shortened(problem.title, TITLE_LENGTH_MAX)
+    title = ellipsis(problem.title, TITLE_LENGTH_MAX)
     if entry.severity and not entry.is_resolved:
         if not entry.cause_ids and entry.title == title:
             # An older leader has posted it.
@@ -129,8 +130,8 @@ def _open(entry: pb.NotifiedProblem, problem: Problem, lasting: Sequence[str], n
 def _posted_reason(problem: Problem) -> str:
     """Returns the problem's reason and the titles of its consequences, which get up to half of the room."""
     titles = "; ".join(each.title for each in problem.consequences)
-    results = shortened(f"\nAs a result: {titles}", REASON_LENGTH_MAX // 2) if titles else ""
-    return shortened(_CHECK_OUTPUT.sub("", problem.reason), REASON_LENGTH_MAX - len(results)) + results
+    results = ellipsis(f"\nAs a result: {titles}", REASON_LENGTH_MAX // 2) if titles else ""
+    return ellipsis(_CHECK_OUTPUT.sub("", problem.reason), REASON_LENGTH_MAX - len(results)) + results
 
 
 def _close(entry: pb.NotifiedProblem, absent_seconds: float, now: float) -> bool:
@@ -143,7 +144,3 @@ def _close(entry: pb.NotifiedProblem, absent_seconds: float, now: float) -> bool
     if absent_seconds >= min(RESOLVE_SECONDS * RESOLVE_FACTOR ** min(entry.recurrences, 10), MEMORY_SECONDS):
         entry.is_resolved, entry.is_pending, entry.changed_at_seconds = True, True, int(now)
     return True
-
-
-def shortened(text: str, length_max: int) -> str:
-    return text if len(text) <= length_max else f"{text[: length_max - 1]}…"

@@ -17,9 +17,8 @@ import aiohttp
 
 from swarmlet import __version__
 from swarmlet.api import pb
-from swarmlet.monitoring.notify.tracker import shortened
 from swarmlet.monitoring.problems.detection import CRITICAL
-from swarmlet.util.plurals import counted
+from swarmlet.util.plurals import counted, ellipsis
 from swarmlet.util.retry_after import parse_retry_after
 
 PROBLEMS_PER_POST_MAX: Final = 10
@@ -52,9 +51,9 @@ def payload(
     cluster_id: str, leader: str, news: Sequence[pb.NotifiedProblem], url: str = ""
 ) -> dict[str, Any]:
     """Returns the body of a post. `leader` is a host name: people know it better than the swarm's id."""
-    sender = f"Swarm {cluster_id[:12]}, led by {shortened(leader, 64)}"
+    sender = f"Swarm {cluster_id[:12]}, led by {ellipsis(leader, 64)}"
     share = (TEXT_LENGTH_MAX - len(_code_block(sender))) // len(news) - 1
-    body = "\n".join(shortened(_describe_entry(entry), share) for entry in news)
+    body = "\n".join(ellipsis(_describe_entry(entry), share) for entry in news)
     text = f"{body}\n{sender}"
     counts = Counter("resolved" if entry.is_resolved else "new" for entry in news)
     summary = ", ".join(counted(n, f"{word} problem") for word, n in sorted(counts.items()))

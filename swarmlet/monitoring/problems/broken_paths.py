@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from swarmlet.control.diagnostics.network_state import elide
 from swarmlet.control.diagnostics.reachability import vmware_hint
 from swarmlet.monitoring.problems.detection import CRITICAL, Problem
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.nodes.broken_paths import Cut, Report, cuts
+from swarmlet.util.plurals import first_few
 
 _MEANWHILE = "Meanwhile each node sends requests only to the tasks that it reaches, if a service has any."
 
@@ -34,7 +34,7 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
     protocols = {False: f"UDP port {vxlan_port}", True: "IP protocol 50 (ESP)"}
 
     def names(node_ids: Iterable[str]) -> str:
-        return elide(sorted(nodes[node_id]["name"] for node_id in node_ids))
+        return first_few(sorted(nodes[node_id]["name"] for node_id in node_ids))
 
     if unanswered := [report for report in reports if report.node_id not in heard]:
         silent = {report.node_id for report in unanswered}
@@ -62,7 +62,7 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
             else:
                 ends = {node_id for cut in group for node_id in (cut.node_id, *cut.others)}
                 title = f"Nodes {names(ends)} are cut off from each other's {containers}"
-            between = elide([f"between {names([cut.node_id])} and {names(cut.others)}" for cut in group])
+            between = first_few([f"between {names([cut.node_id])} and {names(cut.others)}" for cut in group])
             yield Problem(
                 CRITICAL,
                 "network",

@@ -10,6 +10,7 @@ from swarmlet.api import pb
 from swarmlet.control.serving.quorum_errors import election_timeout_advice
 from swarmlet.monitoring.problems.detection import WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
+from swarmlet.util.plurals import counted
 
 SLOW_SYNCS_MIN: Final = 3
 HANG_SECONDS: Final = 10.0
@@ -55,7 +56,7 @@ def consensus_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Prob
 
 
 def _slow_disk_problem(disk: Row, name: str) -> Problem:
-    syncs = "1 sync" if disk["syncs"] == 1 else f"{disk['syncs']} syncs"
+    syncs = counted(disk["syncs"], "sync")
     return Problem(
         WARNING,
         "manager",

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from swarmlet.control.diagnostics.network_state import elide
 from swarmlet.monitoring.problems.detection import WARNING, Problem
 from swarmlet.monitoring.rows import Row
+from swarmlet.util.plurals import first_few
 
 
 def image_problems(services: Iterable[Row], tags: Iterable[Row]) -> Iterator[Problem]:
@@ -31,7 +31,7 @@ def mixed_builds_problem(service: Row, tasks: Iterable[Row], nodes: Mapping[str,
     if builds is None:
         return None
     name, image = service["name"], service["image"]
-    listed = elide(sorted(f"one in {elide(sorted(places))}" for places in builds.values()))
+    listed = first_few(sorted(f"one in {first_few(sorted(places))}" for places in builds.values()))
     return Problem(
         WARNING,
         "image",

@@ -14,6 +14,7 @@ from swarmlet.monitoring.problems.detection import STATS_ADVICE, WARNING, Fault,
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.rules.nodes.memory import ENABLE_LIMITS_ADVICE, is_node_oom_error, is_oom_error, oom_kill_count
 from swarmlet.rules.services.revision import Revision
+from swarmlet.util.plurals import first_few
 
 KILL_SECONDS: Final = 24 * 3600.0
 """How long a kill is listed, unless another release replaces its task."""
@@ -90,8 +91,7 @@ def _limits_problem_id(node_id: str) -> str:
 
 
 def _listed(names: Collection[str]) -> str:
-    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    return ", ".join(sorted(names)[:_NAMES_MAX]) + more
+    return first_few(sorted(names), _NAMES_MAX)
 
 
 class _Kills(NamedTuple):

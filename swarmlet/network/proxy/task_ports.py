@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import ipaddress
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from swarmlet.network.proxy.port_probes import is_here, refusals
 from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen, until_idle
 from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.rules.services.port_targets import ALL_IPV6, is_ipv6_only
+from swarmlet.transport.addresses import is_loopback
 from swarmlet.util.listeners import sockets_at
 
 RELAY_PORTS = range(23000, 24000)
@@ -111,7 +111,7 @@ class TaskPorts:
                 else:
                     await self._publish(held, ipv6, pool, port, port.host_ip or self._listen_address)
             # In a lab (a node on a loopback address) all nodes share this host.
-            if address.address != self._node_address and not _is_loopback(self._node_address):
+            if address.address != self._node_address and not is_loopback(self._node_address):
                 found.port = await self._relay(held, pool, address.protocol, exhausted)
                 found.address = self._node_address
         return exposed
@@ -255,10 +255,3 @@ async def _listen(
     listener, port = await listen(protocol, *at, pool, connection, dualstack=dualstack)
     held.append(listener)
     return port
-
-
-def _is_loopback(address: str) -> bool:
-    try:
-        return ipaddress.ip_address(address).is_loopback
-    except ValueError:
-        return False

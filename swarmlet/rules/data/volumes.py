@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.api.ids import id_from
 from swarmlet.rules.data.project_files import is_folder
-from swarmlet.util.plurals import plural
+from swarmlet.util.plurals import first_few, plural
 
 LOCAL_DRIVERS = ("", "local")
 LOST = " (lost)"
@@ -154,9 +154,7 @@ def volume_argument(claim: pb.VolumeClaimSpec | VolumeKey) -> str:
 
 def describe_volumes(names: Collection[str]) -> str:
     """Returns a text like "volumes data, logs"."""
-    shown = sorted(names)[:_NAMES_MAX]
-    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
-    return f"{plural(len(names), 'volume')} {', '.join(shown)}{more}"
+    return f"{plural(len(names), 'volume')} {first_few(sorted(names), _NAMES_MAX)}"
 
 
 def volume_keys(task: pb.Task, placement: pb.Placement) -> list[VolumeKey]:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from swarmlet.api import pb
+from swarmlet.util.plurals import first_few
 
 
 @dataclass(frozen=True)
@@ -48,10 +49,9 @@ def engine_warnings(spec: pb.ContainerSpec, nodes: Iterable[pb.Node]) -> list[st
         older = sorted(hostname for hostname, release in engines if 0 < release < option.release)
         if older:
             effect = "which reject its tasks" if option.is_vital else "which ignore it"
-            where = older[0] if len(older) == 1 else f"{older[0]} and {len(older) - 1} more"
             warnings.append(
                 f"{option.asked}: this requires Docker Engine {option.release}, and there are older ones, "
-                f"{effect}, on {where}"
+                f"{effect}, on {first_few(older, 1)}"
             )
     return warnings
 

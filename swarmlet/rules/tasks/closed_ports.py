@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from swarmlet.api import pb
-from swarmlet.util.plurals import plural
+from swarmlet.util.plurals import first_few, plural
 
 CALLERS_SHOWN = 3
 
@@ -17,8 +17,7 @@ def describe_closed(closed: pb.ClosedPorts, callers: Sequence[str] = ()) -> str:
     """
     ports = named_ports(closed.ports)
     if callers:
-        others = len(callers) - CALLERS_SHOWN
-        names = ", ".join(callers[:CALLERS_SHOWN]) + (f" and {others} more" if others > 0 else "")
+        names = first_few(callers, CALLERS_SHOWN)
         ports += f", which {names} {'calls' if len(callers) == 1 else 'call'}"
     suffixes = tuple(f":{port}" for port in closed.ports)
     # "[::]" matters only at a closed port, where it means IPv6 alone.

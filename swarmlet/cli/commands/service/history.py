@@ -10,11 +10,12 @@ import click
 from swarmlet.cli.framework.command import Command, Flag
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.output.formatting import echo, write_rows
-from swarmlet.cli.values import ellipsis, familiar_image, human_duration, parse_uint
+from swarmlet.cli.values import familiar_image, human_duration, parse_uint
 from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.terminal import one_line
+from swarmlet.util.plurals import ellipsis
 
 if TYPE_CHECKING:
     from swarmlet.control.changes.revision_changes import HistoryEntry

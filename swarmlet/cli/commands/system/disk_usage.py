@@ -13,13 +13,14 @@ from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.output.pretty import ago
-from swarmlet.cli.values import ellipsis, format_size, natural_key, parse_moment, short_id
+from swarmlet.cli.values import format_size, natural_key, parse_moment, short_id
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, DaemonError, fail_with
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, hostnames
 from swarmlet.rules.nodes.disks import used_percent
 from swarmlet.transport.ttrpc.blocking import StatusCode
+from swarmlet.util.plurals import ellipsis
 
 _HEADERS = {
     "Node": "NODE",

@@ -20,6 +20,7 @@ from swarmlet.compose.up.checkout import git
 from swarmlet.compose.up.checkout.dockerignore import ignore_rule
 from swarmlet.rules.commands.notices import Notice
 from swarmlet.rules.data.project_files import PLACEHOLDERS
+from swarmlet.util.plurals import first_few
 
 _POINTER = b"version https://git-lfs.github.com/spec/v1"
 _NAMES_MAX = 10
@@ -168,8 +169,7 @@ def _describe(missing: Iterable[_Missing]) -> list[Notice]:
     for (kind, repository), paths in groups.items():
         is_of_files = kind in (_Kind.DELETED, _Kind.SPARSE)
         found = sorted({_outermost_absent(path) if is_of_files else path for path in paths})
-        names = ", ".join(map(os.path.relpath, found[:_NAMES_MAX]))
-        names += f" and {len(found) - _NAMES_MAX} more" if len(found) > _NAMES_MAX else ""
+        names = first_few([os.path.relpath(path) for path in found], _NAMES_MAX)
         text = f"this checkout is incomplete: it has {kind.value} ({names})"
         notices.append(Notice(text, _remedy(kind, repository, found)))
     return notices

@@ -24,7 +24,7 @@ async def test_in_a_lab_tasks_are_reported_where_they_are() -> None:
 
 
 async def test_a_task_on_loopback_is_relayed_from_the_nodes_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_ports, "_is_loopback", lambda _address: False)
+    monkeypatch.setattr(task_ports, "is_loopback", lambda _address: False)
     server = await Server("task").start()
     relays = TaskPorts(HOST, "127.0.0.2")
 
@@ -56,7 +56,7 @@ async def test_a_node_behind_a_router_relays_from_an_address_that_it_has(adverti
 
 
 async def test_relays_listen_where_firewalls_can_let_them_through(monkeypatch) -> None:
-    monkeypatch.setattr(task_ports, "_is_loopback", lambda _address: False)
+    monkeypatch.setattr(task_ports, "is_loopback", lambda _address: False)
     relays = TaskPorts(HOST, "127.0.0.2")
     protocols = (pb.PORT_PROTOCOL_TCP, pb.PORT_PROTOCOL_UDP)
 
@@ -74,7 +74,7 @@ async def test_relays_listen_where_firewalls_can_let_them_through(monkeypatch) -
 
 
 async def test_a_relays_port_is_not_soon_another_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_ports, "_is_loopback", lambda _address: False)
+    monkeypatch.setattr(task_ports, "is_loopback", lambda _address: False)
     relays = TaskPorts(HOST, "127.0.0.2")
     address = pb.EndpointAddress(address=HOST, port=1)
 
