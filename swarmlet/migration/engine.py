@@ -9,9 +9,12 @@ import json
 import shlex
 import subprocess
 import tempfile
-from contextlib import suppress
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from http import HTTPStatus
-from typing import Any
+from io import BytesIO
+from typing import IO, Any
 
 from swarmlet.client.errors import CliError
 from swarmlet.client.remote import session
@@ -32,31 +35,28 @@ class EngineError(CliError):
         self.status = status
 
 
-class Engine:
-    """All methods raise CliError."""
+class EngineClient(ABC):
+    """A client of the Engine API, over the transport of a subclass. All methods raise CliError."""
 
-    def __init__(self, host: Host) -> None:
-        self.host = host
+    @abstractmethod
+    def _response(self, method: str, path: str, data: bytes) -> AbstractContextManager[IO[bytes]]:
+        """Sends a request, and yields the response's body. Raises EngineError for an error status."""
 
     def request(self, method: str, path: str, body: Json | bytes = b"") -> Any:
-        """Sends a request of the Engine API, and returns the JSON of the response, if it has any."""
+        """Sends a request, and returns the response's JSON; of a stream of progress messages, the last."""
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
-        # With HTTP/1.0 the response has no chunks, and ends with the connection.
-        head = f"{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {len(data)}"
-        response = self._run(_DIAL, f"{head}\r\n\r\n".encode() + data, closes_input=False)
-        header, _, content = response.partition(b"\r\n\r\n")
-        try:
-            status = int(header.rpartition(b"HTTP/1.")[2].split()[1])
-            # Of a stream of progress messages, the last one.
-            result = json.loads(content.strip().rpartition(b"\n")[2] or "null")
-        except (ValueError, IndexError):
-            raise CliError(f"the Docker Engine of {self.host} gave no valid response to {path}") from None
-        if status >= HTTPStatus.BAD_REQUEST:
-            raise EngineError((result or {}).get("message", f"status {status}"), status)
-        return result
+        with self._response(method, path, data) as response:
+            return _last_json(response.read())
 
     def get(self, path: str) -> Any:
         return self.request("GET", path)
+
+
+class Engine(EngineClient):
+    """The engine of a host with a root login. Its shell may print text before a response."""
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
 
     def delete(self, path: str) -> None:
         """Removes an object, unless it is gone already."""
@@ -91,6 +91,20 @@ class Engine:
     def remove_files(self, *paths: str) -> None:
         self.shell(shlex.join(["rm", "-f", *paths]))
 
+    @contextmanager
+    def _response(self, method: str, path: str, data: bytes) -> Iterator[IO[bytes]]:
+        # With HTTP/1.0 the response has no chunks, and ends with the connection.
+        head = f"{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {len(data)}"
+        response = self._run(_DIAL, f"{head}\r\n\r\n".encode() + data, closes_input=False)
+        header, _, content = response.partition(b"\r\n\r\n")
+        try:
+            status = int(header.rpartition(b"HTTP/1.")[2].split()[1])
+            if status >= HTTPStatus.BAD_REQUEST:
+                raise EngineError((_last_json(content) or {}).get("message", f"status {status}"), status)
+            yield BytesIO(content)
+        except (ValueError, IndexError):
+            raise CliError(f"the Docker Engine of {self.host} gave no valid response to {path}") from None
+
     def _run(self, command: str, stdin: bytes, *, closes_input: bool) -> bytes:
         """Runs a command as root on the host, and returns its output.
 
@@ -114,3 +128,7 @@ class Engine:
             if ssh.returncode != 0:
                 raise CliError(session.text_of(errors) or f"exit status {ssh.returncode} on {self.host}")
         return output
+
+
+def _last_json(content: bytes) -> Any:
+    return json.loads(content.strip().rpartition(b"\n")[2] or "null")

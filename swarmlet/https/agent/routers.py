@@ -29,6 +29,7 @@ from swarmlet.network.table import EndpointTable
 from swarmlet.rules.routes.router import is_router
 from swarmlet.runtime.base import TaskController, TaskFailed
 from swarmlet.runtime.task_files import ROUTER_DIRECTORY, TaskFiles
+from swarmlet.util.backoff import Backoff
 from swarmlet.util.files import replace_file
 from swarmlet.util.task_set import cancel, first_of, run_to_completion
 
@@ -240,15 +241,15 @@ class Routers:
     async def _apply_config(self, router: _Router, instance: Instance, config: TraefikConfig) -> bool:
         """Writes the configuration, and returns whether the router has loaded it in time."""
         loop = asyncio.get_running_loop()
-        deadline, pause_seconds = loop.time() + WRITE_AGAIN_SECONDS, POLL_SECONDS_MIN
+        deadline = loop.time() + WRITE_AGAIN_SECONDS
+        backoff = Backoff(POLL_SECONDS_MIN, POLL_SECONDS_MAX, factor=1.5)
         await self._write(router, config)
         while not await instance.has_marker(config.marker):
             if loop.time() > deadline:
                 log.warning("the router has not applied its configuration yet", task=router.task.id)
                 router.written = ""
                 return False
-            await asyncio.sleep(pause_seconds)
-            pause_seconds = min(1.5 * pause_seconds, POLL_SECONDS_MAX)
+            await asyncio.sleep(backoff.next_seconds())
         return True
 
     async def _config(self, router: _Router) -> TraefikConfig:

@@ -24,7 +24,7 @@ from urllib.parse import urlencode
 from swarmlet.client.client import Address
 from swarmlet.client.errors import CliError
 from swarmlet.client.remote import session
-from swarmlet.migration.engine import EngineError, Json
+from swarmlet.migration.engine import EngineClient, EngineError, Json
 from swarmlet.rules.data.volumes import is_path
 
 MOUNT_POINT = "data"
@@ -34,7 +34,7 @@ _LABEL = "io.swarmlet.import"
 """On the temporary containers and volumes; the project's name."""
 
 
-class OldServer:
+class OldServer(EngineClient):
     """A source is a volume's name or an absolute path. All methods raise CliError."""
 
     def __init__(self, address: str, project: str) -> None:
@@ -50,7 +50,7 @@ class OldServer:
     @contextmanager
     def opened(self) -> Iterator[None]:
         """Makes the empty image that reading needs. Afterwards removes what imports have made there."""
-        self._request("POST", f"/images/create?fromSrc=-&repo={_IMAGE}", bytes(tarfile.RECORDSIZE))
+        self.request("POST", f"/images/create?fromSrc=-&repo={_IMAGE}", bytes(tarfile.RECORDSIZE))
         try:
             yield
         finally:
@@ -59,19 +59,19 @@ class OldServer:
                 self._clean_up()
 
     def containers(self) -> list[Json]:
-        listed: list[Json] = self._request("GET", "/containers/json?all=1")
+        listed: list[Json] = self.get("/containers/json?all=1")
         return [each for each in listed if _LABEL not in (each["Labels"] or {})]
 
     def last_start(self, container: Json) -> str:
-        return str(self._request("GET", f"/containers/{container['Id']}/json")["State"]["StartedAt"])
+        return str(self.get(f"/containers/{container['Id']}/json")["State"]["StartedAt"])
 
     def volumes(self) -> dict[str, Json]:
-        return {each["Name"]: each for each in self._request("GET", "/volumes")["Volumes"] or ()}
+        return {each["Name"]: each for each in self.get("/volumes")["Volumes"] or ()}
 
     def create_marker(self) -> str:
         """Makes an empty volume whose name no other engine has, and returns the name."""
         name = secrets.token_hex(32)
-        self._request("POST", "/volumes/create", {"Name": name, "Labels": self._labels})
+        self.request("POST", "/volumes/create", {"Name": name, "Labels": self._labels})
         return name
 
     def first_entries(self, source: str) -> list[tarfile.TarInfo]:
@@ -101,7 +101,7 @@ class OldServer:
             mount |= {"Type": "volume", "VolumeOptions": {"NoCopy": True}}
         host_config = {"Mounts": [mount], "NetworkMode": "none"}
         config = {"Image": _IMAGE, "Cmd": ["none"], "Labels": self._labels, "HostConfig": host_config}
-        container = self._request("POST", "/containers/create", config)["Id"]
+        container = self.request("POST", "/containers/create", config)["Id"]
         query = urlencode({"path": os.fsencode(PurePosixPath("/", MOUNT_POINT, part))})
         with self._response("GET", f"/containers/{container}/archive?{query}") as response:
             yield response
@@ -112,23 +112,15 @@ class OldServer:
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
         query = urlencode({"all": 1, "filters": json.dumps({"label": [self._label]})})
-        for container in self._request("GET", f"/containers/json?{query}"):
-            self._request("DELETE", f"/containers/{container['Id']}")
+        for container in self.get(f"/containers/json?{query}"):
+            self.request("DELETE", f"/containers/{container['Id']}")
         for name, volume in self.volumes().items():
             if volume["Labels"] == self._labels:
-                self._request("DELETE", f"/volumes/{name}")
-        self._request("DELETE", f"/images/{_IMAGE}")
-
-    def _request(self, method: str, path: str, body: Json | bytes = b"") -> Any:
-        """Returns the response's JSON; of a stream of progress messages, the last one."""
-        with self._response(method, path, body) as response:
-            return json.loads(response.read().strip().rpartition(b"\n")[2] or "null")
+                self.request("DELETE", f"/volumes/{name}")
+        self.request("DELETE", f"/images/{_IMAGE}")
 
     @contextmanager
-    def _response(
-        self, method: str, path: str, body: Json | bytes = b""
-    ) -> Iterator[http.client.HTTPResponse]:
-        data = body if isinstance(body, bytes) else json.dumps(body).encode()
+    def _response(self, method: str, path: str, data: bytes = b"") -> Iterator[http.client.HTTPResponse]:
         with tempfile.TemporaryFile() as ssh_errors:
             try:
                 with ExitStack() as stack:

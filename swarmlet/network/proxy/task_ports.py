@@ -30,6 +30,7 @@ from swarmlet.network.proxy.server import NO_SUCH_ADDRESS, Listener, listen, unt
 from swarmlet.network.proxy.tcp import ClientConnection
 from swarmlet.rules.services.port_targets import ALL_IPV6, is_ipv6_only
 from swarmlet.transport.addresses import is_loopback
+from swarmlet.util.backoff import Backoff
 from swarmlet.util.listeners import sockets_at
 
 RELAY_PORTS = range(23000, 24000)
@@ -197,10 +198,9 @@ class TaskPorts:
     async def _follow(self, held: _Held, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig) -> None:
         """Publishes the port once the program listens."""
         (program,) = pool.active
-        pause_seconds = POLL_SECONDS
-        while not await _is_listening(program, port.protocol):
-            await asyncio.sleep(pause_seconds)
-            pause_seconds = min(1.5 * pause_seconds, POLL_SECONDS_MAX)
+        backoff = Backoff(POLL_SECONDS, POLL_SECONDS_MAX, factor=1.5)
+        while not await _is_listening(program, port.protocol):  # noqa: ASYNC110 - no event tells of it
+            await asyncio.sleep(backoff.next_seconds())
         name = str(PublishedPort(port.protocol, port.published_port))
         for host in [port.host_ip] if port.host_ip else [self._listen_address, self._address_for_others()]:
             try:
