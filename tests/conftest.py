@@ -15,6 +15,18 @@ from tests import lab_logs
 
 pytest_plugins = ["tests.scheduling"]
 
+# By default, pytest explains failed assertions only in test modules, and not in their support modules.
+pytest.register_assert_rewrite(
+    "tests.browser",
+    "tests.deploy",
+    "tests.e2e",
+    "tests.engine",
+    "tests.ipvs",
+    "tests.network",
+    "tests.sim.stories",
+    "tests.unit",
+)
+
 UNIT = Path(__file__).with_name("unit")
 QUICK_STORY = Path(__file__).with_name("e2e") / "test_story.py"
 SIMULATION = Path(__file__).with_name("sim")
@@ -24,17 +36,21 @@ that moment, and then looks like a fault of a simulated node."""
 COVERING = (
     "agent",
     "api",
+    "backups",
     "ca",
     "cli",
     "client",
     "control",
     "convergence",
     "engineapi",
+    "https",
     "manager",
     "migration",
     "network",
+    "placement",
     "provision",
     "raft",
+    "rules",
     "runtime",
     "stack",
     "../sim/stories/services/test_rollout_scenarios.py",

@@ -4,7 +4,7 @@
 """
 
 DATA_STORIES = (
-    "tests/network/test_data_safety.py",
+    "tests/network/volumes/test_data_safety.py",
     "tests/examples/test_django.py",
     "tests/twin",
     "tests/deploy/test_migration.py",

@@ -43,4 +43,4 @@ jobs:
           docker cp "$(docker create "$image"):/usr/local/bin/traefik" .venv/bin
           PATH=$PWD/.venv/bin:$PATH
           traefik version && nginx -v
-          tools/check.sh -m 'slow or not slow' tests/unit/agent/test_router_requests.py
+          tools/check.sh -m 'slow or not slow' tests/unit/https/agent/test_router_requests.py

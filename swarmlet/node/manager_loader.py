@@ -1,7 +1,7 @@
 """Loads the code that only managers run: Raft, the store, `control` and the leader's controllers.
 
 A worker does without it. So modules that every daemon imports name it only in annotations, or import it
-inside a function that runs after `load`. `tests/e2e/test_light_workers.py` checks that.
+inside a function that runs after `load`. `tests/e2e/nodes/test_light_workers.py` checks that.
 """
 
 from __future__ import annotations

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
 
-from tests.browser.chromium import PROGRAM, Browser, Page, a_browser
-from tests.e2e.conftest import Commands, running_lab
+from tests.browser.chromium import PROGRAM, Browser, a_browser
+from tests.e2e.labs import Commands, running_lab
 
 SHOP = """
 services:
@@ -47,18 +46,3 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Commands]:
         deploy = ("stack", "deploy", "--detach", "--resolve-image", "never")
         commands.swarmlet(*deploy, "-c", str(directory / "shop.yml"), "shop")
         yield commands
-
-
-@asynccontextmanager
-async def following(browser: Browser, link: str) -> AsyncIterator[Page]:
-    """A tab on the overview, of somebody who followed a link. Its console must stay empty."""
-    page = await browser.page()
-    await page.go(link)
-    await page.until("document.querySelector('#main h1')")
-    yield page
-    assert page.errors == []
-    await page.close()
-
-
-def visiting(browser: Browser, lab: Commands, *flags: str) -> AbstractAsyncContextManager[Page]:
-    return following(browser, lab.swarmlet("dashboard", *flags, node="manager1").strip())

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.browser.chromium import Page, a_browser
 from tests.browser.looks import LOOKS, PAGES
-from tests.e2e.conftest import Commands, running_lab
+from tests.e2e.labs import Commands, running_lab
 
 PICTURES = Path(__file__).parents[2] / "docs" / "pictures"
 STACK = """

@@ -22,7 +22,7 @@ from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.dashboard import auth, websocket
 from swarmlet.monitoring import feed
 from tests.browser.chromium import WAIT_TIMEOUT_SECONDS, Browser, Page
-from tests.browser.conftest import following
+from tests.browser.visits import following
 from tests.builders import a_cluster, a_config, a_node, a_service, a_task
 from tests.unit.control.fakes import Desk, FakeConsensus, make_desk, scaled, updated
 from tests.unit.dashboard.pages import Pages, Torrent, the_pages

@@ -13,39 +13,15 @@ from pathlib import Path
 import pytest
 
 from swarmlet.dashboard.actions import ACTIONS
+from tests.browser.accessibility import AXE, TOOLS, in_all_looks
 from tests.browser.chromium import Browser, Page
-from tests.browser.conftest import visiting
-from tests.browser.looks import LOOKS, PAGES
-from tests.e2e.conftest import Commands
+from tests.browser.looks import PAGES
+from tests.browser.visits import visiting
+from tests.e2e.labs import Commands
 
 pytestmark = pytest.mark.timeout(240)
-
-TOOLS = Path(__file__).parents[2] / "tools" / "dashboard"
-AXE = TOOLS / "node_modules" / "axe-core" / "axe.min.js"
 needs_packages = pytest.mark.skipif(not AXE.exists(), reason="needs `npm ci` in tools/dashboard")
 FIRST_LOAD_BYTES_MAX = 60_000
-
-
-async def findings(page: Page, *, only_colours: bool) -> list[str]:
-    """What axe-core finds wrong, and what is wider than the screen."""
-    rules = ", runOnly: ['color-contrast']" if only_colours else ""
-    found = await page.run(
-        f"axe.run(document, {{resultTypes: ['violations']{rules}}}).then((found) => found.violations.flatMap("
-        "({id, nodes}) => `${id}, ${nodes.length} times: ${nodes[0].html} ${nodes[0].failureSummary}`))"
-    )
-    width = await page.run("document.documentElement.scrollWidth - innerWidth")
-    return [*found, *([f"{width} pixels wider than the screen"] if width > 0 else [])]
-
-
-async def in_all_looks(page: Page, what: str) -> dict[str, list[str]]:
-    """What is wrong with what the page shows, by how it is looked at."""
-    wrong = {}
-    for number, (width, theme) in enumerate(LOOKS):
-        await page.show_as(width=width, theme=theme)
-        # The other theme of the same size has nothing else that is new.
-        if found := await findings(page, only_colours=number % 2 == 1):
-            wrong[f"{what} {theme} {width}"] = found
-    return wrong
 
 
 @needs_packages

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.browser.chromium import Browser
-from tests.browser.conftest import visiting
-from tests.e2e.conftest import Commands
+from tests.browser.visits import visiting
+from tests.e2e.labs import Commands
 
 pytestmark = pytest.mark.timeout(240)
 

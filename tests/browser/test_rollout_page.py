@@ -6,10 +6,10 @@ import json
 
 import pytest
 
+from tests.browser.accessibility import AXE, in_all_looks
 from tests.browser.chromium import Browser, Page
-from tests.browser.conftest import visiting
-from tests.browser.test_pages import AXE, in_all_looks
-from tests.e2e.conftest import Commands
+from tests.browser.visits import visiting
+from tests.e2e.labs import Commands
 
 pytestmark = pytest.mark.timeout(240)
 

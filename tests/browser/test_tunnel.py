@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.browser.conftest import following
-from tests.e2e.test_ssh import User, urls_of
+from tests.browser.visits import following
+from tests.e2e.clients.ssh_user import User, urls_of
 from tests.sshd import SSH, SSHD
 
 pytestmark = [

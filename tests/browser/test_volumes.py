@@ -4,10 +4,10 @@ import aiohttp
 import pytest
 
 from swarmlet.lab.cluster import Lab
-from tests.browser.conftest import visiting
-from tests.browser.test_pages import AXE, in_all_looks
-from tests.e2e.conftest import running_lab
+from tests.browser.accessibility import AXE, in_all_looks
+from tests.browser.visits import visiting
 from tests.e2e.hostdaemons import restart_daemon
+from tests.e2e.labs import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.backup_lab import running_site
 

@@ -9,7 +9,7 @@ from tests.deploy.machines import machines_in_memory
 from tests.deploy.playbook_swarm import until, why_not
 from tests.engine.engine import EngineMissing
 from tests.network import databases, restic
-from tests.network.test_database_backups import EVERY_BYTE, INIT, TEXT
+from tests.network.backups.database_contents import EVERY_BYTE, INIT, TEXT
 from tests.pebble import machine_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(2400)]

@@ -10,16 +10,16 @@ import re
 import pytest
 import yaml
 
-from tests.deploy.playbook_swarm import until
-from tests.deploy.test_migration import (  # noqa: F401
+from tests.deploy.docker_swarm import (
     HOSTS,
     IMAGE,
     MOVE,
-    client,
+    client,  # noqa: F401
     host,
     start_docker_swarm,
     wait_for_rows,
 )
+from tests.deploy.playbook_swarm import until
 from tests.network import postgres
 
 # ruff: noqa: F811

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.lab import processes
-from tests.e2e.conftest import Commands, Daemons, _answers, _is_well
+from tests.e2e.labs import Commands, Daemons, daemon_answers, is_well
 from tests.released.sources import ROOT
 
 MANAGERS = ("manager1", "manager2", "manager3")
@@ -125,7 +125,7 @@ class Hosts(Daemons):
         commands = self.on(names[0])
 
         def well() -> set[str]:
-            return {node.description.hostname for node in commands.nodes(names[0]) if _is_well(node)}
+            return {node.description.hostname for node in commands.nodes(names[0]) if is_well(node)}
 
         commands.until(lambda: well() >= set(names), f"{', '.join(names)} are well", timeout=timeout)
 
@@ -136,7 +136,7 @@ class Hosts(Daemons):
     def _wait_for(self, name: str) -> None:
         process = self._by_name[name]
         Commands.until(
-            lambda: _answers(self.nodes[name].host) or process.poll() is not None,
+            lambda: daemon_answers(self.nodes[name].host) or process.poll() is not None,
             "a daemon that listens",
             timeout=90,
         )

@@ -1,7 +1,7 @@
 """The daemons of a lab of hosts."""
 
 from swarmlet.lab import hostinit
-from tests.e2e.conftest import Commands
+from tests.e2e.labs import Commands
 
 
 def restart_daemon(lab: Commands, node: str, *flags: str) -> None:

@@ -16,7 +16,7 @@ from swarmlet.client.errors import DaemonError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.lab import cluster
 from tests.documentation import ON_HOSTS, PAGES, ROOT, blocks
-from tests.e2e.conftest import Commands, Daemons
+from tests.e2e.labs import Commands, Daemons
 
 pytestmark = pytest.mark.timeout(240)
 

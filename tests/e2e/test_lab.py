@@ -15,7 +15,7 @@ import pytest
 from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.delegation import ran
 from swarmlet.lab import cluster, example, layout, partitions, processes
-from tests.e2e.conftest import Commands, running_lab
+from tests.e2e.labs import Commands, running_lab
 
 
 def test_a_lab_that_is_up_has_all_nodes_ready_and_one_leader(shared_lab: Commands) -> None:

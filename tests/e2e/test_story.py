@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from swarmlet.lab.loadgen import LoadGenerator
-from tests.e2e.conftest import web_command
+from tests.e2e.labs import web_command
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -17,9 +17,13 @@ import pytest
 
 from swarmlet.ca.root import RootCA
 from swarmlet.cli.commands.daemon import daemon
-from tests.e2e.conftest import Daemons, daemons, short_tmp  # noqa: F401
+from tests.e2e.labs import (
+    Daemons,
+    daemons,  # noqa: F401
+    short_tmp,  # noqa: F401
+)
 from tests.freeport import free_port
-from tests.unit.engineapi.test_tls_listener import certificates, services_at
+from tests.unit.engineapi.tls_clients import certificates, services_at
 
 pytestmark = [pytest.mark.engine, pytest.mark.timeout(240)]
 
@@ -32,7 +36,7 @@ FLAGS = {
     "--docker-certs": "{directory}/docker",
     "--listen-addr": "{node.cluster_address}",
     "--advertise-addr": "{node.cluster_address}",
-    # With a value, it would program this machine's own kernel: tests/network/test_data_path.py has hosts.
+    # With a value, it would program this machine's kernel. See tests/network/overlay/test_data_path.py.
     "--data-path-addr": "",
     "--acme-directory": "none",
     "--runtime": "docker",

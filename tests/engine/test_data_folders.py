@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.rules.data.project_files import DATA_LABEL, DATA_VOLUMES_LABEL, INNER_LABEL
 from tests.engine.daemons import client, daemon, make_task, started
 from tests.engine.engine import REGISTRY, root_file_system
-from tests.engine.test_docker_runtime import output_of
+from tests.engine.task_output import output_of
 
 __all__ = ["client", "daemon"]
 

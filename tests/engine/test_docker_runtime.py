@@ -7,25 +7,17 @@ import docker
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.runtime.base import LogRecord, Runtime, TaskFailed, TaskRejected, TaskResources
-from swarmlet.runtime.docker.controller import DockerController
+from swarmlet.runtime.base import Runtime, TaskFailed, TaskRejected, TaskResources
 from swarmlet.runtime.docker.runtime import DockerRuntime
 from tests.engine.daemons import Daemon, client, daemon, make_task, prepared, started, status_of
 from tests.engine.engine import REGISTRY, REMAPPED_ROOT, PrivateEngine, make_image
+from tests.engine.task_output import lines_of, output_of
 from tests.unit.runtime.builders import RESOURCES, eventually, no_progress
 
 __all__ = ["client", "daemon"]
 
+
 pytestmark = pytest.mark.engine
-
-
-async def lines_of(controller: DockerController, **options: object) -> list[LogRecord]:
-    requested = pb.LogOptions(**{"stdout": True, "stderr": True, "tail": -1, **options})  # type: ignore[arg-type]
-    return [record async for record in controller.logs(requested)]
-
-
-async def output_of(controller: DockerController) -> str:
-    return "\n".join(record.data.decode() for record in await lines_of(controller))
 
 
 async def test_engine_describes_the_node(daemon: Daemon) -> None:

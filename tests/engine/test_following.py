@@ -13,8 +13,8 @@ import pytest
 
 from swarmlet.lab import example
 from swarmlet.lab.loadgen import LoadGenerator, fetch
-from tests.e2e.conftest import running_lab
-from tests.engine.test_registry import PASSWORD, USER, running_registry
+from tests.e2e.labs import running_lab
+from tests.engine.private_registry import PASSWORD, USER, running_registry
 from tests.freeport import free_port
 
 pytestmark = [pytest.mark.engine, pytest.mark.timeout(300)]

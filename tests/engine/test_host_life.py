@@ -13,7 +13,7 @@ import pytest
 
 from swarmlet.lab import cluster
 from tests import debians, host_files
-from tests.e2e.conftest import Commands, running_hosts
+from tests.e2e.labs import Commands, running_hosts
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(240)]
 

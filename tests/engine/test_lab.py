@@ -12,7 +12,7 @@ import pytest
 from swarmlet.lab import example
 from swarmlet.lab.cluster import Lab
 from swarmlet.runtime.docker.config import OWNER_LABEL
-from tests.e2e.conftest import Commands, running_lab
+from tests.e2e.labs import Commands, running_lab
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 

@@ -8,8 +8,8 @@ import json
 import pytest
 
 from swarmlet.lab import example
-from tests.e2e.conftest import running_lab
-from tests.engine.test_registry import PASSWORD, running_registry
+from tests.e2e.labs import running_lab
+from tests.engine.private_registry import PASSWORD, running_registry
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.timeout(600)]
 

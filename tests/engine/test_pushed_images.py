@@ -13,7 +13,7 @@ from swarmlet.cli.images.archive import SavedImage, write_archive
 from swarmlet.runtime.base import TaskRejected
 from tests.engine.daemons import client, daemon, make_task
 from tests.engine.engine import IMAGE
-from tests.engine.test_docker_runtime import output_of
+from tests.engine.task_output import output_of
 from tests.unit.runtime.builders import RESOURCES
 
 __all__ = ["client", "daemon"]

@@ -8,7 +8,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.runtime.base import TaskRejected
 from tests.engine.daemons import client, daemon, make_task, started
-from tests.engine.test_docker_runtime import output_of
+from tests.engine.task_output import output_of
 
 __all__ = ["client", "daemon"]
 

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from swarmlet.cli import root
 from swarmlet.client.remote import session
 from swarmlet.provision.host import Host
-from tests.e2e.conftest import running_hosts
+from tests.e2e.labs import running_hosts
 from tests.engine.engine import EngineMissing
 from tests.examples import images, members, story
 from tests.examples.story import NODES

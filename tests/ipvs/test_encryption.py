@@ -8,9 +8,8 @@ import re
 import socket
 import subprocess
 import threading
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -22,105 +21,25 @@ from swarmlet.api.networks import ENCRYPTION_OVERHEAD
 from swarmlet.network.netlink import xfrm
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.overlay.encryption import can_encrypt, spi_of
-from swarmlet.network.overlay_spec import EncryptionKeys, KeyUse, Repairs
-from tests.network.namespace_hosts import RESPONSE_TIMEOUT_SECONDS, UDP, Client, Host, echo_request
-from tests.network.overlaying import VNI, Cluster, Container, Node, cluster
+from swarmlet.network.overlay_spec import KeyUse, Repairs
+from tests.ipvs.encrypted_overlay import (
+    CANARY,
+    ESP,
+    ETH_P_ALL,
+    IP_MTU_DISCOVER,
+    IP_PMTUDISC_DO,
+    A,
+    B,
+    Encrypted,
+    Wire,
+    generation,
+)
+from tests.network.namespace_hosts import RESPONSE_TIMEOUT_SECONDS, UDP, echo_request
+from tests.network.overlaying import VNI, cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
-
-A, B = Container("one", 5), Container("two", 6)
 PORT = 4793
-CANARY = b"the canary sings in clear text"
-SECRETS = {clock: bytes([clock]) * 32 for clock in range(1, 9)}
-ETH_P_ALL, IP_MTU_DISCOVER, IP_PMTUDISC_DO = 3, 10, 2
-ESP = 50
 ROLE = Path(__file__).parents[2] / "ansible/roles/swarmlet/vars/main.yml"
-
-
-def generation(number: int) -> EncryptionKeys:
-    """As the cluster has them one after the other."""
-    return EncryptionKeys(
-        number, {clock: SECRETS[clock] for clock in (number - 1, number, number + 1) if clock}
-    )
-
-
-@dataclass
-class Wire:
-    """What host one sends and receives on the underlay."""
-
-    listening: socket.socket
-    frames: list[bytes] = field(default_factory=list)
-
-    def read(self) -> list[bytes]:
-        """IPv4 packets so far."""
-        self.listening.setblocking(False)
-        while True:
-            try:
-                frame = self.listening.recv(65536)
-            except BlockingIOError:
-                return [each[14:] for each in self.frames if each[12:14] == b"\x08\x00"]
-            self.frames.append(frame)
-
-    def protocols(self) -> set[int]:
-        return {packet[9] for packet in self.read()}
-
-    def has_canary(self) -> bool:
-        return any(CANARY in packet for packet in self.read())
-
-
-class Encrypted:
-    def __init__(self, made: Cluster) -> None:
-        self.made = made
-        self.ends: Mapping[str, Host] = {}
-
-    async def sync(
-        self, name: str, keys: EncryptionKeys | None, *, verify: bool = True, encrypted: bool = True
-    ) -> Repairs:
-        node = self.made.nodes[name]
-        spec = self.made.spec(name, encrypted=encrypted)
-        own = IPv4Address(node.host.address)
-        return await node.overlays.sync([spec], underlay=own, keys=keys, verify=verify)
-
-    async def start(self, keys: EncryptionKeys | None) -> None:
-        for name in ("one", "two"):
-            await self.sync(name, keys)
-        self.ends = {each.node: await self.made.nodes[each.node].start(each) for each in (A, B)}
-
-    def pings(self) -> bool:
-        return Client(self.ends["one"]).pings(B.address) and Client(self.ends["two"]).pings(A.address)
-
-    def sing(self) -> None:
-        """Both containers send the other what must not be seen."""
-
-        def send(to: str) -> None:
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-                for _ in range(5):
-                    sender.sendto(CANARY, (to, 7777))
-
-        self.ends["one"].run(lambda: send(B.address))
-        self.ends["two"].run(lambda: send(A.address))
-
-    def node(self, name: str) -> Node:
-        return self.made.nodes[name]
-
-    def on(self, name: str, *words: str) -> str:
-        """A command in the host's namespace."""
-        command = ["ip", "-n", self.node(name).host.namespace.path.name, *words]
-        return subprocess.run(command, check=True, capture_output=True, text=True).stdout
-
-    def firewall(self, *words: str) -> str:
-        """On host one."""
-        return self.node("one").host.run(lambda: subprocess.check_output(words, text=True))
-
-    @contextmanager
-    def wire(self) -> Iterator[Wire]:
-        def listen() -> socket.socket:
-            listening = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
-            listening.bind(("eth0", ETH_P_ALL))
-            return listening
-
-        with self.node("one").host.run(listen) as listening:
-            yield Wire(listening)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.network.ingress.backend import PortBackend
 from swarmlet.network.ingress.ipvs import IPVS
-from tests.network.test_host_programs import (
+from tests.network.ingress.host_program_contract import (
     pytestmark,
     test_programs_keep_their_clients_unless_the_node_has_served_their_ports_before,
 )

@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.overlay_lab import SERVICE_LABEL
 from swarmlet.lab import hosts
-from tests.network.test_traefik_routes import NODES, SHOP, running_site
+from tests.network.https.router_lab import NODES, SHOP, running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 

@@ -19,9 +19,7 @@ from swarmlet.network.ingress.routing_mesh import Ingress
 from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.ipvs import IpvsSocket, PortService, idle_tcp_seconds
 from swarmlet.network.netlink.namespaces import Namespace
-from tests.network.mesh import Mesh
-from tests.network.namespace_hosts import TCP, Client, again, segment
-from tests.network.test_ingress import (
+from tests.network.ingress.ingress_contract import (
     PORT,
     built,
     container,
@@ -54,11 +52,13 @@ from tests.network.test_ingress import (
     test_what_the_engines_users_refuse_is_refused_to_published_ports,
     test_without_a_task_callers_are_refused_at_once,
 )
-from tests.network.test_ingress_upkeep import (
+from tests.network.ingress.upkeep_contract import (
     refuse,
     test_a_successor_takes_over_what_a_killed_daemon_left,
     test_the_same_again_changes_nothing,
 )
+from tests.network.mesh import Mesh
+from tests.network.namespace_hosts import TCP, Client, again, segment
 from tests.network.watching import noticed
 
 __all__ = [

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.network.ingress.backend import PortBackend
 from swarmlet.network.ingress.ipvs import IPVS
-from tests.network.test_ipv6_ports import (
+from tests.network.ingress.ipv6_contract import (
     daemon,
     pytestmark,
     test_a_port_in_host_mode_follows_the_swarms_setting,

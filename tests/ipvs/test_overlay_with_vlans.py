@@ -5,8 +5,8 @@ The rest of what overlays must do is tested in this machine's own kernel.
 
 from __future__ import annotations
 
-from tests.network.conftest import bare, pair
-from tests.network.test_overlay import (
+from tests.network.overlay.fixtures import bare, pair
+from tests.network.overlay.overlay_contract import (
     pytestmark,
     test_a_restarted_daemon_takes_up_what_is_there_and_collects_what_nobody_wants,
     test_ipv6_goes_the_same_way,

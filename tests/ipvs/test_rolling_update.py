@@ -13,7 +13,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import LoadGenerator
-from tests.e2e.conftest import Commands
+from tests.e2e.labs import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]

@@ -25,7 +25,7 @@ from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink import ipvs
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import VirtualService
-from tests.ipvs.test_encryption import ESP, A, B, Encrypted, generation
+from tests.ipvs.encrypted_overlay import ESP, A, B, Encrypted, generation
 from tests.network.mesh import NODES, TARGET, Mesh, serving_mesh
 from tests.network.namespace_hosts import Client, again
 from tests.network.overlaying import cluster

@@ -6,7 +6,7 @@ from contextlib import suppress
 import psutil
 
 from swarmlet.lab.cluster import Lab
-from tests.e2e.conftest import Commands
+from tests.e2e.labs import Commands
 from tests.longrun.acts import AGEING, MANAGER
 
 # Counts get less than a leak of one object in each round would add.

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from swarmlet.lab.cluster import Lab
-from tests.e2e.conftest import Commands, running_lab
+from tests.e2e.labs import Commands, running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import restic
 

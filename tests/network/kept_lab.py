@@ -18,11 +18,11 @@ from benchmarks.overlay_lab import SERVICE_LABEL, container_namespace
 from swarmlet.lab import hosts
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.netlink.sockets import destroy, waiting_sockets
-from tests.e2e.conftest import running_lab
+from tests.e2e.labs import running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import faults, postgres, traefik
+from tests.network.https.router_lab import WAIT_SECONDS, RouterLab
 from tests.network.namespace_hosts import has_ipv6
-from tests.network.test_traefik_routes import WAIT_SECONDS, RouterLab
 
 NODES = ("manager1", "manager2", "manager3")
 IMAGE = "swarmlet.invalid/postgres:1"

@@ -3,7 +3,7 @@
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 
-from tests.e2e.conftest import Commands
+from tests.e2e.labs import Commands
 from tests.unit.compose.up.temporary_projects import write
 
 WAIT_SECONDS = 240.0

@@ -9,10 +9,10 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from benchmarks.overlay_lab import IMAGE, SERVICE_LABEL
-from tests.e2e.conftest import running_lab
+from tests.e2e.labs import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import faults
-from tests.network.test_traefik_routes import RouterLab
+from tests.network.https.router_lab import RouterLab
 
 NODES = ("manager1", "worker1", "worker2")
 AFFECTED, OTHERS = NODES[2], NODES[:2]

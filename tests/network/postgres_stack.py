@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.lab.cluster import Lab
-from tests.e2e.conftest import Commands
+from tests.e2e.labs import Commands
 from tests.engine.engine import EngineMissing
 from tests.network import postgres
 

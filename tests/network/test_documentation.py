@@ -17,7 +17,7 @@ import pytest
 
 from swarmlet.lab import cluster
 from tests.documentation import ON_HOSTS, Typed, blocks
-from tests.e2e.conftest import Commands, running_lab
+from tests.e2e.labs import Commands, running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -26,7 +26,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from swarmlet.lab import cluster
 from tests import cli_runner, debians, docker_client, host_files, lab_logs
-from tests.e2e.conftest import Commands
+from tests.e2e.labs import Commands
 from tests.engine.engine import REGISTRY, root_file_system
 from tests.released.sources import ROOT, restart_daemon
 from tests.twin.project import FILLED

@@ -26,9 +26,9 @@ from swarmlet.rules.tasks.slot_tasks import SlotTasks
 from swarmlet.store.watch import ObjectChange
 from swarmlet.transport.close_reason import SessionEnded, encode_close_reason, reason_of
 from tests.builders import NOW, a_node, a_service, a_task
-from tests.unit.manager.dispatcher.test_statuses import status_after
+from tests.unit.manager.dispatcher.statuses import status_after
 from tests.unit.manager.harness import Cluster
-from tests.unit.manager.test_volume_claims import a_host, a_user, change, node, places, start
+from tests.unit.manager.volumes.pinned_services import a_host, a_user, change, node, places, start
 
 OTHER_WORDS = "in other words"
 

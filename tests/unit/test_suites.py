@@ -12,7 +12,7 @@ from tests.scheduling import sort_longest_first
 from tools import durations
 from tools.check_suites import TESTS, expected_suites, main
 
-STORY = "tests/network/test_data_safety.py"
+STORY = "tests/network/volumes/test_data_safety.py"
 
 
 def a_case(path, outcome=""):

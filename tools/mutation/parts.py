@@ -29,16 +29,7 @@ class Part:
         return _files("tests", [*self.tests, *(self.root_tests if os.geteuid() == 0 else ())], "test_*.py")
 
 
-_MANAGER_TESTS = (
-    "agent_rpc",
-    "backups",
-    "forwarded_calls",
-    "image_replicator",
-    "logbroker",
-    "reports",
-    "router_service",
-    "volume_marks",
-)
+_MANAGER_TESTS = ("calls", "images", "volumes/test_marks.py")
 _STORIES = (
     "cluster/test_clock_steps",
     "cluster/test_cluster_scenarios",
@@ -51,21 +42,21 @@ _STORIES = (
     "services/test_stopping",
 )
 _KERNEL_TESTS = (
-    "backend_change",
-    "dns_fallback",
-    "encryption",
-    "forwarded",
-    "host_programs",
-    "ingress",
-    "ingress_filter",
-    "ingress_upkeep",
-    "iptables",
-    "ipv6_ports",
-    "nftables",
-    "overlay",
-    "overlay_repair",
-    "ruletable",
-    "sandbox",
+    "ingress/test_backend_change",
+    "ingress/test_host_programs",
+    "ingress/test_ingress",
+    "ingress/test_ingress_filter",
+    "ingress/test_ingress_upkeep",
+    "ingress/test_ipv6_ports",
+    "kernel/test_forwarded",
+    "kernel/test_iptables",
+    "kernel/test_nftables",
+    "kernel/test_ruletable",
+    "kernel/test_sandbox",
+    "overlay/test_dns_fallback",
+    "overlay/test_encryption",
+    "overlay/test_overlay",
+    "overlay/test_overlay_repair",
 )
 PARTS = {
     "planning": Part(
@@ -77,21 +68,49 @@ PARTS = {
             "placement/overlap.py",
             "rules/tasks/slot_tasks.py",
         ),
-        tests=("unit/raft", "unit/manager", "unit/control", "sim/stories"),
+        tests=(
+            "unit/raft",
+            "unit/manager",
+            "unit/control",
+            "unit/placement",
+            "unit/rules/nodes",
+            "unit/https",
+            "unit/backups",
+            "sim/stories",
+        ),
     ),
     "execution": Part(
-        sources=("agent", "manager/dispatcher", "network", "control"),
+        sources=(
+            "agent",
+            "manager/dispatcher",
+            "network",
+            "control",
+            "https/agent",
+            "https/control",
+            "https/router/assignments.py",
+            "https/validation",
+            "backups/control.py",
+            "backups/dump_pipe.py",
+            "backups/exports.py",
+            "backups/repository.py",
+            "backups/restore",
+            "backups/snapshots.py",
+            "backups/validation.py",
+        ),
         tests=(
-            *(f"unit/{name}" for name in ("agent", "network", "control", "manager/dispatcher")),
+            *(
+                f"unit/{name}"
+                for name in ("agent", "network", "control", "manager/dispatcher", "https", "backups")
+            ),
             # Their callers.
             *(
                 f"unit/{name}"
                 for name in ("cli/commands", "dashboard", "engineapi", "stack", "node/host", "node/metrics")
             ),
-            *(f"unit/manager/test_{name}.py" for name in _MANAGER_TESTS),
+            *(f"unit/manager/{name}" for name in _MANAGER_TESTS),
             *(f"sim/stories/{name}.py" for name in _STORIES),
         ),
-        root_tests=[f"network/test_{name}.py" for name in _KERNEL_TESTS],
+        root_tests=[f"network/{name}.py" for name in _KERNEL_TESTS],
     ),
 }
 

@@ -116,8 +116,8 @@ class Copy:
         """Returns the first of the tests that fails with the mutant; empty if all pass."""
         # Importing all files takes longer than most tests do, and those beside the module mostly suffice.
         folder = Path("tests/unit", *Path(mutant.path).parent.parts[1:])
-        near = [test for test in tests if Path(test.file).parent == folder]
-        far = [test for test in tests if Path(test.file).parent != folder]
+        near = [test for test in tests if Path(test.file).is_relative_to(folder)]
+        far = [test for test in tests if not Path(test.file).is_relative_to(folder)]
         return self._run_listed(mutant, near) or self._run_listed(mutant, far)
 
     def _run_listed(self, mutant: Mutant, tests: Sequence[RecordedTest]) -> str:

@@ -20,7 +20,7 @@ from swarmlet.dashboard.actions import ACTIONS
 from swarmlet.monitoring.rows import ROWS
 from swarmlet.stack.redaction import Redaction
 from tests.builders import a_node, a_secret
-from tests.unit.cli.commands.test_backup import SECRET, URL
+from tests.unit.cli.commands.backup_settings import SECRET, URL
 from tests.unit.compose.up.temporary_projects import write
 from tests.unit.dashboard.pages import the_pages
 

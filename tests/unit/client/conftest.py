@@ -1,1 +1,5 @@
-from tests.unit.cli.conftest import cluster, daemon, objects  # noqa: F401
+from tests.unit.cli.fixtures import (
+    cluster,  # noqa: F401
+    daemon,  # noqa: F401
+    objects,  # noqa: F401
+)

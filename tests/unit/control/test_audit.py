@@ -29,24 +29,11 @@ from swarmlet.store.store import Store
 from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.verify import violations
 from swarmlet.util.task_set import cancel
-from tests.builders import NOW, a_cluster, a_node, a_secret, a_service, a_task
-from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk
+from tests.builders import NOW, a_node, a_secret, a_service, a_task
+from tests.unit.control.audit_records import a_desk, as_ann, recorded, with_a_running_task
+from tests.unit.control.fakes import FakeConsensus, a_spec, make_desk
 from tests.unit.control.frontend_fixtures import MEMBERS, a_front
-from tests.unit.control.test_events import history
-
-ANN = pb.Author(kind="user", name="ann", node="manager1")
-
-
-def a_desk(*objects, level=3, **options) -> Desk:
-    return make_desk(a_cluster(feature_level=level), *objects, **options)
-
-
-def as_ann(desk):
-    return AuthoredControl(desk.control, ANN)
-
-
-async def recorded(desk, **fields):
-    return [event for event in await history(desk, **fields) if event.HasField("author")]
+from tests.unit.control.streams.event_history import history
 
 
 def brief(event):
@@ -55,14 +42,6 @@ def brief(event):
 
 async def create_secret(control, name):
     await control.create_secret(pb.CreateSecretRequest(spec=pb.SecretSpec(name=name, data=b"hunter2")))
-
-
-def with_a_running_task():
-    node, service = a_node("worker1"), a_service("web")
-    task = a_task(service, node_id=node.id, state=pb.TASK_STATE_RUNNING)
-    desk = a_desk(node, service, task)
-    desk.agents.answers[node.id] = [pb.AgentAnswer(exec=pb.ExecOutput(exit_code=0))]
-    return desk, task
 
 
 async def run(control, reference, *command):

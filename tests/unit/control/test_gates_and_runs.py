@@ -10,16 +10,10 @@ from swarmlet.placement.node_set import NodeInfo
 from swarmlet.store.one_off import one_off_task, place
 from tests.builders import NOW, a_node, a_secret, a_service, a_task
 from tests.unit.control.fakes import a_spec, created
+from tests.unit.control.one_off_tasks import run
 from tests.unit.control.volumes import a_database, a_host, desk_with
 
 MIGRATE = {"steps": [{"args": ["migrate"]}]}
-
-
-async def run(desk, **fields):
-    async def requests():
-        yield pb.RunTaskRequest(**fields)
-
-    return [output async for output in desk.control.run_task(requests())]
 
 
 def placed(desk, service, node_id=""):

@@ -11,8 +11,8 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound
 from swarmlet.control.changes.revision_changes import history_of
 from tests.builders import a_config, a_network, a_secret, a_service
+from tests.unit.control.audit_records import a_desk, as_ann
 from tests.unit.control.fakes import a_spec, created, drop_one, scaled, updated, with_image
-from tests.unit.control.test_audit import a_desk, as_ann
 
 
 async def entries(desk, name="web"):

@@ -19,9 +19,9 @@ from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.transport.local_socket import bind_private
 from tests.builders import NOW
 from tests.mockengine import mock_engine
-from tests.unit.control.test_audit import recorded, with_a_running_task
+from tests.unit.control.audit_records import recorded, with_a_running_task
 from tests.unit.engineapi.api import FakeNode
-from tests.unit.engineapi.test_tls_listener import certificates
+from tests.unit.engineapi.tls_clients import certificates
 
 
 class RecordingNode(FakeNode):

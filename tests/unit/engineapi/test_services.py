@@ -19,23 +19,11 @@ from swarmlet.registry.distribution import Credentials
 from swarmlet.registry.pinning import PinnedImage
 from tests.builders import a_cluster, a_job, a_network, a_node, a_service, a_task
 from tests.unit.engineapi.api import Api, an_api
+from tests.unit.engineapi.services import SPEC, stored
 
 DIGEST = f"sha256:{'a' * 64}"
 OLD = "/v1.29"
 """The last version whose clients leave it to the server to look up digests."""
-SPEC = {
-    "Name": "web",
-    "Labels": {"a": "b"},
-    "TaskTemplate": {"ContainerSpec": {"Image": "nginx:1"}, "ForceUpdate": 0},
-    "Mode": {"Replicated": {"Replicas": 2}},
-    "EndpointSpec": {"Mode": "vip", "Ports": [{"TargetPort": 80, "PublishedPort": 8080}]},
-}
-
-
-def stored(api: Api, name: str = "web") -> pb.Service:
-    service = api.desk.store.view.services.by_name(name)
-    assert service is not None
-    return service
 
 
 async def change(api: Api, spec: dict[str, Any], prefix: str = "", **parameters: str) -> Any:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import ssl
 import struct
 import subprocess
@@ -24,18 +23,8 @@ from tests.mockengine import MockEngine, Request, mock_engine
 from tests.unit.control.fakes import make_desk
 from tests.unit.engineapi.api import FakeNode
 from tests.unit.engineapi.logs import Told, a_line
+from tests.unit.engineapi.tls_clients import certificates, services_at
 from tests.unit.network.servers import eventually, reset
-from tests.unit.registry.memory_registry import authority
-
-
-def certificates(directory: Path, name: str) -> Path:
-    """As Docker's clients and servers keep theirs: ca.pem, cert.pem and key.pem."""
-    place = directory / name
-    place.mkdir(parents=True)
-    authority(place / "ca.pem")(place)
-    for file in ("cert.pem", "key.pem"):
-        shutil.copy(place / "ca-server.pem", place / file)
-    return place
 
 
 @pytest.fixture
@@ -59,16 +48,6 @@ async def url(engine: MockEngine, known: Path) -> AsyncIterator[str]:
     yield f"tcp://127.0.0.1:{listener.port}"
     await listener.stop()
     await api.stop()
-
-
-def services_at(url: str, place: Path | None, authority: Path) -> list[str]:
-    pair = (str(place / "cert.pem"), str(place / "key.pem")) if place is not None else None
-    tls = docker.tls.TLSConfig(client_cert=pair, ca_cert=str(authority / "ca.pem"), verify=True)
-    client = docker.DockerClient(url, tls=tls, version="1.41", timeout=20)
-    try:
-        return [str(service.name) for service in client.services.list()]
-    finally:
-        client.close()
 
 
 async def test_only_clients_with_a_certificate_are_served(

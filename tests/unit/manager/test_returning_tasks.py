@@ -12,7 +12,7 @@ from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE, REPORT_DELAY
 from swarmlet.store.volumes import write_claim
 from tests.builders import a_global_service, a_job, a_service
 from tests.unit.manager.harness import Cluster
-from tests.unit.manager.test_volume_claims import a_host, a_user, change
+from tests.unit.manager.volumes.pinned_services import a_host, a_user, change
 
 
 @pytest.fixture(params=[None, 1, 2])

@@ -1,1 +1,5 @@
-from tests.unit.cli.conftest import cluster, objects, servers  # noqa: F401
+from tests.unit.cli.fixtures import (
+    cluster,  # noqa: F401
+    objects,  # noqa: F401
+    servers,  # noqa: F401
+)

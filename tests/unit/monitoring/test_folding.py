@@ -12,6 +12,7 @@ from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
+from tests.unit.monitoring.builders import ended, of, pending, titles
 
 LATER = NOW + timedelta(seconds=60)
 DOWN, UP = a_node("down", state=pb.NODE_STATE_DOWN), a_node("up")
@@ -23,28 +24,6 @@ def listed(*objects, lost_managers=()):
     view_model.apply(pb.WatchEvent(object=wrap(each)) for each in (DOWN, UP, *objects))
     view_model.changes(LATER.timestamp(), is_complete=True)
     return view_model.problems
-
-
-def titles(problems):
-    return {problem.title: [each.title for each in problem.consequences] for problem in problems}
-
-
-def of(service, task, *, seconds, error="", waits_for=""):
-    task.spec_version.CopyFrom(service.spec_version)
-    task.created_at.FromDatetime(NOW + timedelta(seconds=seconds))
-    task.status.timestamp.CopyFrom(task.created_at)
-    task.status.err, task.status.pending_reason = error, waits_for
-    return task
-
-
-def ended(service, node, state=pb.TASK_STATE_RUNNING, *, slot=1, error="node down: heartbeat failure"):
-    task = a_task(service, slot, state, desired=pb.TASK_STATE_SHUTDOWN, node_id=node.id)
-    return of(service, task, seconds=1, error=error)
-
-
-def pending(service, *, slot=1, error="no suitable node", waits_for="constraints"):
-    task = a_task(service, slot, pb.TASK_STATE_PENDING)
-    return of(service, task, seconds=2, error=error, waits_for=waits_for)
 
 
 def a_pinned_database():

@@ -9,7 +9,7 @@ from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.rules.nodes.memory import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
-from tests.unit.monitoring.test_folding import ended, of, pending, titles
+from tests.unit.monitoring.builders import ended, of, pending, titles
 
 NODE = a_node("n1")
 KILLED = f"task: non-zero exit (137): {NODE_OUT_OF_MEMORY}"

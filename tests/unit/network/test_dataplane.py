@@ -20,8 +20,8 @@ from swarmlet.network.path_probes import PathProbes
 from swarmlet.network.sandboxes import DRAIN_SECONDS
 from swarmlet.network.traffic import AtAddress, Traffic
 from tests.unit.network.endpoints import make_endpoint, make_network, make_service
-from tests.unit.network.overlay.test_data_path import ADDRESS as ON_TUNNEL
-from tests.unit.network.overlay.test_data_path import TUNNEL, Host, host
+from tests.unit.network.overlay.fake_host import ADDRESS as ON_TUNNEL
+from tests.unit.network.overlay.fake_host import TUNNEL, Host, host
 from tests.unit.network.overlaynode import (
     ADDRESS,
     Damaged,

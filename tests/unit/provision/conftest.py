@@ -1,6 +1,6 @@
 import pytest
 
-from tests.unit.cli.conftest import cluster  # noqa: F401
+from tests.unit.cli.fixtures import cluster  # noqa: F401
 from tests.unit.provision.swarm import Hosts, nodes
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import hashlib
 import json
 import threading
 from collections.abc import Iterator
@@ -17,19 +16,9 @@ from swarmlet.registry.distribution import DOCUMENT_BYTES_MAX, NOBODY, Credentia
 from swarmlet.registry.endpoints import Endpoint
 from swarmlet.registry.reference import ImageReference
 from swarmlet.util import enginesettings
+from tests.unit.registry.manifests import DIGEST, LIST
 from tests.unit.registry.memory_registry import Answer, answering, authority
 
-LIST = json.dumps(
-    {
-        "manifests": [
-            {"platform": {"os": "linux", "architecture": "amd64"}},
-            {"platform": {"os": "linux", "architecture": "arm", "variant": "v7"}},
-            {"platform": {"os": "linux", "architecture": "arm", "variant": "v6"}},
-            {"platform": {"os": "unknown", "architecture": "unknown"}},
-        ]
-    }
-).encode()
-DIGEST = f"sha256:{hashlib.sha256(LIST).hexdigest()}"
 PASSWORD = "hush"
 
 

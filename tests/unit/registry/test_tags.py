@@ -10,8 +10,8 @@ import pytest
 
 from swarmlet.registry import credentials
 from swarmlet.registry.tags import check_tag
+from tests.unit.registry.manifests import DIGEST, LIST
 from tests.unit.registry.memory_registry import answering
-from tests.unit.registry.test_distribution import DIGEST, LIST
 
 RIGHT = f"Basic {base64.b64encode(b'web:fresh').decode()}"
 EXPIRED = credentials.encode({"username": "web", "password": "expired"})

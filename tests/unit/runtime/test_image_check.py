@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.runtime.docker.images import image_check
 from swarmlet.runtime.docker.images.image_check import ImageMismatch, checked_archive
-from tests.unit.cli.images.test_archive import APPLICATION, BASE, classic, config_of, digest_of, tar_of
+from tests.unit.cli.images.archives import APPLICATION, BASE, classic, config_of, digest_of, tar_of
 
 LAYERS = (BASE, APPLICATION, BASE)
 PUSHED = pb.ImageVariant(digest=digest_of(config_of(LAYERS)), size_bytes=sum(map(len, LAYERS)))

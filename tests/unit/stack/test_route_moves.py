@@ -11,7 +11,7 @@ from swarmlet.rules.routes.spec import target_in_task
 from swarmlet.stack.deployment import Deployment
 from swarmlet.store.routes import all_routes
 from tests.unit.compose.compose_files import a_stack
-from tests.unit.manager.test_router_service import a_host
+from tests.unit.https.router.router_hosts import a_host
 from tests.unit.stack.swarm import Swarm, _Waiting
 
 

@@ -2,7 +2,7 @@
 
 `CORRECTIONS` names, for each defect of PySyncObj and each correction that `raft.core`
 lists, the variants of `mutants` without it. That each variant violates something is shown
-by its scenario, in `test_raft_scenarios` or `test_member_scenarios`, or by the search,
+by its scenario, in `raft_scenarios` or `member_scenarios`, or by the search,
 here.
 """
 
@@ -17,7 +17,7 @@ import structlog
 
 from tests.sim.harness.raft import mutants
 from tests.sim.harness.runs.search import play_seed
-from tests.sim.stories.raft import test_member_scenarios, test_raft_scenarios
+from tests.sim.stories.raft import member_scenarios, raft_scenarios
 
 SEEDS_MAX = 150
 
@@ -90,7 +90,7 @@ def test_the_search_finds_what_a_missing_correction_does(without: Callable[[], o
 def test_every_variant_is_known_to_violate_something() -> None:
     variants = {f for name, f in inspect.getmembers(mutants, inspect.isfunction) if _is_variant(name, f)}
     listed = {*BESIDES, *(variant for variants in CORRECTIONS.values() for variant in variants)}
-    scenarios = [*test_raft_scenarios.SCENARIOS, *test_member_scenarios.SCENARIOS]
+    scenarios = [*raft_scenarios.SCENARIOS, *member_scenarios.SCENARIOS]
 
     assert variants == listed
     assert variants == {*SEARCHED, *(variant for _, variant in scenarios)}

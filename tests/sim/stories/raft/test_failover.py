@@ -15,7 +15,7 @@ from tests.sim.harness.raft.scripted import Group, led_by_a
 from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.story import story
 from tests.sim.harness.world.clock import run_virtually
-from tests.sim.stories.raft.test_raft_weather import elected, replaced_within
+from tests.sim.stories.raft.elections import elected, replaced_within
 
 LONG_LOG_ENTRIES = 8_000
 """A round applies 256 of them."""

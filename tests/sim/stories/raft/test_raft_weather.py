@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.sim.harness.raft.raftworld import Manager, World
+from tests.sim.harness.raft.raftworld import World
 from tests.sim.harness.runs.raftweather import writes_succeed
 from tests.sim.harness.world.clock import run_virtually
+from tests.sim.stories.raft.elections import elected, replaced_within
 
 SEEDS = range(3)
 
@@ -28,17 +29,6 @@ def play(story: Callable[[World], Awaitable[None]], size: int = 3) -> None:
 
     for seed in SEEDS:
         run_virtually(lambda seed=seed: main(seed))  # type: ignore[misc]
-
-
-async def elected(world: World, seconds: float = 10.0) -> Manager:
-    assert await world.until(lambda: world.leader() is not None, seconds)
-    leader = world.leader()
-    assert leader is not None
-    return leader
-
-
-async def replaced_within(world: World, leader: Manager, seconds: float) -> bool:
-    return await world.until(lambda: world.leader() not in (None, leader), seconds)
 
 
 def fall_silent(world: World, name: str, seconds: float) -> None:

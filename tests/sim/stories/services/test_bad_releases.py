@@ -11,7 +11,7 @@ from swarmlet.api import pb
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.runs.search import play, schedule_of
 from tests.sim.harness.story import story
-from tests.sim.stories.services.test_updates import CREATE, UPDATE, state_of
+from tests.sim.stories.services.updates import CREATE, UPDATE, state_of
 
 WAITING_UPDATE = "service update --no-resolve-image"
 ROLLBACK = "--update-failure-action rollback"

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_ready
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from tests.sim.harness.story import story
-from tests.sim.stories.services.test_stopping import CREATE, UPDATE, succeeds, swarm
+from tests.sim.stories.services.stopping import CREATE, UPDATE, succeeds, swarm
 from tests.simulated import Behaviour
 
 ERROR = "task: unhealthy: no database"

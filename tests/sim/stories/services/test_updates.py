@@ -11,14 +11,8 @@ from swarmlet.api import pb
 from tests.sim.harness.operators.member_operator import HARMLESS_CHANGES, on_workers
 from tests.sim.harness.runs.search import play, schedule_of
 from tests.sim.harness.story import story
+from tests.sim.stories.services.updates import CREATE, UPDATE, state_of
 from tests.simulated import Behaviour
-
-CREATE = "service create -d --no-resolve-image --name web"
-UPDATE = "service update -d --no-resolve-image"
-
-
-def state_of(operator):
-    return operator.services()[0].update_status.state
 
 
 @story(on_workers, {"first": "by a user"}, {"first": "automatic"})

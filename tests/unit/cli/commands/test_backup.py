@@ -7,9 +7,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.engineapi.preserve_fields import preserve_fields
 from tests.builders import a_node, a_secret
+from tests.unit.cli.commands.backup_settings import SECRET, URL
 
-URL = "s3:https://s3.test/bucket"
-SECRET = "RESTIC_PASSWORD=one\nSWARMLET_BACKUP_PASSPHRASE=two\n"
 CREATE = "service create --detach --name db --mount source=data,target=/data"
 DAILY = "--backup-cron '0 3 * * *'"
 STACK = """

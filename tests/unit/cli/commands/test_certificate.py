@@ -24,6 +24,7 @@ from swarmlet.ca.root import key_to_pem
 from swarmlet.store.certificates import certificate_for
 from tests.builders import NOW, a_service
 from tests.certificates import DAY, a_certificate, a_leaf, an_authority
+from tests.unit.cli.commands.changes import change
 
 ROOT = an_authority()
 ISSUER = an_authority("Test Issuer", ROOT)
@@ -67,10 +68,6 @@ def with_feature_level(cluster):
             changed.feature_level = FEATURE_LEVEL
 
     change(cluster, update)
-
-
-def change(cluster, update):
-    asyncio.run_coroutine_threadsafe(cluster.desk.store.update(update), cluster.loop).result()
 
 
 def add(cluster, *contents):

@@ -10,8 +10,8 @@ from swarmlet.compose.export import describe
 from swarmlet.https.routes.options import option_texts
 from swarmlet.stack.deployment import _postponed
 from swarmlet.stack.plan import ServiceChange
-from tests.unit.cli.commands.test_certificate import change
-from tests.unit.cli.commands.test_routes import create, update
+from tests.unit.cli.commands.changes import change
+from tests.unit.cli.commands.routed_services import create, update
 
 ADA = "ada:$2y$04$abcdefghijklmnopqrstuuvybHXQqehXl2NdtAhT6BAmwe6EZ8HOi\n"
 STACK = """

@@ -7,6 +7,7 @@ from swarmlet.https.router.traffic import traffic_arguments
 from swarmlet.rules.routes.spec import route_text
 from tests.builders import a_network
 from tests.unit.cli.cluster import Cluster
+from tests.unit.cli.commands.routed_services import create, update
 
 STACK = """
 services:
@@ -20,14 +21,6 @@ def objects():
     network = a_network("host")
     network.spec.driver_configuration.name = "host"
     return [network]
-
-
-def create(cluster: Cluster, name, *flags):
-    return cluster.run("service", "create", "--detach", "--no-resolve-image", "--name", name, *flags, "nginx")
-
-
-def update(cluster: Cluster, name, *flags):
-    return cluster.run("service", "update", "--detach", "--no-resolve-image", *flags, name)
 
 
 def deploy(cluster: Cluster, **routes):

@@ -13,46 +13,11 @@ import pytest
 from swarmlet.cli.images.archive import SavedImage, write_archive
 from swarmlet.cli.images.push import spec_of, usable_variants
 from swarmlet.client.errors import CliError
-
-BASE, APPLICATION = b"base" * 1000, b"application" * 100
+from tests.unit.cli.images.archives import APPLICATION, BASE, classic, config_of, digest_of, tar_of
 
 
 def path_of(data):
     return f"blobs/sha256/{hashlib.sha256(data).hexdigest()}"
-
-
-def digest_of(data):
-    return f"sha256:{hashlib.sha256(data).hexdigest()}"
-
-
-def config_of(layers, platform="linux/amd64"):
-    system, architecture = platform.split("/")
-    rootfs = {"type": "layers", "diff_ids": [digest_of(layer) for layer in layers]}
-    return json.dumps({"os": system, "architecture": architecture, "rootfs": rootfs}).encode()
-
-
-def tar_of(files):
-    """A text is the target of a link."""
-    file = io.BytesIO()
-    with tarfile.open(fileobj=file, mode="w") as tar:
-        for path, data in files.items():
-            entry = tarfile.TarInfo(path)
-            if isinstance(data, str):
-                entry.type, entry.linkname, data = tarfile.SYMTYPE, data, b""
-            entry.size = len(data)
-            tar.addfile(entry, io.BytesIO(data))
-    file.seek(0)
-    return file
-
-
-def classic(*layers):
-    """As Engine 20.10 saves it."""
-    paths = [f"{number}/layer.tar" for number in range(len(layers))]
-    files = {"config.json": config_of(layers)}
-    for path, layer in zip(paths, layers, strict=True):
-        first = paths[layers.index(layer)]
-        files[path] = layer if first == path else f"../{first}"
-    return files | {"manifest.json": json.dumps([{"Config": "config.json", "Layers": paths}]).encode()}
 
 
 def containerd(*layers, platforms=("linux/amd64",), compress=lambda data: gzip.compress(data, mtime=0)):

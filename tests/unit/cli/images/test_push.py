@@ -10,7 +10,7 @@ from swarmlet.cli.images.push import push, spec_of
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.transport.ttrpc.blocking import CallFailed, StatusCode
-from tests.unit.cli.images.test_archive import APPLICATION, BASE, classic, tar_of
+from tests.unit.cli.images.archives import APPLICATION, BASE, classic, tar_of
 
 LEADER_CHANGED = CallFailed(StatusCode.DEADLINE_EXCEEDED, "the swarm's leader changed while the command ran")
 SESSION_LOST = CallFailed(StatusCode.UNAVAILABLE, "node a: it was disconnected")

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.unit.cli.commands.stack.test_commands import deploy
+from tests.unit.cli.commands.stack.deployments import deploy
 from tests.unit.engineapi.api import an_api
-from tests.unit.engineapi.test_services import SPEC, stored
+from tests.unit.engineapi.services import SPEC, stored
 from tests.unit.registry.memory_registry import answering
 
 pytestmark = pytest.mark.integration

@@ -3,40 +3,18 @@
 import re
 import shutil
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.compose.up.checkout.archive import read_archive
 from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.up.sync.stale_files import stale_file_notices
 from swarmlet.runtime.folder_files import path_key
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node
+from tests.unit.compose.up.checkouts import SQLITE, clone, packed, said, sent
+from tests.unit.compose.up.layouts import deployed_by, laid, mounting
 from tests.unit.compose.up.temporary_projects import commit, git, write
-from tests.unit.compose.up.test_mounts import deployed_by, laid, mounting
-
-SQLITE = b"SQLite format 3\0rows"
-
-
-def packed(translation):
-    return b"".join(config.data for config in translation.stack.configs)
-
-
-def sent(translation):
-    members = read_archive(packed(translation), Path()).members
-    files = {str(path): each.data for path, each in members.items() if not each.is_folder}
-    return {path: data for path, data in files.items() if path not in ("compose.yaml", ".gitignore")}
-
-
-def said(translation):
-    return "\n".join(map(str, translation.notices_of(["web"])))
-
-
-def clone(folder, *options):
-    git(folder.parent, "clone", *options, f"file://{folder}", "clone")
-    return folder.parent / "clone"
 
 
 @pytest.fixture

@@ -2,53 +2,18 @@
 
 import os
 import random
-import re
 
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.compose.up.swarm.deployed import Deployed, find_deployed
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.data.project_files import DATA_LABEL, PACKED_BYTES_MAX
 from swarmlet.runtime.project_files import unpack
-from tests.builders import a_node
+from tests.unit.compose.up.layouts import container_of, deployed_by, laid, mounting, volumes_of
 from tests.unit.compose.up.temporary_projects import translated, write
 
 OLD = Deployed(obstacle="upgrade all managers")
-
-
-def laid(**report):
-    """A swarm that has the volume of ./d, and no service."""
-    return Deployed(
-        volumes={"shop_dir-d"}, folders={"shop_dir-d": pb.ProjectFolder(has_files=True, **report)}
-    )
-
-
-def deployed_by(translation):
-    """A swarm that runs the translation."""
-    stack, node = translation.stack, a_node("a")
-    node.description.engine.runtime, node.description.volumes.keeps_folders = "docker", True
-    node.description.feature_level, node.description.volumes.is_complete = FEATURE_LEVEL, True
-    services = [pb.Service(spec=spec) for spec in stack.services.values()]
-    for reference in (r for each in services for r in each.spec.task_template.container_spec.configs):
-        reference.config_id = reference.config_name
-    listed = [pb.Config(id=c.name, spec=pb.ConfigSpec(name=c.name, labels=c.labels)) for c in stack.configs]
-    data = {config.name: config.data for config in stack.configs}
-    return find_deployed(services, listed, [], [node], FEATURE_LEVEL, data.get)
-
-
-def volumes_of(translation, key="web"):
-    return {m.target: re.sub("-[0-9a-f]{6}$", "", m.source) for m in container_of(translation, key).mounts}
-
-
-def mounting(folder, *volumes, files=None, top="", **given):
-    text = f"services: {{web: {{image: web, volumes: {list(volumes)}}}}}\n{top}"
-    return translated(folder, text, files, **given)
-
-
-def container_of(translation, key="web"):
-    return translation.stack.services[key].task_template.container_spec
 
 
 def received(translation, destination):

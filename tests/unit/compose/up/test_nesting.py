@@ -11,8 +11,8 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.up.swarm.deployed import find_deployed
 from swarmlet.rules.data.project_files import DATA_LABEL, DATA_VOLUMES_LABEL, INNER_LABEL, is_folder
 from tests.builders import a_node
+from tests.unit.compose.up.layouts import container_of, volumes_of
 from tests.unit.compose.up.temporary_projects import translated
-from tests.unit.compose.up.test_mounts import container_of, volumes_of
 
 EXPORTS, UPLOADS = "shop_dir-data-exports", "shop_dir-public-uploads"
 WRITER = {"app": ["./data:/data"]}

@@ -15,9 +15,9 @@ from swarmlet.compose.up.ownership.proposal import as_lists, as_yaml
 from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.data.project_files import folder_names
+from tests.unit.compose.up.checkouts import SQLITE, clone, packed, said, sent
+from tests.unit.compose.up.layouts import container_of, deployed_by, laid, mounting
 from tests.unit.compose.up.temporary_projects import commit, write
-from tests.unit.compose.up.test_contents import SQLITE, clone, packed, said, sent
-from tests.unit.compose.up.test_mounts import container_of, deployed_by, laid, mounting
 
 DAY_NS = 86_400 * 10**9
 

@@ -9,7 +9,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
 from tests.builders import a_service, a_task
 from tests.unit.control.fakes import created, scaled, updated
-from tests.unit.control.test_gates_and_runs import run
+from tests.unit.control.one_off_tasks import run
 from tests.unit.control.volumes import a_host, desk_with
 
 NFS = {"name": "local", "options": {"type": "nfs", "o": "addr=192.0.2.1", "device": ":/db"}}

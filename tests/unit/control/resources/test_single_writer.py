@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL
 from tests.unit.control.fakes import created, scaled, updated
-from tests.unit.control.test_gates_and_runs import run
+from tests.unit.control.one_off_tasks import run
 from tests.unit.control.volumes import a_database, desk_with
 
 SEVERAL = [

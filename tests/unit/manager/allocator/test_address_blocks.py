@@ -12,18 +12,9 @@ from hypothesis import strategies as st
 from swarmlet.api import networks, pb
 from swarmlet.manager.allocator.pools import pool_of
 from tests.builders import a_node, a_service, an_id
+from tests.unit.manager.allocator.builders import an_attachable, an_attached_node
 from tests.unit.manager.harness import Cluster
 from tests.unit.manager.stored_networks import an_overlay, on, remove_network, set_networks, stored
-
-
-def an_attachable(name: str = "front", *subnets: str, **fields: Any) -> pb.Network:
-    return an_overlay(name, *subnets, attachable=True, **fields)
-
-
-def an_attached_node(hostname: str = "node", **fields: Any) -> pb.Node:
-    node = a_node(hostname, **fields)
-    node.description.engine.runtime = networks.ATTACHED_RUNTIME
-    return node
 
 
 def shares(cluster: Cluster, network: str = "front") -> dict[str, str]:

@@ -8,7 +8,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
 from swarmlet.store.verify import addresses_given_twice
 from tests.builders import a_node, a_service
-from tests.unit.manager.allocator.test_address_blocks import an_attachable, an_attached_node
+from tests.unit.manager.allocator.builders import an_attachable, an_attached_node
 from tests.unit.manager.harness import Cluster
 from tests.unit.manager.stored_networks import an_overlay, on, stored
 

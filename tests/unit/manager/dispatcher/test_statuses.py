@@ -19,6 +19,7 @@ from swarmlet.store.time_slicer import SHARED_SECONDS
 from swarmlet.util.task_set import cancel
 from tests.builders import NOW, LocalProposer, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import FakeAgent, leading
+from tests.unit.manager.dispatcher.statuses import status_after
 
 
 class OftenWithoutLeader(LocalProposer):
@@ -131,23 +132,6 @@ async def test_what_is_said_after_a_leadership_does_not_wait_for_the_next_one() 
     stored = store.view.tasks.get(task.id)
     assert stored is not None and stored.status.state == pb.TASK_STATE_ASSIGNED
     await agent.close()
-
-
-async def status_after(task: pb.Task, reported: pb.TaskStatus) -> pb.TaskStatus:
-    """What is stored of the task once its node's report is confirmed."""
-    store = make_store(a_node(id=task.node_id), task)
-    writer = StatusWriter(store, now=lambda: NOW)
-    confirmed = asyncio.Event()
-
-    writing = asyncio.create_task(writer.run())
-    writer.add(Report(task.node_id, [pb.TaskStatusUpdate(task_id=task.id, status=reported)], confirmed.set))
-    async with asyncio.timeout(10):
-        await confirmed.wait()
-    writing.cancel()
-
-    stored = store.view.tasks.get(task.id)
-    assert stored is not None
-    return stored.status
 
 
 async def test_why_a_task_had_to_leave_its_node_is_still_known_when_it_has_stopped() -> None:

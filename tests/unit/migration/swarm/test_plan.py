@@ -16,6 +16,7 @@ from swarmlet.migration.swarm.source import DockerSwarm
 from tests.unit.cli.cluster import Cluster, served
 from tests.unit.control.fakes import make_desk
 from tests.unit.migration.swarm.docker import a_docker_node, a_docker_service, a_docker_swarm, a_docker_task
+from tests.unit.migration.swarm.plans import constraints
 
 HERE = Path(__file__).parent
 NFS = {"DriverConfig": {"Options": {"type": "nfs", "o": "addr=nas"}}}
@@ -24,10 +25,6 @@ NFS = {"DriverConfig": {"Options": {"type": "nfs", "o": "addr=nas"}}}
 def plan_of(service, *hosts, slots=(1, 2, 3)):
     tasks = [a_docker_task("db", host, slot) for slot, host in zip(slots, hosts, strict=False)]
     return make_plan(a_docker_swarm(list(map(a_docker_node, "abc")), [service], tasks))
-
-
-def constraints(plan):
-    return list(plan.specs.services[0].task_template.placement.constraints)
 
 
 def test_deploying_the_file_of_an_imported_stack_changes_nothing(tmp_path):

@@ -9,9 +9,16 @@ from swarmlet.api import pb
 from swarmlet.migration.swarm import departure, move
 from swarmlet.migration.swarm.importer import awaited_hosts
 from swarmlet.migration.swarm.plan import make_plan
+from tests.unit.migration.swarm.commands import (
+    IMPORT,
+    MOVE,
+    claims,
+    docker,  # noqa: F401
+    refusal,
+    succeed,
+)
 from tests.unit.migration.swarm.docker import a_docker_node, a_docker_service, a_docker_swarm, a_docker_task
-from tests.unit.migration.swarm.test_move import IMPORT, MOVE, claims, docker, refusal, succeed  # noqa: F401
-from tests.unit.migration.swarm.test_plan import constraints
+from tests.unit.migration.swarm.plans import constraints
 
 MANAGER = ["node.role == manager"]
 HEX = "ab" * 32

@@ -1,16 +1,12 @@
 """Which peers a new endpoint table has lost, or got back."""
 
 from dataclasses import replace
-from ipaddress import ip_address
 
 from swarmlet.api import pb
 from swarmlet.network.connections.peers import Peers, changed_peers, on_networks
 from swarmlet.network.table import Verdicts
-from tests.unit.network.endpoints import make_endpoint, make_service, make_table
-
-HERE, THERE, ITS_NODE = (ip_address(f"10.0.1.{number}").packed for number in (5, 6, 202))
-LOCAL, REMOTE = make_endpoint("t1", "here", "10.0.1.5"), make_endpoint("t2", "there", "10.0.1.6")
-TABLE = make_table(make_service(LOCAL, REMOTE), ingress=True)
+from tests.unit.network.connections.tables import HERE, ITS_NODE, LOCAL, TABLE, THERE
+from tests.unit.network.endpoints import make_endpoint, make_service
 
 
 def peers(after, before=TABLE):

@@ -14,7 +14,7 @@ from swarmlet.network.netlink.conntrack import Connection
 from swarmlet.network.netlink.sockets import Ends, TcpSocket
 from swarmlet.network.table import Verdicts
 from tests.sim.harness.world.clock import run_virtually
-from tests.unit.network.connections.test_peers import HERE, ITS_NODE, TABLE, THERE
+from tests.unit.network.connections.tables import HERE, ITS_NODE, TABLE, THERE
 
 VIP, OTHER, CLIENT, PUBLIC = (
     ip_address(a).packed for a in ("10.0.1.2", "10.0.1.9", "192.0.2.7", "192.0.2.1")

@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.network.table import Verdicts
 from tests.unit.network.endpoints import make_endpoint, make_service, make_table
-from tests.unit.network.test_reachability import HERE, THERE, Node, used
+from tests.unit.network.reachability import HERE, THERE, Node, used
 
 STARTING = pb.ENDPOINT_STATE_STARTING
 

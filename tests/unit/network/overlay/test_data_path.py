@@ -1,36 +1,17 @@
 """A node keeps its data path's address while the interface is away, and sends nothing another way."""
 
-from contextlib import nullcontext
 from dataclasses import replace
-from ipaddress import IPv4Address, ip_interface
+from ipaddress import IPv4Address
 
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.network.netlink import fdb, links, underlay
-from swarmlet.network.overlay import data_path
 from swarmlet.network.overlay.data_path import NO_ADDRESS, DataPath
+from tests.unit.network.overlay.fake_host import ADDRESS, OTHER, TUNNEL, host
 
-TUNNEL = links.Link(index=7, name="wg0", kind="", up=True, mtu=1420, mac=b"")
-ADDRESS, OTHER = IPv4Address("10.8.0.2"), IPv4Address("10.8.0.3")
+__all__ = ["host"]
+
 each_setting = pytest.mark.parametrize("configured", ["wg0", str(ADDRESS)])
-
-
-class Host:
-    """Has at most one interface."""
-
-    link = TUNNEL
-    addresses = ("fd00::2", ADDRESS)
-
-
-@pytest.fixture
-def host(monkeypatch):
-    host = Host()
-    monkeypatch.setattr(data_path, "RouteSocket", nullcontext)
-    monkeypatch.setattr(links, "find_link", lambda _, name: host.link if name == TUNNEL.name else None)
-    monkeypatch.setattr(underlay, "own_link", lambda _, own: host.link if own in host.addresses else None)
-    monkeypatch.setattr(fdb, "list_addresses", lambda *_: list(map(ip_interface, host.addresses)))
-    return host
 
 
 @pytest.fixture

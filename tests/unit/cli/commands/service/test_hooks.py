@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api.features import FEATURE_LEVEL
 from tests.builders import NOW
 from tests.certificates import DAY, a_leaf
-from tests.unit.manager.test_router_service import a_host
+from tests.unit.https.router.router_hosts import a_host
 
 
 @pytest.fixture

@@ -25,35 +25,14 @@ from swarmlet.store.store import Transaction
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_config, a_network, a_node
 from tests.unit.cli.cluster import Cluster
+from tests.unit.cli.commands.stack.deployments import ENVIRONMENT, SHOP, deploy
 from tests.unit.cli.fakes import lines
 from tests.unit.registry.memory_registry import answering
-
-SHOP = """
-services:
-  web:
-    image: web:1
-    networks: [front, proxy]
-    configs: [conf, shared]
-    secrets: [key]
-    depends_on: {db: {condition: service_healthy}}
-  db: {image: db:1, networks: [front]}
-networks: {front: , proxy: {external: true}}
-configs: {conf: {content: one}, shared: {external: true}}
-secrets: {key: {environment: KEY}}
-"""
-ENVIRONMENT = {"KEY": "hidden"}
 
 
 @pytest.fixture
 def objects() -> Sequence[StoredObject]:
     return a_network("proxy", scope="swarm"), a_config("shared")
-
-
-def deploy(cluster: Cluster, text: str = SHOP, *flags: str, fails: bool = False) -> str:
-    """What the command said, errors included."""
-    result = cluster.run("stack", "deploy", *flags, "-c", "-", "shop", input=text, env=ENVIRONMENT)
-    assert (result.exit_code != 0) == fails, result.output
-    return result.output
 
 
 def test_deploy_creates_what_is_missing_and_waits_for_dependencies(cluster: Cluster) -> None:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmlet.registry import credentials
-from tests.unit.cli.commands.stack.test_commands import deploy
+from tests.unit.cli.commands.stack.deployments import deploy
 from tests.unit.registry.memory_registry import answering
 
 pytestmark = pytest.mark.integration

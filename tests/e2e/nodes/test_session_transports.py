@@ -1,0 +1,40 @@
+"""What carries the sessions of real daemons while their swarm grows past 100 nodes and shrinks again."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from swarmlet.transport.bootstrap import join
+from tests.e2e.labs import Commands
+
+
+def transports(lab: Commands) -> set[str]:
+    template = "{{.Swarm.SessionTransport}}"
+    return {lab.swarmlet("system", "info", "--format", template, node=name).strip() for name in lab.status()}
+
+
+async def join_without_daemons(address: str, token: str, count: int) -> list[str]:
+    return [(await join(address, token, timeout_seconds=60))[0].node_id for _ in range(count)]
+
+
+@pytest.mark.timeout(240)
+def test_sessions_change_to_the_stream_and_back_without_a_node_going_down(calm: Commands) -> None:
+    calm.create("stays", replicas=3)
+    leader = calm.leader()
+    tasks = {task["ID"] for task in calm.tasks("stays")}
+    nodes = calm.nodes(leader)
+    token = calm.swarmlet("swarm", "join-token", "-q", "worker").strip()
+    calm.until(lambda: transports(calm) == {"grpc"}, "all sessions over gRPC")
+    assert " Session Transport: grpc\n" in calm.swarmlet("system", "info")
+
+    added = asyncio.run(join_without_daemons(nodes[0].manager_status.addr, token, 100 - len(nodes)))
+    try:
+        calm.until(lambda: transports(calm) == {"stream"}, "all sessions on the stream")
+    finally:
+        calm.swarmlet("node", "rm", "--force", *added)
+    calm.until(lambda: transports(calm) == {"grpc"}, "all sessions over gRPC again")
+
+    assert {task["ID"] for task in calm.tasks("stays")} == tasks
+    assert {node.id: node.status for node in calm.nodes(leader)} == {node.id: node.status for node in nodes}

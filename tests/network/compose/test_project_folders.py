@@ -1,0 +1,327 @@
+"""What tasks write into a project's mounted folders survives, on hosts with engines.
+
+The application takes uploads through HTTP, and each test counts those that are served after every step.
+"""
+
+import os
+import re
+import shutil
+from contextlib import suppress
+
+import pytest
+
+from tests.network.compose.folder_lab import (
+    QUICK,
+    SHOP,
+    check_that_uploads_survive,
+    lab,
+    old_lab,
+    other,
+    project,
+    up_with_old_client,
+    upgrade,
+)
+from tests.network.lab_projects import Project
+from tests.unit.compose.up.temporary_projects import commit, git
+
+__all__ = ["lab", "old_lab", "project"]
+
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+
+WITHOUT_FOLDERS = "0de3fd11"
+"""The last release in which each task had its own copy of a writable folder."""
+WITHOUT_GIT = "216062fb"
+"""The last release that did not ask git, and in which each task had its own copy of a writable file."""
+WITHOUT_OWNERS = "260df056"
+"""The last release that did not ask who owns a file, and recorded no times."""
+
+
+class TestOnTwoHosts:
+    def test_uploads_survive_code_changes_a_rollback_another_checkout_a_move_and_a_restore(
+        self, lab, project, tmp_path
+    ):
+        check_that_uploads_survive(lab, project, tmp_path)
+
+    def test_a_fresh_clone_removes_what_git_dropped_but_no_other_file(self, project, tmp_path):
+        text = QUICK + 'services: {web: {<<: *quick, volumes: [".:/app"]}}'
+        files = {
+            ".gitignore": "pics\ndist\nuploads\n*.db",
+            "old": "",
+            "older": "",
+            "pics/1": "",
+            "dist/js": "",
+        }
+        local = {"uploads/test": "", "app.db": b"SQLite format 3\0"}
+        blog = project("blog", {"compose.yaml": text, **files, **local})
+        commit(blog.folder)
+        listing = "cd /app; busybox find * -type f | busybox sort"
+        assert "this computer's data: app.db, uploads/" in blog.up()
+        clone = tmp_path / "clone/blog"
+        git(tmp_path, "clone", blog.folder, clone)
+
+        git(clone, "rm", "older")
+        said = blog.up(folder=clone)
+        assert "removing 1 deployed file that this checkout lacks: older" in said
+        assert blog.inside("web", listing).split() == ["compose.yaml", "dist/js", "old", "pics/1"]
+        assert blog.claims() == {}
+
+        blog.down()
+        git(clone, "rm", "old")
+        assert "keeping 2 deployed files that this checkout lacks: dist/js, pics/1" in blog.up(folder=clone)
+        assert blog.inside("web", listing).split() == ["compose.yaml", "dist/js", "pics/1"]
+
+    def test_a_late_build_is_named_until_it_is_listed_and_then_arrives(self, lab, project):
+        text = (
+            QUICK
+            + 'services: {web: {<<: *quick, volumes: ["./dist:/site", "./conf:/conf", "./late:/late"]}}\n'
+        )
+        late = project("late", {"compose.yaml": text})
+        late.up()
+        late.inside("web", "echo task >/conf/saved; echo task >/late/saved")
+        said = late.up({"dist/index": "built", "conf/a": "mine", "conf/saved": "mine"})
+        assert "./dist: NOT sent, since the folder is a data volume: index" in said
+
+        def is_refused():
+            (late.folder / "compose.yaml").write_text(text + "x-swarmlet: {files: [./late]}")
+            with suppress(AssertionError):
+                return "--allow-data-loss" in late.up(flags=["--dry-run"], fails=True)
+
+        lab.until(is_refused, "the report of the write")
+        said = late.up({"compose.yaml": text + "x-swarmlet: {files: [./dist, ./conf/*], data: [./late]}"})
+
+        assert late.inside("web", "cat /site/index /conf/a /conf/saved") == "builtminetask"
+        assert "NOT updated in volume late_dir-conf" in said
+        assert "does not say who owns" not in said
+
+    def test_an_older_checkout_replaces_no_file_also_after_down_and_a_rollback_names_its_own(
+        self, lab, project, tmp_path
+    ):
+        text = QUICK + 'services: {web: {<<: *quick, volumes: ["./config:/config"]}}'
+        files = {".gitignore": "users", "config/users": "ann bob", "config/old": "", "config/a": "1"}
+        team = project("team", {"compose.yaml": text, **files})
+        commit(team.folder)
+        team.up()
+        team.inside("web", "busybox rm /config/old")
+        other = tmp_path / "other/team"
+        git(tmp_path, "clone", team.folder, other)
+        git(other, "rm", "config/old")
+        (other / "config/users").write_text("ann")
+        os.utime(other / "config/users", (1, 1))
+        held_back = "./config: NOT sent, since the deployed files are newer: users"
+
+        assert held_back in team.up(folder=other)
+        said = lab.swarmlet("compose", "-p", "team", "rollback", errors=True)
+        assert "./config: the rollback brings back old, even if" in said
+        team.down()
+        assert held_back in team.up(folder=other)
+
+        assert team.inside("web", "cat /config/users") == "ann bob"
+
+    def test_a_saved_file_is_kept_and_one_that_nobody_writes_spreads_and_fails_over(self, lab, project):
+        text = """
+services:
+  app: {<<: *quick, user: "7:8", volumes: ["./config.json:/app/config.json", "./code:/code:ro"]}
+  proxy: {<<: *quick, volumes: ["./nginx.conf:/nginx.conf"], deploy: {replicas: 2}}
+"""
+        files = {"compose.yaml": QUICK + text, "config.json": "5", "code": "1", "nginx.conf": "a"}
+        saver = project("saver", files)
+        assert "WARNING" not in saver.up()
+        assert saver.nodes("proxy") == ["manager1", "worker1"]
+        saver.up({"config.json": "6", "nginx.conf": "b"})
+        assert saver.inside("proxy.2", "cat /nginx.conf") == "b"
+        assert saver.inside("app", "cat /app/config.json; echo 7 >/app/config.json") == "6"
+
+        saver.up({"code": "2"})
+        lab.swarmlet("service", "restart", "saver_app")
+        lab.swarmlet("service", "rollback", "saver_app")
+        assert saver.inside("app", "cat /app/config.json") == "7"
+        (home,) = saver.nodes("app")
+        assert saver.claims() == {"saver_dir-config.json": home}
+        if home == "manager1":
+            lab.swarmlet("volume", "move", "saver_dir-config.json", "worker1", timeout=240)
+            lab.swarmlet("volume", "rm", "--node", "manager1", "saver_dir-config.json")
+
+        lab.lab("kill", "worker1")
+        lab.until(lambda: saver.nodes("proxy") == ["manager1"] * 2, "both proxies", timeout=120)
+        assert "manager1" not in saver.nodes("app")
+        lab.mend()
+        lab.until(lambda: saver.nodes("app") == ["worker1"], "the task is back", timeout=120)
+        lab.swarmlet("volume", "move", "saver_dir-config.json", "manager1", timeout=240)
+
+        assert "a task has written there too: config.json" in saver.up({"config.json": "8"})
+        assert saver.inside("app", "cat /app/config.json; : >/app/config.json") == "7"
+        lab.swarmlet("service", "restart", "saver_app")
+        assert saver.inside("app", "cat /app/config.json") == "8"
+
+        lab.swarmlet("compose", "-p", "saver", "cp", str(saver.folder / "code"), "app:/app/config.json")
+        assert saver.inside("app", "cat /app/config.json") == "2"
+
+    def test_a_service_that_never_wrote_fails_over_and_one_that_did_waits(self, lab, project):
+        text = QUICK + 'services: {web: {<<: *quick, volumes: [".:/app"]}}'
+        code = project("code", {"compose.yaml": text, "main.py": "1"})
+        code.up()
+        code.inside(
+            "web", "cd /app; busybox mkdir __pycache__; echo >__pycache__/main.pyc; busybox chown -R 7 ."
+        )
+
+        for node in ("worker1", "manager1"):
+            lab.swarmlet("node", "update", "--availability", "drain", node)
+            lab.until(lambda node=node: code.nodes("web") == [other(node)], f"the task leaves {node}")
+            lab.swarmlet("node", "update", "--availability", "active", node)
+        lab.lab("kill", "worker1")
+        lab.until(lambda: code.nodes("web") == ["manager1"], "the task on the other host", timeout=120)
+        lab.mend()
+
+        assert code.inside("web", "cat /app/main.py; echo row >/app/rows") == "1"
+        lab.until(code.claims, "a claim")
+        lab.swarmlet("node", "update", "--availability", "drain", "manager1")
+        waiting = "waits for manager1, which has its volume"
+        lab.until(
+            lambda: waiting in lab.swarmlet("service", "ps", "--no-trunc", "code_web"), "a task that waits"
+        )
+        lab.swarmlet("node", "update", "--availability", "active", "manager1")
+        lab.until(lambda: code.nodes("web") == ["manager1"], "the task is back")
+        assert code.inside("web", "cat /app/rows") == "row"
+
+    def test_replicas_keep_their_own_copies(self, lab, project):
+        deploy = "deploy: {replicas: 3, update_config: {monitor: 500ms, order: start-first}}"
+        text = QUICK + f'services: {{web: {{<<: *quick, volumes: [".:/app"], {deploy}}}}}'
+        many = project("many", {"compose.yaml": text, "main.py": "1"})
+        assert "other nodes do not see it" in many.up()
+        before = many.nodes("web")
+        many.inside("web.1", "echo row >/app/rows")
+
+        many.up({"main.py": "2"})
+
+        assert many.nodes("web") == before
+        assert len(set(before)) == 2
+        assert many.inside("web.1", "cat /app/rows /app/main.py").split() == ["row", "2"]
+        assert many.claims() == {}
+
+    def test_the_old_task_gets_its_files_back_when_a_start_first_update_fails(self, lab, project):
+        update = "{order: start-first, failure_action: rollback, monitor: 2s}"
+        web = f'command: sh /app/run, volumes: ["./app:/app"], deploy: {{update_config: {update}}}'
+        good = "exec busybox sleep 3600"
+        site = project(
+            "gate", {"compose.yaml": QUICK + f"services: {{web: {{<<: *quick, {web}}}}}", "app/run": good}
+        )
+        site.up()
+        (before,) = lab.tasks("gate_web")
+
+        site.up({"app/run": "exit 1"}, fails=True)
+
+        lab.until(
+            lambda: [task["ID"] for task in lab.tasks("gate_web")] == [before["ID"]], "the old task alone"
+        )
+        lab.until(lambda: site.inside("web", "cat /app/run") == good, "the old files")
+
+    def test_mounted_files_and_an_empty_data_folder_belong_to_the_user_of_the_service(self, project):
+        text = """
+services:
+  app: {<<: *quick, user: "1000:1001", volumes: ["./key:/key:ro", "./data:/data", "./app.ini:/app.ini"]}
+  named: {<<: *quick, user: web, volumes: ["./empty:/empty", "./media:/media"]}
+"""
+        files = {"key": "private", "app.ini": "a", "data/.gitkeep": "", "media/a": ""}
+        owned = project("owned", {"compose.yaml": QUICK + text, **files})
+        (owned.folder / "key").chmod(0o600)
+
+        owned.up()
+
+        script = "cat /key; echo b >>/app.ini && >/data/x && busybox stat -c ' %a %u:%g' /key /data"
+        assert owned.inside("app", script).split() == ["private", "600", "1000:1001", "755", "1000:1001"]
+        assert owned.inside("named", "busybox stat -c %u:%g /empty /media").split() == ["100:101"] * 2
+        assert "owned_dir-data" in owned.claims()
+
+    def test_a_new_image_s_libraries_are_not_hidden_but_an_empty_volume_is_passed_on(self, lab, project):
+        volumes = [".:/app", "/app/node_modules", "/app/stored"]
+        node = project("node", {"node_modules/library": "laptop"})
+        for version in ("1", "2"):
+            script = f"busybox mkdir -p /app/node_modules; echo {version} >/app/node_modules/library"
+            build = f"docker run --network none --name b{version} --entrypoint sh base:1 -c '{script}'"
+            for host in ("manager1", "worker1"):
+                lab.lab("exec", host, "--", "sh", "-c", f"{build} && docker commit b{version} app:{version}")
+            web = f"image: 'app:{version}', entrypoint: [busybox], command: sleep 3600, volumes: {volumes}"
+
+            node.up(
+                {"compose.yaml": QUICK + f"services: {{web: {{<<: *quick, {web}}}}}", "code": f"{version} "}
+            )
+
+            assert node.inside("web", "cat /app/code /app/node_modules/library") == f"{version} {version}"
+            stored = node.inside("web", f"echo {version} >>/app/stored/rows; cat /app/stored/rows")
+        assert stored.split() == ["1", "2"]
+
+
+@pytest.mark.parametrize("old_lab", [WITHOUT_OWNERS], indirect=True)
+def test_projects_without_owners_keep_their_tasks_and_data_in_a_script(old_lab, tmp_path):
+    volumes = [
+        "./site:/site",
+        "./data:/data",
+        "./dist:/dist:ro",
+        "./key:/key:ro",
+        "./ini:/ini",
+        "./copy:/copy",
+    ]
+    text = QUICK + f"services: {{web: {{<<: *quick, volumes: {volumes}, x-swarmlet: {{files: [./copy]}}}}}}\n"
+    names = ("site/code", "site/users", "site/uploads/local", "dist/js", "key", "ini", "copy/a")
+    files = {"compose.yaml": text, ".gitignore": "users\nuploads\ndist\nkey", **dict.fromkeys(names, "1")}
+    both = [Project(old_lab, tmp_path / name, files) for name in ("tracked", "plain")]
+    commit(both[0].folder)
+    stale = shutil.copytree(both[0].folder, tmp_path / "stale/tracked")
+    (stale / "site/users").write_text("0")
+    for each in both:
+        up_with_old_client(each)
+        each.inside("web", "echo 2 >/data/row; echo 3 >/site/saved; echo 4 >/ini")
+
+    def tasks():
+        return [task["ID"] for each in both for task in old_lab.tasks(f"{each.folder.name}_web")]
+
+    before = tasks()
+    assert "does not say who owns" in both[0].up()
+    upgrade(old_lab)
+    assert "NOT sent, since the deployed files are newer: users" in both[0].up(folder=stale)
+    for each in both:
+        lines = re.search(r"^x-swarmlet:\n( .*\n)+", each.up(), re.MULTILINE)[0]
+        assert "does not say who owns" not in each.up({"compose.yaml": text + lines})
+        found = each.inside("web", "cat /site/users /data/row /site/saved /ini")
+        assert found.split() == ["12", "3", "4"]
+    assert tasks() == before
+
+
+@pytest.mark.parametrize("old_lab", [WITHOUT_GIT], indirect=True)
+def test_an_upgraded_project_keeps_its_saved_file_and_its_untracked_uploads(old_lab, tmp_path):
+    text = QUICK + 'services: {web: {<<: *quick, volumes: ["./site:/site", "./config:/config"]}}'
+    files = {"site/a": "", "site/b": "", "site/c": "", "site/uploads/1": "", ".gitignore": "uploads"}
+    notes = Project(old_lab, tmp_path / "notes", {"compose.yaml": text, "config": "5", **files})
+    commit(notes.folder)
+    up_with_old_client(notes)
+    shutil.rmtree(notes.folder / "site/uploads")
+    git(notes.folder, "rm", "site/c")
+    assert "To keep it, upgrade all managers" in notes.up()
+    notes.inside("web", "echo 7 >/config")
+
+    upgrade(old_lab)
+    git(notes.folder, "rm", "site/b")
+    notes.up()
+
+    found = notes.inside("web", "cat /config; busybox find /site/* -type f")
+    assert found.split() == ["7", "/site/a", "/site/uploads/1"]
+
+
+@pytest.mark.parametrize("old_lab", [WITHOUT_FOLDERS], indirect=True)
+def test_an_upgraded_project_keeps_what_its_tasks_wrote_before_the_upgrade(old_lab, tmp_path):
+    lab = old_lab
+    shop = Project(lab, tmp_path / "shop", SHOP)
+    assert "What a task writes there is lost" in up_with_old_client(shop)
+    shop.upload()
+    assert "To keep it, upgrade all managers" in shop.up()
+    assert shop.get("/uploads/upload0") == "upload0"
+
+    upgrade(lab)
+    shop.upload()
+
+    shop.up({"site/theme": "2"})
+    shop.check("2")
+    shop.up({"site/theme": "3"})
+    shop.check("3")
+    assert not list(lab.directory.glob("**/kept/**/upload*"))

@@ -1,0 +1,23 @@
+"""Fixtures for overlays between two hosts."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from tests.network.overlaying import A, B, C, Cluster, cluster
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Cluster]:
+    """A on one host, B and C on the other, all running."""
+    async with cluster(A, B, C) as made:
+        await made.start()
+        yield made
+
+
+@pytest.fixture
+async def bare() -> AsyncIterator[Cluster]:
+    async with cluster(A, B) as made:
+        yield made

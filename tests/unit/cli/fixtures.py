@@ -1,0 +1,47 @@
+"""Fixtures for tests that run the command line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.convergence import convergence
+from swarmlet.store.tables import StoredObject
+from tests.builders import a_cluster
+from tests.unit.cli.cluster import Cluster, served
+from tests.unit.cli.fakes import FakeDaemon, serving
+from tests.unit.cli.provisioning import Servers
+from tests.unit.control.fakes import make_desk
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> Iterator[FakeDaemon]:
+    fake = FakeDaemon(tmp_path / "s.sock")
+    with serving(fake):
+        yield fake
+
+
+@pytest.fixture
+def objects() -> Sequence[StoredObject]:
+    """What is in the `cluster` from the start: for test files to say."""
+    return ()
+
+
+@pytest.fixture
+def cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, objects: Sequence[StoredObject]
+) -> Iterator[Cluster]:
+    monkeypatch.setattr(convergence, "UPDATE_MONITOR_NS", 0)
+    monkeypatch.setattr(convergence, "SETTLING_SECONDS", 0.0)
+    monkeypatch.chdir(tmp_path)
+    found = Cluster(tmp_path / "s.sock", make_desk(a_cluster(feature_level=FEATURE_LEVEL), *objects))
+    with served(found):
+        yield found
+
+
+@pytest.fixture
+def servers(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Servers:
+    return Servers(cluster, monkeypatch, tmp_path)

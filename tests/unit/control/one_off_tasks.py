@@ -1,0 +1,10 @@
+"""Starts one-off tasks through Control."""
+
+from swarmlet.api import pb
+
+
+async def run(desk, **fields):
+    async def requests():
+        yield pb.RunTaskRequest(**fields)
+
+    return [output async for output in desk.control.run_task(requests())]

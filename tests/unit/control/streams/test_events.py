@@ -1,0 +1,156 @@
+"""Events: what a change is in Docker's words, which ones a reader gets, and how he reads on elsewhere."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.errors import InvalidArgument
+from swarmlet.control.streams import events as events_module
+from swarmlet.store.store import Transaction
+from swarmlet.store.tables import T
+from tests.builders import NOW, a_node, a_secret, a_service, a_task
+from tests.unit.control.fakes import Desk, a_spec, created, drop_one, make_desk
+from tests.unit.control.streams.event_history import history
+
+
+def shown(event: pb.Event) -> str:
+    attributes = {k: v for k, v in sorted(event.attributes.items()) if not k.startswith("com.docker.swarm")}
+    return f"{event.type} {event.action} {event.actor_id} {attributes}"
+
+
+async def change(desk: Desk, value: T) -> None:
+    await desk.store.update(lambda transaction: transaction.update(value))
+
+
+def copied(value: Any) -> Any:
+    copy = type(value)()
+    copy.CopyFrom(value)
+    return copy
+
+
+async def test_services_and_nodes_tell_what_changed() -> None:
+    desk = make_desk(a_node("one", id="n"))
+    web = copied(await created(desk, a_spec("web")))
+    web.spec.mode.replicated.replicas = 5
+    web.update_status.state = pb.UPDATE_STATE_UPDATING
+    await change(desk, web)
+    node = copied(desk.store.view.nodes.get("n"))
+    node.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+    await change(desk, node)
+    node = copied(desk.store.view.nodes.get("n"))
+    node.description.resources.pids = 9
+    await change(desk, node)
+    await drop_one(desk, pb.Service, web.id)
+
+    assert [shown(event) for event in await history(desk)] == [
+        f"service create {web.id} {{'name': 'web'}}",
+        f"service update {web.id} {{'name': 'web', 'replicas.new': '5', 'replicas.old': '1', "
+        "'updatestate.new': 'updating'}",
+        "node update n {'availability.new': 'drain', 'availability.old': 'active', 'name': 'one'}",
+        f"service remove {web.id} {{'name': 'web'}}",
+    ]
+
+
+async def test_a_task_is_its_container() -> None:
+    web = a_service("web", id="w")
+    desk = make_desk(web, a_task(web, id="t", node_id="n", state=pb.TASK_STATE_ASSIGNED))
+    for state in (pb.TASK_STATE_READY, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED):
+        task = copied(desk.store.view.tasks.get("t"))
+        task.status.state = state
+        task.status.container_status.container_id = "c"
+        if state == pb.TASK_STATE_RUNNING:
+            task.running_since.FromDatetime(NOW)
+        if state == pb.TASK_STATE_FAILED:
+            task.status.container_status.exit_code = 2
+            task.status.err = "task: non-zero exit (2)"
+        await change(desk, task)
+    await drop_one(desk, pb.Task, "t")
+
+    events = await history(desk)
+
+    assert [(event.type, event.action, event.actor_id) for event in events] == [
+        ("container", action, "c") for action in ("create", "start", "die", "destroy")
+    ]
+    assert events[2].attributes["exitCode"] == "2"
+    assert events[2].attributes["error"] == "task: non-zero exit (2)"
+    assert events[0].attributes["com.docker.swarm.service.name"] == "web"
+    assert events[0].attributes["name"] == "web.1.t"
+
+
+async def test_filters_choose_by_type_action_name_and_label() -> None:
+    web = a_service("web", id="w")
+    desk = make_desk(web, a_task(web, id="t", state=pb.TASK_STATE_ASSIGNED))
+    await created(desk, a_spec("api"))
+    task = copied(desk.store.view.tasks.get("t"))
+    task.status.state = pb.TASK_STATE_REJECTED
+    await change(desk, task)
+    await drop_one(desk, pb.Service, "w")
+
+    async def chosen(**conditions: str) -> list[str]:
+        filters = [pb.Filter(key=key, values=value.split()) for key, value in conditions.items()]
+        return [f"{event.type} {event.action}" for event in await history(desk, filters=filters)]
+
+    assert await chosen(type="service") == ["service create", "service remove"]
+    assert await chosen(event="die remove") == ["container die", "service remove"]
+    assert await chosen(service="web") == ["container die", "service remove"]
+    assert await chosen(service="web", type="container") == ["container die"]
+    assert await chosen(label="com.docker.swarm.task.id=t") == ["container die"]
+    assert await chosen(scope="local") == []
+    assert await chosen(volume="web") == await chosen(plugin="web") == await chosen(daemon="web") == []
+    assert await chosen(type="volume") == []
+    with pytest.raises(InvalidArgument, match="invalid filter 'pod'"):
+        await chosen(pod="x")
+
+
+async def test_a_reader_hears_what_happens_from_now_on_and_reads_on_elsewhere() -> None:
+    desk = make_desk()
+    await created(desk, a_spec("before"))
+
+    async with aclosing(desk.control.events(pb.EventsRequest())) as responses:
+        hearing = asyncio.ensure_future(anext(responses))
+        await asyncio.sleep(0)
+        await created(desk, a_spec("first"))
+        first = await hearing
+    await created(desk, a_spec("second"))
+    resumed = pb.EventsRequest(after_index=first.events[-1].index)
+    async with aclosing(desk.control.events(resumed)) as responses:
+        second = await anext(responses)
+
+    names = [event.attributes["name"] for event in (*first.events, *second.events)]
+    assert names == ["first", "second"]
+
+
+async def test_whoever_was_away_too_long_is_told_that_events_are_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(events_module, "CHANGES_KEPT", 2)
+    desk = make_desk()
+    first = await created(desk, a_spec("a"))
+    for name in ("b", "c", "d"):
+        await created(desk, a_spec(name))
+
+    async with aclosing(desk.control.events(pb.EventsRequest(after_index=first.version.index))) as responses:
+        warning = await anext(responses)
+        rest = await anext(responses)
+
+    assert list(warning.warnings) == [events_module.MISSED]
+    assert [event.attributes["name"] for event in rest.events] == ["c", "d"]
+
+
+async def test_events_have_no_secrets() -> None:
+    desk = make_desk()
+
+    def add(transaction: Transaction) -> None:
+        transaction.create(a_secret("key", b"hidden"))
+
+    await desk.store.update(add)
+
+    (event,) = await history(desk)
+    assert event.attributes["name"] == "key"
+    assert b"hidden" not in event.SerializeToString()
+    assert "hidden" not in str(desk.control.event_log._changes)

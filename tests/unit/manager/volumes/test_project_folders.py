@@ -1,0 +1,173 @@
+"""A project's folder binds its tasks only once one of them has written to it."""
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.api.features import PROJECT_FOLDERS_LEVEL
+from swarmlet.rules.data.project_files import FILE_LABEL, FOLDER_LABEL
+from swarmlet.store.volumes import is_unwritten
+from tests.unit.manager.harness import Cluster
+from tests.unit.manager.volumes.pinned_services import (
+    a_host,
+    a_user,
+    change,
+    claims,
+    node,
+    places,
+    start,
+    why,
+)
+
+DRAIN = {"availability": pb.NODE_AVAILABILITY_DRAIN}
+START_FIRST = pb.UpdateConfig(parallelism=1, order=pb.UPDATE_ORDER_START_FIRST)
+
+
+@pytest.fixture(params=[None, 1])
+def cluster(request):
+    hosts = [a_host(name) for name in "abc"]
+    for host in hosts:
+        host.description.feature_level = PROJECT_FOLDERS_LEVEL
+        host.description.volumes.keeps_folders = True
+    with Cluster(*hosts, seed=request.param) as cluster:
+        change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", PROJECT_FOLDERS_LEVEL))
+        yield cluster
+
+
+def a_sharer(name="web", *, on="", read_only=False, **fields):
+    service = a_user(name, "app", constraints=[f"node.hostname=={on}"] if on else [], **fields)
+    service.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_ON_FAILURE
+    (mount,) = service.spec.task_template.container_spec.mounts
+    mount.read_only, mount.volume_options.labels[FOLDER_LABEL] = read_only, ""
+    return service
+
+
+def report(cluster, *hostnames, is_written):
+    def edit(changed):
+        changed.description.volumes.names[:] = ["app"]
+        del changed.description.volumes.folders[:]
+        changed.description.volumes.folders.add(name="app", is_written=is_written)
+
+    for hostname in hostnames:
+        change(cluster, node(cluster, hostname), edit)
+    cluster.run(30)
+
+
+@pytest.mark.parametrize("away", [DRAIN, {"state": pb.NODE_STATE_DOWN}])
+def test_services_that_never_wrote_fail_over_together(cluster, away):
+    start(cluster, a_sharer(), a_sharer("nginx", read_only=True))
+    (home,) = places(cluster, "web")
+    assert places(cluster, "nginx") == [home]
+    report(cluster, home, is_written=False)
+
+    cluster.set_node(node(cluster, home), **away)
+    cluster.run(60)
+
+    assert places(cluster, "web") == places(cluster, "nginx") not in ([], [home])
+    assert claims(cluster) == {}
+    assert is_unwritten(cluster.view, "app")
+
+
+@pytest.mark.parametrize("pin", [True, None])
+def test_service_that_wrote_waits_for_its_node(cluster, pin):
+    start(cluster, a_sharer(pin=pin))
+    (home,) = places(cluster, "web")
+    report(cluster, home, is_written=True)
+
+    cluster.set_node(node(cluster, home), state=pb.NODE_STATE_DOWN)
+    cluster.run(600)
+
+    assert why(cluster, "web") == f"waits for {home}, which has its volume app (the node is down)"
+    assert not is_unwritten(cluster.view, "app")
+
+
+def test_tasks_return_to_data_that_was_reported_after_they_left(cluster):
+    start(cluster, a_sharer())
+    (home,) = places(cluster, "web")
+    cluster.set_node(node(cluster, home), state=pb.NODE_STATE_DOWN)
+    cluster.run(60)
+    report(cluster, *places(cluster, "web"), is_written=False)
+
+    cluster.set_node(node(cluster, home), state=pb.NODE_STATE_READY)
+    report(cluster, home, is_written=True)
+
+    assert places(cluster, "web") == [home]
+
+
+def test_task_that_runs_once_is_not_stopped_for_data_on_another_node(cluster):
+    once = a_sharer("migrate")
+    once.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
+    start(cluster, once)
+    (home,) = places(cluster, "migrate")
+    report(cluster, home, is_written=False)
+
+    report(cluster, min(set("abc") - {home}), is_written=True)
+
+    assert places(cluster, "migrate") == [home]
+
+
+def test_data_is_found_again_after_the_service_was_removed(cluster):
+    report(cluster, "a", "b", is_written=False)
+    report(cluster, "c", is_written=True)
+
+    start(cluster, a_sharer())
+
+    assert places(cluster, "web") == ["c"]
+
+
+def test_replicas_stay_on_their_own_copies(cluster):
+    start(cluster, a_sharer(replicas=3))
+    before = places(cluster, "web")
+    report(cluster, "a", "b", is_written=False)
+    report(cluster, "c", is_written=True)
+
+    cluster.update_service(image="web:2")
+    cluster.run(120)
+
+    assert places(cluster, "web") == before
+    assert sorted(before) == ["a", "b", "c"]
+    assert claims(cluster) == {}
+
+
+def test_service_whose_constraints_keep_it_apart_gets_its_own_copy(cluster):
+    start(cluster, a_sharer(on="a"))
+    report(cluster, "a", is_written=True)
+
+    start(cluster, a_sharer("worker", on="b"))
+
+    assert places(cluster, "worker") == ["b"]
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_start_first_update_overlaps_only_while_the_folder_has_no_data(cluster, is_written):
+    start(cluster, a_sharer(on="a"))
+    report(cluster, "a", is_written=is_written)
+
+    cluster.update_service(image="web:2", update_config=START_FIRST)
+    cluster.run(60, until=lambda: "web:2" in cluster.images())
+
+    assert len(cluster.images()) == (1 if is_written else 2)
+
+
+def test_nodes_of_level_5_get_no_task_with_a_single_file_of_a_volume(cluster):
+    service = a_sharer()
+    service.spec.task_template.container_spec.mounts[0].volume_options.labels[FILE_LABEL] = "config.json"
+
+    start(cluster, service)
+
+    assert "Swarmlet is too old on 3 nodes: writable files of a project" in why(cluster, "web")
+
+
+def test_older_nodes_get_no_task_with_a_folder(cluster):
+    change(cluster, node(cluster, "a"), lambda n: setattr(n.description, "feature_level", 4))
+
+    start(cluster, a_sharer(on="a"))
+
+    assert "Swarmlet is too old on 1 node: project folders" in why(cluster, "web")
+
+
+def test_a_node_that_cannot_keep_folders_gets_no_task_with_one(cluster):
+    change(cluster, node(cluster, "a"), lambda n: setattr(n.description.volumes, "keeps_folders", False))
+
+    start(cluster, a_sharer(on="a"))
+
+    assert "no writable folders on 1 node: they need a Docker Engine" in why(cluster, "web")

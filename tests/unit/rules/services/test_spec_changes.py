@@ -1,0 +1,69 @@
+"""The classes of a spec's changes, and which changes an earlier revision gets too."""
+
+import pytest
+
+from swarmlet.rules.services.spec_changes import Change, carry_over, classify
+from tests.unit.rules.services.specs import spec
+
+
+@pytest.mark.parametrize(
+    ("after", "expected"),
+    [
+        (spec("app:3", placement={"max_replicas": 1}, replicas=4), Change.RELEASE),
+        (spec(port=(8080, 80)), Change.RELEASE),
+        (spec(placement={"max_replicas": 1}, labels={"a": "b"}), Change.PLACEMENT),
+        (spec(labels={"a": "b"}, replicas=4), Change.METADATA),
+        (spec(replicas=4), Change.SCALING),
+        (spec(login=b"new"), Change.NONE),
+        (spec(placement={}, endpoint_spec={}), Change.NONE),
+    ],
+)
+def test_a_change_has_the_first_class_that_applies(after, expected):
+    assert classify(spec(), after) is classify(after, spec()) is expected
+
+
+CARRIED = {
+    "replicas": (2, 3, 4, 4),
+    "labels": (
+        {"v": "1", "x": "", "y": "1"},
+        {"v": "2", "x": "", "y": "1"},
+        {"v": "2", "y": "2"},
+        {"v": "1", "y": "2"},
+    ),
+    "follow_image_ns": (0, 0, 60, 60),
+    "no_port_check": (False, False, True, True),
+    "canary": (None, None, {"tasks": 1}, {"tasks": 1}),
+    "port": ((8080, 80), (8080, 80), (9090, 80), (9090, 80)),
+    "update_config": (
+        None,
+        {"parallelism": 2},
+        {"parallelism": 2, "delay_ns": 7},
+        {"parallelism": 1, "delay_ns": 7},
+    ),
+    "rollback_config": ({"monitor_ns": 1}, {"monitor_ns": 1}, None, {"parallelism": 1}),
+    "placement": (
+        {"constraints": ["old", "removed", "kept", "again"]},
+        {"constraints": ["release", "removed", "kept"]},
+        {
+            "constraints": ["release", "kept", "again", "added"],
+            "pin_volumes": False,
+            "platforms": [{"os": "x"}],
+        },
+        {"constraints": ["old", "kept", "again", "added"], "pin_volumes": False},
+    ),
+}
+"""By setting: its value in the earlier revision, before and after the change, and in the result."""
+
+
+@pytest.mark.parametrize("setting", CARRIED)
+def test_an_earlier_revision_gets_the_change_but_nothing_of_the_release(setting):
+    earlier, before, after, expected = ({setting: value} for value in CARRIED[setting])
+
+    assert carry_over(spec(**before), spec(**after), spec("app:1", **earlier)) == spec("app:1", **expected)
+    assert carry_over(spec(**after), spec(**after), spec("app:1", **earlier)) == spec("app:1", **earlier)
+
+
+def test_ports_that_the_release_has_changed_are_not_carried_over():
+    earlier = spec("app:1", port=(8080, 80))
+
+    assert carry_over(spec(port=(8080, 3000)), spec(port=(9090, 3000)), earlier) == earlier
