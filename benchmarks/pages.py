@@ -82,7 +82,7 @@ def _cluster(services: list[pb.Service], options: argparse.Namespace) -> Iterabl
 
 
 async def _change_tasks(pages: Pages, rate: int) -> None:
-    store = pages.desk.store
+    store = pages.fixture.store
     tasks = [task.id for task in store.view.tasks]
     number = 0
     began = time.monotonic()
@@ -154,7 +154,7 @@ async def _on_screen(pages: Pages, service: pb.Service) -> tuple[list[float], li
         await page.run(_WATCH)
         for number in range(30):
             made[number + 2] = time.time()
-            await updated(pages.desk, service, with_image(service, f"image:{number + 2}"))
+            await updated(pages.fixture, service, with_image(service, f"image:{number + 2}"))
             await asyncio.sleep(0.31)
             requested = time.time()
             reached.append(await page.run("Date.now() / 1000") - requested)
@@ -173,7 +173,7 @@ async def _measure_logs(options: argparse.Namespace, report: Report) -> None:
     batch_seconds = Torrent.LINES / LINES_A_SECOND
     async with the_pages(a_service("web")) as pages, a_browser() as browser:
         # For longer than all that follows.
-        pages.desk.control.log_source = Torrent(batches=10_000, letters=100, pause_seconds=batch_seconds)
+        pages.fixture.control.log_source = Torrent(batches=10_000, letters=100, pause_seconds=batch_seconds)
         page = await browser.page()
         await page.go(f"{pages.origin}/login#{pages.authenticator.link(pb.AccessToken(name='reader'))}")
         await page.until("document.querySelector('#main h1')")

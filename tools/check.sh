@@ -125,7 +125,7 @@ first() {
   fi
 
   step "no folder over 28 modules"
-  full=$(find swarmlet -name '*.py' -not -path 'swarmlet/api/v1/*' | sed 's,/[^/]*$,,' | sort | uniq -c | awk '$1 > 28')
+  full=$(find swarmlet tests -name '*.py' -not -path 'swarmlet/api/v1/*' | sed 's,/[^/]*$,,' | sort | uniq -c | awk '$1 > 28')
   if [ -n "$full" ]; then
     printf 'group the modules of these folders:\n%s\n' "$full" >&2
     exit 1

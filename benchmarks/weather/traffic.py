@@ -75,7 +75,7 @@ async def requests(nodes: Sequence[Node]) -> AsyncIterator[list[Request]]:
         for number in count():
             await asyncio.sleep(began + number / REQUESTS_PER_SECOND - monotonic())
             for node in nodes:
-                in_flight.begin(send(node))
+                in_flight.spawn(send(node))
 
     connector = aiohttp.TCPConnector(limit=0, force_close=True)
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)

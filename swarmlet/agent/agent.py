@@ -147,12 +147,12 @@ class Agent:
         self._running = asyncio.current_task()
         self.cut_off_since = asyncio.get_running_loop().time()
         background = TaskSet()
-        background.begin(self._save_tables())
+        background.spawn(self._save_tables())
         try:
             await self._start_worker()
-            background.begin(self._history.run())
+            background.spawn(self._history.run())
             if self._measure_memory is not None:
-                background.begin(self._memory.run(self._measure_memory))
+                background.spawn(self._memory.run(self._measure_memory))
             if self._probe_paths is not None:
                 probing = self._reachability.run(
                     self._probe_paths,
@@ -160,7 +160,7 @@ class Agent:
                     reroute=self._reroute,
                     report=self.describe_again,
                 )
-                background.begin(probing)
+                background.spawn(probing)
             await self._keep_session()
         except NotFound as error:
             log.error("this node is no longer part of the swarm, stopping its agent", reason=str(error))
@@ -352,7 +352,7 @@ class Agent:
                         table = self._assigned = self._worker.apply(assignments)
                         self._worker.hooks.take(assignments, self._reachability.update(table))
                         self._table_changed.set()
-                        confirming.begin(self._apply_and_confirm(session, table, assignments.version))
+                        confirming.spawn(self._apply_and_confirm(session, table, assignments.version))
                     case "confirmation":
                         self._reporter.confirmed(message.confirmation.sequence)
                     case "log_subscription":
@@ -365,7 +365,7 @@ class Agent:
                         self._take_session_info(message.session)
         finally:
             # Not awaited: removing a partial copy of a volume may outlast the node's heartbeat timeout.
-            self._ending_calls.begin(calls.close())
+            self._ending_calls.spawn(calls.close())
             await confirming.cancel()
             await publisher.close()
             await examinations.close()

@@ -58,7 +58,7 @@ class NetworkDiagnostics:
         if len(running.tasks) >= limit:
             log.warning("refused to examine the networks: too many examinations at once")
             return
-        running.begin(self._diagnose(examination))
+        running.spawn(self._diagnose(examination))
 
     async def close(self) -> None:
         """Cancels all network and port diagnoses in progress."""

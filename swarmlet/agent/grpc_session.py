@@ -63,7 +63,7 @@ class GrpcSession:
 
     def abort(self) -> None:
         """Closes the channel, which cancels the call."""
-        self._closing.begin(self.channel.close(None))
+        self._closing.spawn(self.channel.close(None))
 
     async def send(self, message: pb.AgentMessage) -> None:
         # gRPC takes one write at a time.

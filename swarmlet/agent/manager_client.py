@@ -210,7 +210,7 @@ class ManagerClient:
         if not self._channels or now - self._channel_made_at > CHANNEL_SECONDS_MAX:
             for unused in [old_channel for old_channel, calls in self._channels.items() if not calls]:
                 del self._channels[unused]
-                self._closing.begin(unused.close(None))
+                self._closing.spawn(unused.close(None))
             self._channels[self._channel(address)] = 0
             self._channel_made_at = now
         # Keep a reference to this dict: the end of the session replaces `self._channels`.
@@ -247,10 +247,10 @@ class ManagerClient:
         self._present, self._leader, self._calls_address = address, "", ""
         is_refused = False
         silence, beside = Silence(), TaskSet()
-        beside.begin(self._send_indirect_heartbeats(address, silence))
+        beside.spawn(self._send_indirect_heartbeats(address, silence))
         try:
             self._session = await self._begin(address)
-            beside.begin(self._standby.run(self._managers_that_may_lead, address))
+            beside.spawn(self._standby.run(self._managers_that_may_lead, address))
             yield WatchedSession(self._session, silence, self._unreachable, self._return_to_leader)
         except StreamRequired:
             self._use_stream(True)
@@ -307,7 +307,7 @@ class ManagerClient:
                 )
                 for other in self._addresses:
                     if other != address:
-                        self._background.begin(self._send_once(other, heartbeat))
+                        self._background.spawn(self._send_once(other, heartbeat))
             await asyncio.sleep(seconds if seconds > 0 else period_seconds)
 
     async def _send_once(self, address: str, message: pb.AgentMessage) -> None:
@@ -333,7 +333,7 @@ class ManagerClient:
         )
         if asyncio.get_running_loop().time() - self._returned_at > RETURN_AGAIN_SECONDS:
             # After a short partition, the leader is reachable again. `_Standby.run` makes later attempts.
-            self._background.begin(self._standby.add(self._leader))
+            self._background.spawn(self._standby.add(self._leader))
 
     def _return_to_leader(self) -> None:
         """Ends a relayed session once the leader is connected, and no logs or commands would end with it."""

@@ -55,16 +55,17 @@ class UsageHistory:
         while True:
             await asyncio.sleep(USAGE_STEP_SECONDS)
             used = await self._measure()
-            routed = await self._worker.hooks.measure_traffic()
+            counted = await self._worker.hooks.measure_traffic()
+            routed = counted or {}
             until, ids = clock(), tuple(used)
             if self._samples and ids == self._samples[-1].service_ids:
                 ids = self._samples[-1].service_ids
             cpu = array("f", (100 * seconds / (until - since) for seconds, _ in used.values()))
             memory = array("f", (amount for _, amount in used.values()))
-            columns = zip(*(routed or {}).values(), strict=True)
+            columns = zip(*routed.values(), strict=True)
             rates = tuple(array("f", (amount / (until - since) for amount in column)) for column in columns)
             self._samples.append(
-                _Sample(since, until, ids, cpu, memory, None if routed is None else tuple(routed), rates)
+                _Sample(since, until, ids, cpu, memory, None if counted is None else tuple(routed), rates)
             )
             since = until
 

@@ -167,7 +167,7 @@ class Worker:
             self._checked_after = self.returned_at
             for machine in self.machines():
                 if not machine.has_ended:
-                    self._background.begin(machine.check(self.returned_at))
+                    self._background.spawn(machine.check(self.returned_at))
 
     def machine(self, task_id: str) -> TaskMachine | None:
         """Returns the task's state machine; None if this node does not have the task."""
@@ -206,7 +206,7 @@ class Worker:
         for task_id in list(self._tasks):
             self._remove(task_id)
         for task_id in sorted(self._orphans):
-            self._background.begin(self._remove_orphan(task_id))
+            self._background.spawn(self._remove_orphan(task_id))
         self._remove_orphans(set(self._tasks))
         await asyncio.gather(*self._background.tasks, return_exceptions=True)
 
@@ -290,7 +290,7 @@ class Worker:
         machine = self._tasks.get(task_id)
         if machine is not None and task_id not in self._removing:
             self._removing.add(task_id)
-            self._background.begin(self._remove_task(task_id, machine))
+            self._background.spawn(self._remove_task(task_id, machine))
 
     async def _remove_task(self, task_id: str, machine: TaskMachine) -> None:
         """Stops the task, and removes its container, its journal record and its state machine."""
@@ -371,7 +371,7 @@ class Worker:
             self._journal.remove(task_id)
         self._orphans = (self._leftovers | noted) - desired
         for task_id in sorted(self._orphans):
-            self._background.begin(self._remove_orphan(task_id))
+            self._background.spawn(self._remove_orphan(task_id))
         self._leftovers.clear()
 
     async def _remove_orphan(self, task_id: str) -> None:

@@ -103,7 +103,7 @@ class LoadGenerator:
         """Sends one request to each target concurrently, and returns the outcome."""
         self._begin()
         for target in self._targets:
-            self._in_flight.begin(self._request(target, self._began))
+            self._in_flight.spawn(self._request(target, self._began))
         return await self.stop()
 
     def start(self) -> None:
@@ -155,7 +155,7 @@ class LoadGenerator:
             if len(self._in_flight.tasks) >= IN_FLIGHT_MAX:
                 self._fail(target, "too many requests in flight")
                 continue
-            self._in_flight.begin(self._request(target, due))
+            self._in_flight.spawn(self._request(target, due))
 
     async def _expire_requests(self) -> None:
         """Ends requests that have taken too long. However long this process stands still, it is one step."""

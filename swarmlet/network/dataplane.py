@@ -181,9 +181,9 @@ class KernelDataplane:
             if joined.sandbox:
                 self._sandboxes.enter(joined, is_restored=True)
         await self._ports.resume(remembered)
-        self._background.begin(self._repair_loop())
+        self._background.spawn(self._repair_loop())
         if self.data_path is not None:
-            self._background.begin(self._follow(self.data_path))
+            self._background.spawn(self._follow(self.data_path))
 
     async def apply(self, table: EndpointTable) -> None:
         """Applies the whole endpoint table; see `ServiceProxy.apply`."""

@@ -208,7 +208,7 @@ class Reachability:
                 self._list_paths()
                 paths = [*self._to_tasks.next(), *self._to_idle_nodes.next()]
                 if paths or self._failures:
-                    rounds.begin(one_round(self.table, paths))
+                    rounds.spawn(one_round(self.table, paths))
         finally:
             await rounds.cancel()
 

@@ -280,7 +280,7 @@ class Reconciler:
                 await self._sync_overlays(verify=False)
             elif not is_same and not self._are_overlays_due:
                 self._are_overlays_due = True
-                self._background.begin(self._create_and_remove_overlays())
+                self._background.spawn(self._create_and_remove_overlays())
         finally:
             if former is not None and former != self.place:
                 await self._release(former)

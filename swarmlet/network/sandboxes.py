@@ -104,13 +104,13 @@ class Sandboxes:
                 takes_names=joined.is_guest,
             )
             self._by_path[joined.sandbox] = sandbox
-            self._background.begin(self._begin(sandbox))
+            self._background.spawn(self._begin(sandbox))
             if not is_restored and not joined.is_guest:
                 self._of_new_tasks.add(joined.sandbox)
         self._joined[joined.sandbox, joined.network_id] = joined
         sandbox.admit(joined.network_id, joined.ip, joined.ip6)
         if sandbox.is_open:
-            self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
+            self._background.spawn(sandbox.begin(partial(self._desired_in, sandbox)))
         elif not is_restored:
             self._expected_until[joined.sandbox] = asyncio.get_running_loop().time() + APPEAR_TIMEOUT_SECONDS
 
@@ -122,7 +122,7 @@ class Sandboxes:
             return
         sandbox.forget_network(joined.network_id)
         if sandbox.callers:
-            self._background.begin(sandbox.begin(partial(self._desired_in, sandbox)))
+            self._background.spawn(sandbox.begin(partial(self._desired_in, sandbox)))
             return
         del self._by_path[joined.sandbox]
         self._of_new_tasks.discard(joined.sandbox)
@@ -165,7 +165,7 @@ class Sandboxes:
         if not self._is_being_plugged(sandbox):
             return await self._sync_one(sandbox, verify=False)
         if sandbox not in self._catching_up:
-            self._catching_up[sandbox] = self._background.begin(self._catch_up(sandbox))
+            self._catching_up[sandbox] = self._background.spawn(self._catch_up(sandbox))
         return {}
 
     async def _catch_up(self, sandbox: Sandbox) -> None:
@@ -258,7 +258,7 @@ class Sandboxes:
         elif current is not sandbox:
             await sandbox.close()
         else:
-            await sandbox.watch_interfaces(lambda: self._background.begin(self._first_sync(sandbox)))
+            await sandbox.watch_interfaces(lambda: self._background.spawn(self._first_sync(sandbox)))
             await self._first_sync(sandbox)
 
     async def _first_sync(self, sandbox: Sandbox) -> None:

@@ -179,7 +179,7 @@ class Daemon:
     async def until(self, stopped: asyncio.Event) -> None:
         """Returns when `stopped` is set; raises the error if the node cannot continue."""
         stopping: asyncio.Future[Any] = asyncio.ensure_future(stopped.wait())
-        watching = self._changing.begin(watch_address(lambda: self.swarm, self._config, self._move))
+        watching = self._changing.spawn(watch_address(lambda: self.swarm, self._config, self._move))
         await asyncio.wait({stopping, watching, self._failure}, return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
         if watching.done():
@@ -296,7 +296,7 @@ class Daemon:
             finally:
                 if self.swarm is None:
                     # In the background: the next join need not wait for managers that do not answer.
-                    self._changing.begin(joining.withdraw(identity, membership.managers))
+                    self._changing.spawn(joining.withdraw(identity, membership.managers))
             warnings = advertise.data_path_warnings(membership, self._config, response.feature_level)
             if not (request.advertise_addr or self._config.advertise_addr):
                 warnings += advertise.nat_warnings(membership.advertise_addr, response.peer_address)

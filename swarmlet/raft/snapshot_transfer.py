@@ -74,9 +74,9 @@ class SnapshotManager:
         if not (takes or rewrites) or asyncio.get_running_loop().time() < self._not_before:
             return
         if takes:
-            self._taking = self._background.begin(self._take())
+            self._taking = self._background.spawn(self._take())
         if rewrites:
-            self._rewriting = self._background.begin(self._rewrite_journal())
+            self._rewriting = self._background.spawn(self._rewrite_journal())
 
     async def close(self) -> None:
         await self._background.cancel()
@@ -168,7 +168,7 @@ class SnapshotManager:
         current = self.files.keys.current
         while self.files.journal.key_id != current.id:
             if self._rewriting is None:
-                self._rewriting = self._background.begin(self._rewrite_journal())
+                self._rewriting = self._background.spawn(self._rewrite_journal())
             rewriting = self._rewriting
             await asyncio.wait({rewriting})
             if rewriting.cancelled():
@@ -185,7 +185,7 @@ class SnapshotManager:
     # ---- to a follower
 
     def read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
-        self._background.begin(self._read_part(peer, transfer))
+        self._background.spawn(self._read_part(peer, transfer))
 
     async def _read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
         offset = transfer.acknowledged
@@ -208,7 +208,7 @@ class SnapshotManager:
     # ---- from the leader
 
     def write_part(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
-        self._background.begin(self._write_part(incoming, chunk))
+        self._background.spawn(self._write_part(incoming, chunk))
 
     async def _write_part(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
         try:

@@ -69,7 +69,7 @@ class StreamTransport:
         for peer, address in peers.items():
             if peer not in self._links:
                 link = self._links[peer] = _Link(peer, address, self._connect, self._events, self._rng)
-                link.task = self._calling.begin(link.run())
+                link.task = self._calling.spawn(link.run())
 
     def send(self, peer: str, message: pb.RaftMessage) -> None:
         """Sends a message, or drops it if the peer is not connected.

@@ -154,7 +154,7 @@ class BootstrapServer:
 
     def _accept_anonymous(self, transport: asyncio.Transport) -> None:
         transport.pause_reading()
-        self._loading.begin(self._serve_anonymous(transport))
+        self._loading.spawn(self._serve_anonymous(transport))
 
     async def _serve_anonymous(self, transport: asyncio.Transport) -> None:
         try:

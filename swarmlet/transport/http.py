@@ -52,7 +52,7 @@ class HttpServer:
             connection.force_close()
 
     async def _handle(self, request: web.BaseRequest) -> web.Response:
-        status, headers, body = await self._handling.begin(self._respond(request))
+        status, headers, body = await self._handling.spawn(self._respond(request))
         response = web.Response(status=status, headers=headers, body=body)
         response.force_close()
         return response

@@ -135,7 +135,7 @@ class Acceptor:
             on_error.pop_all()
         self._listening.extend(opened)
         for listening in opened:
-            self._background.begin(self._accept(listening))
+            self._background.spawn(self._accept(listening))
         bound: int = opened[0].getsockname()[1]
         return bound
 
@@ -156,7 +156,7 @@ class Acceptor:
                 log.warning("cannot accept a connection", reason=repr(error))
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
-            self._background.begin(self._handshake(connection))
+            self._background.spawn(self._handshake(connection))
             # Connections that wait already are accepted without a pause.
             await asyncio.sleep(0)
 

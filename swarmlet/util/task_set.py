@@ -53,7 +53,7 @@ class TaskSet:
     def __init__(self) -> None:
         self.tasks: set[asyncio.Task[Any]] = set()
 
-    def begin(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(work)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
@@ -61,7 +61,7 @@ class TaskSet:
 
     async def run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs the work and returns its result. The work goes on if the caller is cancelled."""
-        return await asyncio.shield(self.begin(work))
+        return await asyncio.shield(self.spawn(work))
 
     async def cancel(self) -> None:
         await cancel(*self.tasks)

@@ -33,7 +33,7 @@ from tests.builders import NOW, a_config, a_global_service, a_network, a_node, a
 from tests.fuzz.mutate import mutate_bytes, mutate_encoded, mutate_pieces, pack, unpack
 from tests.fuzz.target import require
 from tests.sim.harness.world.clock import run_virtually
-from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.fakes import ControlFixture, make_fixture
 from tests.unit.control.fixtures import an_office
 
 METHOD_BITS, WITH_CURRENT_VERSION = 0x7F, 0x80
@@ -76,9 +76,9 @@ class ControlRequests:
 
     def check(self, data: bytes) -> None:
         pieces = unpack(data)
-        desk = _desk(self._cluster)
-        run_virtually(lambda: _request_all(desk, pieces))
-        run_virtually(lambda: plan_all(desk.store))
+        fixture = _fixture(self._cluster)
+        run_virtually(lambda: _request_all(fixture, pieces))
+        run_virtually(lambda: plan_all(fixture.store))
 
     def close(self) -> None:
         pass
@@ -93,10 +93,10 @@ def _mutate_piece(piece: bytes, rng: random.Random) -> bytes:
     return bytes([number | current]) + mutate_encoded(piece[1:], kind, rng)
 
 
-def _desk(cluster: pb.Cluster) -> Desk:
+def _fixture(cluster: pb.Cluster) -> ControlFixture:
     web = a_service("web", replicas=2, id="service-web")
     web.spec.endpoint_spec.ports.add(target_port=80, published_port=8080)
-    return make_desk(
+    return make_fixture(
         cluster,
         a_node("alpha", id="one", role=pb.NODE_ROLE_MANAGER),
         a_node("beta", id="two", labels={"zone": "b"}),
@@ -110,15 +110,15 @@ def _desk(cluster: pb.Cluster) -> Desk:
     )
 
 
-async def _request_all(desk: Desk, pieces: list[bytes]) -> None:
+async def _request_all(fixture: ControlFixture, pieces: list[bytes]) -> None:
     for piece in pieces:
         if piece:
-            await _send_request(desk, piece)
-        found = list(violations(desk.store.view, desk.store.applied_index))
+            await _send_request(fixture, piece)
+        found = list(violations(fixture.store.view, fixture.store.applied_index))
         require(not found, f"the store is not in order: {found[:3]}")
 
 
-async def _send_request(desk: Desk, piece: bytes) -> None:
+async def _send_request(fixture: ControlFixture, piece: bytes) -> None:
     method, kind = METHODS[(piece[0] & METHOD_BITS) % len(METHODS)]
     message = kind()
     try:
@@ -127,9 +127,9 @@ async def _send_request(desk: Desk, piece: bytes) -> None:
         # gRPC does not hand on what it cannot read.
         return
     if piece[0] & WITH_CURRENT_VERSION:
-        _set_current_version(desk.store.view, message)
+        _set_current_version(fixture.store.view, message)
     try:
-        response = getattr(desk.control, method)(message)
+        response = getattr(fixture.control, method)(message)
         if hasattr(response, "__aiter__"):
             async with asyncio.timeout(QUIET_SECONDS), aclosing(response) as responses:
                 (await anext(responses)).SerializeToString()

@@ -141,7 +141,7 @@ class Descriptions:
         is_storing = session in self._newest
         self._newest[session] = description
         if not is_storing:
-            self._storing.begin(self._store_newest(session))
+            self._storing.spawn(self._store_newest(session))
 
     async def _store_newest(self, session: Session) -> None:
         """Writes the session's node description until the newest one is stored."""

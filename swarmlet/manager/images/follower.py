@@ -77,7 +77,7 @@ class ImageFollower:
     async def run(self) -> None:
         """Runs until cancelled."""
         work = TaskSet()
-        work.begin(self._watch())
+        work.spawn(self._watch())
         try:
             while True:
                 self._wake.clear()
@@ -139,7 +139,7 @@ class ImageFollower:
             if has_room and registry not in backoffs:
                 running[registry] += 1
                 self._running.add(name)
-                work.begin(self._follow(name))
+                work.spawn(self._follow(name))
         return min(backoffs.values(), default=None)
 
     def _due_at(self, name: str) -> datetime:

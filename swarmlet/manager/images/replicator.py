@@ -103,7 +103,7 @@ class ImageReplicator:
 
     def _begin(self, running: set[_Copy], copy: _Copy, work: Coroutine[Any, Any, None]) -> None:
         running.add(copy)
-        self._jobs.begin(work).add_done_callback(lambda _: running.discard(copy))
+        self._jobs.spawn(work).add_done_callback(lambda _: running.discard(copy))
 
     async def _copy_for_tasks(self, name: str, node_id: str) -> None:
         try:

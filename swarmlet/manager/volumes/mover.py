@@ -55,7 +55,7 @@ async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetim
                 running = {key: task for key, task in running.items() if key in attempts}
                 for key in attempts.keys() - running.keys():
                     with acting_as(controller("volume-move")):
-                        running[key] = moves.begin(_Move(store, agents, attempts[key], now).run())
+                        running[key] = moves.spawn(_Move(store, agents, attempts[key], now).run())
                 await watcher.changed()
     finally:
         await moves.cancel()

@@ -92,7 +92,7 @@ class Resets:
                 checked=sum(len(each.forwarded) + len(each.doubtful) for each in found),
             )
         if tickled := [each for each in found if each.forwarded or each.doubtful]:
-            self._repeats.begin(self._repeat(tickled))
+            self._repeats.spawn(self._repeat(tickled))
 
     async def close(self) -> None:
         await self._repeats.cancel()

@@ -88,7 +88,7 @@ class DnsServer:
             return
         response = self._respond(packet, over_tcp=False)
         if isinstance(response, ForwardQuery):
-            self._requesting.begin(self._forward_datagram(udp, packet, address, response))
+            self._requesting.spawn(self._forward_datagram(udp, packet, address, response))
         elif response is not None:
             _send(udp, response, address)
 

@@ -406,7 +406,7 @@ class Manager:
         if self._to_leader is None or self._to_leader[0] != desired:
             if self._to_leader is not None:
                 # Calls in progress get time to finish.
-                self._closing.begin(self._to_leader[1].close(FORWARD_SECONDS))
+                self._closing.spawn(self._to_leader[1].close(FORWARD_SECONDS))
             self._to_leader = (desired, channel(leader.address, self._identity(), target=leader.node_id))
         return self._to_leader[1]
 

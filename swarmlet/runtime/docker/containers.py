@@ -229,14 +229,14 @@ class Containers:
     def watch_data(self, container: Container) -> None:
         """Reports the unnamed volumes that a running container has not written to."""
         if container.inspected.get("Mounts"):
-            self._background.begin(
+            self._background.spawn(
                 self.unnamed_volumes.watch(container.inspected, lambda: container.is_running)
             )
 
     def report_data(self, task: pb.Task, container: Container) -> None:
         """Reports the unnamed volumes that an ended container has written to; that may take a while."""
         if container.inspected.get("Mounts"):
-            self._background.begin(self.unnamed_volumes.report_data(task, container.inspected))
+            self._background.spawn(self.unnamed_volumes.report_data(task, container.inspected))
 
     async def force_stop(self, container: Container) -> None:
         """Kills the container if it runs, and bars later starts. Raises EngineUnavailable, EngineRefused."""
@@ -257,7 +257,7 @@ class Containers:
             return
         self.keep(task_id, container_id)
         if is_unwanted:
-            self._background.begin(self._remove_late(task_id))
+            self._background.spawn(self._remove_late(task_id))
 
     async def _remove_late(self, task_id: str) -> None:
         try:
@@ -299,7 +299,7 @@ class Containers:
         _log.warning(
             "stopping a container that was started by hand though its task must not run", id=container.id
         )
-        self._background.begin(self._force_stop_with_retries(container))
+        self._background.spawn(self._force_stop_with_retries(container))
 
     async def _force_stop_with_retries(self, container: Container) -> None:
         while True:
@@ -318,7 +318,7 @@ class Containers:
         if self._refreshing is not None:
             self._refreshing.cancel()
         if is_there:
-            self._refreshing = self._background.begin(self._refresh())
+            self._refreshing = self._background.spawn(self._refresh())
 
     async def _refresh(self) -> None:
         """Inspects the containers that run, and stops those that should not: events may have been missed."""

@@ -55,9 +55,9 @@ class NetworkRecovery:
         self._attempts: Counter[str] = Counter()
 
     def start(self, attached: Attached) -> None:
-        self._background.begin(self._watch_tasks(attached))
-        self._background.begin(self._watch_routes())
-        self._background.begin(self._watch_engine())
+        self._background.spawn(self._watch_tasks(attached))
+        self._background.spawn(self._watch_routes())
+        self._background.spawn(self._watch_engine())
         self.check_engine()
 
     def check_engine(self) -> None:

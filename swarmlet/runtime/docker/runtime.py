@@ -72,18 +72,18 @@ class DockerRuntime(Containers):
 
     def follow_volumes(self, changed: Callable[[], None]) -> None:
         """Starts to track the engine's volumes for `describe`; `changed` is called when they change."""
-        self._background.begin(self.inventory.follow(changed, self._transfers.remove_leftovers))
-        self._background.begin(self.folders.watch())
+        self._background.spawn(self.inventory.follow(changed, self._transfers.remove_leftovers))
+        self._background.spawn(self.folders.watch())
 
     def follow_images(self, changed: Callable[[], None]) -> None:
         """Starts to track the engine's pushed images for `describe`; `changed` is called when they change."""
-        self._background.begin(self.pushed_images.follow(changed))
+        self._background.spawn(self.pushed_images.follow(changed))
 
     def watch_disk(self, records: Path, changed: Callable[[], None]) -> None:
         """Starts image cleanup, and tracks the disk for `describe`; `changed` is called when that changes."""
         self.cleanup.load(records)
-        self._background.begin(self.cleanup.run(changed))
-        self._background.begin(self.write_check.run(changed))
+        self._background.spawn(self.cleanup.run(changed))
+        self._background.spawn(self.write_check.run(changed))
 
     @property
     def hostname(self) -> str:

@@ -215,7 +215,7 @@ class ProcessRuntime:
                 return None
             self._programs[task_id] = adopted
             if self._noting_logs is None or self._noting_logs.done():
-                self._noting_logs = self.background.begin(self._note_logs())
+                self._noting_logs = self.background.spawn(self._note_logs())
         return self._programs[task_id]
 
     def clock(self, task_id: str) -> LogClock:
@@ -468,7 +468,7 @@ class ProcessController(Controller):
 
     async def execute_detached(self, spec: pb.ExecSpec) -> None:
         """Starts a child of the daemon: it also ends with the daemon."""
-        self._runtime.background.begin(_run_out(await self.execute(spec)))
+        self._runtime.background.spawn(_run_out(await self.execute(spec)))
 
     async def usage(self) -> Usage | None:
         program = self._runtime.program(self._task.id)
@@ -550,7 +550,7 @@ class ProcessController(Controller):
         else:
             program.became("healthy" if (self._directory / "healthy").exists() else "starting")
         checking = first_of(monitor_health(check, run_check, program), program.ended.wait())
-        self._checking = self._runtime.background.begin(checking)
+        self._checking = self._runtime.background.spawn(checking)
 
 
 async def _run_out(execution: Execution) -> None:

@@ -17,7 +17,7 @@ from swarmlet.runtime.base import Usage
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_node, a_service, a_task
 from tests.sim.harness.world.clock import run_virtually
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 
 def a_machine(task_id: str, service_id: str, cpus: float, used_before: float = 0):
@@ -66,13 +66,13 @@ async def test_nodes_are_added_up_and_large_swarms_ask_only_those_with_tasks(mon
     web = a_service("web")
     nodes = [a_node(name, id=name) for name in ("one", "two", "away", "idle")]
     tasks = [a_task(web, slot, node_id=node.id) for slot, node in enumerate(nodes[:3], start=1)]
-    desk = make_desk(a_cluster(), web, *nodes, *tasks)
+    fixture = make_fixture(a_cluster(), web, *nodes, *tasks)
     for name, values in (("one", [math.nan, 1, 2]), ("two", [math.nan, math.nan, 3]), ("idle", [])):
-        desk.agents.answers[name] = [pb.AgentAnswer(usage_history=pb.UsageSeries(cpu_percent=values))]
+        fixture.agents.answers[name] = [pb.AgentAnswer(usage_history=pb.UsageSeries(cpu_percent=values))]
     monkeypatch.setattr(usage_history, "ALL_NODES_MAX", 3)
 
-    (response,) = [r async for r in desk.control.usage_history(pb.UsageHistoryRequest(service="web"))]
+    (response,) = [r async for r in fixture.control.usage_history(pb.UsageHistoryRequest(service="web"))]
 
     assert math.isnan(response.series.cpu_percent[0]) and response.series.cpu_percent[1:3] == [1, 5]
     assert response.missing_nodes == 1
-    assert sorted(node_id for node_id, _ in desk.agents.asked) == ["away", "one", "two"]
+    assert sorted(node_id for node_id, _ in fixture.agents.asked) == ["away", "one", "two"]

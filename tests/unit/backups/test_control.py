@@ -12,7 +12,7 @@ from swarmlet.backups.state import job_of
 from tests.builders import a_cluster, a_service, make_store
 from tests.unit.backups.builders import DUMP, FILES, a_user
 from tests.unit.control.backups import a_swarm_with_backups
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 DB, WEB, PLAIN = (
     a_user("db", "data", database="postgres"),
@@ -22,8 +22,8 @@ DB, WEB, PLAIN = (
 KEYS = [DB.id, WEB.id, DB.id + REHEARSAL, WEB.id + REHEARSAL, STATE, PRUNE, CHECK]
 
 
-async def start(desk, **fields):
-    return await desk.control.start_backup(pb.StartBackupRequest(operation_id="now", **fields))
+async def start(fixture, **fields):
+    return await fixture.control.start_backup(pb.StartBackupRequest(operation_id="now", **fields))
 
 
 @pytest.mark.parametrize(
@@ -38,20 +38,22 @@ async def start(desk, **fields):
 )
 async def test_the_requested_jobs_are_queued_and_a_repeated_call_names_the_same(monkeypatch, request_, keys):
     monkeypatch.setattr(backups, "SERVICES_MAX", 1)
-    desk = make_desk(*a_swarm_with_backups(), DB, WEB, PLAIN)
+    fixture = make_fixture(*a_swarm_with_backups(), DB, WEB, PLAIN)
 
-    first = await start(desk, **request_)
+    first = await start(fixture, **request_)
 
-    assert first.index == desk.store.applied_index
-    assert {key for key in KEYS if job_of(desk.store.view, key).status.HasField("queued_at")} == keys
-    assert dict(first.runs) == dict((await start(desk, **request_)).runs) == dict.fromkeys(keys, 1)
+    assert first.index == fixture.store.applied_index
+    assert {key for key in KEYS if job_of(fixture.store.view, key).status.HasField("queued_at")} == keys
+    assert dict(first.runs) == dict((await start(fixture, **request_)).runs) == dict.fromkeys(keys, 1)
 
 
 async def test_a_run_that_has_begun_already_is_not_the_one_that_was_asked_for():
     service = a_user("db", "data", database="postgres")
     service.backup_status.MergeFrom(pb.BackupStatus(runs=4, started_at={"seconds": 1}))
 
-    assert (await start(make_desk(*a_swarm_with_backups(), service), services=["db"])).runs == {service.id: 6}
+    assert (await start(make_fixture(*a_swarm_with_backups(), service), services=["db"])).runs == {
+        service.id: 6
+    }
 
 
 @pytest.mark.parametrize(
@@ -75,7 +77,7 @@ async def test_a_backup_that_would_not_run_is_refused(swarm, request_, reason):
     )
 
     with pytest.raises(SwarmletError, match=reason):
-        await start(make_desk(cluster if isinstance(swarm, dict) else swarm, PLAIN, site), **request_)
+        await start(make_fixture(cluster if isinstance(swarm, dict) else swarm, PLAIN, site), **request_)
 
 
 @pytest.mark.parametrize(("service", "expected"), [("", [DUMP, FILES]), ("web", [FILES])])

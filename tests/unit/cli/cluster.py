@@ -20,7 +20,7 @@ from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.transport.ttrpc.server import Server
 from tests.builders import a_node, a_task
-from tests.unit.control.fakes import Desk
+from tests.unit.control.fakes import ControlFixture
 
 
 class _Node(LocalSwarmServicer):
@@ -44,9 +44,9 @@ class _Node(LocalSwarmServicer):
 class Cluster:
     """What a command finds behind the socket."""
 
-    def __init__(self, socket: Path, desk: Desk) -> None:
+    def __init__(self, socket: Path, fixture: ControlFixture) -> None:
         self.socket = socket
-        self.desk = desk
+        self.fixture = fixture
         self.loop = asyncio.new_event_loop()
         self.runtime = "process"
         self.failing: set[str] = set()
@@ -58,7 +58,7 @@ class Cluster:
 
     @property
     def view(self) -> Tables:
-        return self.desk.store.view
+        return self.fixture.store.view
 
     def run(self, *args: str, **kwargs: Any) -> Result:
         return CliRunner().invoke(cli, ["-H", str(self.socket), *args], prog_name="swarmlet", **kwargs)
@@ -74,7 +74,7 @@ class Cluster:
         return {found.id: found.version.index for table in tables for found in table}
 
     def change(self, edit: Callable[[Transaction], None]) -> None:
-        asyncio.run_coroutine_threadsafe(self.desk.store.update(edit), self.loop).result()
+        asyncio.run_coroutine_threadsafe(self.fixture.store.update(edit), self.loop).result()
 
     def end_tasks(self) -> None:
         def end(transaction: Transaction) -> None:
@@ -102,7 +102,7 @@ class Cluster:
 
     async def work(self) -> None:
         """Gives every service the tasks that it should have, at every change."""
-        store = self.desk.store
+        store = self.fixture.store
         with store.watching(lambda change: isinstance(change.current, pb.Service)) as watcher:
             while True:
                 for change in await watcher.next():
@@ -139,7 +139,7 @@ def served(cluster: Cluster) -> Iterator[None]:
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     server = Server()
-    add_control_to_server(lambda _options: cluster.desk.control, cast(grpc.aio.Server, server))
+    add_control_to_server(lambda _options: cluster.fixture.control, cast(grpc.aio.Server, server))
     # Of what is there for the daemon alone, only what it is.
     node = _Node(cluster)  # type: ignore[abstract]
     add_LocalSwarmServicer_to_server(node, cast(grpc.aio.Server, server))

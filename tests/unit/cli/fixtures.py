@@ -14,7 +14,7 @@ from tests.builders import a_cluster
 from tests.unit.cli.cluster import Cluster, served
 from tests.unit.cli.fakes import FakeDaemon, serving
 from tests.unit.cli.provisioning import Servers
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def cluster(
     monkeypatch.setattr(convergence, "UPDATE_MONITOR_NS", 0)
     monkeypatch.setattr(convergence, "SETTLING_SECONDS", 0.0)
     monkeypatch.chdir(tmp_path)
-    found = Cluster(tmp_path / "s.sock", make_desk(a_cluster(feature_level=FEATURE_LEVEL), *objects))
+    found = Cluster(tmp_path / "s.sock", make_fixture(a_cluster(feature_level=FEATURE_LEVEL), *objects))
     with served(found):
         yield found
 

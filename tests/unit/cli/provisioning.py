@@ -45,7 +45,7 @@ class Servers:
 
     def __init__(self, cluster, monkeypatch, directory):
         self.cluster = cluster
-        self.consensus = cluster.desk.consensus
+        self.consensus = cluster.fixture.consensus
         self.consensus.members, self.consensus.reached = [], set()
         self.by_address = {}
         self.changes_left = None
@@ -87,7 +87,7 @@ class Servers:
         self.change(lambda transaction: [transaction.create(each) for each in objects])
 
     def change(self, edit):
-        asyncio.run_coroutine_threadsafe(self.cluster.desk.store.update(edit), self.cluster.loop).result()
+        asyncio.run_coroutine_threadsafe(self.cluster.fixture.store.update(edit), self.cluster.loop).result()
 
     def nodes(self):
         """Returns a line for each: its name, its address, and the words that apply to it."""

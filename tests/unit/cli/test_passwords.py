@@ -91,7 +91,7 @@ def write_version(number, text=SHOP):
 def shop(cluster):
     """Deployed with two sets of passwords; the files have a third."""
     # As in a daemon, so that deployments are recorded.
-    cluster.desk.control = AuthoredControl(cluster.desk.control, pb.Author(kind="user", name="ann"))
+    cluster.fixture.control = AuthoredControl(cluster.fixture.control, pb.Author(kind="user", name="ann"))
     output_of(cluster, "swarm", "update", "--backup-to", URL, "--backup-secret", "backups")
     for number in (1, 2):
         write_version(number)
@@ -213,7 +213,7 @@ async def all_that_the_dashboard_answers(cluster, role):
     tables = (view.services, view.tasks, view.networks, view.secrets, view.configs, view.nodes)
     values = {"kind": list(ROWS), "id": [each.id for table in tables for each in table], "name": ["shop"]}
     service_id = cluster.service("shop_web").id
-    async with the_pages(desk=cluster.desk) as pages:
+    async with the_pages(fixture=cluster.fixture) as pages:
         await pages.log_in(name="joe", role=role)
         async with pages.tab() as tab:
             answers["feed"] = await tab.until("snapshot")

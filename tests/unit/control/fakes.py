@@ -153,7 +153,7 @@ class FakeAgents:
 
 
 @dataclass
-class Desk:
+class ControlFixture:
     """A Control with everything that it stands on."""
 
     store: Store
@@ -164,7 +164,7 @@ class Desk:
     agents: FakeAgents
 
 
-def make_desk(*objects: StoredObject, consensus: FakeConsensus | None = None) -> Desk:
+def make_fixture(*objects: StoredObject, consensus: FakeConsensus | None = None) -> ControlFixture:
     store = make_store(*objects)
     consensus = consensus or FakeConsensus()
     # Another sequence than the store's: equal operation ids would mean the same operation.
@@ -181,7 +181,7 @@ def make_desk(*objects: StoredObject, consensus: FakeConsensus | None = None) ->
         try_placement=try_placement,
         find_losses=find_losses,
     )
-    return Desk(store, consensus, control, logs, reports, agents)
+    return ControlFixture(store, consensus, control, logs, reports, agents)
 
 
 def a_spec(name: str = "web", image: str = "nginx:1", **fields: object) -> pb.ServiceSpec:
@@ -191,18 +191,18 @@ def a_spec(name: str = "web", image: str = "nginx:1", **fields: object) -> pb.Se
     return spec
 
 
-async def created(desk: Desk, spec: pb.ServiceSpec, operation_id: str = "") -> pb.Service:
+async def created(fixture: ControlFixture, spec: pb.ServiceSpec, operation_id: str = "") -> pb.Service:
     """The stored service, after creating it through the door."""
-    response = await desk.control.create_service(
+    response = await fixture.control.create_service(
         pb.CreateServiceRequest(spec=spec, operation_id=operation_id or an_id("operation"))
     )
-    service = desk.store.view.services.get(response.service_id)
+    service = fixture.store.view.services.get(response.service_id)
     assert service is not None
     return service
 
 
-async def drop_one(desk: Desk, kind: type[T], object_id: str) -> None:
-    await drop(desk.store, kind, object_id)
+async def drop_one(fixture: ControlFixture, kind: type[T], object_id: str) -> None:
+    await drop(fixture.store, kind, object_id)
 
 
 async def drop(store: Store, kind: type[T], object_id: str) -> None:
@@ -220,11 +220,13 @@ def with_port(
     return spec
 
 
-async def updated(desk: Desk, service: pb.Service, spec: pb.ServiceSpec, **fields: Any) -> pb.Service:
+async def updated(
+    fixture: ControlFixture, service: pb.Service, spec: pb.ServiceSpec, **fields: Any
+) -> pb.Service:
     """The service after an update from the version that is stored now."""
-    current = desk.store.view.services.get(service.id)
+    current = fixture.store.view.services.get(service.id)
     assert current is not None
-    response = await desk.control.update_service(
+    response = await fixture.control.update_service(
         pb.UpdateServiceRequest(service_id=service.id, version=current.version.index, spec=spec, **fields)
     )
     return response.service

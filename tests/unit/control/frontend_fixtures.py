@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from swarmlet.api import pb
 from swarmlet.control.serving.forwarding import ForwardingControl
-from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk
+from tests.unit.control.fakes import ControlFixture, FakeConsensus, a_spec, make_fixture
 
 MEMBERS = ["one", "two", "three"]
 
@@ -30,7 +30,7 @@ class Memory:
 class Front:
     """Manager "one" with its own state, and who answers under the other managers' names."""
 
-    def __init__(self, own: Desk) -> None:
+    def __init__(self, own: ControlFixture) -> None:
         self.own = own
         self.others: dict[str, object] = {}
         self.consensus = own.consensus
@@ -48,12 +48,12 @@ class Front:
 
 
 def a_front(*objects: pb.Service | pb.Node | pb.Task, leader: str | None = "two") -> Front:
-    front = Front(make_desk(*objects, consensus=FakeConsensus("one", MEMBERS)))
+    front = Front(make_fixture(*objects, consensus=FakeConsensus("one", MEMBERS)))
     front.consensus.elect(leader)
     return front
 
 
-def a_leader(front: Front, name: str = "two") -> Desk:
-    desk = make_desk(consensus=FakeConsensus(name, MEMBERS))
-    front.others[name] = Memory(desk.control)
-    return desk
+def a_leader(front: Front, name: str = "two") -> ControlFixture:
+    fixture = make_fixture(consensus=FakeConsensus(name, MEMBERS))
+    front.others[name] = Memory(fixture.control)
+    return fixture

@@ -3,8 +3,8 @@
 from swarmlet.api import pb
 
 
-async def run(desk, **fields):
+async def run(fixture, **fields):
     async def requests():
         yield pb.RunTaskRequest(**fields)
 
-    return [output async for output in desk.control.run_task(requests())]
+    return [output async for output in fixture.control.run_task(requests())]

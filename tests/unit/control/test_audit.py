@@ -30,8 +30,8 @@ from swarmlet.store.time_slicer import TimeSlicer
 from swarmlet.store.verify import violations
 from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_node, a_secret, a_service, a_task
-from tests.unit.control.audit_records import a_desk, as_ann, recorded, with_a_running_task
-from tests.unit.control.fakes import FakeConsensus, a_spec, make_desk
+from tests.unit.control.audit_records import a_fixture, as_ann, recorded, with_a_running_task
+from tests.unit.control.fakes import FakeConsensus, a_spec, make_fixture
 from tests.unit.control.frontend_fixtures import MEMBERS, a_front
 from tests.unit.control.streams.event_history import history
 
@@ -52,13 +52,13 @@ async def run(control, reference, *command):
 
 
 async def test_a_change_is_recorded_once_with_its_author_in_its_own_transaction():
-    desk = a_desk()
+    fixture = a_fixture()
     request = pb.CreateServiceRequest(spec=a_spec("web"), operation_id="once")
 
-    response = await as_ann(desk).create_service(request)
-    await as_ann(desk).create_service(request)
+    response = await as_ann(fixture).create_service(request)
+    await as_ann(fixture).create_service(request)
 
-    (event,) = [event for event in await history(desk) if event.type == "service"]
+    (event,) = [event for event in await history(fixture) if event.type == "service"]
     assert dict(event.attributes) == {
         "name": "web",
         "author": "user:ann",
@@ -66,31 +66,31 @@ async def test_a_change_is_recorded_once_with_its_author_in_its_own_transaction(
         "operation": "CreateService",
         "revision": "1",
     }
-    assert (event.index, desk.store.transactions) == (response.index, 1)
+    assert (event.index, fixture.store.transactions) == (response.index, 1)
 
 
 async def test_a_refused_change_is_not_recorded():
-    desk = a_desk()
+    fixture = a_fixture()
 
     with pytest.raises(NotFound):
-        await as_ann(desk).remove_service(pb.RemoveServiceRequest(service_id="web"))
+        await as_ann(fixture).remove_service(pb.RemoveServiceRequest(service_id="web"))
 
-    assert await recorded(desk) == []
+    assert await recorded(fixture) == []
 
 
 async def test_changes_that_docker_has_no_event_for_are_named_after_their_operation():
-    desk = a_desk()
-    control = as_ann(desk)
+    fixture = a_fixture()
+    control = as_ann(fixture)
 
     await control.create_access_token(
         pb.CreateAccessTokenRequest(token=pb.AccessToken(name="bob", digest=b"d" * 32))
     )
     await control.remove_access_token(pb.RemoveAccessTokenRequest(name="bob"))
-    cluster = desk.store.view.cluster()
+    cluster = fixture.store.view.cluster()
     spec = pb.ClusterSpec(name="default", orchestration={"task_history_retention_limit": 9})
     await control.update_cluster(pb.UpdateClusterRequest(version=cluster.version.index, spec=spec))
 
-    events = await recorded(desk)
+    events = await recorded(fixture)
     assert list(map(brief, events)) == [
         ("access_token", "create", "bob", "user:ann"),
         ("access_token", "remove", "bob", "user:ann"),
@@ -100,23 +100,23 @@ async def test_changes_that_docker_has_no_event_for_are_named_after_their_operat
 
 
 async def test_a_command_is_recorded_before_it_runs_and_without_its_arguments():
-    desk, task = with_a_running_task()
+    fixture, task = with_a_running_task()
     counts = []
-    call = desk.agents.call
+    call = fixture.agents.call
 
     def counting(*args, **options):
-        counts.append(desk.store.view.history.record_count)
+        counts.append(fixture.store.view.history.record_count)
         return call(*args, **options)
 
-    desk.agents.call = counting
+    fixture.agents.call = counting
 
-    await run(as_ann(desk), "web", "mysql", "-phunter2")
-    await run(as_ann(desk), "web", "KEY=hunter2 mysql")
-    await run(as_ann(desk), "web")
+    await run(as_ann(fixture), "web", "mysql", "-phunter2")
+    await run(as_ann(fixture), "web", "KEY=hunter2 mysql")
+    await run(as_ann(fixture), "web")
     with pytest.raises(NotFound):
-        await run(as_ann(desk), "other", "sh")
+        await run(as_ann(fixture), "other", "sh")
 
-    events = await recorded(desk)
+    events = await recorded(fixture)
     assert [(e.action, e.attributes.get("program")) for e in events] == [
         ("exec", "mysql"),
         ("exec", None),
@@ -124,51 +124,51 @@ async def test_a_command_is_recorded_before_it_runs_and_without_its_arguments():
     ]
     assert (events[0].attributes["task"], events[0].attributes["node"]) == (task.name, "worker1")
     assert counts == [1, 2, 3]
-    assert b"hunter2" not in b"".join(desk.store.snapshot())
+    assert b"hunter2" not in b"".join(fixture.store.snapshot())
 
 
 async def test_a_command_that_cannot_be_recorded_does_not_run():
-    desk, _ = with_a_running_task()
+    fixture, _ = with_a_running_task()
 
     class Deposed:
         async def propose(self, data):
             raise NotLeader
 
-    desk.store.attach(Deposed())
+    fixture.store.attach(Deposed())
 
     with pytest.raises(Exception, match="leader"):
-        await run(as_ann(desk), "web", "sh")
+        await run(as_ann(fixture), "web", "sh")
 
-    assert desk.agents.asked == []
+    assert fixture.agents.asked == []
 
 
 async def test_a_call_to_all_nodes_is_recorded_once_and_a_read_not_at_all():
     nodes = [a_node("one"), a_node("two")]
-    desk = a_desk(*nodes)
-    desk.agents.answers = {node.id: [pb.AgentAnswer()] for node in nodes}
+    fixture = a_fixture(*nodes)
+    fixture.agents.answers = {node.id: [pb.AgentAnswer()] for node in nodes}
 
-    assert len([each async for each in as_ann(desk).disk_usage(pb.DiskUsageRequest())]) == 2
-    assert len([each async for each in as_ann(desk).prune(pb.PruneRequest())]) == 2
+    assert len([each async for each in as_ann(fixture).disk_usage(pb.DiskUsageRequest())]) == 2
+    assert len([each async for each in as_ann(fixture).prune(pb.PruneRequest())]) == 2
 
-    assert list(map(brief, await recorded(desk))) == [("cluster", "prune", "default", "user:ann")]
+    assert list(map(brief, await recorded(fixture))) == [("cluster", "prune", "default", "user:ann")]
 
 
 async def test_the_data_of_a_secret_is_in_no_record():
-    desk = a_desk(secret := a_secret("key"))
-    version = desk.store.view.secrets.get(secret.id).version.index
+    fixture = a_fixture(secret := a_secret("key"))
+    version = fixture.store.view.secrets.get(secret.id).version.index
 
-    await create_secret(as_ann(desk), "other")
-    await as_ann(desk).update_secret(
+    await create_secret(as_ann(fixture), "other")
+    await as_ann(fixture).update_secret(
         pb.UpdateSecretRequest(secret_id="key", version=version, spec=pb.SecretSpec(data=b"hunter2"))
     )
 
-    events = await recorded(desk)
+    events = await recorded(fixture)
     assert {event.attributes["operation"] for event in events} == {"CreateSecret", "UpdateSecret"}
     assert all(b"hunter2" not in event.SerializeToString() for event in events)
 
 
 async def test_a_controller_is_named_and_the_status_of_a_task_is_not_recorded():
-    desk, task = with_a_running_task()
+    fixture, task = with_a_running_task()
 
     def change(transaction):
         with transaction.edit(transaction.get(pb.Task, task.id)) as failed:
@@ -179,37 +179,39 @@ async def test_a_controller_is_named_and_the_status_of_a_task_is_not_recorded():
         ):
             service.spec.mode.replicated.replicas = 4
 
-    await desk.store.batch([change])
+    await fixture.store.batch([change])
 
-    assert list(map(brief, await recorded(desk))) == [("service", "update", "web", "controller:autoscaler")]
-    assert [event.action for event in await history(desk)][-2:] == ["update", "die"]
+    assert list(map(brief, await recorded(fixture))) == [
+        ("service", "update", "web", "controller:autoscaler")
+    ]
+    assert [event.action for event in await history(fixture)][-2:] == ["update", "die"]
 
 
 async def test_controllers_that_share_a_turn_of_the_event_loop_keep_their_names():
-    desk = a_desk()
-    desk.store.time_slicer = TimeSlicer()
+    fixture = a_fixture()
+    fixture.store.time_slicer = TimeSlicer()
 
     async def write(name):
         with acting_as(controller(name)):
-            await desk.store.batch([lambda transaction: transaction.create(a_secret(name))])
+            await fixture.store.batch([lambda transaction: transaction.create(a_secret(name))])
 
     await asyncio.gather(write("one"), write("two"))
 
-    assert [(e.attributes["name"], e.author.name) for e in await recorded(desk)] == [
+    assert [(e.attributes["name"], e.author.name) for e in await recorded(fixture)] == [
         ("one", "one"),
         ("two", "two"),
     ]
 
 
 async def test_the_switches_of_a_request_say_what_was_asked_for():
-    desk = a_desk(a_service("web"))
-    version = desk.store.applied_index
+    fixture = a_fixture(a_service("web"))
+    version = fixture.store.applied_index
 
-    await as_ann(desk).update_service(
+    await as_ann(fixture).update_service(
         pb.UpdateServiceRequest(service_id="web", version=version, rebalance=True)
     )
 
-    (event,) = await recorded(desk)
+    (event,) = await recorded(fixture)
     assert (*brief(event), event.attributes["options"]) == (
         "service",
         "update",
@@ -222,12 +224,12 @@ async def test_the_switches_of_a_request_say_what_was_asked_for():
 async def test_hooks_are_recorded_with_their_service_and_without_their_secret():
     service = a_service("web", follow_image_ns=60 * 10**9)
     service.spec.task_template.container_spec.image = "web:1"
-    desk = a_desk(service)
+    fixture = a_fixture(service)
 
-    hook = await as_ann(desk).create_webhook(pb.CreateWebhookRequest(service_id="web", digest=b"d" * 32))
-    await as_ann(desk).remove_webhook(pb.RemoveWebhookRequest(id=hook.id))
+    hook = await as_ann(fixture).create_webhook(pb.CreateWebhookRequest(service_id="web", digest=b"d" * 32))
+    await as_ann(fixture).remove_webhook(pb.RemoveWebhookRequest(id=hook.id))
 
-    events = await recorded(desk)
+    events = await recorded(fixture)
     assert [(e.type, e.action, e.attributes["service"]) for e in events] == [
         ("webhook", "create", "web"),
         ("webhook", "remove", "web"),
@@ -238,39 +240,39 @@ async def test_hooks_are_recorded_with_their_service_and_without_their_secret():
 async def test_events_are_chosen_by_author_but_never_by_a_label_of_that_name():
     service = a_service("web")
     service.spec.task_template.container_spec.labels["author"] = "user:ann"
-    desk = a_desk(service, a_task(service, state=pb.TASK_STATE_FAILED))
-    await create_secret(as_ann(desk), "hers")
-    await create_secret(AuthoredControl(desk.control, pb.Author(kind="token", name="bob")), "his")
+    fixture = a_fixture(service, a_task(service, state=pb.TASK_STATE_FAILED))
+    await create_secret(as_ann(fixture), "hers")
+    await create_secret(AuthoredControl(fixture.control, pb.Author(kind="token", name="bob")), "his")
 
     for text, names in {"ann": ["hers"], "user:ann": ["hers"], "token": ["his"], "an": [], "": []}.items():
-        events = await history(desk, filters=[pb.Filter(key="author", values=[text])])
+        events = await history(fixture, filters=[pb.Filter(key="author", values=[text])])
         assert [event.attributes["name"] for event in events] == names
 
 
 async def test_the_log_is_bounded_and_controllers_cannot_push_out_clients(monkeypatch):
     monkeypatch.setattr(history_module, "CLIENT_RECORDS_MAX", 3)
     monkeypatch.setattr(history_module, "OWN_RECORDS_MAX", 2)
-    desk = a_desk()
+    fixture = a_fixture()
 
     for number in range(5):
-        await create_secret(as_ann(desk), f"client{number}")
+        await create_secret(as_ann(fixture), f"client{number}")
     for number in range(5):
-        await create_secret(desk.control, f"own{number}")
+        await create_secret(fixture.control, f"own{number}")
 
-    names = [event.attributes["name"] for event in await recorded(desk)]
+    names = [event.attributes["name"] for event in await recorded(fixture)]
     assert names == ["client2", "client3", "client4", "own3", "own4"]
 
 
 async def test_the_log_is_in_snapshots_and_is_read_in_pages():
-    desk, other = a_desk(), make_desk()
+    fixture, other = a_fixture(), make_fixture()
     for number in range(EVENTS_PER_PAGE + 1):
-        await create_secret(as_ann(desk) if number % 2 else desk.control, f"key{number}")
-    await as_ann(desk).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
-    state = b"".join(desk.store.snapshot())
+        await create_secret(as_ann(fixture) if number % 2 else fixture.control, f"key{number}")
+    await as_ann(fixture).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
+    state = b"".join(fixture.store.snapshot())
 
-    other.store.restore(desk.store.applied_index, state)
+    other.store.restore(fixture.store.applied_index, state)
 
-    assert await history(other) == await recorded(desk)
+    assert await history(other) == await recorded(fixture)
     assert [e.attributes["name"] for e in await history(other, recorded_max=2)][-1] == "web"
     assert len(await history(other, recorded_max=2)) == 2
     assert b"".join(other.store.snapshot()) == state
@@ -278,35 +280,35 @@ async def test_the_log_is_in_snapshots_and_is_read_in_pages():
 
 
 async def test_a_reader_is_woken_by_a_record_without_a_change():
-    desk, _ = with_a_running_task()
-    request = pb.EventsRequest(after_index=desk.store.applied_index)
+    fixture, _ = with_a_running_task()
+    request = pb.EventsRequest(after_index=fixture.store.applied_index)
     request.until.FromDatetime(NOW + timedelta(hours=1))
 
-    async with aclosing(desk.control.events(request)) as responses:
+    async with aclosing(fixture.control.events(request)) as responses:
         waiting = asyncio.ensure_future(anext(responses))
         await asyncio.sleep(0)
-        await run(as_ann(desk), "web", "sh")
+        await run(as_ann(fixture), "web", "sh")
 
         assert [event.action for event in (await asyncio.wait_for(waiting, 30)).events] == ["exec"]
 
 
 async def test_nothing_is_recorded_while_older_managers_could_not_keep_it():
-    desk = a_desk(level=2)
+    fixture = a_fixture(level=2)
 
-    await as_ann(desk).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
+    await as_ann(fixture).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
 
-    assert [(event.action, dict(event.attributes)) for event in await history(desk)] == [
+    assert [(event.action, dict(event.attributes)) for event in await history(fixture)] == [
         ("create", {"name": "web"})
     ]
     older = Store(now=lambda: NOW, rng=random.Random(), feature_level=2)
-    older.restore(desk.store.applied_index, b"".join(desk.store.snapshot()))
+    older.restore(fixture.store.applied_index, b"".join(fixture.store.snapshot()))
     assert (older.view.history.record_count, older.view.history.revision_count) == (0, 0)
 
 
 async def test_a_forwarded_write_and_command_keep_their_author():
     node, service = a_node("worker1"), a_service("web")
     task = a_task(service, node_id=node.id, state=pb.TASK_STATE_RUNNING)
-    leader = a_desk(node, service, task, consensus=FakeConsensus("two", MEMBERS))
+    leader = a_fixture(node, service, task, consensus=FakeConsensus("two", MEMBERS))
     leader.agents.answers[node.id] = [pb.AgentAnswer()]
     front = a_front(a_node("manager1", id="one"))
     server = grpc.aio.server()
@@ -330,17 +332,17 @@ async def test_a_forwarded_write_and_command_keep_their_author():
 
 
 async def test_a_login_by_token_is_told_from_one_by_link():
-    desk, access = a_desk(), pb.AccessToken(name="bob", digest=b"d" * 32)
-    await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=access))
+    fixture, access = a_fixture(), pb.AccessToken(name="bob", digest=b"d" * 32)
+    await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=access))
 
-    stored = await desk.control.get_access_token(pb.GetAccessTokenRequest(digest=access.digest))
+    stored = await fixture.control.get_access_token(pb.GetAccessTokenRequest(digest=access.digest))
 
     assert author_of(stored.token) == pb.Author(kind="token", name="bob")
     assert author_of(pb.AccessToken(name="bob")) == pb.Author(kind="link", name="bob")
 
 
 async def test_certificates_are_recorded_without_their_keys():
-    desk = a_desk()
+    fixture = a_fixture()
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "shop.test")])
     certificate = (
@@ -352,10 +354,10 @@ async def test_certificates_are_recorded_without_their_keys():
         Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
     )
 
-    await as_ann(desk).add_certificate(pb.AddCertificateRequest(pem=pem))
-    await as_ann(desk).remove_certificate(pb.RemoveCertificateRequest(name="shop.test"))
+    await as_ann(fixture).add_certificate(pb.AddCertificateRequest(pem=pem))
+    await as_ann(fixture).remove_certificate(pb.RemoveCertificateRequest(name="shop.test"))
 
-    events = await recorded(desk)
+    events = await recorded(fixture)
     assert [(e.type, e.attributes["name"], e.attributes["operation"]) for e in events] == [
         ("certificate", "shop.test", "AddCertificate"),
         ("certificate", "shop.test", "RemoveCertificate"),
@@ -364,7 +366,7 @@ async def test_certificates_are_recorded_without_their_keys():
 
 
 def test_what_is_recorded_is_denied_to_viewers():
-    viewer = PermittedControl(a_desk().control, pb.AccessToken(name="bob"))
+    viewer = PermittedControl(a_fixture().control, pb.AccessToken(name="bob"))
     changes = [operation for operation in OPERATIONS if operation.is_change]
 
     assert {"prune", "remove_volume", "move_volume", "exec"} < {operation.name for operation in changes}
@@ -380,15 +382,17 @@ def test_what_is_recorded_is_denied_to_viewers():
 )
 async def test_a_one_off_task_is_recorded_with_its_program_but_no_arguments(request_, name):
     node, service = a_node("worker1"), a_service("web")
-    desk = a_desk(node, service, a_task(service, node_id=node.id), level=FEATURE_LEVEL)
+    fixture = a_fixture(node, service, a_task(service, node_id=node.id), level=FEATURE_LEVEL)
 
     async def requests():
         yield pb.RunTaskRequest(spec={"command": ["psql", "hunter2"]}, **request_)
 
-    call = asyncio.create_task(anext(as_ann(desk).run_task(requests())))
-    await asyncio.wait_for(desk.store.until(lambda: any(task.one_off for task in desk.store.view.tasks)), 10)
+    call = asyncio.create_task(anext(as_ann(fixture).run_task(requests())))
+    await asyncio.wait_for(
+        fixture.store.until(lambda: any(task.one_off for task in fixture.store.view.tasks)), 10
+    )
     await cancel(call)
 
-    (event,) = await recorded(desk)
+    (event,) = await recorded(fixture)
     assert brief(event) == ("service", "run", name, "user:ann")
     assert b"psql" in event.SerializeToString() and b"hunter2" not in event.SerializeToString()

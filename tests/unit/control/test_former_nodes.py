@@ -5,13 +5,13 @@ import shlex
 from swarmlet.api import pb
 from swarmlet.control.former_nodes import former_note, present_node
 from tests.builders import a_node
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 DOWN = pb.NODE_STATE_DOWN
 
 
 def commands_after_joining(*others):
-    view = make_desk(*others, a_node("beta", id="new", state=pb.NODE_STATE_UNKNOWN)).store.view
+    view = make_fixture(*others, a_node("beta", id="new", state=pb.NODE_STATE_UNKNOWN)).store.view
     return [shlex.split(line)[1:] for line in former_note(view, "new").splitlines() if line.startswith(" ")]
 
 

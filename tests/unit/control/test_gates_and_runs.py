@@ -11,32 +11,32 @@ from swarmlet.store.one_off import one_off_task, place
 from tests.builders import NOW, a_node, a_secret, a_service, a_task
 from tests.unit.control.fakes import a_spec, created
 from tests.unit.control.one_off_tasks import run
-from tests.unit.control.volumes import a_database, a_host, desk_with
+from tests.unit.control.volumes import a_database, a_host, fixture_with
 
 MIGRATE = {"steps": [{"args": ["migrate"]}]}
 
 
-def placed(desk, service, node_id=""):
-    task = one_off_task(desk.store.view, service, pb.ONE_OFF_RUN, "once", NOW)
-    place(desk.store.view, service, task, node_id)
+def placed(fixture, service, node_id=""):
+    task = one_off_task(fixture.store.view, service, pb.ONE_OFF_RUN, "once", NOW)
+    place(fixture.store.view, service, task, node_id)
     return task
 
 
 @pytest.mark.parametrize("fields", [{"canary": {"tasks": 1}}, {"pre_start": MIGRATE}])
 async def test_gates_wait_for_their_feature_level(fields):
     with pytest.raises(FailedPrecondition, match="needs feature level 3"):
-        await created(desk_with(level=2), a_spec(**fields))
+        await created(fixture_with(level=2), a_spec(**fields))
 
 
 async def test_one_off_tasks_wait_for_their_feature_level_and_an_agent_that_knows_them():
     web = a_service("web")
-    desk = desk_with(web, level=2)
+    fixture = fixture_with(web, level=2)
     old = a_node("old")
     old.description.feature_level = 2
 
     with pytest.raises(FailedPrecondition, match="needs feature level 3"):
-        await run(desk, reference="web")
-    assert "too old" in Pipeline(placed(desk, web)).rejection_reason(NodeInfo(old, []))
+        await run(fixture, reference="web")
+    assert "too old" in Pipeline(placed(fixture, web)).rejection_reason(NodeInfo(old, []))
 
 
 @pytest.mark.parametrize(
@@ -53,16 +53,16 @@ async def test_one_off_tasks_wait_for_their_feature_level_and_an_agent_that_know
 )
 async def test_gates_that_cannot_be_carried_out_are_refused(fields, reason):
     with pytest.raises(InvalidArgument, match=reason):
-        await created(desk_with(level=DEPLOYMENTS_LEVEL), a_spec(**fields))
+        await created(fixture_with(level=DEPLOYMENTS_LEVEL), a_spec(**fields))
 
 
 async def test_one_off_tasks_get_no_privileges_that_the_cluster_does_not_allow():
-    desk = desk_with(a_service("db"), level=DEPLOYMENTS_LEVEL)
+    fixture = fixture_with(a_service("db"), level=DEPLOYMENTS_LEVEL)
 
     with pytest.raises(FailedPrecondition, match="does not allow"):
-        await created(desk, a_spec(pre_start={"steps": [{"args": ["a"], "privileged": True}]}))
+        await created(fixture, a_spec(pre_start={"steps": [{"args": ["a"], "privileged": True}]}))
     with pytest.raises(FailedPrecondition, match="does not allow"):
-        await run(desk, reference="db", spec=pb.ExecSpec(privileged=True))
+        await run(fixture, reference="db", spec=pb.ExecSpec(privileged=True))
 
 
 async def test_the_stable_revision_keeps_its_secrets_and_hides_its_credentials():
@@ -70,11 +70,11 @@ async def test_the_stable_revision_keeps_its_secrets_and_hides_its_credentials()
     web.gate.stage = pb.ROLLOUT_STAGE_PRE_START
     web.gate.stable.spec.container_spec.secrets.add(secret_id=secret.id, secret_name="key")
     web.gate.stable.spec.container_spec.pull_auth = b"password"
-    desk = desk_with(secret, web, level=DEPLOYMENTS_LEVEL)
+    fixture = fixture_with(secret, web, level=DEPLOYMENTS_LEVEL)
 
     with pytest.raises(InvalidArgument, match="in use by service web"):
-        await desk.control.remove_secret(pb.RemoveSecretRequest(secret_id="key"))
-    shown = await desk.control.get_service(pb.GetServiceRequest(reference="web"))
+        await fixture.control.remove_secret(pb.RemoveSecretRequest(secret_id="key"))
+    shown = await fixture.control.get_service(pb.GetServiceRequest(reference="web"))
     assert b"password" not in shown.SerializeToString()
 
 
@@ -83,15 +83,15 @@ def test_a_one_off_task_goes_to_the_running_task_or_else_to_the_volume():
     running = a_task(database, slot=1, node_id="b")
     running.running_since.FromDatetime(NOW)
 
-    assert placed(desk_with(database, running), database).node_id == "b"
-    assert placed(desk_with(database), database).node_id == "a"
+    assert placed(fixture_with(database, running), database).node_id == "b"
+    assert placed(fixture_with(database), database).node_id == "a"
     with pytest.raises(FailedPrecondition, match="its volume data is on a, c"):
-        placed(desk_with(database, a_host("c", "data")), database)
+        placed(fixture_with(database, a_host("c", "data")), database)
 
 
 def test_a_one_off_task_of_a_pinned_volume_is_left_to_the_claim():
     database = a_database(pin_volumes=True)
 
-    task = placed(desk_with(database), database, "b")
+    task = placed(fixture_with(database), database, "b")
 
     assert (task.node_id, list(task.spec.placement.constraints)) == ("", ["node.id==b"])

@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader
 from tests.builders import a_node, a_service, a_task
-from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.fakes import ControlFixture, make_fixture
 
 
 async def a_command() -> AsyncIterator[pb.ExecRequest]:
@@ -19,30 +19,30 @@ async def a_command() -> AsyncIterator[pb.ExecRequest]:
 @pytest.mark.parametrize(
     "ask",
     [
-        lambda desk: desk.control.service_logs(
+        lambda fixture: fixture.control.service_logs(
             pb.ServiceLogsRequest(reference="web", options=pb.LogOptions(stdout=True))
         ),
-        lambda desk: desk.control.diagnose_networks(pb.DiagnoseNetworksRequest()),
-        lambda desk: desk.control.exec(a_command()),
-        lambda desk: desk.control.service_stats(pb.ServiceStatsRequest(references=["web"])),
-        lambda desk: desk.control.disk_usage(pb.DiskUsageRequest()),
-        lambda desk: desk.control.prune(pb.PruneRequest()),
+        lambda fixture: fixture.control.diagnose_networks(pb.DiagnoseNetworksRequest()),
+        lambda fixture: fixture.control.exec(a_command()),
+        lambda fixture: fixture.control.service_stats(pb.ServiceStatsRequest(references=["web"])),
+        lambda fixture: fixture.control.disk_usage(pb.DiskUsageRequest()),
+        lambda fixture: fixture.control.prune(pb.PruneRequest()),
     ],
     ids=["logs", "diagnosis", "command", "stats", "disk usage", "prune"],
 )
 async def test_no_node_is_asked_before_it_is_sure_who_leads(
-    ask: Callable[[Desk], AsyncGenerator[object, None]],
+    ask: Callable[[ControlFixture], AsyncGenerator[object, None]],
 ) -> None:
     web = a_service("web", id="w")
-    desk = make_desk(web, a_node("one", id="n"), a_task(web, node_id="n"))
-    desk.agents.answers["n"] = [pb.AgentAnswer()]
+    fixture = make_fixture(web, a_node("one", id="n"), a_task(web, node_id="n"))
+    fixture.agents.answers["n"] = [pb.AgentAnswer()]
 
     async def barrier() -> None:
         raise NotLeader("two:2377")
 
-    desk.consensus.barrier = barrier  # type: ignore[method-assign]
+    fixture.consensus.barrier = barrier  # type: ignore[method-assign]
 
     with pytest.raises(NotLeader):
-        await anext(ask(desk))
+        await anext(ask(fixture))
 
-    assert (desk.logs.asked, desk.reports.asked, desk.agents.asked) == ([], [], [])
+    assert (fixture.logs.asked, fixture.reports.asked, fixture.agents.asked) == ([], [], [])

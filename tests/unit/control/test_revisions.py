@@ -11,100 +11,100 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound
 from swarmlet.control.changes.revision_changes import history_of
 from tests.builders import a_config, a_network, a_secret, a_service
-from tests.unit.control.audit_records import a_desk, as_ann
+from tests.unit.control.audit_records import a_fixture, as_ann
 from tests.unit.control.fakes import a_spec, created, drop_one, scaled, updated, with_image
 
 
-async def entries(desk, name="web"):
-    return list(history_of(await desk.control.list_revisions(pb.ListRevisionsRequest(reference=name))))
+async def entries(fixture, name="web"):
+    return list(history_of(await fixture.control.list_revisions(pb.ListRevisionsRequest(reference=name))))
 
 
-async def summaries(desk):
-    return {entry.revision.number: entry.summary for entry in await entries(desk)}
+async def summaries(fixture):
+    return {entry.revision.number: entry.summary for entry in await entries(fixture)}
 
 
-async def go_back(desk, service, number):
-    return await updated(desk, service, pb.ServiceSpec(), rollback="revision", revision=number)
+async def go_back(fixture, service, number):
+    return await updated(fixture, service, pb.ServiceSpec(), rollback="revision", revision=number)
 
 
 async def test_changes_make_revisions_but_scaling_and_credentials_do_not():
-    desk = a_desk(a_network("front"))
-    service = await created(desk, a_spec())
-    service = await updated(desk, service, scaled(service, 5))
+    fixture = a_fixture(a_network("front"))
+    service = await created(fixture, a_spec())
+    service = await updated(fixture, service, scaled(service, 5))
     spec = with_image(service, "nginx:2")
     spec.task_template.container_spec.env.append("PASSWORD=hunter2")
     spec.task_template.networks.add(target="front")
-    service = await updated(desk, service, spec)
+    service = await updated(fixture, service, spec)
     spec.task_template.container_spec.pull_auth = b"login"
-    service = await updated(desk, service, spec)
+    service = await updated(fixture, service, spec)
     spec.task_template.force_update += 1
     spec.update_config.parallelism = 3
-    await updated(desk, service, spec)
+    await updated(fixture, service, spec)
 
-    assert await summaries(desk) == {
+    assert await summaries(fixture) == {
         1: "created",
         2: "image nginx:1 -> nginx:2, env PASSWORD added, network front added",
         3: "restart, update config",
     }
-    assert all(b"login" not in entry.revision.SerializeToString() for entry in await entries(desk))
+    assert all(b"login" not in entry.revision.SerializeToString() for entry in await entries(fixture))
 
 
 async def test_scaling_a_job_makes_no_revision():
-    desk = a_desk()
-    job = await created(desk, a_spec(mode={"replicated_job": {"total_completions": 2}}))
+    fixture = a_fixture()
+    job = await created(fixture, a_spec(mode={"replicated_job": {"total_completions": 2}}))
     spec = deepcopy(job.spec)
     spec.mode.replicated_job.total_completions = 7
 
-    await updated(desk, job, spec)
+    await updated(fixture, job, spec)
 
-    assert await summaries(desk) == {1: "created"}
+    assert await summaries(fixture) == {1: "created"}
 
 
 async def test_the_last_ten_are_kept_each_with_what_it_changed():
-    desk = a_desk()
-    service = await created(desk, a_spec())
+    fixture = a_fixture()
+    service = await created(fixture, a_spec())
     for tag in range(2, 15):
-        service = await updated(desk, service, with_image(service, f"nginx:{tag}"))
+        service = await updated(fixture, service, with_image(service, f"nginx:{tag}"))
 
-    assert await summaries(desk) == {n: f"image nginx:{n - 1} -> nginx:{n}" for n in range(5, 15)}
+    assert await summaries(fixture) == {n: f"image nginx:{n - 1} -> nginx:{n}" for n in range(5, 15)}
     with pytest.raises(NotFound, match="has no revision 4: its history has 5 to 14"):
-        await go_back(desk, service, 4)
+        await go_back(fixture, service, 4)
 
 
 async def test_going_back_is_a_rollback_that_keeps_the_replicas_and_makes_a_revision():
-    desk = a_desk()
-    service = await created(desk, a_spec())
+    fixture = a_fixture()
+    service = await created(fixture, a_spec())
     for tag in (2, 3):
-        service = await updated(desk, service, with_image(service, f"nginx:{tag}"))
-    service = await updated(desk, service, scaled(service, 6))
+        service = await updated(fixture, service, with_image(service, f"nginx:{tag}"))
+    service = await updated(fixture, service, scaled(service, 6))
 
-    service = await go_back(desk, service, 1)
+    service = await go_back(fixture, service, 1)
 
     assert service.spec.task_template.container_spec.image == "nginx:1"
     assert service.spec.mode.replicated.replicas == 6
     assert service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
-    assert (await summaries(desk))[4] == "rollback to 1: image nginx:3 -> nginx:1"
-    assert await go_back(desk, service, 4) == service
+    assert (await summaries(fixture))[4] == "rollback to 1: image nginx:3 -> nginx:1"
+    assert await go_back(fixture, service, 4) == service
 
 
 @pytest.mark.parametrize(("image", "expected"), [("one.test/web:2", b"new"), ("two.test/web:2", b"old")])
 async def test_going_back_uses_the_newest_credentials_for_the_registry(image, expected):
-    desk = a_desk()
+    fixture = a_fixture()
     spec = a_spec(image="one.test/web:1")
     spec.task_template.container_spec.pull_auth = b"old"
-    service = await created(desk, spec)
+    service = await created(fixture, spec)
     spec = with_image(service, image)
     spec.task_template.container_spec.pull_auth = b"new"
-    await updated(desk, service, spec)
+    await updated(fixture, service, spec)
 
-    await go_back(desk, service, 1)
+    await go_back(fixture, service, 1)
 
-    assert desk.store.view.services.get(service.id).spec.task_template.container_spec.pull_auth == expected
+    assert fixture.store.view.services.get(service.id).spec.task_template.container_spec.pull_auth == expected
 
 
 @pytest.mark.parametrize("gone", [a_secret("key"), a_config("conf"), a_network("front")], ids=type)
 async def test_a_revision_is_refused_with_the_name_of_what_is_gone(gone):
-    desk = a_desk(gone)
+    fixture = a_fixture(gone)
     spec = a_spec()
     container, file = spec.task_template.container_spec, {"name": "file", "uid": "0", "gid": "0"}
     if isinstance(gone, pb.Secret):
@@ -113,69 +113,69 @@ async def test_a_revision_is_refused_with_the_name_of_what_is_gone(gone):
         container.configs.add(config_id=gone.id, config_name="conf", file=file)
     else:
         spec.task_template.networks.add(target="front")
-    service = await created(desk, spec)
-    await updated(desk, service, a_spec())
-    await drop_one(desk, type(gone), gone.id)
+    service = await created(fixture, spec)
+    await updated(fixture, service, a_spec())
+    await drop_one(fixture, type(gone), gone.id)
     reason = f"{type(gone).__name__.lower()} {gone.spec.name} was removed"
 
     with pytest.raises(FailedPrecondition, match=f"cannot go back to revision 1: {reason}"):
-        await go_back(desk, service, 1)
-    assert [entry.revision.obstacle for entry in await entries(desk)] == [reason, ""]
+        await go_back(fixture, service, 1)
+    assert [entry.revision.obstacle for entry in await entries(fixture)] == [reason, ""]
 
 
 async def test_rotating_a_secret_makes_a_revision_of_its_services():
-    desk = a_desk(secret := a_secret("key"))
+    fixture = a_fixture(secret := a_secret("key"))
     spec = a_spec()
     file = {"name": "key", "uid": "0", "gid": "0"}
     spec.task_template.container_spec.secrets.add(secret_id=secret.id, secret_name="key", file=file)
-    service = await created(desk, spec)
-    version = desk.store.view.secrets.get(secret.id).version.index
+    service = await created(fixture, spec)
+    version = fixture.store.view.secrets.get(secret.id).version.index
 
-    await as_ann(desk).update_secret(
+    await as_ann(fixture).update_secret(
         pb.UpdateSecretRequest(secret_id="key", version=version, spec=pb.SecretSpec(data=b"new"))
     )
 
-    newest = (await entries(desk))[-1]
+    newest = (await entries(fixture))[-1]
     assert (newest.summary, newest.author) == ("secret key", "user:ann")
-    await drop_one(desk, pb.Secret, secret.id)
+    await drop_one(fixture, pb.Secret, secret.id)
     with pytest.raises(FailedPrecondition, match="secret key has other data now"):
-        await go_back(desk, service, 1)
+        await go_back(fixture, service, 1)
 
 
 async def test_a_service_from_before_the_history_has_its_two_specs_and_keeps_them_when_scaled():
     old = a_service("web")
     old.previous_spec.CopyFrom(with_image(old, "nginx:0"))
     old.spec.CopyFrom(with_image(old, "nginx:1"))
-    desk = a_desk(old)
+    fixture = a_fixture(old)
     expected = {1: "from before the history began", 2: "image nginx:0 -> nginx:1"}
-    assert await summaries(desk) == expected
+    assert await summaries(fixture) == expected
 
     def scale(transaction):
         with transaction.edit(transaction.get(pb.Service, old.id)) as service:
             service.previous_spec.CopyFrom(service.spec)
             service.spec.mode.replicated.replicas = 3
 
-    await desk.store.update(scale)
+    await fixture.store.update(scale)
 
-    assert await summaries(desk) == expected
-    await go_back(desk, old, 1)
-    assert [entry.author for entry in await entries(desk)] == ["", "", "controller:swarm"]
+    assert await summaries(fixture) == expected
+    await go_back(fixture, old, 1)
+    assert [entry.author for entry in await entries(fixture)] == ["", "", "controller:swarm"]
 
 
 async def test_revisions_go_with_their_service():
-    desk = a_desk()
-    services = await asyncio.gather(*(created(desk, a_spec(name)) for name in ("web", "api")))
+    fixture = a_fixture()
+    services = await asyncio.gather(*(created(fixture, a_spec(name)) for name in ("web", "api")))
 
-    await desk.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
+    await fixture.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
 
-    assert desk.store.view.history.service_ids() == [services[1].id]
+    assert fixture.store.view.history.service_ids() == [services[1].id]
 
 
 async def test_the_history_is_refused_while_there_are_older_managers():
-    desk = a_desk(level=2)
-    service = await created(desk, a_spec())
+    fixture = a_fixture(level=2)
+    service = await created(fixture, a_spec())
 
     with pytest.raises(FailedPrecondition, match="upgrade all managers first"):
-        await entries(desk)
+        await entries(fixture)
     with pytest.raises(FailedPrecondition, match="upgrade all managers first"):
-        await go_back(desk, service, 1)
+        await go_back(fixture, service, 1)

@@ -18,17 +18,17 @@ from swarmlet.control.membership.bootstrap import write_initial_cluster
 from swarmlet.control.membership.certificates import CertificateAuthority
 from tests.builders import NOW
 from tests.unit.ca.external_roots import ecdsa, pem_of, public_key_bytes, root_of
-from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.fakes import ControlFixture, make_fixture
 
 KEY = ecdsa()
 OWN = root_of(KEY, begins=NOW - timedelta(days=1), ends=NOW + timedelta(days=3000)).decode()
 OWN_KEY = pem_of(KEY).decode()
 
 
-async def a_swarm() -> Desk:
-    desk = make_desk()
+async def a_swarm() -> ControlFixture:
+    fixture = make_fixture()
     await write_initial_cluster(
-        desk.store,
+        fixture.store,
         checks=CHECKS,
         cluster_id="c1",
         node_id="one",
@@ -38,36 +38,36 @@ async def a_swarm() -> Desk:
         rng=random.Random(1),
         options=pb.SwarmInitRequest(),
     )
-    return desk
+    return fixture
 
 
-async def update(desk: Desk, **ca_config: object) -> pb.Cluster:
+async def update(fixture: ControlFixture, **ca_config: object) -> pb.Cluster:
     """What a user does: reads the spec, edits it, sends it back."""
-    shown = (await desk.control.get_cluster(pb.GetClusterRequest())).cluster
+    shown = (await fixture.control.get_cluster(pb.GetClusterRequest())).cluster
     for name, value in ca_config.items():
         setattr(shown.spec.ca_config, name, value)
     request = pb.UpdateClusterRequest(version=shown.version.index, spec=shown.spec)
-    return (await desk.control.update_cluster(request)).cluster
+    return (await fixture.control.update_cluster(request)).cluster
 
 
-def stored(desk: Desk) -> pb.Cluster:
-    cluster = desk.store.view.cluster()
+def stored(fixture: ControlFixture) -> pb.Cluster:
+    cluster = fixture.store.view.cluster()
     assert cluster is not None
     return cluster
 
 
 async def test_a_forced_rotation_leads_to_a_fresh_root_and_leaves_the_tokens_alone() -> None:
-    desk = await a_swarm()
-    before = stored(desk)
+    fixture = await a_swarm()
+    before = stored(fixture)
 
-    response = await update(desk, force_rotate=1)
+    response = await update(fixture, force_rotate=1)
 
     assert response.root_rotation_in_progress
     assert response.desired_root_pem not in ("", before.tls_info.trust_root)
     assert response.tls_info.trust_root == before.tls_info.trust_root
     assert response.join_tokens == before.join_tokens
     assert not response.HasField("root_ca")
-    rotation = stored(desk).root_ca.rotation
+    rotation = stored(fixture).root_ca.rotation
     assert rotation.certificate_pem.decode() == response.desired_root_pem
     assert not rotation.signs
     assert parse(rotation.join_tokens.worker).digest == RootCA(rotation.certificate_pem, b"").digest()
@@ -75,39 +75,39 @@ async def test_a_forced_rotation_leads_to_a_fresh_root_and_leaves_the_tokens_alo
 
 
 async def test_an_update_of_something_else_neither_begins_nor_disturbs_a_rotation() -> None:
-    desk = await a_swarm()
-    await update(desk)
-    assert not stored(desk).root_ca.HasField("rotation")
-    await update(desk, force_rotate=1)
-    rotation = stored(desk).root_ca.rotation
+    fixture = await a_swarm()
+    await update(fixture)
+    assert not stored(fixture).root_ca.HasField("rotation")
+    await update(fixture, force_rotate=1)
+    rotation = stored(fixture).root_ca.rotation
 
-    await update(desk, node_cert_expiry_ns=5 * 3600 * 10**9)
+    await update(fixture, node_cert_expiry_ns=5 * 3600 * 10**9)
 
-    assert stored(desk).root_ca.rotation == rotation
-    assert stored(desk).spec.ca_config.node_cert_expiry_ns == 5 * 3600 * 10**9
+    assert stored(fixture).root_ca.rotation == rotation
+    assert stored(fixture).spec.ca_config.node_cert_expiry_ns == 5 * 3600 * 10**9
 
 
 async def test_the_users_root_is_rotated_to_and_its_key_kept_out_of_the_spec() -> None:
-    desk = await a_swarm()
+    fixture = await a_swarm()
 
-    response = await update(desk, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
+    response = await update(fixture, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
 
     assert response.desired_root_pem == OWN
-    assert not stored(desk).spec.ca_config.signing_ca_cert
-    assert not stored(desk).spec.ca_config.signing_ca_key
-    again = await update(desk, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
+    assert not stored(fixture).spec.ca_config.signing_ca_cert
+    assert not stored(fixture).spec.ca_config.signing_ca_key
+    again = await update(fixture, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
     assert again.version.index == response.version.index
 
 
 async def test_a_second_rotation_starts_over_from_the_root_that_is_trusted() -> None:
-    desk = await a_swarm()
-    present = stored(desk).root_ca.certificate_pem
-    first = await update(desk, force_rotate=1)
+    fixture = await a_swarm()
+    present = stored(fixture).root_ca.certificate_pem
+    first = await update(fixture, force_rotate=1)
 
-    second = await update(desk, force_rotate=2)
+    second = await update(fixture, force_rotate=2)
 
     assert second.desired_root_pem != first.desired_root_pem
-    root_ca = stored(desk).root_ca
+    root_ca = stored(fixture).root_ca
     assert root_ca.certificate_pem == present
     crossed = split_certificates(root_ca.rotation.cross_signed_pem)[0]
     crossed.verify_directly_issued_by(split_certificates(present)[0])
@@ -115,19 +115,19 @@ async def test_a_second_rotation_starts_over_from_the_root_that_is_trusted() -> 
 
 
 async def test_asking_for_the_present_root_takes_a_rotation_back() -> None:
-    desk = await a_swarm()
-    await update(desk, force_rotate=1)
-    present = stored(desk).root_ca
+    fixture = await a_swarm()
+    await update(fixture, force_rotate=1)
+    present = stored(fixture).root_ca
 
     response = await update(
-        desk,
+        fixture,
         signing_ca_cert=present.certificate_pem.decode(),
         signing_ca_key=present.private_key_pem.decode(),
     )
 
     assert not response.root_rotation_in_progress
     assert response.desired_root_pem == ""
-    assert not stored(desk).root_ca.HasField("rotation")
+    assert not stored(fixture).root_ca.HasField("rotation")
 
 
 @pytest.mark.parametrize(
@@ -140,45 +140,47 @@ async def test_asking_for_the_present_root_takes_a_rotation_back() -> None:
     ],
 )
 async def test_a_root_that_cannot_be_used_changes_nothing(certificate: str, key: str, text: str) -> None:
-    desk = await a_swarm()
-    before = stored(desk)
+    fixture = await a_swarm()
+    before = stored(fixture)
 
     with pytest.raises(InvalidArgument, match=text):
-        await update(desk, signing_ca_cert=certificate, signing_ca_key=key)
+        await update(fixture, signing_ca_cert=certificate, signing_ca_key=key)
 
-    assert stored(desk) == before
+    assert stored(fixture) == before
 
 
 async def test_a_root_that_nodes_could_not_tell_from_the_present_one_is_refused() -> None:
-    desk = await a_swarm()
-    await update(desk, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
+    fixture = await a_swarm()
+    await update(fixture, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
     other = ecdsa()
     identifier = hashlib.sha256(public_key_bytes(KEY)).digest()[:16]
     confusing = root_of(other, begins=NOW, ends=NOW + timedelta(days=3000), identifier=identifier)
 
     with pytest.raises(InvalidArgument, match="could not tell them apart"):
-        await update(desk, signing_ca_cert=confusing.decode(), signing_ca_key=pem_of(other).decode())
+        await update(fixture, signing_ca_cert=confusing.decode(), signing_ca_key=pem_of(other).decode())
 
 
 async def test_old_snapshots_cannot_be_asked_for() -> None:
-    desk = await a_swarm()
-    shown = (await desk.control.get_cluster(pb.GetClusterRequest())).cluster
+    fixture = await a_swarm()
+    shown = (await fixture.control.get_cluster(pb.GetClusterRequest())).cluster
     shown.spec.raft.keep_old_snapshots = 2
 
     with pytest.raises(InvalidArgument, match="old snapshots are not kept"):
-        await desk.control.update_cluster(
+        await fixture.control.update_cluster(
             pb.UpdateClusterRequest(version=shown.version.index, spec=shown.spec)
         )
 
 
 async def test_joiners_during_a_rotation_get_both_roots_and_a_certificate_of_who_signs() -> None:
-    desk = await a_swarm()
-    await update(desk, force_rotate=1)
-    authority = CertificateAuthority(desk.store, now=lambda: NOW, consensus=desk.consensus, managers=list)
+    fixture = await a_swarm()
+    await update(fixture, force_rotate=1)
+    authority = CertificateAuthority(
+        fixture.store, now=lambda: NOW, consensus=fixture.consensus, managers=list
+    )
 
     async def issuers() -> list[int]:
         request = pb.IssueCertificateRequest(
-            token=stored(desk).join_tokens.worker, csr_pem=new_key_and_csr()[1]
+            token=stored(fixture).join_tokens.worker, csr_pem=new_key_and_csr()[1]
         )
         response = await authority.issue(request, "10.0.0.2")
         assert len(split_certificates(response.trusted_roots_pem)) == 2
@@ -190,9 +192,9 @@ async def test_joiners_during_a_rotation_get_both_roots_and_a_certificate_of_who
 
     before = await issuers()
     changed = pb.Cluster()
-    changed.CopyFrom(stored(desk))
+    changed.CopyFrom(stored(fixture))
     changed.root_ca.rotation.signs = True
-    await desk.store.update(lambda transaction: transaction.update(changed))
+    await fixture.store.update(lambda transaction: transaction.update(changed))
 
     assert before == [0, 1]
     assert await issuers() == [1, 2]

@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.store.store import Transaction
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 
 def refuse(_transaction: Transaction) -> None:
@@ -25,66 +25,66 @@ async def test_what_agreement_says_is_passed_on_without_asking_again(error: Swar
             self.proposals += 1
             raise error
 
-    desk, proposer = make_desk(), Failing()
-    desk.store.attach(proposer)
+    fixture, proposer = make_fixture(), Failing()
+    fixture.store.attach(proposer)
 
     with pytest.raises(type(error)):
-        await desk.control._commit("once", lambda t: t.create(pb.Config(id="c")))
+        await fixture.control._commit("once", lambda t: t.create(pb.Config(id="c")))
 
-    assert (proposer.proposals, desk.consensus.barriers) == (1, 0)
+    assert (proposer.proposals, fixture.consensus.barriers) == (1, 0)
 
 
 async def test_a_refusal_stands_when_the_state_was_the_newest() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
     with pytest.raises(NotFound, match="not there"):
-        await desk.control._commit("once", refuse)
+        await fixture.control._commit("once", refuse)
 
-    assert desk.consensus.barriers == 1
+    assert fixture.consensus.barriers == 1
 
 
 @pytest.mark.parametrize("change", [refuse, lambda t: None], ids=["refused", "changes nothing"])
 async def test_a_manager_that_no_longer_leads_decides_nothing(change: Callable[[Transaction], None]) -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
     async def barrier() -> None:
         raise NotLeader("two:2377")
 
-    desk.consensus.barrier = barrier  # type: ignore[method-assign]
+    fixture.consensus.barrier = barrier  # type: ignore[method-assign]
 
     with pytest.raises(NotLeader):
-        await desk.control._commit("once", change)
+        await fixture.control._commit("once", change)
 
 
 async def test_the_index_of_a_write_is_where_it_was_done() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
-    first = await desk.control._commit("first", lambda t: t.create(pb.Config(id="a")))
-    await desk.control._commit("second", lambda t: t.create(pb.Config(id="b")))
+    first = await fixture.control._commit("first", lambda t: t.create(pb.Config(id="a")))
+    await fixture.control._commit("second", lambda t: t.create(pb.Config(id="b")))
 
-    assert await desk.control._commit("first", refuse) == first
-    assert await desk.control._commit("nothing", lambda t: None) == desk.store.applied_index
+    assert await fixture.control._commit("first", refuse) == first
+    assert await fixture.control._commit("nothing", lambda t: None) == fixture.store.applied_index
 
 
 async def test_what_changed_nothing_is_asked_again_of_the_newest_state() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
     async def barrier() -> None:
-        await desk.store.update(lambda t: t.create(pb.Config(id="others")))
+        await fixture.store.update(lambda t: t.create(pb.Config(id="others")))
 
     def refuse_beside_others(transaction: Transaction) -> None:
         if transaction.get(pb.Config, "others") is not None:
             refuse(transaction)
 
-    desk.consensus.barrier = barrier  # type: ignore[method-assign]
+    fixture.consensus.barrier = barrier  # type: ignore[method-assign]
 
     with pytest.raises(NotFound):
-        await desk.control._commit("once", refuse_beside_others)
+        await fixture.control._commit("once", refuse_beside_others)
 
 
 async def test_a_change_needs_no_barrier() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
-    await desk.control._commit("once", lambda t: t.create(pb.Config(id="c")))
+    await fixture.control._commit("once", lambda t: t.create(pb.Config(id="c")))
 
-    assert desk.consensus.barriers == 0
+    assert fixture.consensus.barriers == 0

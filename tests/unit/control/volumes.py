@@ -3,7 +3,7 @@
 from swarmlet.api import pb
 from swarmlet.api.features import VOLUME_CLAIMS_LEVEL
 from tests.builders import a_cluster, a_node, a_service
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 
 def a_host(name, *volumes):
@@ -22,5 +22,5 @@ def a_database(*, read_only=False, **placement):
     return service
 
 
-def desk_with(*objects, level=VOLUME_CLAIMS_LEVEL):
-    return make_desk(a_cluster(feature_level=level), a_host("a", "data", "logs"), a_host("b"), *objects)
+def fixture_with(*objects, level=VOLUME_CLAIMS_LEVEL):
+    return make_fixture(a_cluster(feature_level=level), a_host("a", "data", "logs"), a_host("b"), *objects)

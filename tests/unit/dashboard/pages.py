@@ -20,17 +20,17 @@ from swarmlet.dashboard.assets import Assets
 from swarmlet.dashboard.auth import Authenticator
 from swarmlet.dashboard.request_context import PARTS
 from swarmlet.store.tables import StoredObject
-from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.fakes import ControlFixture, make_fixture
 from tests.unit.engineapi.api import FakeNode
 
 ASSETS = Assets()
 
 
 class Manager(FakeNode):
-    """Of the group that the desk agrees with. Its id is its name."""
+    """Of the group that the fixture agrees with. Its id is its name."""
 
     def info(self) -> pb.SwarmInfoResponse:
-        found, leader = super().info(), self.desk.consensus.leader
+        found, leader = super().info(), self.fixture.consensus.leader
         found.node_id = self.hostname
         found.leader_id = "" if leader is None else leader.node_id
         return found
@@ -44,8 +44,8 @@ class Pages:
     client: TestClient[Any, Any]
 
     @property
-    def desk(self) -> Desk:
-        return self.node.desk
+    def fixture(self) -> ControlFixture:
+        return self.node.fixture
 
     @property
     def tabs(self) -> set[web.WebSocketResponse]:
@@ -139,13 +139,13 @@ class Torrent:
 async def the_pages(
     *objects: StoredObject,
     names: tuple[str, ...] = (),
-    desk: Desk | None = None,
+    fixture: ControlFixture | None = None,
     hostname: str = "one",
     host: str = "127.0.0.1",
     port: int | None = None,
 ) -> AsyncIterator[Pages]:
-    """Nobody is logged in yet. Managers of one swarm are given one desk."""
-    node = Manager(desk or make_desk(*objects), hostname)
+    """Nobody is logged in yet. Managers of one swarm are given one fixture."""
+    node = Manager(fixture or make_fixture(*objects), hostname)
     authenticator = Authenticator(node, lambda: b"a key of all managers")
     application = make_application(node, authenticator, ASSETS, names)
     async with TestClient(TestServer(application, host=host, port=port)) as client:

@@ -25,7 +25,7 @@ OPERATOR = {"role": pb.ACCESS_ROLE_OPERATOR, "name": "ann"}
 
 
 def the_service(pages: Pages, name: str = "web") -> pb.Service:
-    found = pages.desk.store.view.services.by_name(name)
+    found = pages.fixture.store.view.services.by_name(name)
     assert found is not None
     return found
 
@@ -51,7 +51,7 @@ async def test_a_service_is_scaled_updated_restarted_and_rolled_back() -> None:
         assert the_service(pages).spec.task_template.force_update == 0
 
         assert (await pages.act("service rm", id=service.id))[0] == 200
-        assert pages.desk.store.view.services.by_name("web") is None
+        assert pages.fixture.store.view.services.by_name("web") is None
 
 
 async def test_only_operators_have_a_registry_asked_and_with_the_services_credentials(
@@ -91,18 +91,18 @@ async def test_an_update_that_would_stay_on_the_old_digest_for_want_of_a_login_i
             _, response = await pages.act("service update", id="web", image=f"{registry}/web:1")
 
             assert "--with-registry-auth" in response["error"]
-            assert pages.desk.store.view.services.by_name("web").spec == service.spec
+            assert pages.fixture.store.view.services.by_name("web").spec == service.spec
 
 
 async def test_a_node_is_drained() -> None:
     async with the_pages(a_node("one")) as pages:
         await pages.log_in(**OPERATOR)
-        (node,) = pages.desk.store.view.nodes
+        (node,) = pages.fixture.store.view.nodes
 
         assert (await pages.act("node update", id=node.id, availability="drain"))[0] == 200
         assert (await pages.act("node update", id=node.id, availability="away"))[0] == 400
 
-        (node,) = pages.desk.store.view.nodes
+        (node,) = pages.fixture.store.view.nodes
         assert node.spec.availability == pb.NODE_AVAILABILITY_DRAIN
 
 
@@ -115,7 +115,7 @@ async def test_a_drain_that_would_lose_data_waits_for_a_confirmation() -> None:
         _, answer = await pages.act("node update", id="one", availability="drain", askFirst=True)
 
         assert "db would start on another node, without its volume data on one" in answer["losses"][0]
-        assert {node.spec.availability for node in pages.desk.store.view.nodes} == {
+        assert {node.spec.availability for node in pages.fixture.store.view.nodes} == {
             pb.NODE_AVAILABILITY_ACTIVE
         }
 
@@ -129,7 +129,7 @@ async def test_a_stack_is_removed_with_all_that_is_its_own() -> None:
         assert await pages.act("stack rm", id="shop") == (200, {"warnings": []})
         assert (await pages.act("stack rm", id="shop"))[0] == 404
 
-        assert [service.spec.name for service in pages.desk.store.view.services] == ["web"]
+        assert [service.spec.name for service in pages.fixture.store.view.services] == ["web"]
 
 
 async def test_a_rebalance_says_beforehand_that_a_single_replica_stops():
@@ -150,7 +150,7 @@ async def a_shop(node_state=pb.NODE_STATE_READY):
     node = a_node("one", state=node_state)
     async with the_pages(a_cluster(feature_level=WORK_LEVEL), node) as pages:
         await pages.log_in(**OPERATOR)
-        control = AuthoredControl(pages.desk.control, pb.Author(name="ann"))
+        control = AuthoredControl(pages.fixture.control, pb.Author(name="ann"))
         for key, needs in (("db", []), ("web", ["db"])):
             spec = a_service(f"shop_{key}").spec
             spec.labels[STACK_LABEL] = "shop"
@@ -158,14 +158,14 @@ async def a_shop(node_state=pb.NODE_STATE_READY):
             role = pb.Deployment(id="1", stack="shop", key=key, needs=needs)
             await control.create_service(pb.CreateServiceRequest(spec=spec, deployment=role))
         task = a_task(the_service(pages, "shop_web"), node_id=node.id)
-        await pages.desk.store.update(lambda transaction: transaction.create(task))
+        await pages.fixture.store.update(lambda transaction: transaction.create(task))
         yield pages, task
 
 
 async def test_a_service_of_a_stack_is_removed_once_those_that_depend_on_it_have_ended(monkeypatch):
     monkeypatch.setattr(dependencies, "ENDING_TIMEOUT_SECONDS", 0.1)
     async with a_shop() as (pages, task):
-        store = pages.desk.store
+        store = pages.fixture.store
 
         status, refusal = await pages.act("stack rm", id="shop")
 
@@ -178,13 +178,13 @@ async def test_a_service_of_a_stack_is_removed_once_those_that_depend_on_it_have
 async def test_a_deployment_is_refused_while_a_task_of_its_removed_namesake_runs(monkeypatch):
     monkeypatch.setattr(dependencies, "ENDING_TIMEOUT_SECONDS", 0.1)
     async with a_shop() as (pages, task):
-        await pages.desk.control.remove_service(pb.RemoveServiceRequest(service_id=task.service_id))
-        progress = dependencies.PageProgress(pages.desk.control, "shop")
+        await pages.fixture.control.remove_service(pb.RemoveServiceRequest(service_id=task.service_id))
+        progress = dependencies.PageProgress(pages.fixture.control, "shop")
 
         with pytest.raises(FailedPrecondition, match=r"shop_web\.1 did not end in time"):
             await progress.wait_for_former_tasks({"shop_web"})
 
-        await pages.desk.store.update(lambda transaction: transaction.delete(pb.Task, task.id))
+        await pages.fixture.store.update(lambda transaction: transaction.delete(pb.Task, task.id))
         await progress.wait_for_former_tasks({"shop_web"})
 
 
@@ -198,7 +198,7 @@ async def test_a_removal_overtakes_a_command_on_the_same_stack() -> None:
     service.spec.labels[STACK_LABEL] = "shop"
     async with the_pages(a_cluster(feature_level=WORK_LEVEL), service) as pages:
         await pages.log_in(**OPERATOR)
-        control, view = pages.desk.control, pages.desk.store.view
+        control, view = pages.fixture.control, pages.fixture.store.view
         spec = pb.WorkSpec(name="stack shop", kind="stack deploy")
         older = await control.begin_work(pb.BeginWorkRequest(spec=spec))
 
@@ -223,10 +223,10 @@ async def test_the_networks_of_a_removed_stack_go_once_its_tasks_have_ended() ->
         removing = asyncio.create_task(pages.act("stack rm", id="shop"))
         done, _ = await asyncio.wait([removing], timeout=0.3)
         assert not done
-        await pages.desk.store.update(lambda transaction: transaction.delete(pb.Task, task.id))
+        await pages.fixture.store.update(lambda transaction: transaction.delete(pb.Task, task.id))
 
         assert await removing == (200, {"warnings": []})
-        assert not [*pages.desk.store.view.networks]
+        assert not [*pages.fixture.store.view.networks]
 
 
 async def test_bad_input_is_refused_in_words() -> None:

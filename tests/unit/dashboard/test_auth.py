@@ -82,7 +82,7 @@ async def test_pages_of_other_sites_change_nothing_and_see_nothing(origin: str) 
         status, _ = await pages.post("/api/act", scale, Origin=origin)
 
         assert status == 403
-        assert pages.desk.store.view.services.by_name("web").spec.mode.replicated.replicas == 1  # type: ignore[union-attr]
+        assert pages.fixture.store.view.services.by_name("web").spec.mode.replicated.replicas == 1  # type: ignore[union-attr]
         with pytest.raises(WSServerHandshakeError, match="403"):
             await pages.client.ws_connect("/api/tab", origin=origin)
 
@@ -116,7 +116,7 @@ async def test_a_viewer_sees_no_values_and_changes_nothing() -> None:
 @pytest.mark.parametrize("role", [pb.ACCESS_ROLE_VIEWER, pb.ACCESS_ROLE_OPERATOR])
 async def test_only_operators_see_the_options_of_volumes_and_logs(role):
     async with the_pages(a_cluster(feature_level=FEATURE_LEVEL)) as pages:
-        control, spec = pages.desk.control, a_spec("web")
+        control, spec = pages.fixture.control, a_spec("web")
         await control.create_service(pb.CreateServiceRequest(spec=spec))
         mount = spec.task_template.container_spec.mounts.add(
             type=pb.MOUNT_TYPE_VOLUME, source="a", target="/a"
@@ -125,7 +125,7 @@ async def test_only_operators_see_the_options_of_volumes_and_logs(role):
         for password in ("hunter1", "hunter2"):
             mount.volume_options.driver_config.options["o"] = f"password={password}"
             spec.task_template.log_driver.options["splunk-token"] = password
-            version = pages.desk.store.view.services.by_name("web").version.index
+            version = pages.fixture.store.view.services.by_name("web").version.index
             await control.update_service(
                 pb.UpdateServiceRequest(service_id="web", version=version, spec=spec)
             )
@@ -157,7 +157,7 @@ async def test_a_shell_ends_with_the_right_to_it(monkeypatch: pytest.MonkeyPatch
             has_ended.set()
 
     async with the_pages(a_cluster(), a_service("web")) as pages:
-        monkeypatch.setattr(pages.desk.control, "exec", exec)
+        monkeypatch.setattr(pages.fixture.control, "exec", exec)
         await pages.log_in(**OPERATOR, shell=True)
         socket = await pages.client.ws_connect("/api/shell?of=web&rows=24&columns=80", origin=pages.origin)
         assert await socket.receive_bytes() == b"$ "
@@ -171,7 +171,7 @@ async def test_a_shell_ends_with_the_right_to_it(monkeypatch: pytest.MonkeyPatch
 
 async def test_a_token_works_until_it_is_removed_or_expires() -> None:
     async with the_pages(a_cluster()) as pages:
-        control, secret = pages.desk.control, "a secret"
+        control, secret = pages.fixture.control, "a secret"
         token = pb.AccessToken(name="ann", digest=hashlib.sha256(secret.encode()).digest())
         old = pb.AccessToken(name="old", digest=hashlib.sha256(b"old").digest())
         old.expires_at.FromDatetime(NOW - timedelta(seconds=1))
@@ -208,8 +208,8 @@ async def test_scripts_may_be_kept_for_good_and_documents_may_not() -> None:
 async def test_a_tokens_cookie_works_on_every_manager_for_scripts_and_with_its_key_for_pages() -> None:
     token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"secret").digest())
     key, login = {"Swarmlet-Key": "1-2-3"}, {"secret": "secret"}
-    async with the_pages(a_cluster()) as one, the_pages(desk=one.desk) as two:
-        await one.desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+    async with the_pages(a_cluster()) as one, the_pages(fixture=one.fixture) as two:
+        await one.fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
         await one.post("/api/login", login, **key)
         (cookie,) = one.client.session.cookie_jar
         name = f"swarmlet-{two.client.port}"

@@ -15,7 +15,7 @@ from tests.unit.engineapi.logs import Told, a_line
 async def test_a_downloaded_log_that_ends_early_says_why() -> None:
     async with the_pages(a_service("web")) as pages:
         output = pb.ServiceLogsResponse(lines=[a_line("first")])
-        pages.desk.control.log_source = Told(output, failure=FailedPrecondition("the node is gone"))
+        pages.fixture.control.log_source = Told(output, failure=FailedPrecondition("the node is gone"))
         await pages.log_in()
 
         status, text = await pages.get("/api/logs?of=web")
@@ -28,7 +28,7 @@ async def test_a_downloaded_log_that_ends_early_says_why() -> None:
 async def test_half_an_answer_is_not_taken_for_a_whole_one() -> None:
     async with the_pages(a_service("web")) as pages:
         output = pb.ServiceLogsResponse(lines=[a_line("first")])
-        pages.desk.control.log_source = Told(output, failure=RuntimeError("a fault of the program"))
+        pages.fixture.control.log_source = Told(output, failure=RuntimeError("a fault of the program"))
         await pages.log_in()
 
         with pytest.raises(aiohttp.ClientPayloadError):

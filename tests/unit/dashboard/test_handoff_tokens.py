@@ -13,20 +13,20 @@ from swarmlet.api.errors import Unauthenticated
 from swarmlet.dashboard import handoff_tokens
 from swarmlet.dashboard.auth import SESSION_SECONDS, Authenticator
 from tests.builders import a_cluster, a_node
-from tests.unit.control.fakes import Desk, FakeConsensus, make_desk
+from tests.unit.control.fakes import ControlFixture, FakeConsensus, make_fixture
 from tests.unit.dashboard.pages import Manager, the_pages
 
 KEY = b"a key of all managers"
 VIEWER = pb.AccessToken(name="joe")
 
 
-def authenticators(desk: Desk) -> tuple[Authenticator, Authenticator]:
-    one, two = (Authenticator(Manager(desk, name), lambda: KEY) for name in ("one", "two"))
+def authenticators(fixture: ControlFixture) -> tuple[Authenticator, Authenticator]:
+    one, two = (Authenticator(Manager(fixture, name), lambda: KEY) for name in ("one", "two"))
     return one, two
 
 
 async def test_a_session_goes_on_elsewhere_with_the_same_rights_and_no_longer_than_it_would_have() -> None:
-    one, two = authenticators(make_desk(a_cluster()))
+    one, two = authenticators(make_fixture(a_cluster()))
     cookie = await one.enter(one.link(VIEWER))
 
     there = await two.enter(await one.pass_on(cookie))
@@ -38,7 +38,7 @@ async def test_a_session_goes_on_elsewhere_with_the_same_rights_and_no_longer_th
 
 
 async def test_a_pass_lets_in_once_and_not_after_logging_out(monkeypatch) -> None:
-    one, two = authenticators(make_desk(a_cluster()))
+    one, two = authenticators(make_fixture(a_cluster()))
     cookie = await one.enter(one.link(VIEWER))
     first, second = await one.pass_on(cookie), await one.pass_on(cookie)
     await two.enter(first)
@@ -55,7 +55,7 @@ async def test_a_pass_lets_in_once_and_not_after_logging_out(monkeypatch) -> Non
 
 
 async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
-    one, two = authenticators(make_desk(a_cluster()))
+    one, two = authenticators(make_fixture(a_cluster()))
     found = handoff_tokens.read(await one.pass_on(await one.enter(one.link(VIEWER))), KEY)
     assert found is not None
     operator = replace(found, role=pb.ACCESS_ROLE_OPERATOR)
@@ -70,23 +70,23 @@ async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
         with pytest.raises(Unauthenticated):
             await two.enter(forged)
 
-    keyless = Authenticator(Manager(make_desk(a_cluster())), bytes)
+    keyless = Authenticator(Manager(make_fixture(a_cluster())), bytes)
     assert await keyless.pass_on(await keyless.enter(keyless.link(VIEWER))) == ""
     with pytest.raises(Unauthenticated):
         await keyless.enter(handoff_tokens.write(operator, b""))
 
 
 async def test_who_came_by_a_token_is_out_everywhere_when_it_is_removed() -> None:
-    desk = make_desk(a_cluster())
-    one, two = authenticators(desk)
+    fixture = make_fixture(a_cluster())
+    one, two = authenticators(fixture)
     token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"a secret").digest())
-    await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+    await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
     cookie = await one.enter("a secret")
     there, later = await two.enter(await one.pass_on(cookie)), await one.pass_on(cookie)
     known = await two.authenticate(there)
     assert known is not None and known.name == "ann"
 
-    await desk.control.remove_access_token(pb.RemoveAccessTokenRequest(name="ann"))
+    await fixture.control.remove_access_token(pb.RemoveAccessTokenRequest(name="ann"))
 
     assert await two.authenticate(there) is None
     with pytest.raises(Unauthenticated):
@@ -99,7 +99,7 @@ async def test_pages_may_ask_the_other_managers_and_nobody_else() -> None:
         member.address = f"{address}:2377"
     nodes = [a_node(name, id=name, role=pb.NODE_ROLE_MANAGER) for name in ("one", "two", "three")]
     async with the_pages(
-        desk=make_desk(a_cluster(), *nodes, consensus=consensus), names=("one.test",)
+        fixture=make_fixture(a_cluster(), *nodes, consensus=consensus), names=("one.test",)
     ) as pages:
         port = pages.client.port
         async with pages.client.get("/") as response:

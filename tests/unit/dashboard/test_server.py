@@ -18,7 +18,7 @@ from swarmlet.dashboard import server
 from swarmlet.dashboard.server import Certificate, Dashboard
 from tests.builders import a_cluster
 from tests.freeport import free_port
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 from tests.unit.engineapi.api import FakeNode
 
 
@@ -31,7 +31,7 @@ def port(monkeypatch) -> int:
 
 
 async def test_nothing_listens_until_somebody_asks_and_then_on_loopback(port: int) -> None:
-    dashboard = Dashboard(FakeNode(make_desk(a_cluster())))
+    dashboard = Dashboard(FakeNode(make_fixture(a_cluster())))
     await dashboard.start()
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", port))
@@ -47,17 +47,17 @@ async def test_nothing_listens_until_somebody_asks_and_then_on_loopback(port: in
 
 async def test_another_port_is_found_where_that_one_is_taken_but_not_where_it_was_chosen(port: int) -> None:
     with socket.create_server(("127.0.0.1", port)):
-        dashboard = Dashboard(FakeNode(make_desk()))
+        dashboard = Dashboard(FakeNode(make_fixture()))
         response = await dashboard.open(pb.OpenDashboardRequest())
         assert f":{port}/" not in response.url
         await dashboard.stop()
 
         with pytest.raises(FailedPrecondition, match="Address already in use; choose another address with"):
-            await Dashboard(FakeNode(make_desk()), address=f"127.0.0.1:{port}").start()
+            await Dashboard(FakeNode(make_fixture()), address=f"127.0.0.1:{port}").start()
 
 
 async def test_two_daemons_that_are_asked_at_once_have_a_port_each(port: int) -> None:
-    dashboards = [Dashboard(FakeNode(make_desk())) for _ in range(2)]
+    dashboards = [Dashboard(FakeNode(make_fixture())) for _ in range(2)]
 
     responses = await asyncio.gather(*(each.open(pb.OpenDashboardRequest()) for each in dashboards))
 
@@ -70,7 +70,7 @@ async def test_it_is_served_with_a_certificate_that_the_swarm_vouches_for(port: 
     root = RootCA.create(datetime.now(UTC))
     certificate = Certificate(*root.sign_pages(["localhost", "127.0.0.1"], datetime.now(UTC)))
     dashboard = Dashboard(
-        FakeNode(make_desk()),
+        FakeNode(make_fixture()),
         address=f"127.0.0.1:{port}",
         certificate=lambda: asyncio.sleep(0, certificate),
         is_always_certified=True,
@@ -104,7 +104,7 @@ def test_the_fingerprint_is_the_certificates_whatever_else_its_file_has() -> Non
 
 
 async def test_addresses_that_cannot_be_are_refused_in_words() -> None:
-    node = FakeNode(make_desk())
+    node = FakeNode(make_fixture())
     for address in ("here", "127.0.0.1", "127.0.0.1:0", ":"):
         with pytest.raises(InvalidArgument, match="expected HOST:PORT such as"):
             await Dashboard(node, address=address).start()
@@ -115,7 +115,7 @@ async def test_addresses_that_cannot_be_are_refused_in_words() -> None:
 async def test_a_certificate_that_is_none_is_refused(port: int) -> None:
     nonsense = Certificate(b"nonsense", b"nonsense")
     dashboard = Dashboard(
-        FakeNode(make_desk()),
+        FakeNode(make_fixture()),
         address=f"127.0.0.1:{port}",
         certificate=lambda: asyncio.sleep(0, nonsense),
         is_always_certified=True,
@@ -139,7 +139,7 @@ async def test_a_renewed_certificate_without_its_key_does_not_end_the_service(po
         return Certificate(chain if requested == 1 else renewed, key)
 
     dashboard = Dashboard(
-        FakeNode(make_desk()), address=f"127.0.0.1:{port}", certificate=current, is_always_certified=True
+        FakeNode(make_fixture()), address=f"127.0.0.1:{port}", certificate=current, is_always_certified=True
     )
     await dashboard.start()
     await has_tried.wait()

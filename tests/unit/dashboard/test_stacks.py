@@ -31,7 +31,7 @@ def in_stack(service: pb.Service) -> pb.Service:
 
 
 def specs(pages: Pages) -> dict[str, pb.ServiceSpec]:
-    return {service.spec.name: service.spec for service in pages.desk.store.view.services}
+    return {service.spec.name: service.spec for service in pages.fixture.store.view.services}
 
 
 async def test_a_stack_is_changed_as_its_edited_file_says_and_keeps_what_files_cannot_say() -> None:
@@ -83,7 +83,7 @@ async def test_a_config_in_the_file_is_stored_anew_and_its_services_have_it() ->
         assert await pages.act("stack deploy", **body) == (200, {"warnings": []})
 
         (used,) = specs(pages)["shop_web"].task_template.container_spec.configs
-        stored = pages.desk.store.view.configs.get(used.config_id)
+        stored = pages.fixture.store.view.configs.get(used.config_id)
         assert stored is not None and stored.spec.data == b"listen 81;"
 
 
@@ -97,7 +97,7 @@ async def test_after_a_rollback_the_file_has_the_old_config_and_other_edits_keep
     reference.file.name, reference.file.uid, reference.file.gid = "/site.conf", "0", "0"
     async with the_pages(web, config) as pages:
         await pages.log_in(**OPERATOR)
-        view = pages.desk.store.view
+        view = pages.fixture.store.view
 
         async def edit(*pairs: tuple[str, str]) -> tuple[str, bytes]:
             base = text = (await pages.get("/api/stack/shop"))[1]["file"]
@@ -166,12 +166,12 @@ async def test_what_depends_on_others_waits_until_they_are_up_and_stays_as_it_is
         done, _ = await asyncio.wait([deploying], timeout=0.3)
         assert not done
         assert (image_of(pages, "shop_db"), image_of(pages, "shop_web")) == ("image:2", "image:1")
-        service = pages.desk.store.view.services.by_name("shop_db")
+        service = pages.fixture.store.view.services.by_name("shop_db")
         assert service is not None
         task = a_task(service, node_id="one")
         task.spec_version.CopyFrom(service.spec_version)
         task.status.state = pb.TASK_STATE_RUNNING
-        await pages.desk.store.update(lambda transaction: transaction.create(task))
+        await pages.fixture.store.update(lambda transaction: transaction.create(task))
 
         assert await deploying == (200, {"warnings": []})
         assert image_of(pages, "shop_web") == "image:2"
@@ -189,7 +189,7 @@ async def test_a_stack_is_deployed_to_the_end_although_its_page_is_closed() -> N
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(pages.act("stack deploy", **body), 0.3)
         await asyncio.sleep(0.1)
-        await pages.desk.store.update(lambda transaction: transaction.create(a_task(db)))
+        await pages.fixture.store.update(lambda transaction: transaction.create(a_task(db)))
 
         at_work = pages.application[PARTS].at_work.tasks
         await asyncio.wait(at_work, timeout=5)
@@ -258,7 +258,7 @@ async def test_what_depends_on_a_global_service_waits_until_it_runs_on_every_nod
         assert status >= 400
 
         monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 60)
-        await pages.desk.store.update(lambda tx: tx.create(a_task(agent, 0, node_id="two")))
+        await pages.fixture.store.update(lambda tx: tx.create(a_task(agent, 0, node_id="two")))
         assert await pages.act("stack deploy", **body) == (200, {"warnings": []})
 
 
@@ -297,7 +297,7 @@ async def test_a_refused_edit_removes_and_creates_nothing(settings, error) -> No
 
         assert [(status, error in response["error"]) for status, response in responses] == [(400, True)] * 2
         assert sorted(specs(pages)) == ["other", "shop_db"]
-        assert not [*pages.desk.store.view.networks]
+        assert not [*pages.fixture.store.view.networks]
 
 
 async def test_an_edit_keeps_what_others_have_changed_meanwhile() -> None:
@@ -322,7 +322,10 @@ async def test_an_edit_does_not_overwrite_a_config_that_its_file_did_not_show() 
 
         status, _ = await pages.act("stack deploy", id="shop", base=base, file=edited)
 
-        assert (status, [config.spec.data for config in pages.desk.store.view.configs]) == (400, [b"theirs"])
+        assert (status, [config.spec.data for config in pages.fixture.store.view.configs]) == (
+            400,
+            [b"theirs"],
+        )
 
 
 async def test_large_requests_are_parsed_only_for_operators() -> None:
@@ -384,7 +387,7 @@ def image_of(pages: Pages, name: str) -> str:
 async def test_a_stack_is_rolled_back_after_showing_what_stays() -> None:
     async with the_pages(in_stack(a_service("shop_web"))) as pages:
         await pages.log_in(**OPERATOR)
-        pages.node.control = lambda *_: pages.desk.control.by(pb.Author(kind="token", name="ann"))
+        pages.node.control = lambda *_: pages.fixture.control.by(pb.Author(kind="token", name="ann"))
         base = (await pages.get("/api/stack/shop"))[1]["file"]
         edited = base.replace("image:1", "image:2").replace("services:\n", "services:\n  new: {image: a}\n")
         assert (await pages.act("stack deploy", id="shop", base=base, file=edited))[0] == 200

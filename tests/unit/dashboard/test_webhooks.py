@@ -22,7 +22,7 @@ async def pages():
     service = a_service("web")
     service.spec.follow_image_ns = 10**11
     async with the_pages(service) as served:
-        await served.desk.control.create_webhook(CREATE)
+        await served.fixture.control.create_webhook(CREATE)
         yield served
 
 
@@ -32,7 +32,7 @@ async def call(pages, secret="secret", **request):
 
 
 def pending(pages):
-    return sum(tag.pending_calls for tag in pages.desk.store.view.followed_tags)
+    return sum(tag.pending_calls for tag in pages.fixture.store.view.followed_tags)
 
 
 async def test_any_sender_with_the_secret_may_call_under_any_name(pages):
@@ -62,7 +62,7 @@ async def test_a_flood_is_refused(pages):
 
 
 async def test_a_hook_is_listed_and_ends_when_it_is_removed(pages):
-    control = pages.desk.control
+    control = pages.fixture.control
     (hook,) = (await control.list_webhooks(pb.ListWebhooksRequest())).webhooks
     assert (hook.service_name, hook.digest) == ("web", b"")
 
@@ -74,4 +74,4 @@ async def test_a_hook_is_listed_and_ends_when_it_is_removed(pages):
 async def test_a_service_that_follows_nothing_gets_no_hook():
     async with the_pages(a_service("web")) as served:
         with pytest.raises(FailedPrecondition, match="--follow-image"):
-            await served.desk.control.create_webhook(CREATE)
+            await served.fixture.control.create_webhook(CREATE)

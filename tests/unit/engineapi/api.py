@@ -16,12 +16,12 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.serving.not_manager import WORKER, NotManagerControl
 from swarmlet.engineapi.application import make_application
 from swarmlet.store.tables import StoredObject
-from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.fakes import ControlFixture, make_fixture
 
 
 @dataclass
 class FakeNode:
-    desk: Desk
+    fixture: ControlFixture
     hostname: str = "one"
     runtime: str = "process"
     is_manager: bool = True
@@ -66,7 +66,7 @@ class FakeNode:
         )
 
     def control(self, options: CallOptions = CallOptions()) -> ControlInterface:
-        return self.desk.control if self.is_manager else NotManagerControl(WORKER)
+        return self.fixture.control if self.is_manager else NotManagerControl(WORKER)
 
 
 @dataclass
@@ -75,8 +75,8 @@ class Api:
     client: TestClient[Any, Any] = field(repr=False)
 
     @property
-    def desk(self) -> Desk:
-        return self.node.desk
+    def fixture(self) -> ControlFixture:
+        return self.node.fixture
 
     async def send_request(
         self, method: str, path: str, body: object = None, **options: Any
@@ -110,6 +110,6 @@ async def _read(response: ClientResponse) -> Any:
 
 @asynccontextmanager
 async def an_api(*objects: StoredObject, **node: Any) -> AsyncIterator[Api]:
-    fake = FakeNode(make_desk(*objects), **node)
+    fake = FakeNode(make_fixture(*objects), **node)
     async with TestClient(TestServer(make_application(fake))) as client:
         yield Api(fake, client)

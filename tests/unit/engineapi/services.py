@@ -15,6 +15,6 @@ SPEC = {
 
 
 def stored(api: Api, name: str = "web") -> pb.Service:
-    service = api.desk.store.view.services.by_name(name)
+    service = api.fixture.store.view.services.by_name(name)
     assert service is not None
     return service

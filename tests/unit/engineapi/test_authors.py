@@ -26,7 +26,7 @@ from tests.unit.engineapi.tls_clients import certificates
 
 class RecordingNode(FakeNode):
     def control(self, options=CallOptions()):
-        return AuthoredControl(self.desk.control, options.author or pb.Author(kind="node"))
+        return AuthoredControl(self.fixture.control, options.author or pb.Author(kind="node"))
 
 
 @asynccontextmanager
@@ -48,7 +48,7 @@ async def create_secret(client, name, **options):
 
 
 async def test_clients_are_named_by_their_certificate_or_user_and_events_keep_dockers_shape(tmp_path):
-    desk, _ = with_a_running_task()
+    fixture, _ = with_a_running_task()
     known = certificates(tmp_path, "known")
     subject = x509.load_pem_x509_certificate((known / "cert.pem").read_bytes()).subject
     common_name = subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value
@@ -56,7 +56,7 @@ async def test_clients_are_named_by_their_certificate_or_user_and_events_keep_do
     context.load_verify_locations(known / "ca.pem")
     context.load_cert_chain(known / "cert.pem", known / "key.pem")
 
-    async with served(tmp_path / "d.sock", RecordingNode(desk)) as (api, local):
+    async with served(tmp_path / "d.sock", RecordingNode(fixture)) as (api, local):
         listener = TlsListener(server_context(known), api.connect)
         await listener.start("127.0.0.1", 0)
         async with aiohttp.ClientSession(f"https://127.0.0.1:{listener.port}") as remote:
@@ -68,7 +68,7 @@ async def test_clients_are_named_by_their_certificate_or_user_and_events_keep_do
             (shown,) = map(json.loads, (await response.text()).splitlines())
 
     user = f"user:{getpass.getuser()}"
-    assert [event.attributes["author"] for event in await recorded(desk)] == [
+    assert [event.attributes["author"] for event in await recorded(fixture)] == [
         f"certificate:{common_name}",
         user,
     ]
@@ -77,19 +77,19 @@ async def test_clients_are_named_by_their_certificate_or_user_and_events_keep_do
 
 
 async def test_docker_exec_in_a_task_is_recorded_and_works_without_a_leader_too(tmp_path):
-    desk, task = with_a_running_task()
+    fixture, task = with_a_running_task()
     with mock_engine(tmp_path / "engine.sock") as engine:
         for name, labels in (("task", {TASK_ID_LABEL: task.id}), ("other", None)):
             found = {"Config": {"Labels": labels}}
             engine.answers[f"GET /containers/{name}/json"] = lambda r, found=found: r.say(200, found)
             engine.answers[f"POST /containers/{name}/exec"] = lambda r: r.say(201, {"Id": "1"})
-        node = RecordingNode(desk, runtime="docker", engine_url=engine.url)
+        node = RecordingNode(fixture, runtime="docker", engine_url=engine.url)
 
         async with served(tmp_path / "d.sock", node) as (_, client):
             for name, leader in (("task", "one"), ("other", "one"), ("task", None)):
-                desk.consensus.elect(leader)
+                fixture.consensus.elect(leader)
                 async with client.post(f"/containers/{name}/exec", json={"Cmd": ["cat", "key"]}) as response:
                     assert await response.json() == {"Id": "1"}
 
-    (event,) = await recorded(desk)
+    (event,) = await recorded(fixture)
     assert (event.action, event.attributes["program"], event.author.kind) == ("exec", "cat", "user")

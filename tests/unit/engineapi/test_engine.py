@@ -294,7 +294,7 @@ async def test_a_network_goes_with_its_last_container(engine: MockEngine) -> Non
         removing = asyncio.ensure_future(api.send_request("DELETE", "/networks/front"))
         await asyncio.wait([removing], timeout=0.3)
         # Only now the managers hear of it.
-        await api.desk.store.update(forget_guests)
+        await api.fixture.store.update(forget_guests)
 
         assert await removing == (204, None)
 

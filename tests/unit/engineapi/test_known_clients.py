@@ -103,7 +103,7 @@ def _ids(found: list[dict[str, Any]]) -> list[str]:
 async def test_portainer_cuts_a_head_off_every_line_of_a_log() -> None:
     service = a_web_service()
     async with an_api(FRONT, NODE, service) as api:
-        api.desk.control.log_source = Told(pb.ServiceLogsResponse(lines=[a_line("one"), a_line("two")]))
+        api.fixture.control.log_source = Told(pb.ServiceLogsResponse(lines=[a_line("one"), a_line("two")]))
 
         requested = "stdout=1&stderr=1&since=0&tail=100&timestamps=0"
         _, output = await read(api, f"/v1.41/services/{service.id}/logs?{requested}")

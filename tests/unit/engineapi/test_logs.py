@@ -13,7 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.engineapi.server import EngineAPI
 from tests.builders import a_service, a_task
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 from tests.unit.engineapi.api import FakeNode, an_api
 from tests.unit.engineapi.logs import Told, a_line, frames, read
 
@@ -22,7 +22,9 @@ async def test_every_line_is_a_frame_that_says_its_stream() -> None:
     service = a_service("web")
     lines = [a_line("one"), a_line("two", pb.LOG_STREAM_STDERR, 1)]
     async with an_api(service, a_task(service)) as api:
-        api.desk.control.log_source = Told(pb.ServiceLogsResponse(lines=lines, warnings=["node n2 is away"]))
+        api.fixture.control.log_source = Told(
+            pb.ServiceLogsResponse(lines=lines, warnings=["node n2 is away"])
+        )
 
         kind, data = await read(api, "/services/web/logs?stdout=1&stderr=1&timestamps=1&details=1")
 
@@ -42,7 +44,7 @@ async def test_a_terminals_log_has_no_frames() -> None:
     async with an_api(service, task) as api:
         line = a_line("one")
         line.has_carriage_return = True
-        api.desk.control.log_source = Told(pb.ServiceLogsResponse(lines=[line]))
+        api.fixture.control.log_source = Told(pb.ServiceLogsResponse(lines=[line]))
 
         assert await read(api, f"/tasks/{task.id}/logs?stdout=1") == (
             "application/vnd.docker.raw-stream",
@@ -54,7 +56,7 @@ async def test_a_terminals_log_says_what_went_wrong_while_it_was_sent() -> None:
     service = a_service("web")
     service.spec.task_template.container_spec.tty = True
     async with an_api(service, a_task(service)) as api:
-        api.desk.control.log_source = Told(
+        api.fixture.control.log_source = Told(
             pb.ServiceLogsResponse(lines=[a_line("one")], warnings=["node n2 is away"]),
             failure=FailedPrecondition("node n3 has no logs"),
         )
@@ -70,7 +72,7 @@ async def test_half_a_log_is_not_taken_for_a_whole_one() -> None:
     service = a_service("web")
     async with an_api(service, a_task(service)) as api:
         output = pb.ServiceLogsResponse(lines=[a_line("one")])
-        api.desk.control.log_source = Told(output, failure=RuntimeError("a fault of the program"))
+        api.fixture.control.log_source = Told(output, failure=RuntimeError("a fault of the program"))
 
         with pytest.raises(aiohttp.ClientPayloadError):
             await read(api, "/services/web/logs?stdout=1")
@@ -94,11 +96,11 @@ async def test_a_request_for_logs_that_makes_no_sense_is_refused(path: str, stat
 
 
 async def test_a_reader_who_vanishes_is_noticed_without_a_new_line(tmp_path: Path) -> None:
-    desk = make_desk(a_service("web"))
-    desk.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
+    fixture = make_fixture(a_service("web"))
+    fixture.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(tmp_path / "s"))
-    api = EngineAPI([listener], FakeNode(desk))
+    api = EngineAPI([listener], FakeNode(fixture))
     api.start()
     try:
         reader, writer = await asyncio.open_unix_connection(tmp_path / "s")

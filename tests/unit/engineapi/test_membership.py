@@ -124,7 +124,7 @@ async def test_update_keeps_what_dockers_clients_do_not_know() -> None:
 
         await api.post("/swarm/update", spec, version=str(shown["Version"]["Index"]))
 
-        cluster = api.desk.store.view.cluster()
+        cluster = api.fixture.store.view.cluster()
         assert cluster is not None
         assert cluster.spec.orchestration.task_history_retention_limit == 3
         assert list(cluster.spec.allowed_privileges) == ["devices"]
@@ -133,10 +133,10 @@ async def test_update_keeps_what_dockers_clients_do_not_know() -> None:
 
 async def allow_devices(api: Api) -> None:
     """As `swarmlet swarm update` does."""
-    cluster = (await api.desk.control.get_cluster(pb.GetClusterRequest())).cluster
+    cluster = (await api.fixture.control.get_cluster(pb.GetClusterRequest())).cluster
     cluster.spec.allowed_privileges.append("devices")
     cluster.spec.publish_ipv6 = True
-    await api.desk.control.update_cluster(
+    await api.fixture.control.update_cluster(
         pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     )
 

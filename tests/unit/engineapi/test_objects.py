@@ -147,7 +147,7 @@ async def test_network_goes_when_the_last_task_of_a_removed_service_has_ended() 
         # Answers, and so has been served, after the other one began to wait.
         await api.get("/tasks")
         assert not leaving.done()
-        await drop_one(api.desk, pb.Task, task.id)
+        await drop_one(api.fixture, pb.Task, task.id)
 
         assert used == (400, {"message": "network front is in use by service web"})
         assert await leaving == (204, None)

@@ -156,7 +156,7 @@ async def test_what_docker_does_not_have_either_is_not_found() -> None:
 
 async def test_a_failure_of_ours_is_told_without_its_details(monkeypatch: pytest.MonkeyPatch) -> None:
     async with an_api() as api:
-        monkeypatch.setattr(api.desk.control, "list_services", None)
+        monkeypatch.setattr(api.fixture.control, "list_services", None)
 
         status, found = await api.send_request("GET", "/services")
 

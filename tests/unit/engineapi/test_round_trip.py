@@ -73,4 +73,4 @@ async def test_what_dockers_client_adds_and_sorts_in_every_update_is_not_stored(
 
         await api.post("/v1.41/services/web/update", spec, version=str(found["Version"]["Index"]))
 
-        assert api.desk.store.view.services.by_name("web").spec == expected
+        assert api.fixture.store.view.services.by_name("web").spec == expected

@@ -18,7 +18,7 @@ from swarmlet.engineapi.server import EngineAPI
 from swarmlet.node.sockets.local import docker_socket_beside, open_socket
 from swarmlet.runtime.docker.api.connection import EngineUnusable, agreed_version
 from tests.builders import a_service
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 from tests.unit.engineapi.api import FakeNode
 
 
@@ -30,7 +30,7 @@ async def path(tmp_path: Path) -> AsyncIterator[Path]:
     left_over.bind(str(path))
     left_over.close()
     api = EngineAPI(
-        [open_socket(path, group="", flag="--docker-socket")], FakeNode(make_desk(a_service("web")))
+        [open_socket(path, group="", flag="--docker-socket")], FakeNode(make_fixture(a_service("web")))
     )
     api.start()
     yield path

@@ -20,7 +20,7 @@ from swarmlet.engineapi.tls_listener import TlsListener, server_context
 from tests.builders import a_service
 from tests.docker_recorder import DOCKER
 from tests.mockengine import MockEngine, Request, mock_engine
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 from tests.unit.engineapi.api import FakeNode
 from tests.unit.engineapi.logs import Told, a_line
 from tests.unit.engineapi.tls_clients import certificates, services_at
@@ -40,7 +40,7 @@ def known(tmp_path: Path) -> Path:
 
 @pytest.fixture
 async def url(engine: MockEngine, known: Path) -> AsyncIterator[str]:
-    node = FakeNode(make_desk(a_service("web")), runtime="docker", engine_url=engine.url)
+    node = FakeNode(make_fixture(a_service("web")), runtime="docker", engine_url=engine.url)
     api = EngineAPI([], node)
     api.start()
     listener = TlsListener(server_context(known), api.connect)
@@ -108,9 +108,9 @@ def is_probed(port: int) -> bool:
 
 
 async def test_a_client_whose_connection_breaks_is_noticed_without_a_new_line(known: Path) -> None:
-    desk = make_desk(a_service("web"))
-    desk.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
-    api = EngineAPI([], FakeNode(desk))
+    fixture = make_fixture(a_service("web"))
+    fixture.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
+    api = EngineAPI([], FakeNode(fixture))
     listener = TlsListener(server_context(known), api.connect)
     await listener.start("127.0.0.1", 0)
     context = ssl.create_default_context(cafile=known / "ca.pem")

@@ -34,7 +34,7 @@ async def test_a_tab_gets_everything_and_then_what_changes() -> None:
             assert first["snapshot"]
             assert [row["name"] for row in first["set"]["service"]] == ["web"]
 
-            await updated(pages.desk, service, with_image(service, "image:2"))
+            await updated(pages.fixture, service, with_image(service, "image:2"))
 
             change = await open_tab.until("set")
             assert "snapshot" not in change
@@ -47,7 +47,7 @@ async def test_who_comes_back_gets_what_he_missed_and_who_was_away_for_long_star
         await pages.log_in()
         async with pages.tab() as stays:
             mark = (await stays.next())["mark"]
-            await updated(pages.desk, service, scaled(service, 1))
+            await updated(pages.fixture, service, scaled(service, 1))
             await stays.until("set")
 
             async with pages.tab(mark) as back:
@@ -67,7 +67,7 @@ async def test_a_reader_who_is_too_slow_gets_a_new_snapshot_and_no_queue(monkeyp
         await anext(slow)
         await anext(quick)
         for replicas in range(1, 6):
-            await updated(pages.desk, service, scaled(service, replicas))
+            await updated(pages.fixture, service, scaled(service, replicas))
             while f'"replicas":{replicas},' not in str(await anext(quick)):
                 pass
 
@@ -220,7 +220,7 @@ async def test_a_log_may_end_while_its_tab_is_being_closed() -> None:
             await ended.wait()
 
     async with the_pages(a_service("web")) as pages:
-        pages.desk.control.log_source = Log()
+        pages.fixture.control.log_source = Log()
         await pages.log_in()
         async with pages.tab() as open_tab:
             await open_tab.socket.send_json({"id": 1, "do": "logs", "of": "web", "tail": 3})

@@ -24,7 +24,7 @@ from swarmlet.monitoring.notify.tracker import Tracker
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
 from swarmlet.util.task_set import cancel
 from tests.builders import a_cluster, a_node
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 SLOW = Problem(WARNING, "service", "web", "web has 1 of 2 running")
 DOWN = Problem(CRITICAL, "service", "web", "web does not run")
@@ -179,8 +179,8 @@ def quick(monkeypatch) -> None:
 
 
 @asynccontextmanager
-async def leading(desk):
-    task = asyncio.create_task(notifier.run_notifier(desk.control, lambda: datetime.now(UTC), deque()))
+async def leading(fixture):
+    task = asyncio.create_task(notifier.run_notifier(fixture.control, lambda: datetime.now(UTC), deque()))
     try:
         async with asyncio.timeout(30):
             yield
@@ -188,19 +188,19 @@ async def leading(desk):
         await cancel(task)
 
 
-async def set_url(desk, url: str) -> pb.Cluster:
-    request = pb.UpdateClusterRequest(version=desk.store.view.cluster().version.index, notify_url=url)
-    return (await desk.control.update_cluster(request)).cluster
+async def set_url(fixture, url: str) -> pb.Cluster:
+    request = pb.UpdateClusterRequest(version=fixture.store.view.cluster().version.index, notify_url=url)
+    return (await fixture.control.update_cluster(request)).cluster
 
 
-async def stored(desk, is_so) -> None:
-    with desk.store.watching() as watcher:
-        while not is_so(desk.store.view.cluster().notifications):
+async def stored(fixture, is_so) -> None:
+    with fixture.store.watching() as watcher:
+        while not is_so(fixture.store.view.cluster().notifications):
             await watcher.next()
 
 
 async def test_a_post_is_retried_and_the_next_leader_only_tells_the_end(quick) -> None:
-    desk = make_desk(a_cluster(feature_level=3), a_node("lost", id="lost", state=pb.NODE_STATE_DOWN))
+    fixture = make_fixture(a_cluster(feature_level=3), a_node("lost", id="lost", state=pb.NODE_STATE_DOWN))
     statuses, received = [500, 429], asyncio.Queue()
 
     async def take(request):
@@ -212,12 +212,12 @@ async def test_a_post_is_retried_and_the_next_leader_only_tells_the_end(quick) -
     application = web.Application()
     application.router.add_post("/hush", take)
     async with TestServer(application) as server:
-        async with leading(desk):
-            await set_url(desk, str(server.make_url("/hush")))
+        async with leading(fixture):
+            await set_url(fixture, str(server.make_url("/hush")))
             first = await received.get()
-            await stored(desk, lambda found: not found.problems[0].is_pending and not found.error)
-        async with leading(desk):
-            await desk.store.update(lambda transaction: transaction.delete(pb.Node, "lost"))
+            await stored(fixture, lambda found: not found.problems[0].is_pending and not found.error)
+        async with leading(fixture):
+            await fixture.store.update(lambda transaction: transaction.delete(pb.Node, "lost"))
             second = await received.get()
 
     assert first["text"].startswith("Critical: Node lost is down\nIts daemon does not respond")
@@ -249,36 +249,36 @@ async def test_a_post_trusts_the_authorities_that_the_system_has_by_then(tmp_pat
 
 
 async def test_the_url_is_in_no_log_error_or_response(quick) -> None:
-    desk = make_desk(a_cluster(feature_level=3), a_node("lost", state=pb.NODE_STATE_DOWN))
+    fixture = make_fixture(a_cluster(feature_level=3), a_node("lost", state=pb.NODE_STATE_DOWN))
     with pytest.raises(InvalidArgument) as refusal:
-        await set_url(desk, "ftp://hush/hush")
+        await set_url(fixture, "ftp://hush/hush")
 
     with capture_logs() as logs:
-        async with leading(desk):
-            await set_url(desk, f"http://me:hush@127.0.0.1:{unused_port()}/hush")
-            await stored(desk, lambda found: found.error)
+        async with leading(fixture):
+            await set_url(fixture, f"http://me:hush@127.0.0.1:{unused_port()}/hush")
+            await stored(fixture, lambda found: found.error)
 
-    shown = (await desk.control.get_cluster(pb.GetClusterRequest())).cluster
+    shown = (await fixture.control.get_cluster(pb.GetClusterRequest())).cluster
     assert shown.notifications.error == "Connection refused"
     assert "could not be posted" in json.dumps(logs, default=str)
     assert "hush" not in f"{logs} {shown} {refusal.value}" and "127.0.0.1" not in f"{logs} {shown}"
-    assert not (await set_url(desk, "")).HasField("notifications")
+    assert not (await set_url(fixture, "")).HasField("notifications")
 
 
 async def test_older_managers_would_show_the_url_so_it_is_refused() -> None:
     with pytest.raises(FailedPrecondition, match="feature level 3"):
-        await set_url(make_desk(a_cluster(feature_level=2)), "https://example.test/hook")
+        await set_url(make_fixture(a_cluster(feature_level=2)), "https://example.test/hook")
 
 
 @pytest.mark.integration
 async def test_a_restored_swarm_posts_nothing_until_it_is_resumed(quick) -> None:
     restored = a_cluster(feature_level=4, recovery=pb.Recovery())
-    desk = make_desk(restored, a_node("lost", state=pb.NODE_STATE_DOWN))
+    fixture = make_fixture(restored, a_node("lost", state=pb.NODE_STATE_DOWN))
 
-    async with leading(desk):
-        cluster = await set_url(desk, f"http://127.0.0.1:{unused_port()}/")
+    async with leading(fixture):
+        cluster = await set_url(fixture, f"http://127.0.0.1:{unused_port()}/")
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(stored(desk, lambda found: found.problems), 0.5)
+            await asyncio.wait_for(stored(fixture, lambda found: found.problems), 0.5)
         resume = pb.UpdateClusterRequest(version=cluster.version.index, resume_schedules=True)
-        await desk.control.update_cluster(resume)
-        await stored(desk, lambda found: found.problems)
+        await fixture.control.update_cluster(resume)
+        await stored(fixture, lambda found: found.problems)

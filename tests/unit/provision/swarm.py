@@ -28,8 +28,8 @@ def nodes(swarmlet_version=""):
 class Hosts:
     def __init__(self, cluster, monkeypatch):
         self.cluster = cluster
-        cluster.desk.consensus.members = [member(name) for name in NAMES[:3]]
-        cluster.desk.consensus.reached = set(NAMES[:3])
+        cluster.fixture.consensus.members = [member(name) for name in NAMES[:3]]
+        cluster.fixture.consensus.reached = set(NAMES[:3])
         self.restarted = []
         self.after_restart = lambda name: None
         self.broken = {}
@@ -47,7 +47,9 @@ class Hosts:
             with transaction.edit(stored) as changed:
                 change(changed)
 
-        asyncio.run_coroutine_threadsafe(self.cluster.desk.store.update(update), self.cluster.loop).result()
+        asyncio.run_coroutine_threadsafe(
+            self.cluster.fixture.store.update(update), self.cluster.loop
+        ).result()
 
     def set_state(self, name, state):
         self.edit(self.cluster.view.nodes.get(name), lambda node: setattr(node.status, "state", state))

@@ -54,7 +54,7 @@ async def test_cancelled_work_has_ended_whatever_it_does_about_it() -> None:
             raise ValueError(name)
 
     background = TaskSet()
-    background.begin(work("a"))
+    background.spawn(work("a"))
     single = asyncio.create_task(work("b"))
     await asyncio.sleep(0)
     await background.cancel()

@@ -4,4 +4,4 @@ import asyncio
 
 
 def change(cluster, update):
-    asyncio.run_coroutine_threadsafe(cluster.desk.store.update(update), cluster.loop).result()
+    asyncio.run_coroutine_threadsafe(cluster.fixture.store.update(update), cluster.loop).result()

@@ -146,7 +146,7 @@ def test_missing_chain_gets_a_warning(cluster):
 
 def test_keys_are_in_nothing_that_users_can_read(cluster):
     async def read_everything():
-        control = cluster.desk.control
+        control = cluster.fixture.control
         streams = (control.watch(pb.WatchRequest()), control.events(pb.EventsRequest(since={"seconds": 1})))
         responses = [await anext(stream) for stream in streams]
         for stream in streams:

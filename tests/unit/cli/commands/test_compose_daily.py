@@ -93,7 +93,7 @@ def test_run_names_the_files_that_the_node_has_not_updated(shop, monkeypatch):
 def test_a_read_only_run_writes_to_no_volume_or_path(shop):
     request = pb.RunTaskRequest(reference="shop_db", spec=pb.ExecSpec(command=["sh"]), read_only_data=True)
 
-    task = shop.desk.control.runs._task(shop.view, request, "task", "")
+    task = shop.fixture.control.runs._task(shop.view, request, "task", "")
 
     assert [mount.read_only for mount in task.spec.container_spec.mounts] == [True] * 3
 
@@ -109,7 +109,7 @@ def test_exec_needs_a_running_replica(shop, requests):
 def test_down_deletes_only_the_projects_own_volumes_and_only_when_allowed(shop):
     shop.run("service", "create", "-d", "--name=other", "--replicas=0", "--mount=src=shop_shared,dst=/a", "a")
     (node,) = shop.view.nodes
-    shop.desk.agents.answers[node.id] = [pb.AgentAnswer(volume=pb.VolumeAnswer(is_done=True))]
+    shop.fixture.agents.answers[node.id] = [pb.AgentAnswer(volume=pb.VolumeAnswer(is_done=True))]
     before = shop.versions()
 
     refused = shop.run("compose", "down", "-v")
@@ -118,7 +118,7 @@ def test_down_deletes_only_the_projects_own_volumes_and_only_when_allowed(shop):
     result = shop.run("compose", "down", "-v", "--allow-data-loss")
 
     assert result.exit_code == 0, result.output
-    assert [call.volume.name for _, call in shop.desk.agents.asked] == ["shop_own"]
+    assert [call.volume.name for _, call in shop.fixture.agents.asked] == ["shop_own"]
     assert "Keeping volumes shop_dir-state, shop_outside, shop_shared" in result.stdout
     assert "is not deployed" in shop.run("compose", "down", "-v").stderr
 

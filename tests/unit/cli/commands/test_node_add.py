@@ -145,7 +145,7 @@ def test_the_volumes_of_the_former_node_are_named_with_the_way_to_their_data(ser
 
 def test_an_unrelated_down_manager_is_a_warning_and_no_failure(servers, lost):
     servers.by_address["10.0.0.4"] = Server("node4")
-    servers.cluster.desk.reports.reports.append(pb.NodeNetworkReport(node_id=lost.id, error="away"))
+    servers.cluster.fixture.reports.reports.append(pb.NodeNetworkReport(node_id=lost.id, error="away"))
 
     result = servers.run("node add root@10.0.0.4")
 
@@ -156,7 +156,7 @@ def test_an_unrelated_down_manager_is_a_warning_and_no_failure(servers, lost):
 
 @pytest.mark.parametrize("passes", [True, False])
 def test_only_a_fault_of_the_network_that_lasts_is_a_failure(servers, monkeypatch, passes):
-    manager, reports = servers.node(1), servers.cluster.desk.reports.reports
+    manager, reports = servers.node(1), servers.cluster.fixture.reports.reports
     servers.by_address["10.0.0.4"] = Server("node4")
     report = pb.NetworkReport(errors=["no manager has told this node of its networks yet"])
     reports.append(pb.NodeNetworkReport(node_id=manager.id, report=report))
@@ -178,7 +178,7 @@ def test_a_node_that_is_gone_but_not_down_yet_is_no_failure(servers, monkeypatch
     servers.node(1)
     former, pauses = servers.node(2, WORKER), []
     servers.by_address["10.0.0.4"] = Server("node4")
-    servers.cluster.desk.reports.reports.append(pb.NodeNetworkReport(node_id=former.id, error="away"))
+    servers.cluster.fixture.reports.reports.append(pb.NodeNetworkReport(node_id=former.id, error="away"))
 
     def find_down(transaction):
         with transaction.edit(transaction.get(pb.Node, former.id)) as changed:

@@ -26,7 +26,7 @@ def command():
 @pytest.fixture
 def deploy(command, cluster):
     # As in a daemon, so that deployments are recorded.
-    cluster.desk.control = AuthoredControl(cluster.desk.control, pb.Author(kind="user", name="ann"))
+    cluster.fixture.control = AuthoredControl(cluster.fixture.control, pb.Author(kind="user", name="ann"))
     words = {
         "compose": ("compose", "-p", "shop", "up", "--pull=never"),
         "stack": ("stack", "deploy", "-c", "compose.yaml", "--resolve-image=never", "shop"),

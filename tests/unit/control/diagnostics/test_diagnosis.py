@@ -9,7 +9,7 @@ from swarmlet.api.errors import InvalidArgument, NotFound, NotLeader
 from swarmlet.control.diagnostics.diagnosis import Scope, scope_of
 from swarmlet.control.diagnostics.network_state import read_facts
 from tests.builders import a_network, a_node, a_service, a_task, make_store
-from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.fakes import ControlFixture, make_fixture
 from tests.unit.control.frontend_fixtures import a_front, a_leader
 
 FRONT = a_network("front", id="net-front")
@@ -21,9 +21,9 @@ WEB.spec.task_template.networks.add(target="net-bridge")
 WEB.spec.endpoint_spec.ports.add(target_port=80, published_port=8080)
 
 
-async def diagnosed(desk: Desk, reference: str = "") -> list[pb.DiagnoseNetworksResponse]:
+async def diagnosed(fixture: ControlFixture, reference: str = "") -> list[pb.DiagnoseNetworksResponse]:
     request = pb.DiagnoseNetworksRequest(reference=reference)
-    return [response async for response in desk.control.diagnose_networks(request)]
+    return [response async for response in fixture.control.diagnose_networks(request)]
 
 
 @pytest.mark.parametrize(
@@ -52,26 +52,26 @@ def test_a_network_or_a_service_names_overlays(reference: str, scope: Scope) -> 
 async def test_what_is_on_no_overlay_is_refused_with_the_reason(
     reference: str, error: type[Exception], text: str
 ) -> None:
-    desk = make_desk(FRONT, INGRESS, LOCAL, a_service("alone"))
+    fixture = make_fixture(FRONT, INGRESS, LOCAL, a_service("alone"))
 
     with pytest.raises(error, match=text):
-        await diagnosed(desk, reference)
-    assert desk.reports.asked == []
+        await diagnosed(fixture, reference)
+    assert fixture.reports.asked == []
 
 
 async def test_reports_come_first_and_then_what_they_mean() -> None:
     task = a_task(WEB, node_id="one")
     task.networks_attachments.add(network=FRONT, addresses=["10.0.0.3/24"])
     nodes = a_node("alpha", id="one"), a_node("beta", id="two")
-    desk = make_desk(FRONT, INGRESS, LOCAL, *nodes, WEB, task)
+    fixture = make_fixture(FRONT, INGRESS, LOCAL, *nodes, WEB, task)
     report = pb.NodeNetworkReport(node_id="one")
     report.report.networks.add(network_id="net-front")
-    desk.reports.reports = [report, pb.NodeNetworkReport(node_id="two", error="it did not answer")]
+    fixture.reports.reports = [report, pb.NodeNetworkReport(node_id="two", error="it did not answer")]
 
-    *reports, last = await diagnosed(desk, "web")
+    *reports, last = await diagnosed(fixture, "web")
 
     assert [response.report.node_id for response in reports] == ["one", "two"]
-    assert desk.reports.asked == [(("net-front", "net-ingress"), "service-web")]
+    assert fixture.reports.asked == [(("net-front", "net-ingress"), "service-web")]
     assert not last.HasField("report")
     assert {(f.kind, f.node_id) for f in last.diagnosis.findings} == {
         ("unattached", "one"),
@@ -107,11 +107,11 @@ async def test_facts_know_tasks_nodes_own_addresses_and_containers_that_no_task_
 
 
 async def test_only_the_leader_collects_reports() -> None:
-    desk = make_desk(FRONT)
-    desk.consensus.elect("another")
+    fixture = make_fixture(FRONT)
+    fixture.consensus.elect("another")
 
     with pytest.raises(NotLeader):
-        await diagnosed(desk)
+        await diagnosed(fixture)
 
 
 async def test_a_follower_passes_the_leaders_diagnosis_on() -> None:

@@ -18,7 +18,7 @@ from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_network, a_service, a_task
 from tests.sim.harness.world.clock import run_virtually
 from tests.unit.control.fakes import a_spec
-from tests.unit.control.volumes import a_database, desk_with
+from tests.unit.control.volumes import a_database, fixture_with
 
 OUTPUTS = [pb.ExecOutput(started={}), pb.ExecOutput(stdout=b"hello"), pb.ExecOutput(exit_code=3)]
 
@@ -27,8 +27,8 @@ class Swarm:
     """The test is the scheduler and the agent of the one-off task."""
 
     def __init__(self, *objects, level=FEATURE_LEVEL):
-        desk = desk_with(*objects, level=level)
-        self.store, self.agents = desk.store, desk.agents
+        fixture = fixture_with(*objects, level=level)
+        self.store, self.agents = fixture.store, fixture.agents
         self.agents.answers = {node: [pb.AgentAnswer(exec=each) for each in OUTPUTS] for node in "ab"}
         self.runs = Runs(self.store, self.agents, CHECKS, now=lambda: NOW, rng=random.Random(1))
 

@@ -6,7 +6,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.control.operations.volume_calls import CHUNK_BYTES_MAX, export_volume, remove_volume
 from tests.builders import a_task
-from tests.unit.control.volumes import a_database, a_host, desk_with
+from tests.unit.control.volumes import a_database, a_host, fixture_with
 
 
 class RefusingNode:
@@ -30,7 +30,7 @@ class RefusingNode:
     ],
 )
 async def test_only_a_missing_volume_is_not_found(facts, expected):
-    store, node = desk_with().store, RefusingNode(facts)
+    store, node = fixture_with().store, RefusingNode(facts)
 
     for call in (
         export_volume(store.view, node, pb.ExportVolumeRequest(name="other", node="b"), own_id="a"),
@@ -45,56 +45,58 @@ DONE = pb.VolumeAnswer(is_done=True)
 
 async def claimed_on_a(*objects, answers=(DONE,)):
     """Node c has a volume of that name too."""
-    desk = desk_with(a_host("c", "data"), *objects)
-    await desk.control.claim_volume(pb.ClaimVolumeRequest(name="data", node="a"))
-    desk.agents.answers = {node: [pb.AgentAnswer(volume=each) for each in answers] for node in "abc"}
-    return desk
+    fixture = fixture_with(a_host("c", "data"), *objects)
+    await fixture.control.claim_volume(pb.ClaimVolumeRequest(name="data", node="a"))
+    fixture.agents.answers = {node: [pb.AgentAnswer(volume=each) for each in answers] for node in "abc"}
+    return fixture
 
 
-async def imported(desk, *chunks, **fields):
+async def imported(fixture, *chunks, **fields):
     async def requests():
         yield pb.ImportVolumeRequest(name="data", **fields)
         for chunk in chunks:
             yield pb.ImportVolumeRequest(data=chunk)
 
-    return [answer async for answer in desk.control.import_volume(requests())]
+    return [answer async for answer in fixture.control.import_volume(requests())]
 
 
-async def removed(desk, name="data", **fields):
+async def removed(fixture, name="data", **fields):
     return [
-        answer async for answer in desk.control.remove_volume(pb.RemoveVolumeRequest(name=name, **fields))
+        answer async for answer in fixture.control.remove_volume(pb.RemoveVolumeRequest(name=name, **fields))
     ]
 
 
 async def test_an_export_is_of_the_claimed_copy():
     answers = [pb.VolumeAnswer(data=b"a"), pb.VolumeAnswer(data=b"b"), DONE]
-    desk = await claimed_on_a(answers=answers)
+    fixture = await claimed_on_a(answers=answers)
 
-    assert [each async for each in desk.control.export_volume(pb.ExportVolumeRequest(name="data"))] == answers
-    assert desk.agents.asked == [("a", pb.AgentCall(volume={"name": "data", "export": True}))]
+    assert [
+        each async for each in fixture.control.export_volume(pb.ExportVolumeRequest(name="data"))
+    ] == answers
+    assert fixture.agents.asked == [("a", pb.AgentCall(volume={"name": "data", "export": True}))]
 
 
 async def test_an_import_reaches_its_node_in_bounded_pieces_and_says_if_services_use_another_copy():
-    desk = await claimed_on_a(answers=[pb.VolumeAnswer(), DONE])
+    fixture = await claimed_on_a(answers=[pb.VolumeAnswer(), DONE])
 
-    ready, done = await imported(desk, bytes(CHUNK_BYTES_MAX) + b"a", b"b", node="b")
+    ready, done = await imported(fixture, bytes(CHUNK_BYTES_MAX) + b"a", b"b", node="b")
 
-    assert [each.stdin for each in desk.agents.inputs] == [bytes(CHUNK_BYTES_MAX), b"a", b"b", b""]
-    assert desk.agents.inputs[-1].stdin_closed
+    assert [each.stdin for each in fixture.agents.inputs] == [bytes(CHUNK_BYTES_MAX), b"a", b"b", b""]
+    assert fixture.agents.inputs[-1].stdin_closed
     assert not ready.warning and "swarmlet volume claim --force data b" in done.warning
-    assert (await imported(desk, node="a"))[-1] == DONE
+    assert (await imported(fixture, node="a"))[-1] == DONE
     with pytest.raises(SwarmletError, match="choose the volume's node"):
-        await imported(desk)
+        await imported(fixture)
 
 
 @pytest.mark.parametrize(("node", "claims"), [("a", 0), ("c", 1)])
 async def test_a_volume_is_removed_with_its_own_claim(node, claims):
-    desk = await claimed_on_a()
+    fixture = await claimed_on_a()
 
-    assert await removed(desk, node=node) == [DONE]
+    assert await removed(fixture, node=node) == [DONE]
 
-    assert desk.agents.asked == [(node, pb.AgentCall(volume={"name": "data", "remove": True}))]
-    assert len(list(desk.store.view.volume_claims)) == claims
+    assert fixture.agents.asked == [(node, pb.AgentCall(volume={"name": "data", "remove": True}))]
+    assert len(list(fixture.store.view.volume_claims)) == claims
 
 
 @pytest.mark.parametrize(
@@ -113,9 +115,9 @@ async def test_a_volume_is_removed_with_its_own_claim(node, claims):
     ],
 )
 async def test_a_removal_that_is_unclear_unsafe_or_unconfirmed_keeps_the_claim(objects, request_, reason):
-    desk = await claimed_on_a(*objects, answers=[pb.VolumeAnswer(facts={"exists": True})])
+    fixture = await claimed_on_a(*objects, answers=[pb.VolumeAnswer(facts={"exists": True})])
 
     with pytest.raises(SwarmletError, match=reason):
-        await removed(desk, **request_)
+        await removed(fixture, **request_)
 
-    assert len(list(desk.store.view.volume_claims)) == 1
+    assert len(list(fixture.store.view.volume_claims)) == 1

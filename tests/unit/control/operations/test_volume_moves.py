@@ -6,7 +6,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.control.operations.volume_moves import move_volume
 from tests.builders import GIB, a_node, a_service, a_task
-from tests.unit.control.volumes import a_database, desk_with
+from tests.unit.control.volumes import a_database, fixture_with
 
 
 class Nodes:
@@ -25,9 +25,9 @@ class Nodes:
         yield pb.AgentAnswer(volume=pb.VolumeAnswer(facts=self.facts[node_id]))
 
 
-async def move(desk, nodes, name="data", node="b"):
+async def move(fixture, nodes, name="data", node="b"):
     request = pb.MoveVolumeRequest(operation_id=f"{name} to {node}", name=name, node=node)
-    return await anext(move_volume(desk.store, nodes, request, own_id="a"))
+    return await anext(move_volume(fixture.store, nodes, request, own_id="a"))
 
 
 def in_use(service, state=pb.UPDATE_STATE_NONE, **fields):
@@ -49,13 +49,13 @@ def in_use(service, state=pb.UPDATE_STATE_NONE, **fields):
     ids=lambda value: value if isinstance(value, str) else "",
 )
 async def test_refused_move_changes_nothing(objects, nodes, reason):
-    desk = desk_with(*objects)
-    before = desk.store.view.all_objects()
+    fixture = fixture_with(*objects)
+    before = fixture.store.view.all_objects()
 
     with pytest.raises(SwarmletError, match=reason):
-        await move(desk, nodes)
+        await move(fixture, nodes)
 
-    assert desk.store.view.all_objects() == before
+    assert fixture.store.view.all_objects() == before
 
 
 @pytest.mark.parametrize(
@@ -68,15 +68,15 @@ async def test_refused_move_changes_nothing(objects, nodes, reason):
     ],
 )
 async def test_a_request_that_can_move_nothing_is_refused(request_, reason):
-    desk = desk_with(a_node("down", state=pb.NODE_STATE_DOWN))
+    fixture = fixture_with(a_node("down", state=pb.NODE_STATE_DOWN))
     request = pb.MoveVolumeRequest(**{"operation_id": "1", "name": "data", "node": "b", **request_})
 
     with pytest.raises(SwarmletError, match=reason):
-        await anext(move_volume(desk.store, Nodes(), request, own_id="a"))
+        await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
 
 
 async def test_a_move_is_refused_if_its_target_was_drained_while_the_nodes_were_asked():
-    desk = desk_with(*in_use(a_database()))
+    fixture = fixture_with(*in_use(a_database()))
 
     def drain(transaction):
         with transaction.edit(transaction.get(pb.Node, "b")) as node:
@@ -85,29 +85,29 @@ async def test_a_move_is_refused_if_its_target_was_drained_while_the_nodes_were_
     class DrainedMeanwhile(Nodes):
         async def call(self, node_id, request, inputs=None, *, seconds):
             if node_id == "b":
-                await desk.store.update(drain)
+                await fixture.store.update(drain)
             yield pb.AgentAnswer(volume=pb.VolumeAnswer(facts=self.facts[node_id]))
 
     with pytest.raises(FailedPrecondition, match="node b takes no tasks"):
-        await move(desk, DrainedMeanwhile())
+        await move(fixture, DrainedMeanwhile())
 
-    assert not list(desk.store.view.volume_claims)
+    assert not list(fixture.store.view.volume_claims)
 
 
 async def test_nothing_else_changes_a_volume_or_its_users_while_it_is_moved():
     service, task = in_use(a_database())
-    desk = desk_with(service, task)
-    assert (await move(desk, Nodes())).service_ids == [service.id]
-    stored = desk.store.view.services.get(service.id)
+    fixture = fixture_with(service, task)
+    assert (await move(fixture, Nodes())).service_ids == [service.id]
+    stored = fixture.store.view.services.get(service.id)
     update = pb.UpdateServiceRequest(service_id="db", version=stored.version.index, spec=stored.spec)
     update.spec.task_template.force_update = 1
 
     for call in (
-        desk.control.update_service(update),
-        desk.control.release_volume(pb.ReleaseVolumeRequest(name="data")),
-        desk.control.claim_volume(pb.ClaimVolumeRequest(name="data", node="b", force=True)),
-        anext(desk.control.remove_volume(pb.RemoveVolumeRequest(name="data"))),
-        move(desk, Nodes(), node="a"),
+        fixture.control.update_service(update),
+        fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data")),
+        fixture.control.claim_volume(pb.ClaimVolumeRequest(name="data", node="b", force=True)),
+        anext(fixture.control.remove_volume(pb.RemoveVolumeRequest(name="data"))),
+        move(fixture, Nodes(), node="a"),
     ):
         with pytest.raises(FailedPrecondition, match="volume data is being moved"):
             await call
@@ -121,25 +121,25 @@ def with_two_volumes(**placement):
     return in_use(service)
 
 
-async def propose(desk, nodes):
+async def propose(fixture, nodes):
     request = pb.MoveVolumeRequest(operation_id="all", name="data", node="b", takes_others=True)
-    return await anext(move_volume(desk.store, nodes, request, own_id="a"))
+    return await anext(move_volume(fixture.store, nodes, request, own_id="a"))
 
 
 async def test_the_target_needs_room_for_all_volumes_together():
-    desk = desk_with(*with_two_volumes())
-    await desk.control.claim_volume(pb.ClaimVolumeRequest(name="logs", node="a"))
+    fixture = fixture_with(*with_two_volumes())
+    await fixture.control.claim_volume(pb.ClaimVolumeRequest(name="logs", node="a"))
 
     with pytest.raises(FailedPrecondition, match=r"room for volume logs: with the others it takes 2\.15GB"):
-        await propose(desk, Nodes())
+        await propose(fixture, Nodes())
 
 
 async def test_an_unpinned_volume_that_cannot_come_along_is_named_before_anything_begins():
-    desk = desk_with(*with_two_volumes())
+    fixture = fixture_with(*with_two_volumes())
 
-    response = await propose(desk, Nodes())
+    response = await propose(fixture, Nodes())
 
-    assert response.is_proposal and not desk.store.view.volume_claims.count("moving", True)
+    assert response.is_proposal and not fixture.store.view.volume_claims.count("moving", True)
     assert "db will not find the data of its volume logs on b" in response.warnings[0]
 
 
@@ -147,16 +147,16 @@ async def test_a_target_that_is_full_of_other_tasks_is_named_before_anything_beg
     database, other = a_database(), a_service("other")
     for service in (database, other):
         service.spec.task_template.resources.reservations.memory_bytes = 5 * GIB
-    desk = desk_with(*in_use(database), other, a_task(other, node_id="b", state=pb.TASK_STATE_RUNNING))
+    fixture = fixture_with(*in_use(database), other, a_task(other, node_id="b", state=pb.TASK_STATE_RUNNING))
 
-    response = await propose(desk, Nodes())
+    response = await propose(fixture, Nodes())
 
     assert response.is_proposal and "insufficient resources" in response.warnings[0]
 
 
 async def test_an_older_client_moves_one_volume_as_it_can_follow_only_that():
-    desk = desk_with(*with_two_volumes())
+    fixture = fixture_with(*with_two_volumes())
 
-    await move(desk, Nodes(b=pb.VolumeFacts(free_bytes=9 * GIB)))
+    await move(fixture, Nodes(b=pb.VolumeFacts(free_bytes=9 * GIB)))
 
-    assert [claim.spec.name for claim in desk.store.view.volume_claims] == ["data"]
+    assert [claim.spec.name for claim in fixture.store.view.volume_claims] == ["data"]

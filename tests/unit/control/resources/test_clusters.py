@@ -17,7 +17,7 @@ from swarmlet.control.membership.bootstrap import write_initial_cluster
 from swarmlet.store.store import Store
 from tests.builders import NOW, a_cluster, a_node, a_secret, make_store
 from tests.unit.control.backups import CREDENTIALS, REPOSITORY
-from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.fakes import ControlFixture, make_fixture
 
 HOUR_NS = 3600 * 10**9
 
@@ -36,14 +36,14 @@ async def initialise(store: Store, **options: object) -> pb.Cluster:
     )
 
 
-async def a_swarm() -> Desk:
-    desk = make_desk()
-    await initialise(desk.store)
-    return desk
+async def a_swarm() -> ControlFixture:
+    fixture = make_fixture()
+    await initialise(fixture.store)
+    return fixture
 
 
-async def got(desk: Desk) -> pb.Cluster:
-    return (await desk.control.get_cluster(pb.GetClusterRequest())).cluster
+async def got(fixture: ControlFixture) -> pb.Cluster:
+    return (await fixture.control.get_cluster(pb.GetClusterRequest())).cluster
 
 
 # ---- the first objects
@@ -168,15 +168,15 @@ async def test_an_init_with_impossible_options_is_refused(options: dict[str, int
 
 
 async def test_the_keys_of_the_root_never_leave() -> None:
-    desk = await a_swarm()
-    stored = desk.store.view.cluster()
+    fixture = await a_swarm()
+    stored = fixture.store.view.cluster()
     assert stored is not None
     changed = pb.Cluster()
     changed.CopyFrom(stored)
     changed.spec.ca_config.signing_ca_key = "signing-key"
-    await desk.store.update(lambda transaction: transaction.update(changed))
+    await fixture.store.update(lambda transaction: transaction.update(changed))
 
-    shown = await got(desk)
+    shown = await got(fixture)
 
     assert not shown.HasField("root_ca")
     assert stored.root_ca.private_key_pem not in shown.SerializeToString()
@@ -185,48 +185,48 @@ async def test_the_keys_of_the_root_never_leave() -> None:
 
 
 async def test_the_keys_of_encrypted_networks_never_leave() -> None:
-    desk = await a_swarm()
-    stored = desk.store.view.cluster()
+    fixture = await a_swarm()
+    stored = fixture.store.view.cluster()
     assert stored is not None
     changed = pb.Cluster()
     changed.CopyFrom(stored)
     changed.overlay_keys.keys.add(clock=1, secret=b"the overlay's secret")
-    await desk.store.update(lambda transaction: transaction.update(changed))
+    await fixture.store.update(lambda transaction: transaction.update(changed))
 
-    shown = await got(desk)
+    shown = await got(fixture)
 
     assert not shown.HasField("overlay_keys")
 
 
 async def test_a_manager_without_a_cluster_object_says_to_wait() -> None:
     with pytest.raises(Unavailable, match="does not know the cluster yet"):
-        await got(make_desk())
+        await got(make_fixture())
 
 
 # ---- changes
 
 
 async def test_the_spec_is_changed_and_the_root_kept() -> None:
-    desk = await a_swarm()
-    cluster = await got(desk)
+    fixture = await a_swarm()
+    cluster = await got(fixture)
     cluster.spec.orchestration.task_history_retention_limit = 2
 
-    response = await desk.control.update_cluster(
+    response = await fixture.control.update_cluster(
         pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     )
 
     assert response.cluster.spec.orchestration.task_history_retention_limit == 2
     assert not response.cluster.HasField("root_ca")
-    stored = desk.store.view.cluster()
+    stored = fixture.store.view.cluster()
     assert stored is not None
     assert stored.root_ca.private_key_pem
 
 
 async def test_a_token_is_rotated_alone_and_the_old_one_means_nothing() -> None:
-    desk = await a_swarm()
-    before = await got(desk)
+    fixture = await a_swarm()
+    before = await got(fixture)
 
-    response = await desk.control.update_cluster(
+    response = await fixture.control.update_cluster(
         pb.UpdateClusterRequest(version=before.version.index, rotate_worker_token=True)
     )
 
@@ -240,8 +240,8 @@ async def test_a_token_is_rotated_alone_and_the_old_one_means_nothing() -> None:
 async def test_a_token_does_not_follow_from_the_generator_of_the_ids() -> None:
     rotated = set()
     for _ in range(2):
-        desk = await a_swarm()
-        response = await desk.control.update_cluster(
+        fixture = await a_swarm()
+        response = await fixture.control.update_cluster(
             pb.UpdateClusterRequest(version=1, rotate_worker_token=True)
         )
         rotated.add(response.cluster.join_tokens.worker.rpartition("-")[2])
@@ -250,34 +250,34 @@ async def test_a_token_does_not_follow_from_the_generator_of_the_ids() -> None:
 
 
 async def test_a_rotation_that_is_repeated_rotates_once() -> None:
-    desk = await a_swarm()
-    cluster = await got(desk)
+    fixture = await a_swarm()
+    cluster = await got(fixture)
     request = pb.UpdateClusterRequest(
         operation_id="once", version=cluster.version.index, rotate_manager_token=True
     )
 
-    first = await desk.control.update_cluster(request)
-    second = await desk.control.update_cluster(request)
+    first = await fixture.control.update_cluster(request)
+    second = await fixture.control.update_cluster(request)
 
     assert second == first
 
 
 async def test_a_cluster_update_from_an_old_version_is_refused() -> None:
-    desk = await a_swarm()
+    fixture = await a_swarm()
 
     with pytest.raises(Conflict, match=r"^update out of sequence$"):
-        await desk.control.update_cluster(pb.UpdateClusterRequest(version=99, rotate_worker_token=True))
+        await fixture.control.update_cluster(pb.UpdateClusterRequest(version=99, rotate_worker_token=True))
 
 
 async def test_a_cluster_update_that_changes_nothing_writes_nothing() -> None:
-    desk = await a_swarm()
-    cluster = await got(desk)
+    fixture = await a_swarm()
+    cluster = await got(fixture)
 
-    response = await desk.control.update_cluster(
+    response = await fixture.control.update_cluster(
         pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     )
 
-    assert response.index == desk.store.applied_index == cluster.version.index
+    assert response.index == fixture.store.applied_index == cluster.version.index
 
 
 async def test_the_cluster_keeps_its_name() -> None:
@@ -290,31 +290,31 @@ async def test_the_cluster_keeps_its_name() -> None:
 # ---- the unlock key
 
 
-async def set_autolock(desk: Desk, on: bool, *, rotate: bool = False) -> pb.Cluster:
-    cluster = await got(desk)
+async def set_autolock(fixture: ControlFixture, on: bool, *, rotate: bool = False) -> pb.Cluster:
+    cluster = await got(fixture)
     cluster.spec.encryption_config.auto_lock_managers = on
     request = pb.UpdateClusterRequest(
         version=cluster.version.index, spec=cluster.spec, rotate_unlock_key=rotate
     )
-    return (await desk.control.update_cluster(request)).cluster
+    return (await fixture.control.update_cluster(request)).cluster
 
 
-async def unlock_key(desk: Desk) -> str:
-    return (await desk.control.get_unlock_key(pb.GetUnlockKeyRequest())).unlock_key
+async def unlock_key(fixture: ControlFixture) -> str:
+    return (await fixture.control.get_unlock_key(pb.GetUnlockKeyRequest())).unlock_key
 
 
 async def test_autolock_has_a_key_from_when_it_is_turned_on_until_it_is_turned_off() -> None:
-    desk = await a_swarm()
+    fixture = await a_swarm()
 
-    before = await unlock_key(desk)
-    await set_autolock(desk, True)
-    first = await unlock_key(desk)
-    await set_autolock(desk, True)
-    kept = await unlock_key(desk)
-    await set_autolock(desk, False)
-    after = await unlock_key(desk)
-    await set_autolock(desk, True)
-    second = await unlock_key(desk)
+    before = await unlock_key(fixture)
+    await set_autolock(fixture, True)
+    first = await unlock_key(fixture)
+    await set_autolock(fixture, True)
+    kept = await unlock_key(fixture)
+    await set_autolock(fixture, False)
+    after = await unlock_key(fixture)
+    await set_autolock(fixture, True)
+    second = await unlock_key(fixture)
 
     assert before == after == ""
     assert len(unlockkey.from_text(first)) == 32
@@ -323,36 +323,36 @@ async def test_autolock_has_a_key_from_when_it_is_turned_on_until_it_is_turned_o
 
 
 async def test_the_unlock_key_is_rotated_alone() -> None:
-    desk = await a_swarm()
-    await set_autolock(desk, True)
-    before, key = await got(desk), await unlock_key(desk)
+    fixture = await a_swarm()
+    await set_autolock(fixture, True)
+    before, key = await got(fixture), await unlock_key(fixture)
 
-    await desk.control.update_cluster(
+    await fixture.control.update_cluster(
         pb.UpdateClusterRequest(version=before.version.index, rotate_unlock_key=True)
     )
 
-    after = await got(desk)
-    assert await unlock_key(desk) not in ("", key)
+    after = await got(fixture)
+    assert await unlock_key(fixture) not in ("", key)
     assert (after.spec, after.join_tokens) == (before.spec, before.join_tokens)
 
 
 async def test_there_is_no_key_to_rotate_without_autolock() -> None:
-    desk = await a_swarm()
-    await desk.control.update_cluster(pb.UpdateClusterRequest(version=1, rotate_unlock_key=True))
+    fixture = await a_swarm()
+    await fixture.control.update_cluster(pb.UpdateClusterRequest(version=1, rotate_unlock_key=True))
 
-    assert await unlock_key(desk) == ""
+    assert await unlock_key(fixture) == ""
 
 
 async def test_the_unlock_key_is_in_no_other_answer() -> None:
-    desk = make_desk()
-    await initialise(desk.store, auto_lock=True)
-    stored = desk.store.view.cluster()
+    fixture = make_fixture()
+    await initialise(fixture.store, auto_lock=True)
+    stored = fixture.store.view.cluster()
     assert stored is not None and stored.unlock_key
 
-    updated = await set_autolock(desk, True, rotate=True)
+    updated = await set_autolock(fixture, True, rotate=True)
 
     assert not updated.unlock_key
-    assert not (await got(desk)).unlock_key
+    assert not (await got(fixture)).unlock_key
     assert updated.spec.encryption_config.auto_lock_managers
 
 
@@ -366,25 +366,25 @@ def test_what_is_no_unlock_key_is_refused_in_dockers_words(text: str) -> None:
 
 
 def a_current_swarm(*objects, **fields):
-    return make_desk(a_cluster(feature_level=FEATURE_LEVEL, **fields), *objects)
+    return make_fixture(a_cluster(feature_level=FEATURE_LEVEL, **fields), *objects)
 
 
-async def changed(desk, settings=None, **fields):
+async def changed(fixture, settings=None, **fields):
     """Returns the stored cluster after an update; `settings` are merged into its spec."""
-    cluster = desk.store.view.cluster()
+    cluster = fixture.store.view.cluster()
     request = pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec, **fields)
     request.spec.MergeFrom(pb.ClusterSpec(**settings or {}))
-    await desk.control.update_cluster(request)
-    return desk.store.view.cluster()
+    await fixture.control.update_cluster(request)
+    return fixture.store.view.cluster()
 
 
 async def test_only_another_url_for_notifications_forgets_what_was_reported():
-    desk = a_current_swarm(notifications={"url": "https://chat.test/a", "error": "refused"})
+    fixture = a_current_swarm(notifications={"url": "https://chat.test/a", "error": "refused"})
 
-    assert (await changed(desk, notify_url="https://chat.test/a")).notifications.error
-    assert not (await changed(desk, notify_url="http://chat.test:81/b")).notifications.error
-    assert desk.store.view.cluster().notifications.url == "http://chat.test:81/b"
-    assert not (await changed(desk, notify_url="")).HasField("notifications")
+    assert (await changed(fixture, notify_url="https://chat.test/a")).notifications.error
+    assert not (await changed(fixture, notify_url="http://chat.test:81/b")).notifications.error
+    assert fixture.store.view.cluster().notifications.url == "http://chat.test:81/b"
+    assert not (await changed(fixture, notify_url="")).HasField("notifications")
 
 
 @pytest.mark.parametrize(
@@ -406,10 +406,10 @@ async def test_a_url_that_cannot_be_posted_to_is_refused(url):
 
 
 async def test_new_settings_of_backups_are_tried_at_once():
-    desk = a_current_swarm(a_secret("backup", CREDENTIALS))
-    assert not (await changed(desk)).backups.state.HasField("queued_at")
+    fixture = a_current_swarm(a_secret("backup", CREDENTIALS))
+    assert not (await changed(fixture)).backups.state.HasField("queued_at")
 
-    cluster = await changed(desk, {"backup": {"repository": REPOSITORY, "secret": "backup"}})
+    cluster = await changed(fixture, {"backup": {"repository": REPOSITORY, "secret": "backup"}})
 
     assert cluster.backups.state.queued_at.seconds == NOW.timestamp()
 
@@ -430,11 +430,13 @@ async def test_a_setting_that_would_not_be_carried_out_is_refused(settings, reas
 
 
 async def test_the_login_for_the_routers_image_goes_to_no_other_registry():
-    desk = a_current_swarm()
-    await changed(desk, {"router": {"image": "one.test/traefik:3"}}, router_pull_auth=b"login")
+    fixture = a_current_swarm()
+    await changed(fixture, {"router": {"image": "one.test/traefik:3"}}, router_pull_auth=b"login")
 
-    assert (await changed(desk, {"router": {"image": "one.test/traefik:3.1"}})).router_pull_auth == b"login"
-    assert (await changed(desk, {"router": {"image": "two.test/traefik:3.1"}})).router_pull_auth == b""
+    assert (
+        await changed(fixture, {"router": {"image": "one.test/traefik:3.1"}})
+    ).router_pull_auth == b"login"
+    assert (await changed(fixture, {"router": {"image": "two.test/traefik:3.1"}})).router_pull_auth == b""
 
 
 async def test_no_reader_of_the_cluster_gets_its_credentials():
@@ -451,13 +453,13 @@ async def test_no_reader_of_the_cluster_gets_its_credentials():
 
 
 async def test_after_a_recovery_tasks_are_released_before_schedules_resume():
-    desk = a_current_swarm(recovery={"holds_tasks": True})
+    fixture = a_current_swarm(recovery={"holds_tasks": True})
 
-    cluster = await changed(desk, release_tasks=True)
+    cluster = await changed(fixture, release_tasks=True)
     assert cluster.HasField("recovery") and not cluster.recovery.holds_tasks
 
-    await changed(desk, resume_schedules=True)
-    assert not (await changed(desk, release_tasks=True)).HasField("recovery")
+    await changed(fixture, resume_schedules=True)
+    assert not (await changed(fixture, release_tasks=True)).HasField("recovery")
 
 
 @pytest.mark.parametrize(

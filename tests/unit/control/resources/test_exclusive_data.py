@@ -10,7 +10,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from tests.builders import a_service, a_task
 from tests.unit.control.fakes import created, scaled, updated
 from tests.unit.control.one_off_tasks import run
-from tests.unit.control.volumes import a_host, desk_with
+from tests.unit.control.volumes import a_host, fixture_with
 
 NFS = {"name": "local", "options": {"type": "nfs", "o": "addr=192.0.2.1", "device": ":/db"}}
 VOLUME = {"type": pb.MOUNT_TYPE_VOLUME, "source": "data"}
@@ -39,27 +39,27 @@ def database(request, storage):
     return service
 
 
-def a_desk(*objects):
+def a_fixture(*objects):
     node = a_host("c")
     node.description.volumes.shared_mounts.append("/mnt/nfs")
-    return desk_with(node, *objects, level=FEATURE_LEVEL)
+    return fixture_with(node, *objects, level=FEATURE_LEVEL)
 
 
 async def test_a_second_replica_is_refused_until_it_is_intended(database):
-    desk = a_desk()
-    service = await created(desk, database.spec)
+    fixture = a_fixture()
+    service = await created(fixture, database.spec)
     spec = scaled(service, 2)
 
     with pytest.raises(FailedPrecondition, match=r"cannot have 2 replicas.*--single-writer=false"):
-        await updated(desk, service, spec)
+        await updated(fixture, service, spec)
 
     spec.task_template.placement.single_writer = False
-    await updated(desk, service, spec)
+    await updated(fixture, service, spec)
 
 
 async def test_one_replica_per_node_separates_only_local_data(database, storage):
     database.spec.task_template.placement.max_replicas = 1
-    scaling = updated(a_desk(database), database, scaled(database, 2))
+    scaling = updated(a_fixture(database), database, scaled(database, 2))
 
     if storage.startswith("local"):
         await scaling
@@ -74,37 +74,37 @@ async def test_replicas_may_have_a_directory_each(database):
     if options := mount.volume_options.driver_config.options:
         options["device"] += "/{{.Task.Slot}}"
 
-    await updated(a_desk(database), database, scaled(database, 2))
+    await updated(a_fixture(database), database, scaled(database, 2))
 
 
 async def test_a_stored_service_with_two_writers_remains_changeable(database):
     database.spec.mode.replicated.replicas = 2
-    desk, release = a_desk(database), deepcopy(database.spec)
+    fixture, release = a_fixture(database), deepcopy(database.spec)
     release.task_template.container_spec.image = "db:2"
 
-    service = await updated(desk, database, release)
-    service = await updated(desk, service, service.spec, rollback="previous")
+    service = await updated(fixture, database, release)
+    service = await updated(fixture, service, service.spec, rollback="previous")
     stopped = scaled(service, 0)
     stopped.mode.replicated.stopped_replicas = 2
-    service = await updated(desk, service, stopped)
+    service = await updated(fixture, service, stopped)
     for replicas in (2, 3, 1):
-        service = await updated(desk, service, scaled(service, replicas))
+        service = await updated(fixture, service, scaled(service, replicas))
 
     with pytest.raises(FailedPrecondition, match="cannot have 2 replicas"):
-        await updated(desk, service, scaled(service, 2))
+        await updated(fixture, service, scaled(service, 2))
 
 
 @pytest.mark.parametrize("database", ["recognized"], indirect=True)
 @pytest.mark.parametrize("storage", ["nfs volume", "shared path"])
 async def test_a_new_database_with_two_replicas_on_a_file_server_gets_a_warning(database):
-    response = await a_desk().control.create_service(pb.CreateServiceRequest(spec=scaled(database, 2)))
+    response = await a_fixture().control.create_service(pb.CreateServiceRequest(spec=scaled(database, 2)))
 
     assert any("can destroy a database" in warning for warning in response.warnings)
 
 
 @pytest.mark.parametrize("command", [[], ["sh", "-c", "exec mysqld"]], ids=str)
 async def test_a_one_off_task_starts_no_second_server(database, command):
-    desk = a_desk(database, a_task(database, node_id="a"))
+    fixture = a_fixture(database, a_task(database, node_id="a"))
 
     with pytest.raises(FailedPrecondition, match=r"a second (time|server)"):
-        await run(desk, reference="db", spec=pb.ExecSpec(command=command))
+        await run(fixture, reference="db", spec=pb.ExecSpec(command=command))

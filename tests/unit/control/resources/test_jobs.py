@@ -9,7 +9,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from tests.builders import NOW, a_job, a_task
-from tests.unit.control.fakes import Desk, a_spec, created, make_desk, updated, with_image
+from tests.unit.control.fakes import ControlFixture, a_spec, created, make_fixture, updated, with_image
 
 NIGHTLY = pb.Schedule(cron="0 3 * * *")
 
@@ -27,27 +27,27 @@ def iteration(job: pb.Service) -> int:
 
 async def refusal(spec: pb.ServiceSpec) -> str:
     with pytest.raises(InvalidArgument) as caught:
-        await created(make_desk(), spec)
+        await created(make_fixture(), spec)
     return caught.value.message
 
 
 async def test_a_job_runs_one_task_to_one_completion_unless_told_otherwise() -> None:
-    job = (await created(make_desk(), a_job_spec())).spec.mode.replicated_job
-    three = (await created(make_desk(), a_job_spec(max_concurrent=3))).spec.mode.replicated_job
+    job = (await created(make_fixture(), a_job_spec())).spec.mode.replicated_job
+    three = (await created(make_fixture(), a_job_spec(max_concurrent=3))).spec.mode.replicated_job
 
     assert (job.max_concurrent, job.total_completions) == (1, 1)
     assert (three.max_concurrent, three.total_completions) == (3, 3)
 
 
 async def test_a_job_begins_when_it_is_created_and_anew_with_every_change() -> None:
-    desk = make_desk()
-    job = await created(desk, a_job_spec())
+    fixture = make_fixture()
+    job = await created(fixture, a_job_spec())
     assert job.job_status.last_execution.ToDatetime(tzinfo=UTC) == NOW
     assert iteration(job) == 0
 
-    same = await updated(desk, job, job.spec)
-    changed = await updated(desk, same, with_image(same, "image:2"))
-    back = await updated(desk, changed, changed.spec, rollback="previous")
+    same = await updated(fixture, job, job.spec)
+    changed = await updated(fixture, same, with_image(same, "image:2"))
+    back = await updated(fixture, changed, changed.spec, rollback="previous")
 
     assert [iteration(j) for j in (same, changed, back)] == [0, 1, 2]
     assert back.spec == job.spec
@@ -55,37 +55,37 @@ async def test_a_job_begins_when_it_is_created_and_anew_with_every_change() -> N
 
 
 async def test_a_scheduled_job_waits_for_its_time_unless_forced() -> None:
-    desk = make_desk()
-    job = await created(desk, a_job_spec(schedule=NIGHTLY))
+    fixture = make_fixture()
+    job = await created(fixture, a_job_spec(schedule=NIGHTLY))
     assert not job.job_status.HasField("last_execution")
 
-    changed = await updated(desk, job, with_image(job, "image:2"))
+    changed = await updated(fixture, job, with_image(job, "image:2"))
     assert iteration(changed) == 0
     forced = pb.ServiceSpec()
     forced.CopyFrom(changed.spec)
     forced.task_template.force_update += 1
-    run = await updated(desk, changed, forced)
+    run = await updated(fixture, changed, forced)
     assert iteration(run) == 1
     assert run.job_status.last_execution.ToDatetime(tzinfo=UTC) == NOW
 
     without = pb.ServiceSpec()
     without.CopyFrom(forced)
     without.mode.replicated_job.ClearField("schedule")
-    assert iteration(await updated(desk, run, without)) == 1
+    assert iteration(await updated(fixture, run, without)) == 1
 
 
 async def test_a_changed_schedule_makes_the_time_of_the_next_run_unknown() -> None:
     job = a_job(schedule=NIGHTLY)
     job.job_status.next_run.FromDatetime(NOW)
-    desk = make_desk(job)
-    stored = desk.store.view.services.get(job.id)
+    fixture = make_fixture(job)
+    stored = fixture.store.view.services.get(job.id)
     assert stored is not None
 
-    kept = await updated(desk, stored, with_image(stored, "image:2"))
+    kept = await updated(fixture, stored, with_image(stored, "image:2"))
     hourly = pb.ServiceSpec()
     hourly.CopyFrom(kept.spec)
     hourly.mode.replicated_job.schedule.cron = "0 * * * *"
-    changed = await updated(desk, kept, hourly)
+    changed = await updated(fixture, kept, hourly)
 
     assert kept.job_status.HasField("next_run")
     assert not changed.job_status.HasField("next_run")
@@ -99,11 +99,11 @@ async def test_a_job_may_not_have_an_update_config() -> None:
 
 
 async def test_a_service_does_not_become_a_job() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec("job"))
+    fixture = make_fixture()
+    web = await created(fixture, a_spec("job"))
 
     with pytest.raises(FailedPrecondition, match=r"^service mode change is not allowed$"):
-        await updated(desk, web, a_job_spec())
+        await updated(fixture, web, a_job_spec())
 
 
 @pytest.mark.parametrize(
@@ -139,8 +139,8 @@ async def test_runs_of_a_global_job_cannot_go_on_beside_each_other() -> None:
     assert "must be forbid or replace" in await refusal(spec)
 
 
-async def status_of(desk: Desk) -> tuple[int, int, int]:
-    (job,) = (await desk.control.list_services(pb.ListServicesRequest(status=True))).services
+async def status_of(fixture: ControlFixture) -> tuple[int, int, int]:
+    (job,) = (await fixture.control.list_services(pb.ListServicesRequest(status=True))).services
     status = job.service_status
     return status.running_tasks, status.desired_tasks, status.completed_tasks
 
@@ -150,7 +150,7 @@ async def test_the_status_counts_the_newest_run() -> None:
     job.job_status.job_iteration.index = 2
     before, now = pb.Version(index=1), pb.Version(index=2)
     aim = pb.TASK_STATE_COMPLETE
-    desk = make_desk(
+    fixture = make_fixture(
         job,
         a_task(job, 1, pb.TASK_STATE_COMPLETE, aim, job_iteration=before),
         a_task(job, 1, pb.TASK_STATE_COMPLETE, aim, job_iteration=now),
@@ -159,13 +159,13 @@ async def test_the_status_counts_the_newest_run() -> None:
         a_task(job, 2, pb.TASK_STATE_RUNNING, aim, job_iteration=now),
     )
 
-    assert await status_of(desk) == (1, 2, 1)
+    assert await status_of(fixture) == (1, 2, 1)
 
 
 @pytest.mark.parametrize("schedule", [None, NIGHTLY])
 async def test_dockers_clients_find_the_iteration_of_a_job_from_its_creation(
     schedule: pb.Schedule | None,
 ) -> None:
-    job = await created(make_desk(), a_job_spec(schedule=schedule))
+    job = await created(make_fixture(), a_job_spec(schedule=schedule))
 
     assert job.job_status.HasField("job_iteration") and iteration(job) == 0

@@ -16,7 +16,7 @@ from swarmlet.api.ids import ID_LENGTH
 from swarmlet.api.networks import PREDEFINED_LABEL, VXLAN_IDS_OPTION, is_encrypted
 from swarmlet.control.validation.network_spec import CONFIGS_MAX
 from tests.builders import a_cluster, a_network, a_node, a_service, a_task
-from tests.unit.control.fakes import Desk, a_spec, make_desk
+from tests.unit.control.fakes import ControlFixture, a_spec, make_fixture
 
 
 def a_network_spec(name: str = "front", *subnets: str, **fields: object) -> pb.NetworkSpec:
@@ -26,28 +26,28 @@ def a_network_spec(name: str = "front", *subnets: str, **fields: object) -> pb.N
     return spec
 
 
-async def create(desk: Desk, spec: pb.NetworkSpec, operation_id: str = "") -> pb.Network:
+async def create(fixture: ControlFixture, spec: pb.NetworkSpec, operation_id: str = "") -> pb.Network:
     request = pb.CreateNetworkRequest(spec=spec, operation_id=operation_id)
-    response = await desk.control.create_network(request)
-    found = desk.store.view.networks.get(response.network_id)
+    response = await fixture.control.create_network(request)
+    found = fixture.store.view.networks.get(response.network_id)
     assert found is not None
     return found
 
 
-async def remove(desk: Desk, reference: str) -> None:
-    await desk.control.remove_network(pb.RemoveNetworkRequest(network_id=reference))
+async def remove(fixture: ControlFixture, reference: str) -> None:
+    await fixture.control.remove_network(pb.RemoveNetworkRequest(network_id=reference))
 
 
-async def names(desk: Desk, **filters: str) -> list[str]:
+async def names(fixture: ControlFixture, **filters: str) -> list[str]:
     requested = [pb.Filter(key=key, values=[value]) for key, value in filters.items()]
-    response = await desk.control.list_networks(pb.ListNetworksRequest(filters=requested))
+    response = await fixture.control.list_networks(pb.ListNetworksRequest(filters=requested))
     return [network.spec.name for network in response.networks]
 
 
 async def test_a_network_is_an_overlay_of_the_swarm_unless_asked_otherwise() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
-    network = await create(desk, a_network_spec(labels={"tier": "one"}))
+    network = await create(fixture, a_network_spec(labels={"tier": "one"}))
 
     assert len(network.id) == ID_LENGTH
     assert network.spec.driver_configuration.name == "overlay"
@@ -58,14 +58,14 @@ async def test_a_network_is_an_overlay_of_the_swarm_unless_asked_otherwise() -> 
 
 @pytest.mark.parametrize("value", ["", "true", "1", "yes", "on", "anything"])
 async def test_an_encrypted_network_shows_the_option_as_it_was_given(value: str) -> None:
-    desk = make_desk()
+    fixture = make_fixture()
     spec = a_network_spec()
     spec.driver_configuration.options["encrypted"] = value
 
-    network = await create(desk, spec)
+    network = await create(fixture, spec)
 
     assert is_encrypted(network)
-    shown = (await desk.control.get_network(pb.GetNetworkRequest(reference="front"))).network
+    shown = (await fixture.control.get_network(pb.GetNetworkRequest(reference="front"))).network
     assert dict(shown.spec.driver_configuration.options) == {"encrypted": value}
 
 
@@ -81,57 +81,57 @@ async def test_an_encrypted_network_shows_the_option_as_it_was_given(value: str)
 async def test_encryption_that_would_not_be_what_it_seems_is_refused(
     value: str, fields: dict[str, object], error: str
 ) -> None:
-    desk = make_desk()
+    fixture = make_fixture()
     spec = a_network_spec(**fields)  # type: ignore[arg-type]
     spec.driver_configuration.options["encrypted"] = value
 
     with pytest.raises(InvalidArgument, match=error):
-        await create(desk, spec)
+        await create(fixture, spec)
 
 
 async def test_a_create_that_is_repeated_makes_one_network() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
-    first = await create(desk, a_network_spec(), operation_id="once")
-    second = await create(desk, a_network_spec(), operation_id="once")
+    first = await create(fixture, a_network_spec(), operation_id="once")
+    second = await create(fixture, a_network_spec(), operation_id="once")
 
     assert first == second
-    assert len(desk.store.view.networks) == 1
+    assert len(fixture.store.view.networks) == 1
 
 
 async def test_a_taken_name_is_refused() -> None:
-    desk = make_desk(a_network("front"))
+    fixture = make_fixture(a_network("front"))
 
     with pytest.raises(AlreadyExists, match=r"^network with name front already exists$"):
-        await create(desk, a_network_spec())
+        await create(fixture, a_network_spec())
 
 
 @pytest.mark.parametrize("name", ["", "-a", "a.b", "a b", "x" * 64])
 async def test_names_that_no_host_could_have_are_refused(name: str) -> None:
     with pytest.raises(InvalidArgument):
-        await create(make_desk(), a_network_spec(name))
+        await create(make_fixture(), a_network_spec(name))
 
 
 @pytest.mark.parametrize("name", ["bridge", "host", "none"])
 async def test_names_of_predefined_networks_are_refused(name: str) -> None:
     with pytest.raises(PermissionDenied, match=f"^operation is not permitted on predefined {name} network$"):
-        await create(make_desk(), a_network_spec(name))
+        await create(make_fixture(), a_network_spec(name))
 
 
 @pytest.mark.parametrize("driver", ["bridge", "macvlan", "ipvlan", "overlay"])
 async def test_drivers_of_task_networks_are_taken(driver: str) -> None:
-    network = await create(make_desk(), a_network_spec(driver_configuration=pb.Driver(name=driver)))
+    network = await create(make_fixture(), a_network_spec(driver_configuration=pb.Driver(name=driver)))
 
     assert network.spec.driver_configuration.name == driver
 
 
 async def test_other_drivers_are_refused() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
     with pytest.raises(InvalidArgument, match='plugin "weave" not found'):
-        await create(desk, a_network_spec(driver_configuration=pb.Driver(name="weave")))
+        await create(fixture, a_network_spec(driver_configuration=pb.Driver(name="weave")))
     with pytest.raises(PermissionDenied, match='only one instance of "host" network is allowed'):
-        await create(desk, a_network_spec(driver_configuration=pb.Driver(name="host")))
+        await create(fixture, a_network_spec(driver_configuration=pb.Driver(name="host")))
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ async def test_malformed_address_plans_are_refused(
     spec.ipam_options.configs.add(subnet=subnet, ip_range=ip_range, gateway=gateway)
 
     with pytest.raises(InvalidArgument, match=text):
-        await create(make_desk(), spec)
+        await create(make_fixture(), spec)
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ async def test_malformed_address_plans_are_refused(
 )
 async def test_what_does_not_go_with_ipv6_is_refused(fields: dict[str, object], text: str) -> None:
     with pytest.raises(InvalidArgument, match=text):
-        await create(make_desk(), a_network_spec(ipv6_enabled=True, **fields))  # type: ignore[arg-type]
+        await create(make_fixture(), a_network_spec(ipv6_enabled=True, **fields))  # type: ignore[arg-type]
 
 
 async def test_addresses_are_kept_in_one_spelling() -> None:
@@ -189,7 +189,7 @@ async def test_addresses_are_kept_in_one_spelling() -> None:
         subnet="FD00:0:0:1:0::/64", ip_range="fd00:0:0:1::F/112", gateway="fd00:0:0:1::0A"
     )
 
-    network = await create(make_desk(), spec)
+    network = await create(make_fixture(), spec)
 
     (config,) = network.spec.ipam_options.configs
     assert (config.subnet, config.ip_range) == ("fd00:0:0:1::/64", "fd00:0:0:1::/112")
@@ -204,17 +204,17 @@ async def test_subnets_that_overlap_are_refused(subnets: tuple[str, ...]) -> Non
     held.ipam_options.configs.add(subnet="10.7.3.0/24")
 
     with pytest.raises(InvalidArgument, match=r"^Pool overlaps with other one on this address space"):
-        await create(make_desk(held), a_network_spec("front", *subnets))
+        await create(make_fixture(held), a_network_spec("front", *subnets))
 
 
 async def test_subnets_of_node_local_networks_are_the_nodes_business() -> None:
-    desk = make_desk(
+    fixture = make_fixture(
         a_network("held", ipam_options=pb.IPAMOptions(configs=[pb.IPAMConfig(subnet="10.7.3.0/24")]))
     )
 
     local = a_network_spec("lan", "10.7.3.0/24", driver_configuration=pb.Driver(name="macvlan"))
 
-    assert (await create(desk, local)).spec.ipam_options.configs[0].subnet == "10.7.3.0/24"
+    assert (await create(fixture, local)).spec.ipam_options.configs[0].subnet == "10.7.3.0/24"
 
 
 @pytest.mark.parametrize("mtu", ["14oo", "1400 ", "-1", "²"])
@@ -223,66 +223,66 @@ async def test_an_mtu_that_is_no_number_is_refused(mtu: str) -> None:
     spec.driver_configuration.options[networks.MTU_OPTION] = mtu
 
     with pytest.raises(InvalidArgument, match=f'^invalid value "{mtu}" of option com.docker.network'):
-        await create(make_desk(), spec)
+        await create(make_fixture(), spec)
 
 
 async def test_a_vxlan_id_is_one_networks() -> None:
     options = {"com.docker.network.driver.overlay.vxlanid_list": "5000"}
     driver = pb.Driver(name="overlay", options=options)
-    desk = make_desk()
-    await create(desk, a_network_spec("one", driver_configuration=driver))
+    fixture = make_fixture()
+    await create(fixture, a_network_spec("one", driver_configuration=driver))
 
     for same in ("5000", "05000"):
         driver.options["com.docker.network.driver.overlay.vxlanid_list"] = same
         with pytest.raises(InvalidArgument, match="vxlan id 5000 is in use by network one"):
-            await create(desk, a_network_spec("two", driver_configuration=driver))
+            await create(fixture, a_network_spec("two", driver_configuration=driver))
 
 
 async def test_there_is_one_ingress_network() -> None:
-    desk = make_desk(a_network("ingress", ingress=True))
+    fixture = make_fixture(a_network("ingress", ingress=True))
 
     with pytest.raises(AlreadyExists, match=r"^ingress network \(\w{25}\) is already present$"):
-        await create(desk, a_network_spec("mesh", ingress=True))
+        await create(fixture, a_network_spec("mesh", ingress=True))
 
 
 async def test_an_ingress_network_is_neither_attachable_nor_a_bridge() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
     with pytest.raises(InvalidArgument, match=r"^ingress network cannot be attachable$"):
-        await create(desk, a_network_spec(ingress=True, attachable=True))
+        await create(fixture, a_network_spec(ingress=True, attachable=True))
     with pytest.raises(InvalidArgument, match=r"^only overlay driver is currently supported"):
-        await create(desk, a_network_spec(ingress=True, driver_configuration=pb.Driver(name="bridge")))
+        await create(fixture, a_network_spec(ingress=True, driver_configuration=pb.Driver(name="bridge")))
 
 
 async def test_a_network_is_found_by_name_id_and_the_beginning_of_its_id() -> None:
     network = a_network("front")
     network.next_places.append(7)
-    desk = make_desk(network)
+    fixture = make_fixture(network)
 
     for reference in ("front", network.id, network.id[:-1]):
-        response = await desk.control.get_network(pb.GetNetworkRequest(reference=reference))
+        response = await fixture.control.get_network(pb.GetNetworkRequest(reference=reference))
         assert response.network.id == network.id
         assert not response.network.next_places
     with pytest.raises(NotFound, match=r"^network back not found$"):
-        await desk.control.get_network(pb.GetNetworkRequest(reference="back"))
+        await fixture.control.get_network(pb.GetNetworkRequest(reference="back"))
 
 
 async def test_lists_are_narrowed_by_dockers_filters() -> None:
     host = a_network("host", scope="local", labels={PREDEFINED_LABEL: "true"})
     host.spec.driver_configuration.name = "host"
     front = a_network("web-front", scope="swarm", labels={"tier": "one"})
-    desk = make_desk(host, front)
+    fixture = make_fixture(host, front)
 
-    assert await names(desk) == ["host", "web-front"]
-    assert await names(desk, name="front") == ["web-front"]
-    assert await names(desk, id=front.id) == ["web-front"]
-    assert await names(desk, driver="host") == ["host"]
-    assert await names(desk, scope="swarm") == ["web-front"]
-    assert await names(desk, type="builtin") == ["host"]
-    assert await names(desk, type="custom") == ["web-front"]
-    assert await names(desk, label="tier=one") == ["web-front"]
+    assert await names(fixture) == ["host", "web-front"]
+    assert await names(fixture, name="front") == ["web-front"]
+    assert await names(fixture, id=front.id) == ["web-front"]
+    assert await names(fixture, driver="host") == ["host"]
+    assert await names(fixture, scope="swarm") == ["web-front"]
+    assert await names(fixture, type="builtin") == ["host"]
+    assert await names(fixture, type="custom") == ["web-front"]
+    assert await names(fixture, label="tier=one") == ["web-front"]
     with pytest.raises(InvalidArgument):
-        await names(desk, colour="red")
+        await names(fixture, colour="red")
 
 
 async def test_a_network_in_use_stays() -> None:
@@ -290,10 +290,10 @@ async def test_a_network_in_use_stays() -> None:
     service = a_service(
         "web", task_template=pb.TaskSpec(networks=[pb.NetworkAttachmentConfig(target=network.id)])
     )
-    desk = make_desk(network, service)
+    fixture = make_fixture(network, service)
 
     with pytest.raises(FailedPrecondition, match=r"^network front is in use by service web$"):
-        await remove(desk, "front")
+        await remove(fixture, "front")
 
 
 async def test_a_network_stays_until_the_last_task_on_it_has_ended() -> None:
@@ -303,18 +303,18 @@ async def test_a_network_stays_until_the_last_task_on_it_has_ended() -> None:
     ended = a_task(a_service("gone"), state=pb.TASK_STATE_FAILED, networks_attachments=[attachment])
 
     with pytest.raises(FailedPrecondition, match=r"^network front is in use by task gone.1"):
-        await remove(make_desk(network, running), "front")
+        await remove(make_fixture(network, running), "front")
 
-    desk = make_desk(network, ended)
-    await remove(desk, "front")
-    assert not len(desk.store.view.networks)
+    fixture = make_fixture(network, ended)
+    await remove(fixture, "front")
+    assert not len(fixture.store.view.networks)
 
 
 async def test_predefined_networks_stay() -> None:
-    desk = make_desk(a_network("host", labels={PREDEFINED_LABEL: "true"}))
+    fixture = make_fixture(a_network("host", labels={PREDEFINED_LABEL: "true"}))
 
     with pytest.raises(PermissionDenied, match=r"^host is a pre-defined network and cannot be removed$"):
-        await remove(desk, "host")
+        await remove(fixture, "host")
 
 
 async def test_the_ingress_network_stays_while_a_port_is_published_and_its_removal_is_remembered() -> None:
@@ -322,41 +322,41 @@ async def test_the_ingress_network_stays_while_a_port_is_published_and_its_remov
     service = a_service("web", endpoint_spec=published)
     ingress = a_network("ingress", ingress=True)
     with pytest.raises(FailedPrecondition, match=r"cannot be removed because service web depends on it$"):
-        await remove(make_desk(ingress, service, a_cluster()), "ingress")
+        await remove(make_fixture(ingress, service, a_cluster()), "ingress")
 
-    desk = make_desk(ingress, a_cluster())
-    await remove(desk, "ingress")
+    fixture = make_fixture(ingress, a_cluster())
+    await remove(fixture, "ingress")
 
-    cluster = desk.store.view.cluster()
+    cluster = fixture.store.view.cluster()
     assert cluster is not None
     assert cluster.ingress_removed
     with pytest.raises(FailedPrecondition, match=r"^service needs ingress network, but no ingress network"):
         request = pb.CreateServiceRequest(spec=a_spec(endpoint_spec=published))
-        await desk.control.create_service(request)
-    await create(desk, a_network_spec("mesh", ingress=True))
-    await desk.control.create_service(pb.CreateServiceRequest(spec=a_spec(endpoint_spec=published)))
+        await fixture.control.create_service(request)
+    await create(fixture, a_network_spec("mesh", ingress=True))
+    await fixture.control.create_service(pb.CreateServiceRequest(spec=a_spec(endpoint_spec=published)))
 
 
 async def test_a_service_names_each_network_once() -> None:
     network = a_network("front")
     attachments = [pb.NetworkAttachmentConfig(target=target) for target in ("front", network.id)]
-    desk = make_desk(network)
+    fixture = make_fixture(network)
 
     with pytest.raises(InvalidArgument, match=r"^service is already attached to network front$"):
         spec = a_spec(task_template=pb.TaskSpec(networks=attachments))
-        await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+        await fixture.control.create_service(pb.CreateServiceRequest(spec=spec))
 
 
 async def test_what_every_task_would_carry_is_bounded() -> None:
     labels = {"text": "x" * (16 << 10)}
     with pytest.raises(InvalidArgument, match="larger than 16384 bytes"):
-        await create(make_desk(), a_network_spec(labels=labels))
+        await create(make_fixture(), a_network_spec(labels=labels))
 
     many = [a_network(f"n{number}") for number in range(65)]
     attachments = [pb.NetworkAttachmentConfig(target=network.id) for network in many]
     spec = a_spec(task_template=pb.TaskSpec(networks=attachments))
     with pytest.raises(InvalidArgument, match="at most 64 networks"):
-        await make_desk(*many).control.create_service(pb.CreateServiceRequest(spec=spec))
+        await make_fixture(*many).control.create_service(pb.CreateServiceRequest(spec=spec))
 
 
 async def test_a_network_stays_while_a_container_is_on_it_that_no_task_made() -> None:
@@ -367,7 +367,7 @@ async def test_a_network_stays_while_a_container_is_on_it_that_no_task_made() ->
     with pytest.raises(
         FailedPrecondition, match=r"^network front is in use by container probe on node host7$"
     ):
-        await remove(make_desk(network, node), "front")
+        await remove(make_fixture(network, node), "front")
 
 
 @pytest.mark.parametrize(
@@ -383,7 +383,7 @@ async def test_a_network_that_cannot_use_a_configuration_network_is_refused(leve
     spec = a_network_spec("lan", *subnets, driver_configuration=driver, config_from={"network": "here"})
 
     with pytest.raises((FailedPrecondition, InvalidArgument), match=reason):
-        await create(make_desk(pb.Cluster(id="c1", feature_level=level)), spec)
+        await create(make_fixture(pb.Cluster(id="c1", feature_level=level)), spec)
 
 
 @pytest.mark.parametrize(
@@ -397,18 +397,18 @@ async def test_a_network_that_cannot_use_a_configuration_network_is_refused(leve
 async def test_tasks_do_not_get_one_address_on_a_lan_in_silence(node_level, subnets, warning, needed_level):
     node = a_node()
     node.description.feature_level, node.description.engine.runtime = node_level, networks.ATTACHED_RUNTIME
-    desk = make_desk(node)
+    fixture = make_fixture(node)
     spec = a_network_spec("lan", *subnets, driver_configuration=pb.Driver(name="macvlan"))
 
-    response = await desk.control.create_network(pb.CreateNetworkRequest(spec=spec))
+    response = await fixture.control.create_network(pb.CreateNetworkRequest(spec=spec))
 
     assert [warning in each for each in response.warnings] == [True] * bool(warning)
     service = a_spec()
     service.task_template.networks.add(target="lan")
     assert (
-        await desk.control.create_service(pb.CreateServiceRequest(spec=service))
+        await fixture.control.create_service(pb.CreateServiceRequest(spec=service))
     ).warnings == response.warnings
-    assert desk.store.view.networks.get(response.network_id).node_feature_level == needed_level
+    assert fixture.store.view.networks.get(response.network_id).node_feature_level == needed_level
 
 
 @pytest.mark.parametrize(
@@ -424,4 +424,4 @@ async def test_tasks_do_not_get_one_address_on_a_lan_in_silence(node_level, subn
 )
 async def test_a_setting_that_no_overlay_could_have_is_refused(fields: dict[str, object], error: str) -> None:
     with pytest.raises((InvalidArgument, PermissionDenied), match=error):
-        await create(make_desk(), a_network_spec(**fields))  # type: ignore[arg-type]
+        await create(make_fixture(), a_network_spec(**fields))  # type: ignore[arg-type]

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.store.store import Transaction
 from tests.builders import a_cluster, a_node
-from tests.unit.control.fakes import Desk, FakeConsensus, make_desk
+from tests.unit.control.fakes import ControlFixture, FakeConsensus, make_fixture
 
 MANAGER = pb.NODE_ROLE_MANAGER
 WORKER = pb.NODE_ROLE_WORKER
@@ -20,18 +20,18 @@ def a_manager(node_id: str) -> pb.Node:
     return a_node(node_id, role=MANAGER, id=node_id)
 
 
-def three_managers() -> Desk:
+def three_managers() -> ControlFixture:
     names = ["one", "two", "three"]
-    return make_desk(*map(a_manager, names), consensus=FakeConsensus("one", names))
+    return make_fixture(*map(a_manager, names), consensus=FakeConsensus("one", names))
 
 
-async def updated(desk: Desk, reference: str, **spec: object) -> pb.Node:
-    node = (await desk.control.get_node(pb.GetNodeRequest(reference=reference))).node
+async def updated(fixture: ControlFixture, reference: str, **spec: object) -> pb.Node:
+    node = (await fixture.control.get_node(pb.GetNodeRequest(reference=reference))).node
     requested = pb.NodeSpec()
     requested.CopyFrom(node.spec)
     for field, value in spec.items():
         setattr(requested, field, value)
-    response = await desk.control.update_node(
+    response = await fixture.control.update_node(
         pb.UpdateNodeRequest(node_id=reference, version=node.version.index, spec=requested)
     )
     return response.node
@@ -41,10 +41,10 @@ async def updated(desk: Desk, reference: str, **spec: object) -> pb.Node:
 
 
 async def test_a_node_is_found_by_id_hostname_prefix_and_self() -> None:
-    desk = make_desk(a_node("alpha", id="one"), a_node("beta", id="two"), a_node("beta", id="three"))
+    fixture = make_fixture(a_node("alpha", id="one"), a_node("beta", id="two"), a_node("beta", id="three"))
 
     async def found(reference: str) -> str:
-        return (await desk.control.get_node(pb.GetNodeRequest(reference=reference))).node.id
+        return (await fixture.control.get_node(pb.GetNodeRequest(reference=reference))).node.id
 
     assert await found("self") == "one"
     assert await found("alpha") == "one"
@@ -75,11 +75,13 @@ async def test_a_node_is_found_by_id_hostname_prefix_and_self() -> None:
 async def test_nodes_are_listed_by_filter(key: str, values: list[str], hosts: list[str]) -> None:
     gamma = a_node("gamma", id="three", labels={"zone": "west"})
     gamma.description.engine.labels["disk"] = "ssd"
-    desk = make_desk(
+    fixture = make_fixture(
         a_node("alpha", id="one", role=MANAGER), a_node("beta", id="two", labels={"zone": "east"}), gamma
     )
 
-    listed = await desk.control.list_nodes(pb.ListNodesRequest(filters=[pb.Filter(key=key, values=values)]))
+    listed = await fixture.control.list_nodes(
+        pb.ListNodesRequest(filters=[pb.Filter(key=key, values=values)])
+    )
 
     assert [n.description.hostname for n in listed.nodes] == hosts
 
@@ -96,11 +98,11 @@ async def test_an_unknown_node_filter_is_refused(key: str, text: str) -> None:
     request = pb.ListNodesRequest(filters=[pb.Filter(key=key, values=["boss"])])
 
     with pytest.raises(InvalidArgument, match=f"^{text}$"):
-        await make_desk().control.list_nodes(request)
+        await make_fixture().control.list_nodes(request)
 
 
-async def statuses(desk: Desk) -> dict[str, tuple[bool, int]]:
-    listed = await desk.control.list_nodes(pb.ListNodesRequest())
+async def statuses(fixture: ControlFixture) -> dict[str, tuple[bool, int]]:
+    listed = await fixture.control.list_nodes(pb.ListNodesRequest())
     return {
         n.id: (n.manager_status.leader, n.manager_status.reachability)
         for n in listed.nodes
@@ -109,10 +111,10 @@ async def statuses(desk: Desk) -> dict[str, tuple[bool, int]]:
 
 
 async def test_the_leader_tells_which_managers_it_reaches() -> None:
-    desk = three_managers()
-    desk.consensus.reached = {"one", "two"}
+    fixture = three_managers()
+    fixture.consensus.reached = {"one", "two"}
 
-    assert await statuses(desk) == {
+    assert await statuses(fixture) == {
         "one": (True, pb.REACHABILITY_REACHABLE),
         "two": (False, pb.REACHABILITY_REACHABLE),
         "three": (False, pb.REACHABILITY_UNREACHABLE),
@@ -123,10 +125,10 @@ async def test_a_follower_goes_by_the_nodes_state() -> None:
     names = ["one", "two", "three"]
     nodes = list(map(a_manager, names))
     nodes[2].status.state = pb.NODE_STATE_DOWN
-    desk = make_desk(*nodes, consensus=FakeConsensus("one", names))
-    desk.consensus.elect("two")
+    fixture = make_fixture(*nodes, consensus=FakeConsensus("one", names))
+    fixture.consensus.elect("two")
 
-    assert await statuses(desk) == {
+    assert await statuses(fixture) == {
         "one": (False, pb.REACHABILITY_REACHABLE),
         "two": (True, pb.REACHABILITY_REACHABLE),
         "three": (False, pb.REACHABILITY_UNREACHABLE),
@@ -136,90 +138,90 @@ async def test_a_follower_goes_by_the_nodes_state() -> None:
 async def test_a_node_that_is_no_longer_a_member_has_no_manager_status() -> None:
     former = a_node("former", id="former")
     former.manager_status.reachability = pb.REACHABILITY_REACHABLE
-    desk = make_desk(a_manager("one"), former)
+    fixture = make_fixture(a_manager("one"), former)
 
-    assert list(await statuses(desk)) == ["one"]
+    assert list(await statuses(fixture)) == ["one"]
 
 
 # ---- changed
 
 
 async def test_availability_labels_and_role_can_be_changed() -> None:
-    desk = make_desk(a_manager("one"), a_node("two", id="two"))
+    fixture = make_fixture(a_manager("one"), a_node("two", id="two"))
 
-    await updated(desk, "two", availability=pb.NODE_AVAILABILITY_DRAIN)
-    node = await updated(desk, "two", role=MANAGER)
+    await updated(fixture, "two", availability=pb.NODE_AVAILABILITY_DRAIN)
+    node = await updated(fixture, "two", role=MANAGER)
 
     assert node.spec.availability == pb.NODE_AVAILABILITY_DRAIN
     assert node.spec.role == MANAGER
 
 
 async def test_a_node_update_from_an_old_version_is_refused() -> None:
-    desk = make_desk(a_node("two", id="two"))
+    fixture = make_fixture(a_node("two", id="two"))
 
     with pytest.raises(Conflict, match=r"^update out of sequence$"):
-        await desk.control.update_node(pb.UpdateNodeRequest(node_id="two", version=99))
+        await fixture.control.update_node(pb.UpdateNodeRequest(node_id="two", version=99))
 
 
 async def test_a_node_may_report_between_reading_and_updating_it() -> None:
-    desk = make_desk(a_manager("one"), a_node("two", id="two"))
-    read = desk.store.view.nodes.get("two")
+    fixture = make_fixture(a_manager("one"), a_node("two", id="two"))
+    read = fixture.store.view.nodes.get("two")
     assert read is not None
 
     def report(transaction: Transaction) -> None:
         with transaction.edit(read) as changed:
             changed.description.hostname = "deux"
 
-    await desk.store.update(report)
+    await fixture.store.update(report)
     spec = pb.NodeSpec(role=read.spec.role, availability=pb.NODE_AVAILABILITY_DRAIN)
     request = pb.UpdateNodeRequest(node_id="two", version=read.version.index, spec=spec)
 
-    response = await desk.control.update_node(request)
+    response = await fixture.control.update_node(request)
 
     assert response.node.spec == spec
     with pytest.raises(Conflict, match=r"^update out of sequence$"):
-        await desk.control.update_node(request)
+        await fixture.control.update_node(request)
 
 
 async def test_a_node_update_that_changes_nothing_writes_nothing() -> None:
-    desk = make_desk(a_node("two", id="two"))
-    before = desk.store.applied_index
+    fixture = make_fixture(a_node("two", id="two"))
+    before = fixture.store.applied_index
 
-    await updated(desk, "two")
+    await updated(fixture, "two")
 
-    assert desk.store.applied_index == before
+    assert fixture.store.applied_index == before
 
 
 @pytest.mark.parametrize(
     ("field", "text"), [("role", "invalid Role: 9"), ("availability", "invalid Availability: 9")]
 )
 async def test_numbers_that_mean_nothing_are_refused(field: str, text: str) -> None:
-    desk = make_desk(a_node("two", id="two"))
+    fixture = make_fixture(a_node("two", id="two"))
 
     with pytest.raises(InvalidArgument, match=text):
-        await updated(desk, "two", **{field: 9})
+        await updated(fixture, "two", **{field: 9})
 
 
 async def test_the_last_manager_cannot_be_demoted() -> None:
-    desk = make_desk(a_manager("one"), a_node("two"))
+    fixture = make_fixture(a_manager("one"), a_node("two"))
 
     with pytest.raises(FailedPrecondition, match=r"^attempting to demote the last manager of the swarm$"):
-        await updated(desk, "one", role=WORKER)
+        await updated(fixture, "one", role=WORKER)
 
 
 async def test_a_demotion_that_would_lose_the_quorum_is_refused() -> None:
-    desk = three_managers()
-    desk.consensus.reached = {"one", "two"}
+    fixture = three_managers()
+    fixture.consensus.reached = {"one", "two"}
 
     with pytest.raises(FailedPrecondition, match="this would result in a loss of quorum"):
-        await updated(desk, "two", role=WORKER)
+        await updated(fixture, "two", role=WORKER)
 
 
 async def test_a_manager_that_is_lost_can_be_demoted() -> None:
-    desk = three_managers()
-    desk.consensus.reached = {"one", "two"}
+    fixture = three_managers()
+    fixture.consensus.reached = {"one", "two"}
 
-    node = await updated(desk, "three", role=WORKER)
+    node = await updated(fixture, "three", role=WORKER)
 
     assert node.spec.role == WORKER
 
@@ -235,10 +237,10 @@ async def test_a_manager_that_is_lost_can_be_demoted() -> None:
 )
 async def test_a_demotion_says_what_a_loss_then_means(managers: int, warning: str) -> None:
     names = [f"m{number}" for number in range(managers)]
-    desk = make_desk(*map(a_manager, names), consensus=FakeConsensus("m1", names))
-    version = (await desk.control.get_node(pb.GetNodeRequest(reference="m0"))).node.version.index
+    fixture = make_fixture(*map(a_manager, names), consensus=FakeConsensus("m1", names))
+    version = (await fixture.control.get_node(pb.GetNodeRequest(reference="m0"))).node.version.index
 
-    response = await desk.control.update_node(
+    response = await fixture.control.update_node(
         pb.UpdateNodeRequest(node_id="m0", version=version, spec=pb.NodeSpec(role=WORKER))
     )
 
@@ -247,12 +249,12 @@ async def test_a_demotion_says_what_a_loss_then_means(managers: int, warning: st
 
 
 async def test_a_forced_demotion_says_what_it_waits_for() -> None:
-    desk = three_managers()
-    desk.consensus.reached = {"one", "two"}
+    fixture = three_managers()
+    fixture.consensus.reached = {"one", "two"}
     spec = pb.NodeSpec(role=WORKER)
-    version = (await desk.control.get_node(pb.GetNodeRequest(reference="two"))).node.version.index
+    version = (await fixture.control.get_node(pb.GetNodeRequest(reference="two"))).node.version.index
 
-    response = await desk.control.update_node(
+    response = await fixture.control.update_node(
         pb.UpdateNodeRequest(node_id="two", version=version, spec=spec, force=True)
     )
 
@@ -264,40 +266,40 @@ async def test_a_forced_demotion_says_what_it_waits_for() -> None:
 async def test_a_node_whose_version_could_not_follow_the_managers_is_not_promoted() -> None:
     old = a_node("old", id="old")
     unheard = pb.Node(id="unheard")
-    desk = make_desk(a_cluster(feature_level=1), a_manager("one"), old, unheard)
+    fixture = make_fixture(a_cluster(feature_level=1), a_manager("one"), old, unheard)
 
     with pytest.raises(FailedPrecondition, match="supports none above 0; upgrade it first"):
-        await updated(desk, "old", role=MANAGER)
+        await updated(fixture, "old", role=MANAGER)
 
-    assert (await updated(desk, "unheard", role=MANAGER)).spec.role == MANAGER
+    assert (await updated(fixture, "unheard", role=MANAGER)).spec.role == MANAGER
 
 
 async def test_managers_on_their_way_in_or_out_are_not_counted_on() -> None:
     names = ["one", "two", "three"]
-    desk = make_desk(*map(a_manager, [*names, "promoted"]), consensus=FakeConsensus("one", names))
-    await updated(desk, "two", role=WORKER)
-    await updated(desk, "three", role=WORKER)
+    fixture = make_fixture(*map(a_manager, [*names, "promoted"]), consensus=FakeConsensus("one", names))
+    await updated(fixture, "two", role=WORKER)
+    await updated(fixture, "three", role=WORKER)
 
     # All three vote still, and a fourth may never come.
     with pytest.raises(FailedPrecondition, match="the last manager of the swarm"):
-        await updated(desk, "one", role=WORKER)
+        await updated(fixture, "one", role=WORKER)
 
 
 # ---- removed
 
 
 async def test_a_node_that_is_ready_is_only_removed_by_force() -> None:
-    desk = make_desk(a_manager("one"), a_node("two", id="two"))
+    fixture = make_fixture(a_manager("one"), a_node("two", id="two"))
 
     with pytest.raises(FailedPrecondition, match=re.escape("node two is not down and can't be removed")):
-        await desk.control.remove_node(pb.RemoveNodeRequest(node_id="two"))
-    await desk.control.remove_node(pb.RemoveNodeRequest(node_id="two", force=True))
+        await fixture.control.remove_node(pb.RemoveNodeRequest(node_id="two"))
+    await fixture.control.remove_node(pb.RemoveNodeRequest(node_id="two", force=True))
 
-    assert desk.store.view.nodes.get("two") is None
+    assert fixture.store.view.nodes.get("two") is None
 
 
 async def test_a_manager_is_not_removed_even_by_force() -> None:
-    desk = three_managers()
+    fixture = three_managers()
 
     with pytest.raises(
         FailedPrecondition,
@@ -306,16 +308,16 @@ async def test_a_manager_is_not_removed_even_by_force() -> None:
             "It must be demoted to worker before removal"
         ),
     ):
-        await desk.control.remove_node(pb.RemoveNodeRequest(node_id="two", force=True))
+        await fixture.control.remove_node(pb.RemoveNodeRequest(node_id="two", force=True))
 
 
 async def test_an_unknown_node_is_not_removed() -> None:
     with pytest.raises(NotFound, match=r"^node two not found$"):
-        await make_desk().control.remove_node(pb.RemoveNodeRequest(node_id="two"))
+        await make_fixture().control.remove_node(pb.RemoveNodeRequest(node_id="two"))
 
 
 async def test_a_removal_that_is_repeated_gets_the_same_answer() -> None:
-    desk = make_desk(a_node("two", id="two", state=pb.NODE_STATE_DOWN))
+    fixture = make_fixture(a_node("two", id="two", state=pb.NODE_STATE_DOWN))
     request = pb.RemoveNodeRequest(operation_id="once", node_id="two")
 
-    assert await desk.control.remove_node(request) == await desk.control.remove_node(request)
+    assert await fixture.control.remove_node(request) == await fixture.control.remove_node(request)

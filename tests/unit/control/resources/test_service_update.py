@@ -12,11 +12,11 @@ from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, N
 from swarmlet.store.store import Transaction
 from tests.builders import NOW, a_network, a_service, a_task
 from tests.unit.control.fakes import (
-    Desk,
+    ControlFixture,
     a_spec,
     created,
     drop_one,
-    make_desk,
+    make_fixture,
     scaled,
     updated,
     with_image,
@@ -25,10 +25,10 @@ from tests.unit.control.fakes import (
 
 
 async def test_an_update_keeps_the_previous_spec_and_counts() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec(image="nginx:1"))
+    fixture = make_fixture()
+    web = await created(fixture, a_spec(image="nginx:1"))
 
-    after = await updated(desk, web, with_image(web, "nginx:2"))
+    after = await updated(fixture, web, with_image(web, "nginx:2"))
 
     assert after.spec.task_template.container_spec.image == "nginx:2"
     assert after.previous_spec.task_template.container_spec.image == "nginx:1"
@@ -38,39 +38,39 @@ async def test_an_update_keeps_the_previous_spec_and_counts() -> None:
 
 @pytest.mark.parametrize(("has_task", "previous"), [(True, "nginx:1"), (False, "nginx:2")])
 async def test_scaling_keeps_an_update_that_the_orchestrator_has_not_begun_yet(has_task, previous) -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec(image="nginx:1"))
+    fixture = make_fixture()
+    web = await created(fixture, a_spec(image="nginx:1"))
     if has_task:
-        await desk.store.update(lambda tx: tx.create(a_task(web, state=pb.TASK_STATE_RUNNING)))
-    web = await updated(desk, web, with_image(web, "nginx:2"))
+        await fixture.store.update(lambda tx: tx.create(a_task(web, state=pb.TASK_STATE_RUNNING)))
+    web = await updated(fixture, web, with_image(web, "nginx:2"))
 
-    web = await updated(desk, web, scaled(web, 5))
+    web = await updated(fixture, web, scaled(web, 5))
 
     assert web.previous_spec.task_template.container_spec.image == previous
     assert web.update_status.first_spec_version == (2 if has_task else 0)
 
 
 async def test_negative_generic_resources_are_refused_but_a_service_that_has_them_can_be_changed() -> None:
-    desk, words = make_desk(), "^invalid generic-resource value gpu=-5: Must be at least 0$"
+    fixture, words = make_fixture(), "^invalid generic-resource value gpu=-5: Must be at least 0$"
     spec = a_spec()
     resources = spec.task_template.resources.reservations.generic_resources
     resources.add(discrete=pb.DiscreteGenericResource(kind="gpu", value=-5))
     with pytest.raises(InvalidArgument, match=words):
-        await created(desk, spec)
+        await created(fixture, spec)
     web = a_service("web", task_template=spec.task_template)
-    await desk.store.update(lambda transaction: transaction.create(web))
-    (web,) = desk.store.view.services
+    await fixture.store.update(lambda transaction: transaction.create(web))
+    (web,) = fixture.store.view.services
 
-    web = await updated(desk, web, with_image(web, "nginx:2"))
+    web = await updated(fixture, web, with_image(web, "nginx:2"))
 
     resources.add(discrete=pb.DiscreteGenericResource(kind="fpga", value=1))
     with pytest.raises(InvalidArgument, match=words):
-        await updated(desk, web, spec)
+        await updated(fixture, web, spec)
 
 
 async def test_of_two_writers_from_the_same_version_one_is_refused() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
     requests = [
         pb.UpdateServiceRequest(
             service_id="web", version=web.version.index, spec=with_image(web, f"nginx:{number}")
@@ -79,58 +79,58 @@ async def test_of_two_writers_from_the_same_version_one_is_refused() -> None:
     ]
 
     outcomes = await asyncio.gather(
-        *(desk.control.update_service(r) for r in requests), return_exceptions=True
+        *(fixture.control.update_service(r) for r in requests), return_exceptions=True
     )
 
     (refused,) = [o for o in outcomes if isinstance(o, BaseException)]
     assert isinstance(refused, Conflict)
     assert refused.message == "update out of sequence"
-    stored = desk.store.view.services.by_name("web")
+    stored = fixture.store.view.services.by_name("web")
     assert stored is not None
     assert stored.spec_version.index == 2
 
 
 async def test_what_the_leader_notes_on_a_service_does_not_refuse_whoever_read_it_before() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
-    await note_progress(desk, web.id)
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
+    await note_progress(fixture, web.id)
     request = pb.UpdateServiceRequest(
         service_id=web.id, version=web.version.index, spec=with_image(web, "nginx:2")
     )
 
-    response = await desk.control.update_service(request)
+    response = await fixture.control.update_service(request)
 
     assert response.service.spec.task_template.container_spec.image == "nginx:2"
     with pytest.raises(Conflict, match=r"^update out of sequence$"):
-        await desk.control.update_service(request)
+        await fixture.control.update_service(request)
 
 
-async def note_progress(desk: Desk, service_id: str) -> None:
+async def note_progress(fixture: ControlFixture, service_id: str) -> None:
     def note(transaction: Transaction) -> None:
         service = transaction.get(pb.Service, service_id)
         assert service is not None
         with transaction.edit(service) as changed:
             changed.update_status.message += "."
 
-    await desk.store.update(note)
+    await fixture.store.update(note)
 
 
 async def test_an_update_that_is_repeated_is_done_once() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
     request = pb.UpdateServiceRequest(
         operation_id="once", service_id="web", version=web.version.index, spec=with_image(web, "nginx:2")
     )
 
-    first = await desk.control.update_service(request)
-    second = await desk.control.update_service(request)
+    first = await fixture.control.update_service(request)
+    second = await fixture.control.update_service(request)
 
     assert second == first
 
 
 async def test_an_update_that_was_done_is_never_refused_because_the_service_was_removed_since() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
     request = pb.UpdateServiceRequest(
         operation_id="once", service_id=web.id, version=web.version.index, spec=with_image(web, "nginx:2")
     )
@@ -138,66 +138,68 @@ async def test_an_update_that_was_done_is_never_refused_because_the_service_was_
     request.losses_shown = True
 
     # Both are applied before the first of them is answered.
-    first, _ = await asyncio.gather(desk.control.update_service(request), drop_one(desk, pb.Service, web.id))
-    second = await desk.control.update_service(request)
+    first, _ = await asyncio.gather(
+        fixture.control.update_service(request), drop_one(fixture, pb.Service, web.id)
+    )
+    second = await fixture.control.update_service(request)
 
-    assert desk.store.view.services.get(web.id) is None
+    assert fixture.store.view.services.get(web.id) is None
     assert second.index == first.index > web.version.index
     assert first.service.id == second.service.id == web.id
 
 
 async def test_name_and_mode_stay() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
     as_global = a_spec()
     getattr(as_global.mode, "global").SetInParent()
 
     with pytest.raises(FailedPrecondition, match=r"^renaming services is not supported$"):
-        await updated(desk, web, a_spec("other"))
+        await updated(fixture, web, a_spec("other"))
     with pytest.raises(FailedPrecondition, match=r"^service mode change is not allowed$"):
-        await updated(desk, web, as_global)
+        await updated(fixture, web, as_global)
 
 
 async def test_an_update_without_name_and_mode_keeps_them() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec(mode=pb.ServiceMode(replicated=pb.ReplicatedMode(replicas=3))))
+    fixture = make_fixture()
+    web = await created(fixture, a_spec(mode=pb.ServiceMode(replicated=pb.ReplicatedMode(replicas=3))))
 
-    after = await updated(desk, web, a_spec(name="", image="nginx:2"))
+    after = await updated(fixture, web, a_spec(name="", image="nginx:2"))
 
     assert after.spec.name == "web"
     assert after.spec.mode.replicated.replicas == 3
 
 
 async def test_an_invalid_update_changes_nothing() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
 
     with pytest.raises(InvalidArgument, match="is not a valid repository/tag"):
-        await updated(desk, web, with_image(web, "NO"))
+        await updated(fixture, web, with_image(web, "NO"))
 
-    assert desk.store.view.services.by_name("web") == web
+    assert fixture.store.view.services.by_name("web") == web
 
 
 async def test_an_update_of_an_unknown_service_is_refused() -> None:
     with pytest.raises(NotFound, match=r"^service web not found$"):
-        await make_desk().control.update_service(pb.UpdateServiceRequest(service_id="web", spec=a_spec()))
+        await make_fixture().control.update_service(pb.UpdateServiceRequest(service_id="web", spec=a_spec()))
 
 
 async def test_the_update_status_tells_of_the_newest_change_alone() -> None:
     web = a_service("web")
     web.update_status.state = pb.UPDATE_STATE_COMPLETED
-    desk = make_desk(web)
+    fixture = make_fixture(web)
 
-    assert not (await updated(desk, web, scaled(web, 5))).HasField("update_status")
+    assert not (await updated(fixture, web, scaled(web, 5))).HasField("update_status")
 
 
 async def test_scaling_does_not_disturb_an_update_and_a_new_template_begins_another() -> None:
     web = a_service("web")
     web.update_status.state = pb.UPDATE_STATE_UPDATING
-    desk = make_desk(web)
+    fixture = make_fixture(web)
 
-    after_scaling = await updated(desk, web, scaled(web, 5))
-    after_image = await updated(desk, web, with_image(web, "nginx:2"))
+    after_scaling = await updated(fixture, web, scaled(web, 5))
+    after_image = await updated(fixture, web, with_image(web, "nginx:2"))
 
     assert after_scaling.update_status.state == pb.UPDATE_STATE_UPDATING
     assert not after_image.HasField("update_status")
@@ -206,9 +208,9 @@ async def test_scaling_does_not_disturb_an_update_and_a_new_template_begins_anot
 async def test_a_paused_update_is_resumed_by_an_update_that_changes_nothing() -> None:
     web = a_service("web")
     web.update_status.state = pb.UPDATE_STATE_PAUSED
-    desk = make_desk(web)
+    fixture = make_fixture(web)
 
-    after = await updated(desk, web, web.spec)
+    after = await updated(fixture, web, web.spec)
 
     assert after.update_status.state == pb.UPDATE_STATE_UPDATING
     assert after.spec_version == web.spec_version
@@ -216,23 +218,23 @@ async def test_a_paused_update_is_resumed_by_an_update_that_changes_nothing() ->
 
 
 async def test_an_update_that_changes_nothing_writes_nothing() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
-    before = desk.store.applied_index
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
+    before = fixture.store.applied_index
 
-    response = await desk.control.update_service(
+    response = await fixture.control.update_service(
         pb.UpdateServiceRequest(service_id="web", version=web.version.index, spec=web.spec)
     )
 
-    assert desk.store.applied_index == before == response.index
+    assert fixture.store.applied_index == before == response.index
 
 
 async def test_a_rollback_swaps_the_specs_and_counts_on() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec(image="nginx:1"))
-    await updated(desk, web, with_image(web, "nginx:2"))
+    fixture = make_fixture()
+    web = await created(fixture, a_spec(image="nginx:1"))
+    await updated(fixture, web, with_image(web, "nginx:2"))
 
-    after = await updated(desk, web, pb.ServiceSpec(), rollback="previous")
+    after = await updated(fixture, web, pb.ServiceSpec(), rollback="previous")
 
     assert after.spec.task_template.container_spec.image == "nginx:1"
     assert after.previous_spec.task_template.container_spec.image == "nginx:2"
@@ -243,45 +245,45 @@ async def test_a_rollback_swaps_the_specs_and_counts_on() -> None:
 
 
 async def test_the_way_back_does_not_lead_to_an_update_that_failed() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec(image="good"))
-    web = await updated(desk, web, with_image(web, "bad:1"))
-    await desk.store.update(lambda tx: tx.update(in_state(web, pb.UPDATE_STATE_PAUSED)))
-    web = desk.store.view.services.get(web.id) or web
-    web = await updated(desk, web, with_image(web, "bad:2"))
+    fixture = make_fixture()
+    web = await created(fixture, a_spec(image="good"))
+    web = await updated(fixture, web, with_image(web, "bad:1"))
+    await fixture.store.update(lambda tx: tx.update(in_state(web, pb.UPDATE_STATE_PAUSED)))
+    web = fixture.store.view.services.get(web.id) or web
+    web = await updated(fixture, web, with_image(web, "bad:2"))
     assert web.previous_spec.task_template.container_spec.image == "good"
 
-    back = await updated(desk, web, pb.ServiceSpec(), rollback="previous")
+    back = await updated(fixture, web, pb.ServiceSpec(), rollback="previous")
 
     assert back.spec.task_template.container_spec.image == "good"
     assert back.previous_spec.task_template.container_spec.image == "bad:2"
 
 
 async def test_scaling_during_an_update_leaves_the_way_back_to_what_ran_before() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec(image="good"))
-    web = await updated(desk, web, with_image(web, "bad"))
-    await desk.store.update(lambda tx: tx.update(in_state(web, pb.UPDATE_STATE_UPDATING)))
+    fixture = make_fixture()
+    web = await created(fixture, a_spec(image="good"))
+    web = await updated(fixture, web, with_image(web, "bad"))
+    await fixture.store.update(lambda tx: tx.update(in_state(web, pb.UPDATE_STATE_UPDATING)))
 
-    after = await updated(desk, web, scaled(web, 5))
+    after = await updated(fixture, web, scaled(web, 5))
 
     assert after.previous_spec.task_template.container_spec.image == "good"
     assert after.previous_spec.mode.replicated.replicas == 5
 
 
 async def test_the_way_back_keeps_the_replicas_that_only_the_update_changed() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec(image="good"))
+    fixture = make_fixture()
+    web = await created(fixture, a_spec(image="good"))
     before = web.spec.mode.replicated.replicas
     larger = with_image(web, "bad")
     larger.mode.replicated.replicas = before + 3
-    web = await updated(desk, web, larger)
-    await desk.store.update(lambda tx: tx.update(in_state(web, pb.UPDATE_STATE_UPDATING)))
+    web = await updated(fixture, web, larger)
+    await fixture.store.update(lambda tx: tx.update(in_state(web, pb.UPDATE_STATE_UPDATING)))
     faster = pb.ServiceSpec()
     faster.CopyFrom(web.spec)
     faster.update_config.parallelism = 2
 
-    after = await updated(desk, web, faster)
+    after = await updated(fixture, web, faster)
 
     assert after.previous_spec.mode.replicated.replicas == before
 
@@ -294,124 +296,124 @@ def in_state(service: pb.Service, state: pb.UpdateState.ValueType) -> pb.Service
 
 
 async def test_there_is_nothing_to_roll_back_to_before_the_first_update() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
 
     with pytest.raises(FailedPrecondition, match=f"^service {web.id} does not have a previous spec$"):
-        await updated(desk, web, web.spec, rollback="previous")
+        await updated(fixture, web, web.spec, rollback="previous")
 
 
 async def test_asking_to_rebalance_changes_nothing_else() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
 
-    after = await updated(desk, web, pb.ServiceSpec(), rebalance=True)
+    after = await updated(fixture, web, pb.ServiceSpec(), rebalance=True)
 
     assert after.HasField("rebalance_asked")
     assert (after.spec, after.spec_version) == (web.spec, web.spec_version)
 
 
 async def test_a_service_that_scales_by_itself_is_not_scaled_by_hand() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
     spec = a_spec()
     spec.mode.replicated.replicas = 2
     spec.mode.replicated.autoscale.CopyFrom(pb.Autoscale(min=2, max=10, cpu_percent=70))
-    web = await created(desk, spec)
+    web = await created(fixture, spec)
 
     with pytest.raises(FailedPrecondition, match="between 2 and 10 replicas, set by its autoscaling"):
-        await updated(desk, web, scaled(web, 5))
+        await updated(fixture, web, scaled(web, 5))
     without = scaled(web, 5)
     without.mode.replicated.ClearField("autoscale")
-    after = await updated(desk, web, without)
+    after = await updated(fixture, web, without)
 
     assert after.spec.mode.replicated.replicas == 5
 
 
 async def test_an_unknown_rollback_is_refused() -> None:
-    desk = make_desk()
-    web = await created(desk, a_spec())
+    fixture = make_fixture()
+    web = await created(fixture, a_spec())
 
     with pytest.raises(InvalidArgument, match="unrecognized rollback option sideways"):
-        await updated(desk, web, web.spec, rollback="sideways")
+        await updated(fixture, web, web.spec, rollback="sideways")
 
 
 # ---- credentials
 
 
 async def test_registry_credentials_are_kept_but_never_shown() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
     spec = a_spec()
     spec.task_template.container_spec.pull_auth = b"hunter2"
-    web = await created(desk, spec)
+    web = await created(fixture, spec)
 
-    shown = (await desk.control.get_service(pb.GetServiceRequest(reference="web"))).service
-    after = await updated(desk, web, with_image(shown, "nginx:2"))
+    shown = (await fixture.control.get_service(pb.GetServiceRequest(reference="web"))).service
+    after = await updated(fixture, web, with_image(shown, "nginx:2"))
 
     assert b"hunter2" not in shown.SerializeToString() + after.SerializeToString()
-    stored = desk.store.view.services.get(web.id)
+    stored = fixture.store.view.services.get(web.id)
     assert stored is not None
     assert stored.spec.task_template.container_spec.pull_auth == b"hunter2"
     assert stored.previous_spec.task_template.container_spec.pull_auth == b"hunter2"
 
 
 async def test_sending_back_what_was_read_is_no_change() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
     spec = a_spec()
     spec.task_template.container_spec.pull_auth = b"hunter2"
-    web = await created(desk, spec)
-    shown = (await desk.control.get_service(pb.GetServiceRequest(reference="web"))).service
+    web = await created(fixture, spec)
+    shown = (await fixture.control.get_service(pb.GetServiceRequest(reference="web"))).service
 
-    after = await updated(desk, web, shown.spec)
+    after = await updated(fixture, web, shown.spec)
 
     assert after.spec_version.index == 1
 
 
 async def test_an_update_may_keep_the_services_own_port() -> None:
-    desk = make_desk()
-    web = await created(desk, with_port("web", 8080))
+    fixture = make_fixture()
+    web = await created(fixture, with_port("web", 8080))
     spec = with_port("web", 8080)
     spec.endpoint_spec.ports.add(target_port=443, published_port=8443)
 
-    after = await updated(desk, web, spec)
+    after = await updated(fixture, web, spec)
 
     assert [p.published_port for p in after.spec.endpoint_spec.ports] == [8080, 8443]
 
 
 async def test_an_update_may_not_take_anothers_port() -> None:
-    desk = make_desk()
-    await created(desk, with_port("web", 8080))
-    api = await created(desk, with_port("api", 8081))
+    fixture = make_fixture()
+    await created(fixture, with_port("web", 8080))
+    api = await created(fixture, with_port("api", 8081))
 
     with pytest.raises(InvalidArgument, match="port '8080' is already in use by service 'web'"):
-        await updated(desk, api, with_port("api", 8080))
+        await updated(fixture, api, with_port("api", 8080))
 
 
 async def test_a_rollback_to_a_network_that_is_gone_is_refused() -> None:
     front = a_network("front")
-    desk = make_desk(front)
-    web = await created(desk, a_spec(networks=[pb.NetworkAttachmentConfig(target="front")]))
-    await updated(desk, web, a_spec())
-    await drop_one(desk, pb.Network, front.id)
+    fixture = make_fixture(front)
+    web = await created(fixture, a_spec(networks=[pb.NetworkAttachmentConfig(target="front")]))
+    await updated(fixture, web, a_spec())
+    await drop_one(fixture, pb.Network, front.id)
 
     with pytest.raises(NotFound, match=f"cannot be rolled back: network {front.id} was removed"):
-        await updated(desk, web, web.spec, rollback="previous")
+        await updated(fixture, web, web.spec, rollback="previous")
 
 
 async def test_an_update_in_dockers_older_network_field_is_one_of_the_template() -> None:
     front, back = a_network("front"), a_network("back")
-    desk = make_desk(front, back)
-    web = await created(desk, a_spec(networks=[pb.NetworkAttachmentConfig(target="front")]))
+    fixture = make_fixture(front, back)
+    web = await created(fixture, a_spec(networks=[pb.NetworkAttachmentConfig(target="front")]))
 
-    after = await updated(desk, web, a_spec(networks=[pb.NetworkAttachmentConfig(target="back")]))
+    after = await updated(fixture, web, a_spec(networks=[pb.NetworkAttachmentConfig(target="back")]))
 
     assert [n.target for n in after.spec.task_template.networks] == [back.id]
 
 
 async def test_an_update_of_a_version_that_never_was_is_out_of_sequence() -> None:
-    desk = make_desk(a_service("web"))
+    fixture = make_fixture(a_service("web"))
 
     with pytest.raises(Conflict, match=r"^update out of sequence$"):
-        await desk.control.update_service(
+        await fixture.control.update_service(
             pb.UpdateServiceRequest(service_id="web", version=999, spec=a_spec())
         )
 
@@ -419,16 +421,16 @@ async def test_an_update_of_a_version_that_never_was_is_out_of_sequence() -> Non
 @pytest.mark.integration
 @pytest.mark.parametrize("size", [800_000, 1_499_000])
 async def test_a_large_service_that_was_accepted_can_be_scaled_and_rolled_back(size: int) -> None:
-    desk, spec = make_desk(), a_spec()
+    fixture, spec = make_fixture(), a_spec()
     spec.labels["large"] = "x" * size
-    made = await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+    made = await fixture.control.create_service(pb.CreateServiceRequest(spec=spec))
     request = partial(pb.UpdateServiceRequest, service_id=made.service_id)
 
     spec.mode.replicated.replicas = 300
-    done = await desk.control.update_service(request(version=made.index, spec=spec))
+    done = await fixture.control.update_service(request(version=made.index, spec=spec))
     assert done.service.spec.mode.replicated.replicas == 300
-    done = await desk.control.update_service(request(version=done.index, rollback="previous"))
+    done = await fixture.control.update_service(request(version=done.index, rollback="previous"))
 
     spec.labels["large"] = "x" * 1_500_000
     with pytest.raises(InvalidArgument, match="too large"):
-        await desk.control.update_service(request(version=done.index, spec=spec))
+        await fixture.control.update_service(request(version=done.index, spec=spec))

@@ -30,7 +30,7 @@ from tests.builders import (
     a_task,
     make_store,
 )
-from tests.unit.control.fakes import a_spec, created, drop_one, make_desk, with_port
+from tests.unit.control.fakes import a_spec, created, drop_one, make_fixture, with_port
 
 # ---- create
 
@@ -40,11 +40,11 @@ async def test_nodes_whose_engines_ignore_an_option_are_told_to_the_user() -> No
     for node, version in zip(nodes, ("24.0.7", "20.10.24", "26.1.5+dfsg1", "0.1.0"), strict=True):
         node.description.engine.engine_version = version
         node.description.engine.runtime = "process" if version == "0.1.0" else "docker"
-    desk = make_desk(*nodes)
+    fixture = make_fixture(*nodes)
     spec = a_spec()
     spec.task_template.container_spec.healthcheck.start_interval_ns = 10**9
 
-    response = await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+    response = await fixture.control.create_service(pb.CreateServiceRequest(spec=spec))
 
     assert list(response.warnings) == [
         "the health check asks for a start interval: this requires Docker Engine 25, and there are older "
@@ -53,19 +53,19 @@ async def test_nodes_whose_engines_ignore_an_option_are_told_to_the_user() -> No
 
 
 async def test_an_update_that_changes_the_options_of_a_volume_warns() -> None:
-    desk, spec = make_desk(), a_spec()
+    fixture, spec = make_fixture(), a_spec()
     mount = spec.task_template.container_spec.mounts.add(
         type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
     )
     mount.volume_options.driver_config.options["device"] = ":/old"
-    created = await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+    created = await fixture.control.create_service(pb.CreateServiceRequest(spec=spec))
     mount.volume_options.driver_config.options["device"] = ":/new"
     warnings = []
 
     for _ in range(2):
-        version = desk.store.view.services.get(created.service_id).version.index
+        version = fixture.store.view.services.get(created.service_id).version.index
         request = pb.UpdateServiceRequest(service_id=created.service_id, version=version, spec=spec)
-        warnings += (await desk.control.update_service(request)).warnings
+        warnings += (await fixture.control.update_service(request)).warnings
 
     (warning,) = warnings
     assert warning.startswith("the options of volume data changed")
@@ -77,7 +77,7 @@ async def test_a_tmpfs_option_that_no_engine_takes_is_refused() -> None:
     mount.tmpfs_options.options.add(words=["exec,suid"])
 
     with pytest.raises(InvalidArgument, match="invalid option of the tmpfs at /tmp: use exec or noexec"):
-        await make_desk().control.create_service(pb.CreateServiceRequest(spec=spec))
+        await make_fixture().control.create_service(pb.CreateServiceRequest(spec=spec))
 
 
 async def test_a_constraint_that_no_label_can_satisfy_is_told_to_the_user() -> None:
@@ -85,72 +85,72 @@ async def test_a_constraint_that_no_label_can_satisfy_is_told_to_the_user() -> N
     spec.task_template.placement.constraints.extend(["node.label.disk==ssd", "node.labels.disk==ssd"])
     spec.task_template.placement.constraints.append("node.ip==10.0.0.0/8")
 
-    response = await make_desk().control.create_service(pb.CreateServiceRequest(spec=spec))
+    response = await make_fixture().control.create_service(pb.CreateServiceRequest(spec=spec))
 
     (warning,) = response.warnings
     assert warning.startswith("no node satisfies the constraint node.label.disk==ssd: its key is none of ")
 
 
 async def test_a_created_service_is_stored_with_its_defaults() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
-    response = await desk.control.create_service(pb.CreateServiceRequest(spec=a_spec()))
+    response = await fixture.control.create_service(pb.CreateServiceRequest(spec=a_spec()))
 
-    service = desk.store.view.services.get(response.service_id)
+    service = fixture.store.view.services.get(response.service_id)
     assert service is not None
     assert len(service.id) == ID_LENGTH
     assert service.spec.mode.replicated.replicas == 1
     assert service.spec_version.index == 1
-    assert service.version.index == response.index == desk.store.applied_index
+    assert service.version.index == response.index == fixture.store.applied_index
 
 
 async def test_a_create_that_is_repeated_makes_one_service_and_gets_the_same_answer() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
     request = pb.CreateServiceRequest(operation_id="once", spec=a_spec())
 
-    first = await desk.control.create_service(request)
-    second = await desk.control.create_service(request)
+    first = await fixture.control.create_service(request)
+    second = await fixture.control.create_service(request)
 
     assert second == first
-    assert len(desk.store.view.services) == 1
+    assert len(fixture.store.view.services) == 1
 
 
 async def test_a_create_repeated_after_the_removal_does_not_bring_the_service_back() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
     request = pb.CreateServiceRequest(operation_id="once", spec=a_spec())
-    first = await desk.control.create_service(request)
-    await desk.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
+    first = await fixture.control.create_service(request)
+    await fixture.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
 
-    second = await desk.control.create_service(request)
+    second = await fixture.control.create_service(request)
 
     assert second == first
-    assert not len(desk.store.view.services)
+    assert not len(fixture.store.view.services)
 
 
 async def test_creates_of_one_operation_at_the_same_time_make_one_service() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
     request = pb.CreateServiceRequest(operation_id="once", spec=a_spec())
 
-    responses = await asyncio.gather(*(desk.control.create_service(request) for _ in range(5)))
+    responses = await asyncio.gather(*(fixture.control.create_service(request) for _ in range(5)))
 
     assert len({a.service_id for a in responses}) == 1
-    assert len(desk.store.view.services) == 1
+    assert len(fixture.store.view.services) == 1
 
 
 async def test_a_taken_name_is_refused_in_dockers_words() -> None:
-    desk = make_desk()
-    await created(desk, a_spec("web"))
+    fixture = make_fixture()
+    await created(fixture, a_spec("web"))
 
     with pytest.raises(
         AlreadyExists, match=r"^name conflicts with an existing object: service web already exists$"
     ):
-        await created(desk, a_spec("web"))
+        await created(fixture, a_spec("web"))
 
 
 async def test_a_service_without_a_name_gets_one() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
-    service = await created(desk, a_spec(name=""))
+    service = await created(fixture, a_spec(name=""))
 
     validate_service_spec(service.spec, CHECKS)
 
@@ -162,56 +162,56 @@ def test_an_invented_name_is_free_even_when_most_are_taken() -> None:
 
 
 async def test_an_invalid_spec_stores_nothing() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
     with pytest.raises(InvalidArgument):
-        await created(desk, a_spec(image="Not An Image"))
+        await created(fixture, a_spec(image="Not An Image"))
 
-    assert desk.store.applied_index == 0
+    assert fixture.store.applied_index == 0
 
 
 async def test_a_manager_that_does_not_lead_refuses_writes_and_names_the_leader() -> None:
-    desk = make_desk()
-    desk.consensus.elect("two")
+    fixture = make_fixture()
+    fixture.consensus.elect("two")
 
     with pytest.raises(NotLeader) as caught:
-        await created(desk, a_spec())
+        await created(fixture, a_spec())
 
     assert caught.value.leader_address == "two:2377"
 
 
 async def test_a_refusal_is_confirmed_against_the_clusters_newest_state() -> None:
-    desk = make_desk(a_service("web"))
+    fixture = make_fixture(a_service("web"))
 
     async def barrier() -> None:
-        service = desk.store.view.services.by_name("web")
+        service = fixture.store.view.services.by_name("web")
         if service is not None:
-            await drop_one(desk, pb.Service, service.id)
+            await drop_one(fixture, pb.Service, service.id)
 
-    desk.consensus.barrier = barrier  # type: ignore[method-assign]
+    fixture.consensus.barrier = barrier  # type: ignore[method-assign]
 
-    await created(desk, a_spec("web"))
+    await created(fixture, a_spec("web"))
 
-    assert len(desk.store.view.services) == 1
+    assert len(fixture.store.view.services) == 1
 
 
 # ---- ports
 
 
 async def test_a_port_that_another_service_has_is_refused() -> None:
-    desk = make_desk()
-    web = await created(desk, with_port("web", 8080))
+    fixture = make_fixture()
+    web = await created(fixture, with_port("web", 8080))
 
     with pytest.raises(
         InvalidArgument,
         match=re.escape(f"port '8080' is already in use by service 'web' ({web.id}) as an ingress port"),
     ):
-        await created(desk, with_port("api", 8080))
+        await created(fixture, with_port("api", 8080))
 
 
 async def test_a_host_port_keeps_the_same_ingress_port_out() -> None:
-    desk = make_desk()
-    web = await created(desk, with_port("web", 8080, pb.PUBLISH_MODE_HOST))
+    fixture = make_fixture()
+    web = await created(fixture, with_port("web", 8080, pb.PUBLISH_MODE_HOST))
 
     with pytest.raises(
         InvalidArgument,
@@ -219,26 +219,26 @@ async def test_a_host_port_keeps_the_same_ingress_port_out() -> None:
             f"port '8080' is already in use by service 'web' ({web.id}) as a host-published port"
         ),
     ):
-        await created(desk, with_port("api", 8080))
+        await created(fixture, with_port("api", 8080))
 
 
 async def test_services_may_share_a_host_port() -> None:
-    desk = make_desk()
-    await created(desk, with_port("web", 8080, pb.PUBLISH_MODE_HOST))
+    fixture = make_fixture()
+    await created(fixture, with_port("web", 8080, pb.PUBLISH_MODE_HOST))
 
-    await created(desk, with_port("api", 8080, pb.PUBLISH_MODE_HOST))
+    await created(fixture, with_port("api", 8080, pb.PUBLISH_MODE_HOST))
 
-    assert len(desk.store.view.services) == 2
+    assert len(fixture.store.view.services) == 2
 
 
 async def test_a_port_that_the_cluster_chose_counts_as_taken() -> None:
     web = a_service("web")
     web.spec.endpoint_spec.ports.add(target_port=80)
     web.endpoint.ports.add(target_port=80, published_port=30000)
-    desk = make_desk(web)
+    fixture = make_fixture(web)
 
     with pytest.raises(InvalidArgument, match="port '30000' is already in use by service 'web'"):
-        await created(desk, with_port("api", 30000))
+        await created(fixture, with_port("api", 30000))
 
 
 async def test_a_port_that_an_update_has_just_given_up_is_free() -> None:
@@ -246,26 +246,26 @@ async def test_a_port_that_an_update_has_just_given_up_is_free() -> None:
     web.spec.endpoint_spec.ports.add(target_port=80, published_port=81)
     web.endpoint.ports.add(target_port=80, published_port=80)
 
-    assert await created(make_desk(web), with_port("api", 80))
+    assert await created(make_fixture(web), with_port("api", 80))
 
 
 async def test_the_clusters_own_ports_are_refused() -> None:
     manager = pb.Node(id="n1", description=pb.NodeDescription(hostname="alpha"))
     manager.manager_status.addr = "192.0.2.1:2377"
-    desk = make_desk(manager, pb.Cluster(id="c1", data_path_port=7789))
+    fixture = make_fixture(manager, pb.Cluster(id="c1", data_path_port=7789))
     vxlan = with_port("api", 7789)
     vxlan.endpoint_spec.ports[0].protocol = pb.PORT_PROTOCOL_UDP
 
     for port in (2377, 2378, 7946):
         with pytest.raises(InvalidArgument, match=f"port '{port}' is already in use by manager 'alpha'"):
-            await created(desk, with_port("api", port))
+            await created(fixture, with_port("api", port))
     with pytest.raises(
         InvalidArgument, match="port '7789' is already in use by the cluster's overlay networks"
     ):
-        await created(desk, vxlan)
+        await created(fixture, vxlan)
 
-    await created(desk, with_port("api", 2377, pb.PUBLISH_MODE_HOST))
-    await created(desk, with_port("web", 4789))
+    await created(fixture, with_port("api", 2377, pb.PUBLISH_MODE_HOST))
+    await created(fixture, with_port("web", 4789))
 
 
 async def test_a_service_of_an_earlier_release_keeps_the_alternate_port_of_the_managers() -> None:
@@ -282,10 +282,10 @@ async def test_a_service_of_an_earlier_release_keeps_the_alternate_port_of_the_m
 
 async def test_a_network_may_be_named_and_is_stored_by_id() -> None:
     front = a_network("front")
-    desk = make_desk(front)
+    fixture = make_fixture(front)
     spec = a_spec(networks=[pb.NetworkAttachmentConfig(target="front", aliases=["www"])])
 
-    service = await created(desk, spec)
+    service = await created(fixture, spec)
 
     (attachment,) = service.spec.task_template.networks
     assert (attachment.target, list(attachment.aliases)) == (front.id, ["www"])
@@ -295,22 +295,22 @@ async def test_an_unknown_network_is_refused() -> None:
     spec = a_spec(networks=[pb.NetworkAttachmentConfig(target="nowhere")])
 
     with pytest.raises(NotFound, match=r"^network nowhere not found$"):
-        await created(make_desk(), spec)
+        await created(make_fixture(), spec)
 
 
 async def test_the_ingress_network_cannot_be_attached() -> None:
-    desk = make_desk(a_network("ingress", ingress=True))
+    fixture = make_fixture(a_network("ingress", ingress=True))
     spec = a_spec(networks=[pb.NetworkAttachmentConfig(target="ingress")])
 
     with pytest.raises(
         InvalidArgument, match='Service cannot be explicitly attached to the ingress network "ingress"'
     ):
-        await created(desk, spec)
+        await created(fixture, spec)
 
 
 async def test_secrets_and_configs_must_exist_under_their_name() -> None:
     key, conf = a_secret("key"), a_config("conf")
-    desk = make_desk(key, conf)
+    fixture = make_fixture(key, conf)
     good = a_spec("good")
     container = good.task_template.container_spec
     container.secrets.add(secret_id=key.id, secret_name="key", file=pb.FileTarget(name="key"))
@@ -325,33 +325,33 @@ async def test_secrets_and_configs_must_exist_under_their_name() -> None:
             config_id=f"c{number}", config_name=f"conf{number}", file=pb.FileTarget(name=f"{number}")
         )
 
-    await created(desk, good)
+    await created(fixture, good)
 
     with pytest.raises(InvalidArgument, match=r"^secret not found: other$"):
-        await created(desk, renamed)
+        await created(fixture, renamed)
     with pytest.raises(InvalidArgument, match=r"^configs not found: conf1, conf2$"):
-        await created(desk, absent)
+        await created(fixture, absent)
 
 
 # ---- remove
 
 
 async def test_a_removed_service_is_gone_and_removing_it_again_says_so() -> None:
-    desk = make_desk()
-    await created(desk, a_spec())
+    fixture = make_fixture()
+    await created(fixture, a_spec())
 
-    await desk.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
+    await fixture.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
 
     with pytest.raises(NotFound, match=r"^service web not found$"):
-        await desk.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
+        await fixture.control.remove_service(pb.RemoveServiceRequest(service_id="web"))
 
 
 async def test_a_removal_that_is_repeated_gets_the_same_answer() -> None:
-    desk = make_desk()
-    await created(desk, a_spec())
+    fixture = make_fixture()
+    await created(fixture, a_spec())
     request = pb.RemoveServiceRequest(operation_id="once", service_id="web")
 
-    assert await desk.control.remove_service(request) == await desk.control.remove_service(request)
+    assert await fixture.control.remove_service(request) == await fixture.control.remove_service(request)
 
 
 # ---- references and lists
@@ -360,10 +360,10 @@ async def test_a_removal_that_is_repeated_gets_the_same_answer() -> None:
 async def test_a_service_is_found_by_id_name_and_prefix_in_this_order() -> None:
     web = a_service("web", id="aaa1")
     api = a_service("aaa1", id="aab2")
-    desk = make_desk(web, api)
+    fixture = make_fixture(web, api)
 
     async def found(reference: str) -> str:
-        return (await desk.control.get_service(pb.GetServiceRequest(reference=reference))).service.id
+        return (await fixture.control.get_service(pb.GetServiceRequest(reference=reference))).service.id
 
     assert await found("aaa1") == "aaa1"
     assert await found("web") == "aaa1"
@@ -398,14 +398,14 @@ def named(response: pb.ListServicesResponse) -> list[str]:
     ],
 )
 async def test_services_are_listed_by_filter(filters: list[tuple[str, list[str]]], names: list[str]) -> None:
-    desk = make_desk(
+    fixture = make_fixture(
         a_service("web", id="id1", labels={"tier": "front"}),
         a_service("webhook", id="id2", labels={"tier": "back", "x": "y"}),
         a_global_service("agent", id="id3"),
     )
     request = pb.ListServicesRequest(filters=[pb.Filter(key=k, values=v) for k, v in filters])
 
-    assert named(await desk.control.list_services(request)) == names
+    assert named(await fixture.control.list_services(request)) == names
 
 
 @pytest.mark.parametrize(
@@ -416,14 +416,14 @@ async def test_an_unknown_service_filter_is_refused(key: str, value: str, text: 
     request = pb.ListServicesRequest(filters=[pb.Filter(key=key, values=[value])])
 
     with pytest.raises(InvalidArgument, match=f"^{text}$"):
-        await make_desk().control.list_services(request)
+        await make_fixture().control.list_services(request)
 
 
 async def test_the_status_counts_tasks_that_run_and_should() -> None:
     web = a_service("web", replicas=3)
     agent = a_global_service("agent")
     nodes = [a_node("a"), a_node("b")]
-    desk = make_desk(
+    fixture = make_fixture(
         web,
         agent,
         *nodes,
@@ -436,9 +436,9 @@ async def test_the_status_counts_tasks_that_run_and_should() -> None:
         a_task(agent, 0, pb.TASK_STATE_ASSIGNED, node_id=nodes[1].id),
     )
 
-    listed = (await desk.control.list_services(pb.ListServicesRequest(status=True))).services
+    listed = (await fixture.control.list_services(pb.ListServicesRequest(status=True))).services
 
     counts = {s.spec.name: (s.service_status.running_tasks, s.service_status.desired_tasks) for s in listed}
     assert counts == {"web": (1, 3), "agent": (1, 2)}
-    without = (await desk.control.list_services(pb.ListServicesRequest())).services
+    without = (await fixture.control.list_services(pb.ListServicesRequest())).services
     assert not any(s.HasField("service_status") for s in without)

@@ -7,36 +7,36 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.control.streams.event_mapping import events_of, is_event
 from tests.builders import a_task
-from tests.unit.control.volumes import a_database, a_host, desk_with
+from tests.unit.control.volumes import a_database, a_host, fixture_with
 
 
 def running(service):
     return a_task(service, node_id="a", state=pb.TASK_STATE_RUNNING)
 
 
-async def create(desk, service):
-    return await desk.control.create_service(pb.CreateServiceRequest(spec=service.spec))
+async def create(fixture, service):
+    return await fixture.control.create_service(pb.CreateServiceRequest(spec=service.spec))
 
 
-async def claim(desk, node, name="data", **fields):
-    return await desk.control.claim_volume(pb.ClaimVolumeRequest(name=name, node=node, **fields))
+async def claim(fixture, node, name="data", **fields):
+    return await fixture.control.claim_volume(pb.ClaimVolumeRequest(name=name, node=node, **fields))
 
 
-async def listed(desk):
-    volumes = (await desk.control.list_volumes(pb.ListVolumesRequest())).volumes
+async def listed(fixture):
+    volumes = (await fixture.control.list_volumes(pb.ListVolumesRequest())).volumes
     return [(v.name, v.hostname, v.exists, v.HasField("claim"), list(v.services)) for v in volumes]
 
 
 async def test_unpinned_volume_gets_one_warning_with_the_cure():
-    desk = desk_with()
+    fixture = fixture_with()
 
-    (warning,) = (await create(desk, a_database())).warnings
-    service = desk.store.view.services.by_name("db")
+    (warning,) = (await create(fixture, a_database())).warnings
+    service = fixture.store.view.services.by_name("db")
     scaled = pb.UpdateServiceRequest(service_id="db", version=service.version.index, spec=service.spec)
     scaled.spec.mode.replicated.replicas = 0
 
     assert "local volume data" in warning and "--pin-volumes" in warning and "--single-writer" in warning
-    assert (await desk.control.update_service(scaled)).warnings == []
+    assert (await fixture.control.update_service(scaled)).warnings == []
 
 
 @pytest.mark.parametrize(
@@ -49,35 +49,35 @@ async def test_unpinned_volume_gets_one_warning_with_the_cure():
     ],
 )
 async def test_volume_that_is_taken_care_of_gets_no_warning(settings):
-    assert (await create(desk_with(), a_database(**settings))).warnings == []
+    assert (await create(fixture_with(), a_database(**settings))).warnings == []
 
 
 async def test_nothing_is_pinned_while_a_manager_could_not_store_claims():
-    desk = desk_with(level=1)
-    cluster = desk.store.view.cluster()
+    fixture = fixture_with(level=1)
+    cluster = fixture.store.view.cluster()
     update = pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     update.spec.orchestration.pin_volumes = True
 
     for call in (
-        create(desk, a_database(pin_volumes=True)),
-        claim(desk, "a"),
-        desk.control.update_cluster(update),
+        create(fixture, a_database(pin_volumes=True)),
+        claim(fixture, "a"),
+        fixture.control.update_cluster(update),
     ):
         with pytest.raises(FailedPrecondition, match="upgrade all managers first"):
             await call
 
 
 async def test_claim_does_not_lead_away_from_the_data_unless_forced():
-    desk = desk_with()
+    fixture = fixture_with()
 
     with pytest.raises(FailedPrecondition, match="not on b, but on a"):
-        await claim(desk, "b")
-    await claim(desk, "a")
+        await claim(fixture, "b")
+    await claim(fixture, "a")
     with pytest.raises(FailedPrecondition, match="claimed for a"):
-        await claim(desk, "b")
-    await claim(desk, "b", force=True)
+        await claim(fixture, "b")
+    await claim(fixture, "b", force=True)
 
-    assert (await listed(desk))[:2] == [("data", "a", True, False, []), ("data", "b", False, True, [])]
+    assert (await listed(fixture))[:2] == [("data", "a", True, False, []), ("data", "b", False, True, [])]
 
 
 @pytest.mark.parametrize(
@@ -89,17 +89,17 @@ async def test_claim_does_not_stop_a_service_for_a_node_that_cannot_run_it(state
     away.MergeFrom(pb.Node(**state))
 
     with pytest.raises(FailedPrecondition, match="c takes no tasks now, so the claim would stop db"):
-        await claim(desk_with(away, service, running(service)), "c", force=True)
-    assert (await claim(desk_with(away, service), "c", force=True)).warnings == []
+        await claim(fixture_with(away, service, running(service)), "c", force=True)
+    assert (await claim(fixture_with(away, service), "c", force=True)).warnings == []
 
 
 async def test_claim_of_another_copy_says_that_the_backups_are_not_of_it():
     service = a_database(pin_volumes=True)
     service.spec.backup.SetInParent()
-    desk = desk_with(service)
+    fixture = fixture_with(service)
 
-    assert (await claim(desk, "a")).warnings == (await claim(desk, "a")).warnings == []
-    assert (await claim(desk, "b", force=True)).warnings == [
+    assert (await claim(fixture, "a")).warnings == (await claim(fixture, "a")).warnings == []
+    assert (await claim(fixture, "b", force=True)).warnings == [
         'the copy on a is kept, and "swarmlet volume claim --force data a" returns to it',
         'a restore may bring back the data of a until you run "swarmlet backup now db"',
     ]
@@ -107,24 +107,24 @@ async def test_claim_of_another_copy_says_that_the_backups_are_not_of_it():
 
 async def test_name_that_no_engine_accepts_is_refused():
     with pytest.raises(InvalidArgument, match="invalid volume name"):
-        await claim(desk_with(), "a", "../etc")
+        await claim(fixture_with(), "a", "../etc")
 
 
 async def test_volume_of_a_running_pinned_task_is_not_released():
     service = a_database(pin_volumes=True)
-    desk = desk_with(service, running(service))
-    await claim(desk, "a")
+    fixture = fixture_with(service, running(service))
+    await claim(fixture, "a")
 
     with pytest.raises(FailedPrecondition, match="in use by service db"):
-        await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
-    assert (await listed(desk))[0] == ("data", "a", True, True, ["db"])
+        await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+    assert (await listed(fixture))[0] == ("data", "a", True, True, ["db"])
 
 
 async def test_claim_and_release_are_events():
-    desk = desk_with()
-    with desk.store.watching(is_event) as watcher:
-        await claim(desk, "a")
-        await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+    fixture = fixture_with()
+    with fixture.store.watching(is_event) as watcher:
+        await claim(fixture, "a")
+        await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
         events = [event for change in await watcher.next() for event in events_of(change)]
 
     assert [(e.type, e.action, e.actor_id, e.attributes["node"]) for e in events] == [
@@ -132,20 +132,20 @@ async def test_claim_and_release_are_events():
         ("volume", "release", "data", "a"),
     ]
     with pytest.raises(NotFound, match="has no claim"):
-        await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+        await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
 
 
 async def test_task_that_leaves_its_sticky_volume_is_an_event():
     service = a_database(sticky_volumes=True)
     task = a_task(service, state=pb.TASK_STATE_PENDING)
-    desk = desk_with(service, task)
+    fixture = fixture_with(service, task)
 
     def assign(tx):
         with tx.edit(tx.get(pb.Task, task.id)) as changed:
             changed.node_id, changed.left_volumes_on = "b", "a"
 
-    with desk.store.watching(is_event) as watcher:
-        await desk.store.update(assign)
+    with fixture.store.watching(is_event) as watcher:
+        await fixture.store.update(assign)
         (event,) = (event for change in await watcher.next() for event in events_of(change))
 
     assert (event.type, event.action, event.actor_id, event.attributes["node"]) == (
@@ -158,13 +158,13 @@ async def test_task_that_leaves_its_sticky_volume_is_an_event():
 
 async def test_draining_and_removing_a_node_name_its_volumes():
     service = a_database()
-    desk = desk_with(service, running(service))
-    await claim(desk, "a", "logs")
-    drain = pb.UpdateNodeRequest(node_id="a", version=desk.store.view.nodes.get("a").version.index)
+    fixture = fixture_with(service, running(service))
+    await claim(fixture, "a", "logs")
+    drain = pb.UpdateNodeRequest(node_id="a", version=fixture.store.view.nodes.get("a").version.index)
     drain.spec.availability = pb.NODE_AVAILABILITY_DRAIN
 
-    drained = await desk.control.update_node(drain)
-    removed = await desk.control.remove_node(pb.RemoveNodeRequest(node_id="a", force=True))
+    drained = await fixture.control.update_node(drain)
+    removed = await fixture.control.remove_node(pb.RemoveNodeRequest(node_id="a", force=True))
 
     (unpinned,), (pinned, also_unpinned) = drained.warnings, removed.warnings
     assert pinned.startswith("a has the only current copy of the pinned volume logs, whose tasks would wait")
@@ -173,60 +173,60 @@ async def test_draining_and_removing_a_node_name_its_volumes():
 
 
 async def test_claim_for_a_host_that_is_still_to_join_replaces_only_another_such_claim():
-    desk = desk_with()
+    fixture = fixture_with()
 
-    await claim(desk, "", expected_hostname="first")
-    await claim(desk, "", expected_hostname="second")
-    assert ("data", "second", False, True, []) in await listed(desk)
-    await claim(desk, "a", force=True)
+    await claim(fixture, "", expected_hostname="first")
+    await claim(fixture, "", expected_hostname="second")
+    assert ("data", "second", False, True, []) in await listed(fixture)
+    await claim(fixture, "a", force=True)
 
     with pytest.raises(FailedPrecondition, match="is claimed for a"):
-        await claim(desk, "", expected_hostname="second")
+        await claim(fixture, "", expected_hostname="second")
     with pytest.raises(FailedPrecondition, match="a has joined already"):
-        await claim(desk, "", "other", expected_hostname="a")
+        await claim(fixture, "", "other", expected_hostname="a")
 
 
 async def test_volume_of_several_replicas_is_released_only_with_the_replica():
-    desk = desk_with()
-    await claim(desk, "a", replica=1)
-    await claim(desk, "b", replica=2, force=True)
+    fixture = fixture_with()
+    await claim(fixture, "a", replica=1)
+    await claim(fixture, "b", replica=2, force=True)
 
     with pytest.raises(FailedPrecondition, match=r"--replica N data.*1 on a, 2 on b"):
-        await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
-    await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data", replica=1))
+        await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+    await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data", replica=1))
 
-    assert [row[1] for row in await listed(desk) if row[3]] == ["b"]
+    assert [row[1] for row in await listed(fixture) if row[3]] == ["b"]
 
 
 async def test_release_does_not_say_that_data_stays_on_a_removed_node():
-    desk = desk_with()
-    await claim(desk, "a")
-    await desk.store.update(lambda tx: tx.delete(pb.Node, "a"))
+    fixture = fixture_with()
+    await claim(fixture, "a")
+    await fixture.store.update(lambda tx: tx.delete(pb.Node, "a"))
 
-    (warning,) = (await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))).warnings
+    (warning,) = (await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))).warnings
 
     assert warning.startswith("the data of volume data was on the removed node a")
 
 
 async def test_at_the_limit_a_claim_can_be_changed_but_no_new_one_made(monkeypatch):
     monkeypatch.setattr("swarmlet.control.resources.volumes.CLAIMS_MAX", 1)
-    desk = desk_with()
-    await claim(desk, "a")
+    fixture = fixture_with()
+    await claim(fixture, "a")
 
-    await claim(desk, "b", force=True)
+    await claim(fixture, "b", force=True)
 
     with pytest.raises(FailedPrecondition, match="1 claims already"):
-        await claim(desk, "a", "logs")
+        await claim(fixture, "a", "logs")
 
-    await desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
-    await claim(desk, "a", "logs")
+    await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+    await claim(fixture, "a", "logs")
 
 
 async def test_only_the_claim_of_a_path_records_that_a_user_chose_its_node():
-    desk = desk_with(level=FEATURE_LEVEL)
+    fixture = fixture_with(level=FEATURE_LEVEL)
 
     for name in ("data", "/srv/data"):
-        await claim(desk, "a", name)
+        await claim(fixture, "a", name)
 
-    chosen = {each.spec.name: each.HasField("chosen_at") for each in desk.store.view.volume_claims}
+    chosen = {each.spec.name: each.HasField("chosen_at") for each in fixture.store.view.volume_claims}
     assert chosen == {"data": False, "/srv/data": True}

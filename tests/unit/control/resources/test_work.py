@@ -14,7 +14,7 @@ from swarmlet.monitoring.problems.work import UNRECORDED_SECONDS, WorkProblems
 from swarmlet.rules.commands.records import LEASE_SECONDS, RESUME_SECONDS
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_cluster, a_node
-from tests.unit.control.fakes import a_spec, make_desk
+from tests.unit.control.fakes import a_spec, make_fixture
 
 FINISHED, FAILED, INTERRUPTED = pb.WORK_STATE_FINISHED, pb.WORK_STATE_FAILED, pb.WORK_STATE_INTERRUPTED
 
@@ -22,10 +22,10 @@ FINISHED, FAILED, INTERRUPTED = pb.WORK_STATE_FINISHED, pb.WORK_STATE_FAILED, pb
 class Swarm:
     def __init__(self, *objects, level=WORK_LEVEL):
         nodes = (a_node(name, id=name) for name in ("one", "two"))
-        self.desk = make_desk(a_cluster(feature_level=level), *nodes, *objects)
-        self.view, self.now = self.desk.store.view, NOW
-        self.desk.control.now = lambda: self.now
-        self.control = self.desk.control.by(pb.Author(kind="user", name="ann"))
+        self.fixture = make_fixture(a_cluster(feature_level=level), *nodes, *objects)
+        self.view, self.now = self.fixture.store.view, NOW
+        self.fixture.control.now = lambda: self.now
+        self.control = self.fixture.control.by(pb.Author(kind="user", name="ann"))
 
     def wait(self, seconds):
         self.now += timedelta(seconds=seconds)
@@ -60,7 +60,7 @@ class Swarm:
 
     def pipeline(self):
         """From now on, all tasks build their transactions before the first of those is applied."""
-        proposer = self.desk.store._proposer
+        proposer = self.fixture.store._proposer
         propose = proposer.propose
 
         async def later(data):
@@ -203,7 +203,7 @@ async def test_records_are_in_snapshots_and_not_in_the_audit_log():
     swarm, other = Swarm(), Swarm()
     await swarm.update(await swarm.begin())
 
-    other.desk.store.restore(9, b"".join(swarm.desk.store.snapshot()))
+    other.fixture.store.restore(9, b"".join(swarm.fixture.store.snapshot()))
 
     assert [*other.view.work] == [*swarm.view.work] != []
     assert not any(part.records for part in swarm.view.history.snapshot())

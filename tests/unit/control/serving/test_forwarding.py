@@ -15,7 +15,7 @@ from swarmlet.control.serving import forwarding as forward_module
 from swarmlet.control.serving.not_manager import NotManagerControl
 from swarmlet.control.serving.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN
 from tests.builders import a_node, a_service, a_task
-from tests.unit.control.fakes import Desk, FakeConsensus, a_spec, make_desk, serving
+from tests.unit.control.fakes import ControlFixture, FakeConsensus, a_spec, make_fixture, serving
 from tests.unit.control.frontend_fixtures import MEMBERS, Front, Memory, a_front, a_leader
 
 BOTH = pb.LogOptions(stdout=True, stderr=True)
@@ -31,7 +31,9 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 class Scripted(NotManagerControl):
     """Does before each write what the script says next; then asks the control behind it."""
 
-    def __init__(self, behind: Desk, *steps: Callable[[], Awaitable[None]], after: bool = False) -> None:
+    def __init__(
+        self, behind: ControlFixture, *steps: Callable[[], Awaitable[None]], after: bool = False
+    ) -> None:
         super().__init__("")
         self._behind = behind
         self._steps = list(steps)
@@ -60,8 +62,8 @@ async def hang() -> None:
     await asyncio.Event().wait()
 
 
-def names(desk: Desk) -> list[str]:
-    return [s.spec.name for s in desk.store.view.services]
+def names(fixture: ControlFixture) -> list[str]:
+    return [s.spec.name for s in fixture.store.view.services]
 
 
 # ---- who does it
@@ -88,7 +90,7 @@ async def test_a_follower_has_the_leader_write_and_waits_until_it_can_read_it() 
 
 async def test_every_write_is_forwarded() -> None:
     front = a_front()
-    leader = make_desk(
+    leader = make_fixture(
         a_service("web", id="w"),
         a_node("beta", id="n", state=pb.NODE_STATE_DOWN),
         pb.Cluster(id="c", spec=pb.ClusterSpec(name="default")),
@@ -288,7 +290,7 @@ async def test_a_write_that_is_done_is_answered_even_where_it_is_not_visible_yet
 async def test_a_leader_that_dies_during_the_call_is_replaced_and_the_write_done_once() -> None:
     front = a_front()
     successor = a_leader(front, "three")
-    dying = make_desk(consensus=FakeConsensus("two", MEMBERS))
+    dying = make_fixture(consensus=FakeConsensus("two", MEMBERS))
     is_asked = asyncio.Event()
 
     async def be_asked_and_hang() -> None:
@@ -314,7 +316,7 @@ async def test_a_leader_that_dies_during_the_call_is_replaced_and_the_write_done
 
 async def test_an_answer_lost_on_the_wire_does_not_make_a_second_service() -> None:
     front = a_front()
-    leader = make_desk(consensus=FakeConsensus("two", MEMBERS))
+    leader = make_fixture(consensus=FakeConsensus("two", MEMBERS))
     script = Scripted(leader, failing(UnknownOutcome("lost")), after=True)
     async with serving(script) as two, grpc.aio.insecure_channel(two) as channel:
         front.others["two"] = control_pb2_grpc.ControlStub(channel)
@@ -351,7 +353,7 @@ async def test_the_leader_collects_logs_itself() -> None:
 
 async def test_a_follower_passes_the_leaders_logs_on() -> None:
     front = a_front()
-    leader = make_desk(a_service("web"), consensus=FakeConsensus("two", MEMBERS))
+    leader = make_fixture(a_service("web"), consensus=FakeConsensus("two", MEMBERS))
     async with serving(leader.control) as two, grpc.aio.insecure_channel(two) as channel:
         front.others["two"] = control_pb2_grpc.ControlStub(channel)
 
@@ -404,7 +406,9 @@ async def test_logs_of_something_unknown_are_refused_at_once() -> None:
 async def test_a_follower_passes_a_command_on_and_what_is_said_to_it() -> None:
     front = a_front()
     web = a_service("web")
-    leader = make_desk(web, a_node(id="n"), a_task(web, node_id="n"), consensus=FakeConsensus("two", MEMBERS))
+    leader = make_fixture(
+        web, a_node(id="n"), a_task(web, node_id="n"), consensus=FakeConsensus("two", MEMBERS)
+    )
     leader.agents.answers["n"] = [pb.AgentAnswer(exec=pb.ExecOutput(exit_code=3))]
 
     async def requests() -> AsyncIterator[pb.ExecRequest]:

@@ -35,7 +35,7 @@ from swarmlet.control.serving.not_manager import (
     NotManagerControl,
 )
 from tests.builders import a_node, a_service, a_task
-from tests.unit.control.fakes import a_spec, make_desk, serving
+from tests.unit.control.fakes import a_spec, make_fixture, serving
 
 BOTH = pb.LogOptions(stdout=True, stderr=True)
 
@@ -77,7 +77,7 @@ def test_the_operations_are_the_rpcs_of_the_service() -> None:
 
 
 def test_control_has_a_method_of_its_own_for_every_operation() -> None:
-    control = make_desk().control
+    control = make_fixture().control
 
     for operation in OPERATIONS:
         assert callable(operation.of(control))
@@ -85,9 +85,9 @@ def test_control_has_a_method_of_its_own_for_every_operation() -> None:
 
 async def test_every_unary_method_reaches_control() -> None:
     web = a_service("web", id="w")
-    desk = make_desk(web, a_task(web, id="t1"), a_node("alpha", id="n1", state=pb.NODE_STATE_DOWN))
+    fixture = make_fixture(web, a_task(web, id="t1"), a_node("alpha", id="n1", state=pb.NODE_STATE_DOWN))
 
-    async with connected(desk.control) as stub:
+    async with connected(fixture.control) as stub:
         assert (await call(stub.ListServices, pb.ListServicesRequest())).services[0].id == "w"
         assert (await call(stub.GetService, pb.GetServiceRequest(reference="web"))).service.id == "w"
         assert (await call(stub.ListTasks, pb.ListTasksRequest())).tasks[0].id == "t1"
@@ -107,14 +107,14 @@ async def test_every_unary_method_reaches_control() -> None:
         with pytest.raises(InvalidArgument):
             await call(stub.UpdateCluster, pb.UpdateClusterRequest(spec=pb.ClusterSpec(name="x")))
 
-    assert [s.spec.name for s in desk.store.view.services] == ["web"]
+    assert [s.spec.name for s in fixture.store.view.services] == ["web"]
 
 
 async def test_streams_reach_control() -> None:
-    desk = make_desk(a_service("web", id="w"))
+    fixture = make_fixture(a_service("web", id="w"))
     request = pb.ServiceLogsRequest(reference="web", options=BOTH)
 
-    async with connected(desk.control) as stub:
+    async with connected(fixture.control) as stub:
         async with aclosing(stream(stub.Watch, pb.WatchRequest())) as responses:
             first = await anext(responses)
         logs = [r async for r in stream(stub.ServiceLogs, request)]
@@ -176,7 +176,7 @@ async def test_an_error_arrives_although_more_was_about_to_be_sent() -> None:
         while True:
             yield pb.ExecRequest(reference="web")
 
-    async with connected(make_desk().control) as stub:
+    async with connected(make_fixture().control) as stub:
         # Its type is that of stubs which block.
         method: Any = stub.Exec
         for _ in range(20):

@@ -7,12 +7,12 @@ from typing import Any
 
 from swarmlet.api import pb
 from tests.builders import NOW
-from tests.unit.control.fakes import Desk
+from tests.unit.control.fakes import ControlFixture
 
 
-async def history(desk: Desk, **fields: Any) -> list[pb.Event]:
+async def history(fixture: ControlFixture, **fields: Any) -> list[pb.Event]:
     """All that happened so far."""
     request = pb.EventsRequest(**fields)
     request.since.FromDatetime(NOW - timedelta(hours=1))
     request.until.FromDatetime(NOW)
-    return [event async for response in desk.control.events(request) for event in response.events]
+    return [event async for response in fixture.control.events(request) for event in response.events]

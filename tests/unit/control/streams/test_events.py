@@ -14,7 +14,7 @@ from swarmlet.control.streams import events as events_module
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import T
 from tests.builders import NOW, a_node, a_secret, a_service, a_task
-from tests.unit.control.fakes import Desk, a_spec, created, drop_one, make_desk
+from tests.unit.control.fakes import ControlFixture, a_spec, created, drop_one, make_fixture
 from tests.unit.control.streams.event_history import history
 
 
@@ -23,8 +23,8 @@ def shown(event: pb.Event) -> str:
     return f"{event.type} {event.action} {event.actor_id} {attributes}"
 
 
-async def change(desk: Desk, value: T) -> None:
-    await desk.store.update(lambda transaction: transaction.update(value))
+async def change(fixture: ControlFixture, value: T) -> None:
+    await fixture.store.update(lambda transaction: transaction.update(value))
 
 
 def copied(value: Any) -> Any:
@@ -34,20 +34,20 @@ def copied(value: Any) -> Any:
 
 
 async def test_services_and_nodes_tell_what_changed() -> None:
-    desk = make_desk(a_node("one", id="n"))
-    web = copied(await created(desk, a_spec("web")))
+    fixture = make_fixture(a_node("one", id="n"))
+    web = copied(await created(fixture, a_spec("web")))
     web.spec.mode.replicated.replicas = 5
     web.update_status.state = pb.UPDATE_STATE_UPDATING
-    await change(desk, web)
-    node = copied(desk.store.view.nodes.get("n"))
+    await change(fixture, web)
+    node = copied(fixture.store.view.nodes.get("n"))
     node.spec.availability = pb.NODE_AVAILABILITY_DRAIN
-    await change(desk, node)
-    node = copied(desk.store.view.nodes.get("n"))
+    await change(fixture, node)
+    node = copied(fixture.store.view.nodes.get("n"))
     node.description.resources.pids = 9
-    await change(desk, node)
-    await drop_one(desk, pb.Service, web.id)
+    await change(fixture, node)
+    await drop_one(fixture, pb.Service, web.id)
 
-    assert [shown(event) for event in await history(desk)] == [
+    assert [shown(event) for event in await history(fixture)] == [
         f"service create {web.id} {{'name': 'web'}}",
         f"service update {web.id} {{'name': 'web', 'replicas.new': '5', 'replicas.old': '1', "
         "'updatestate.new': 'updating'}",
@@ -58,9 +58,9 @@ async def test_services_and_nodes_tell_what_changed() -> None:
 
 async def test_a_task_is_its_container() -> None:
     web = a_service("web", id="w")
-    desk = make_desk(web, a_task(web, id="t", node_id="n", state=pb.TASK_STATE_ASSIGNED))
+    fixture = make_fixture(web, a_task(web, id="t", node_id="n", state=pb.TASK_STATE_ASSIGNED))
     for state in (pb.TASK_STATE_READY, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED):
-        task = copied(desk.store.view.tasks.get("t"))
+        task = copied(fixture.store.view.tasks.get("t"))
         task.status.state = state
         task.status.container_status.container_id = "c"
         if state == pb.TASK_STATE_RUNNING:
@@ -68,10 +68,10 @@ async def test_a_task_is_its_container() -> None:
         if state == pb.TASK_STATE_FAILED:
             task.status.container_status.exit_code = 2
             task.status.err = "task: non-zero exit (2)"
-        await change(desk, task)
-    await drop_one(desk, pb.Task, "t")
+        await change(fixture, task)
+    await drop_one(fixture, pb.Task, "t")
 
-    events = await history(desk)
+    events = await history(fixture)
 
     assert [(event.type, event.action, event.actor_id) for event in events] == [
         ("container", action, "c") for action in ("create", "start", "die", "destroy")
@@ -84,16 +84,16 @@ async def test_a_task_is_its_container() -> None:
 
 async def test_filters_choose_by_type_action_name_and_label() -> None:
     web = a_service("web", id="w")
-    desk = make_desk(web, a_task(web, id="t", state=pb.TASK_STATE_ASSIGNED))
-    await created(desk, a_spec("api"))
-    task = copied(desk.store.view.tasks.get("t"))
+    fixture = make_fixture(web, a_task(web, id="t", state=pb.TASK_STATE_ASSIGNED))
+    await created(fixture, a_spec("api"))
+    task = copied(fixture.store.view.tasks.get("t"))
     task.status.state = pb.TASK_STATE_REJECTED
-    await change(desk, task)
-    await drop_one(desk, pb.Service, "w")
+    await change(fixture, task)
+    await drop_one(fixture, pb.Service, "w")
 
     async def chosen(**conditions: str) -> list[str]:
         filters = [pb.Filter(key=key, values=value.split()) for key, value in conditions.items()]
-        return [f"{event.type} {event.action}" for event in await history(desk, filters=filters)]
+        return [f"{event.type} {event.action}" for event in await history(fixture, filters=filters)]
 
     assert await chosen(type="service") == ["service create", "service remove"]
     assert await chosen(event="die remove") == ["container die", "service remove"]
@@ -108,17 +108,17 @@ async def test_filters_choose_by_type_action_name_and_label() -> None:
 
 
 async def test_a_reader_hears_what_happens_from_now_on_and_reads_on_elsewhere() -> None:
-    desk = make_desk()
-    await created(desk, a_spec("before"))
+    fixture = make_fixture()
+    await created(fixture, a_spec("before"))
 
-    async with aclosing(desk.control.events(pb.EventsRequest())) as responses:
+    async with aclosing(fixture.control.events(pb.EventsRequest())) as responses:
         hearing = asyncio.ensure_future(anext(responses))
         await asyncio.sleep(0)
-        await created(desk, a_spec("first"))
+        await created(fixture, a_spec("first"))
         first = await hearing
-    await created(desk, a_spec("second"))
+    await created(fixture, a_spec("second"))
     resumed = pb.EventsRequest(after_index=first.events[-1].index)
-    async with aclosing(desk.control.events(resumed)) as responses:
+    async with aclosing(fixture.control.events(resumed)) as responses:
         second = await anext(responses)
 
     names = [event.attributes["name"] for event in (*first.events, *second.events)]
@@ -129,12 +129,14 @@ async def test_whoever_was_away_too_long_is_told_that_events_are_missing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(events_module, "CHANGES_KEPT", 2)
-    desk = make_desk()
-    first = await created(desk, a_spec("a"))
+    fixture = make_fixture()
+    first = await created(fixture, a_spec("a"))
     for name in ("b", "c", "d"):
-        await created(desk, a_spec(name))
+        await created(fixture, a_spec(name))
 
-    async with aclosing(desk.control.events(pb.EventsRequest(after_index=first.version.index))) as responses:
+    async with aclosing(
+        fixture.control.events(pb.EventsRequest(after_index=first.version.index))
+    ) as responses:
         warning = await anext(responses)
         rest = await anext(responses)
 
@@ -143,14 +145,14 @@ async def test_whoever_was_away_too_long_is_told_that_events_are_missing(
 
 
 async def test_events_have_no_secrets() -> None:
-    desk = make_desk()
+    fixture = make_fixture()
 
     def add(transaction: Transaction) -> None:
         transaction.create(a_secret("key", b"hidden"))
 
-    await desk.store.update(add)
+    await fixture.store.update(add)
 
-    (event,) = await history(desk)
+    (event,) = await history(fixture)
     assert event.attributes["name"] == "key"
     assert b"hidden" not in event.SerializeToString()
-    assert "hidden" not in str(desk.control.event_log._changes)
+    assert "hidden" not in str(fixture.control.event_log._changes)

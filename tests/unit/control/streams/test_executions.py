@@ -12,7 +12,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, NotLeader, UnknownOutcome
 from tests.builders import a_node, a_service, a_task
-from tests.unit.control.fakes import Desk, make_desk
+from tests.unit.control.fakes import ControlFixture, make_fixture
 
 
 async def requests(reference: str, *inputs: bytes) -> AsyncIterator[pb.ExecRequest]:
@@ -21,9 +21,9 @@ async def requests(reference: str, *inputs: bytes) -> AsyncIterator[pb.ExecReque
         yield pb.ExecRequest(input=pb.ExecInput(stdin=data))
 
 
-def a_desk() -> Desk:
+def a_fixture() -> ControlFixture:
     web = a_service("web", id="w")
-    desk = make_desk(
+    fixture = make_fixture(
         web,
         a_service("idle", id="i"),
         a_node("one", id="n1"),
@@ -34,8 +34,8 @@ def a_desk() -> Desk:
         a_task(web, slot=4, id="failed", node_id="n2", state=pb.TASK_STATE_FAILED),
     )
     output = pb.AgentAnswer(exec=pb.ExecOutput(exit_code=3))
-    desk.agents.answers = {"n1": [output], "n2": [output]}
-    return desk
+    fixture.agents.answers = {"n1": [output], "n2": [output]}
+    return fixture
 
 
 @pytest.mark.parametrize(
@@ -43,14 +43,14 @@ def a_desk() -> Desk:
     [("web", "second", "n1"), ("web.3", "third", "n2"), ("web.1", "old", "n1"), ("thi", "third", "n2")],
 )
 async def test_a_command_goes_to_a_running_task(reference: str, task_id: str, node_id: str) -> None:
-    desk = a_desk()
+    fixture = a_fixture()
 
-    outputs = [output async for output in desk.control.exec(requests(reference, b"in"))]
+    outputs = [output async for output in fixture.control.exec(requests(reference, b"in"))]
 
     assert [output.exit_code for output in outputs] == [3]
-    ((requested, call),) = desk.agents.asked
+    ((requested, call),) = fixture.agents.asked
     assert (requested, call.exec.task_id, list(call.exec.spec.command)) == (node_id, task_id, ["ls"])
-    assert [message.stdin for message in desk.agents.inputs] == [b"in"]
+    assert [message.stdin for message in fixture.agents.inputs] == [b"in"]
 
 
 @pytest.mark.parametrize(
@@ -67,96 +67,96 @@ async def test_a_command_without_a_place_to_run_is_refused(
     reference: str, error: type[Exception], text: str
 ) -> None:
     with pytest.raises(error, match=text):
-        await anext(a_desk().control.exec(requests(reference)))
+        await anext(a_fixture().control.exec(requests(reference)))
 
 
 async def test_a_command_with_power_over_its_host_is_the_clusters_to_allow() -> None:
-    desk = a_desk()
+    fixture = a_fixture()
 
     async def privileged() -> AsyncIterator[pb.ExecRequest]:
         yield pb.ExecRequest(reference="web", spec=pb.ExecSpec(command=["ls"], privileged=True))
 
     with pytest.raises(FailedPrecondition, match="swarm update --allow privileged"):
-        await anext(desk.control.exec(privileged()))
-    assert desk.agents.asked == []
+        await anext(fixture.control.exec(privileged()))
+    assert fixture.agents.asked == []
 
 
 async def test_a_command_on_a_node_that_is_away_says_which() -> None:
-    desk = a_desk()
-    del desk.agents.answers["n2"]
+    fixture = a_fixture()
+    del fixture.agents.answers["n2"]
 
     with pytest.raises(FailedPrecondition, match=r"^node two of task web.3: it is not available$"):
-        await anext(desk.control.exec(requests("third")))
+        await anext(fixture.control.exec(requests("third")))
 
 
 async def test_a_command_ends_when_its_manager_does_not_lead_any_more() -> None:
-    desk = a_desk()
-    desk.agents.stays_open = True
+    fixture = a_fixture()
+    fixture.agents.stays_open = True
 
-    outputs = desk.control.exec(requests("web"))
+    outputs = fixture.control.exec(requests("web"))
     await anext(outputs)
     waiting = asyncio.ensure_future(anext(outputs))
     await asyncio.sleep(0)
-    desk.consensus.elect("another")
+    fixture.consensus.elect("another")
 
     # Not NotLeader, after which it would be begun again.
     with pytest.raises(UnknownOutcome):
         await waiting
     with pytest.raises(NotLeader):
-        await anext(desk.control.exec(requests("web")))
+        await anext(fixture.control.exec(requests("web")))
 
 
 async def test_stats_come_from_every_node_with_a_warning_for_one_that_is_away() -> None:
-    desk = a_desk()
+    fixture = a_fixture()
     stats = pb.NodeStats(node_id="n1", tasks=[pb.TaskStats(task_id="second")])
-    desk.agents.answers = {"n1": [pb.AgentAnswer(stats=stats)]}
+    fixture.agents.answers = {"n1": [pb.AgentAnswer(stats=stats)]}
 
     request = pb.ServiceStatsRequest(references=["web", "third"])
-    responses = [response async for response in desk.control.service_stats(request)]
+    responses = [response async for response in fixture.control.service_stats(request)]
 
     assert [r.stats for r in responses if r.HasField("stats")] == [stats]
     assert [w for r in responses for w in r.warnings] == ["no stats of node two: it is not available"]
-    assert {node_id for node_id, _ in desk.agents.asked} == {"n1", "n2"}
-    assert desk.agents.asked[0][1].stats == pb.StatsCall(service_ids=["w"], task_ids=["third"])
+    assert {node_id for node_id, _ in fixture.agents.asked} == {"n1", "n2"}
+    assert fixture.agents.asked[0][1].stats == pb.StatsCall(service_ids=["w"], task_ids=["third"])
 
 
 async def test_a_node_that_refuses_to_measure_is_not_asked_again_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    desk = a_desk()
-    desk.agents.answers = {}
-    monkeypatch.setattr(desk.agents, "connected", AsyncMock(return_value=True))
+    fixture = a_fixture()
+    fixture.agents.answers = {}
+    monkeypatch.setattr(fixture.agents, "connected", AsyncMock(return_value=True))
 
     request = pb.ServiceStatsRequest(references=["web"], follow=True)
-    async with aclosing(desk.control.service_stats(request)) as responses:
+    async with aclosing(fixture.control.service_stats(request)) as responses:
         await anext(responses)
         await asyncio.sleep(0.05)
 
-    assert [node_id for node_id, _ in desk.agents.asked] == ["n1", "n2"]
+    assert [node_id for node_id, _ in fixture.agents.asked] == ["n1", "n2"]
 
 
 @pytest.mark.integration
 async def test_stats_show_a_node_that_comes_later() -> None:
-    desk = a_desk()
-    desk.agents.answers = {name: [pb.AgentAnswer(stats=pb.NodeStats())] for name in ("n1", "n2", "n3")}
-    desk.agents.stays_open = True
+    fixture = a_fixture()
+    fixture.agents.answers = {name: [pb.AgentAnswer(stats=pb.NodeStats())] for name in ("n1", "n2", "n3")}
+    fixture.agents.stays_open = True
 
     request = pb.ServiceStatsRequest(references=["web"], follow=True)
-    async with aclosing(desk.control.service_stats(request)) as responses, asyncio.timeout(30):
+    async with aclosing(fixture.control.service_stats(request)) as responses, asyncio.timeout(30):
         early = {(await anext(responses)).stats.node_id for _ in range(2)}
-        await desk.store.update(lambda transaction: transaction.create(a_node("three", id="n3")))
+        await fixture.store.update(lambda transaction: transaction.create(a_node("three", id="n3")))
 
         assert (early, (await anext(responses)).stats.node_id) == ({"n1", "n2"}, "n3")
 
 
 async def test_disk_usage_and_pruning_tell_of_every_node() -> None:
-    desk = a_desk()
-    desk.agents.answers = {"n1": [pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(node_id="n1"))]}
-    usage = [response async for response in desk.control.disk_usage(pb.DiskUsageRequest())]
-    desk.agents.answers = {"n2": [pb.AgentAnswer(pruned=pb.NodePruned(node_id="n2", images=["i"]))]}
+    fixture = a_fixture()
+    fixture.agents.answers = {"n1": [pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(node_id="n1"))]}
+    usage = [response async for response in fixture.control.disk_usage(pb.DiskUsageRequest())]
+    fixture.agents.answers = {"n2": [pb.AgentAnswer(pruned=pb.NodePruned(node_id="n2", images=["i"]))]}
     options = pb.PruneOptions(all_images=True)
-    pruned = [response async for response in desk.control.prune(pb.PruneRequest(options=options))]
+    pruned = [response async for response in fixture.control.prune(pb.PruneRequest(options=options))]
 
     assert {response.node_id: response.error for response in usage} == {"n1": "", "n2": "it is not available"}
     assert {response.node_id: list(response.images) for response in pruned} == {"n1": [], "n2": ["i"]}
-    assert desk.agents.asked[-1][1].prune == options
+    assert fixture.agents.asked[-1][1].prune == options

@@ -17,7 +17,7 @@ from swarmlet.store import watch as store_watch
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import unwrap
 from tests.builders import a_cluster, a_global_service, a_node, a_secret, a_service, a_task
-from tests.unit.control.fakes import Desk, a_spec, created, drop_one, make_desk
+from tests.unit.control.fakes import ControlFixture, a_spec, created, drop_one, make_fixture
 
 BOTH = pb.LogOptions(stdout=True, stderr=True)
 
@@ -31,12 +31,12 @@ def seen(response: pb.WatchResponse) -> list[tuple[int, str]]:
 
 async def test_a_watch_begins_with_everything_and_goes_on_with_changes() -> None:
     web = a_service("web", id="w")
-    desk = make_desk(web)
+    fixture = make_fixture(web)
 
-    async with aclosing(desk.control.watch(pb.WatchRequest(kinds=["service"]))) as responses:
+    async with aclosing(fixture.control.watch(pb.WatchRequest(kinds=["service"]))) as responses:
         first = await anext(responses)
-        api = await created(desk, a_spec("api"))
-        await drop_one(desk, pb.Service, "w")
+        api = await created(fixture, a_spec("api"))
+        await drop_one(fixture, pb.Service, "w")
         second = await anext(responses)
 
     assert first.snapshot
@@ -46,7 +46,7 @@ async def test_a_watch_begins_with_everything_and_goes_on_with_changes() -> None
 
 
 async def test_a_watch_of_nothing_says_so_at_once() -> None:
-    async with aclosing(make_desk().control.watch(pb.WatchRequest())) as responses:
+    async with aclosing(make_fixture().control.watch(pb.WatchRequest())) as responses:
         first = await anext(responses)
 
     assert first == pb.WatchResponse(snapshot=True)
@@ -54,12 +54,12 @@ async def test_a_watch_of_nothing_says_so_at_once() -> None:
 
 async def test_a_watch_of_one_service_sees_it_and_its_tasks_only() -> None:
     web, api = a_service("web", id="w"), a_service("api", id="a")
-    desk = make_desk(web, api, a_node("n"), a_task(web, id="w1"), a_task(api, id="a1"))
+    fixture = make_fixture(web, api, a_node("n"), a_task(web, id="w1"), a_task(api, id="a1"))
 
-    async with aclosing(desk.control.watch(pb.WatchRequest(service_id="w"))) as responses:
+    async with aclosing(fixture.control.watch(pb.WatchRequest(service_id="w"))) as responses:
         first = await anext(responses)
-        await drop_one(desk, pb.Task, "a1")
-        await drop_one(desk, pb.Task, "w1")
+        await drop_one(fixture, pb.Task, "a1")
+        await drop_one(fixture, pb.Task, "w1")
         second = await anext(responses)
 
     assert {object_id for _, object_id in seen(first)} == {"w", "w1"}
@@ -67,9 +67,9 @@ async def test_a_watch_of_one_service_sees_it_and_its_tasks_only() -> None:
 
 
 async def test_the_tasks_of_a_removed_service_can_be_watched() -> None:
-    desk = make_desk(a_task(a_service("gone", id="g"), id="g1"))
+    fixture = make_fixture(a_task(a_service("gone", id="g"), id="g1"))
 
-    async with aclosing(desk.control.watch(pb.WatchRequest(service_id="g"))) as responses:
+    async with aclosing(fixture.control.watch(pb.WatchRequest(service_id="g"))) as responses:
         first = await anext(responses)
 
     assert seen(first) == [(pb.CHANGE_KIND_CREATE, "g1")]
@@ -77,7 +77,7 @@ async def test_the_tasks_of_a_removed_service_can_be_watched() -> None:
 
 async def test_an_unknown_kind_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="unknown kind 'pod' to watch: use cluster, node, service"):
-        await anext(make_desk().control.watch(pb.WatchRequest(kinds=["pod"])))
+        await anext(make_fixture().control.watch(pb.WatchRequest(kinds=["pod"])))
 
 
 async def test_secrets_do_not_leave_by_the_watch() -> None:
@@ -85,9 +85,9 @@ async def test_secrets_do_not_leave_by_the_watch() -> None:
     web = a_service("web")
     web.spec.task_template.container_spec.pull_auth = b"hunter2"
     web.previous_spec.CopyFrom(web.spec)
-    desk = make_desk(cluster, web, a_task(web), a_secret("key", b"hidden"))
+    fixture = make_fixture(cluster, web, a_task(web), a_secret("key", b"hidden"))
 
-    async with aclosing(desk.control.watch(pb.WatchRequest())) as responses:
+    async with aclosing(fixture.control.watch(pb.WatchRequest())) as responses:
         shown = (await anext(responses)).SerializeToString()
 
     assert not [secret for secret in (b"root-key", b"hunter2", b"hidden") if secret in shown]
@@ -97,9 +97,9 @@ async def test_a_large_snapshot_comes_in_pieces_of_which_the_first_is_marked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watch_module, "RESPONSE_BYTES_MAX", 100)
-    desk = make_desk(*(a_service(f"web{n}") for n in range(5)))
+    fixture = make_fixture(*(a_service(f"web{n}") for n in range(5)))
 
-    async with aclosing(desk.control.watch(pb.WatchRequest())) as responses:
+    async with aclosing(fixture.control.watch(pb.WatchRequest())) as responses:
         pieces = [await anext(responses)]
         while sum(len(p.events) for p in pieces) < 5:
             pieces.append(await anext(responses))
@@ -110,14 +110,14 @@ async def test_a_large_snapshot_comes_in_pieces_of_which_the_first_is_marked(
 
 async def test_a_slow_reader_gets_a_new_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_watch, "QUEUE_CHANGES_MAX", 2)
-    desk = make_desk()
+    fixture = make_fixture()
 
-    async with aclosing(desk.control.watch(pb.WatchRequest())) as responses:
+    async with aclosing(fixture.control.watch(pb.WatchRequest())) as responses:
         await anext(responses)
         for number in range(4):
-            await created(desk, a_spec(f"web{number}"))
+            await created(fixture, a_spec(f"web{number}"))
         again = await anext(responses)
-        await created(desk, a_spec("last"))
+        await created(fixture, a_spec("last"))
         after = await anext(responses)
 
     assert again.snapshot
@@ -127,16 +127,16 @@ async def test_a_slow_reader_gets_a_new_snapshot(monkeypatch: pytest.MonkeyPatch
 
 
 async def test_a_watch_that_is_closed_leaves_no_watcher_behind() -> None:
-    desk = make_desk()
-    before = set(desk.store._listeners)
+    fixture = make_fixture()
+    before = set(fixture.store._listeners)
 
-    async with aclosing(desk.control.watch(pb.WatchRequest())) as responses:
+    async with aclosing(fixture.control.watch(pb.WatchRequest())) as responses:
         await anext(responses)
 
-    assert set(desk.store._listeners) == before
+    assert set(fixture.store._listeners) == before
 
 
-def put(desk: Desk, slot: int) -> None:
+def put(fixture: ControlFixture, slot: int) -> None:
     """Creates, or replaces, the task of a slot without giving others a turn."""
 
     def change(transaction: Transaction) -> None:
@@ -149,12 +149,12 @@ def put(desk: Desk, slot: int) -> None:
         changed.slot += 1
         transaction.update(changed)
 
-    _run_at_once(desk.store.update(change))
+    _run_at_once(fixture.store.update(change))
 
 
-def drop(desk: Desk, slot: int) -> None:
-    if desk.store.view.tasks.get(f"t{slot}") is not None:
-        _run_at_once(drop_one(desk, pb.Task, f"t{slot}"))
+def drop(fixture: ControlFixture, slot: int) -> None:
+    if fixture.store.view.tasks.get(f"t{slot}") is not None:
+        _run_at_once(drop_one(fixture, pb.Task, f"t{slot}"))
 
 
 def _run_at_once(coroutine: object) -> None:
@@ -180,28 +180,28 @@ def test_who_follows_the_watch_has_the_stores_state_whatever_happens_when(
     before: int, steps: list[tuple[str, int]], bytes_max: int
 ) -> None:
     async def follow() -> None:
-        desk = make_desk(*(pb.Task(id=f"t{slot}") for slot in range(before)))
+        fixture = make_fixture(*(pb.Task(id=f"t{slot}") for slot in range(before)))
         copy: dict[str, pb.Task] = {}
-        async with aclosing(desk.control.watch(pb.WatchRequest(kinds=["task"]))) as responses:
+        async with aclosing(fixture.control.watch(pb.WatchRequest(kinds=["task"]))) as responses:
             take(copy, await anext(responses))
             for step, slot in steps:
                 if step == "put":
-                    put(desk, slot)
+                    put(fixture, slot)
                 elif step == "drop":
-                    drop(desk, slot)
+                    drop(fixture, slot)
                 elif step == "lose":
-                    for listener in desk.store._listeners:
+                    for listener in fixture.store._listeners:
                         listener.overflow()
                 else:
                     # A reader waits for ever where nothing happens.
-                    put(desk, slot)
+                    put(fixture, slot)
                     take(copy, await anext(responses))
             # A last change, so that there is something to wait for.
-            _run_at_once(desk.store.update(lambda t: t.create(pb.Task(id="last"))))
+            _run_at_once(fixture.store.update(lambda t: t.create(pb.Task(id="last"))))
             while "last" not in copy:
                 take(copy, await anext(responses))
 
-            assert copy == {t.id: t for t in desk.store.view.tasks}
+            assert copy == {t.id: t for t in fixture.store.view.tasks}
 
     original = watch_module.RESPONSE_BYTES_MAX
     watch_module.RESPONSE_BYTES_MAX = bytes_max
@@ -225,18 +225,18 @@ def take(copy: dict[str, pb.Task], response: pb.WatchResponse) -> None:
 # ---- logs
 
 
-async def lines(desk: Desk, reference: str, options: pb.LogOptions = BOTH) -> list[bytes]:
+async def lines(fixture: ControlFixture, reference: str, options: pb.LogOptions = BOTH) -> list[bytes]:
     request = pb.ServiceLogsRequest(reference=reference, options=options)
-    return [line.data async for r in desk.control.service_logs(request) for line in r.lines]
+    return [line.data async for r in fixture.control.service_logs(request) for line in r.lines]
 
 
 async def test_the_logs_of_a_service_or_a_task_are_collected() -> None:
     web = a_service("web", id="w")
-    desk = make_desk(web, a_task(web, id="t1abc", slot=7))
+    fixture = make_fixture(web, a_task(web, id="t1abc", slot=7))
 
     for name in ("web", "web.7", "t1abc", "t1", "web.7.t1abc", "web.7.t1"):
-        assert await lines(desk, name) == [b"first", b"second"]
-    service, slot, *tasks = desk.logs.asked
+        assert await lines(fixture, name) == [b"first", b"second"]
+    service, slot, *tasks = fixture.logs.asked
     assert service == LogSubject(service_id="w")
     assert slot == LogSubject(service_id="w", slot=7)
     assert tasks == [LogSubject(task_ids=["t1abc"])] * 4
@@ -245,37 +245,37 @@ async def test_the_logs_of_a_service_or_a_task_are_collected() -> None:
 async def test_a_global_services_logs_are_named_by_node() -> None:
     agent = a_global_service("agent")
     node = a_node("one.example.com")
-    desk = make_desk(agent, node, a_task(agent, id="t1", slot=0, node_id=node.id))
+    fixture = make_fixture(agent, node, a_task(agent, id="t1", slot=0, node_id=node.id))
 
     for name in (f"agent.{node.id}", "agent.one.example.com"):
-        await lines(desk, name)
+        await lines(fixture, name)
 
-    assert desk.logs.asked == [LogSubject(task_ids=["t1"])] * 2
+    assert fixture.logs.asked == [LogSubject(task_ids=["t1"])] * 2
 
 
 async def test_logs_of_nothing_known_are_refused() -> None:
     with pytest.raises(NotFound, match=r"^no such task or service: web$"):
-        await lines(make_desk(), "web")
+        await lines(make_fixture(), "web")
 
 
 async def test_logs_without_a_stream_are_refused() -> None:
     with pytest.raises(InvalidArgument, match=r"^Bad parameters: you must choose at least one stream$"):
-        await lines(make_desk(a_service("web")), "web", pb.LogOptions())
+        await lines(make_fixture(a_service("web")), "web", pb.LogOptions())
 
 
 async def test_logs_are_the_leaders() -> None:
-    desk = make_desk(a_service("web"))
-    desk.consensus.elect("another")
+    fixture = make_fixture(a_service("web"))
+    fixture.consensus.elect("another")
 
     with pytest.raises(NotLeader):
-        await lines(desk, "web")
+        await lines(fixture, "web")
 
 
 async def test_a_reader_of_logs_who_leaves_ends_the_collecting() -> None:
-    desk = make_desk(a_service("web"))
+    fixture = make_fixture(a_service("web"))
 
     request = pb.ServiceLogsRequest(reference="web", options=BOTH)
-    async with aclosing(desk.control.service_logs(request)) as responses:
+    async with aclosing(fixture.control.service_logs(request)) as responses:
         await anext(responses)
 
-    assert desk.logs.closed == 1
+    assert fixture.logs.closed == 1

@@ -18,7 +18,7 @@ from swarmlet.control.validation.import_guard import (
     pass_import_guard_on,
 )
 from tests.unit.control.fakes import a_spec, created
-from tests.unit.control.volumes import desk_with
+from tests.unit.control.volumes import fixture_with
 
 ON_A, ON_SSD = "node.hostname==a", "node.labels.disk==ssd"
 GUARD = {IMPORT_GUARD_LABEL: f"{ON_A},{PIN}", DOCKER_NODE_LABEL + "dockerid": "a"}
@@ -97,15 +97,15 @@ def test_only_a_corrected_file_and_a_project_whose_hosts_have_moved_inherit_the_
 
 @pytest.mark.parametrize("pin_volumes", [True, None])
 async def test_the_guard_outlasts_the_removal_of_its_service_and_passes_to_the_next(pin_volumes):
-    desk = desk_with(level=FEATURE_LEVEL)
-    first = await created(desk, imported(ON_A, WAITS_FOR + "a", pin_volumes=pin_volumes))
-    labels = deepcopy(dict(desk.store.view.cluster().spec.labels))
-    await desk.control.remove_service(pb.RemoveServiceRequest(service_id=first.id))
+    fixture = fixture_with(level=FEATURE_LEVEL)
+    first = await created(fixture, imported(ON_A, WAITS_FOR + "a", pin_volumes=pin_volumes))
+    labels = deepcopy(dict(fixture.store.view.cluster().spec.labels))
+    await fixture.control.remove_service(pb.RemoveServiceRequest(service_id=first.id))
 
     with pytest.raises(FailedPrecondition, match=f"{ON_A}.*mount .*give the service the label") as refusal:
-        await created(desk, from_file(source="", pin_volumes=None))
-    second = await created(desk, from_file(ON_A, pin_volumes=pin_volumes))
+        await created(fixture, from_file(source="", pin_volumes=None))
+    second = await created(fixture, from_file(ON_A, pin_volumes=pin_volumes))
 
     assert (PIN in refusal.value.message) == bool(pin_volumes)
     assert second.spec.labels == imported().labels
-    assert desk.store.view.cluster().spec.labels == labels
+    assert fixture.store.view.cluster().spec.labels == labels

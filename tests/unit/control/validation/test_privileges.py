@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 from swarmlet.rules.services.privileges import requested_privileges
 from tests.builders import a_cluster, a_secret
-from tests.unit.control.fakes import Desk, a_spec, make_desk
+from tests.unit.control.fakes import ControlFixture, a_spec, make_fixture
 
 
 def a_powerful_spec(**privileges: object) -> pb.ServiceSpec:
@@ -19,10 +19,10 @@ def a_powerful_spec(**privileges: object) -> pb.ServiceSpec:
     return spec
 
 
-async def allow(desk: Desk, *words: str) -> None:
-    cluster = (await desk.control.get_cluster(pb.GetClusterRequest())).cluster
+async def allow(fixture: ControlFixture, *words: str) -> None:
+    cluster = (await fixture.control.get_cluster(pb.GetClusterRequest())).cluster
     cluster.spec.allowed_privileges[:] = words
-    await desk.control.update_cluster(
+    await fixture.control.update_cluster(
         pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
     )
 
@@ -45,51 +45,53 @@ def test_only_what_gives_power_needs_to_be_allowed(privileges: pb.Privileges, ne
 
 
 async def test_a_refusal_says_how_to_allow_it_and_keeps_what_is_allowed() -> None:
-    desk = make_desk(a_cluster())
-    await allow(desk, "devices")
+    fixture = make_fixture(a_cluster())
+    await allow(fixture, "devices")
     request = pb.CreateServiceRequest(spec=a_powerful_spec(privileged=True))
 
     with pytest.raises(
         FailedPrecondition, match=re.escape('"swarmlet swarm update --allow privileged,devices"')
     ):
-        await desk.control.create_service(request)
+        await fixture.control.create_service(request)
 
-    await allow(desk, "privileged", "devices")
-    await desk.control.create_service(request)
+    await allow(fixture, "privileged", "devices")
+    await fixture.control.create_service(request)
 
 
 async def test_a_service_is_not_changed_to_more_than_is_allowed() -> None:
-    desk = make_desk(a_cluster())
-    await allow(desk, "privileged")
-    made = await desk.control.create_service(pb.CreateServiceRequest(spec=a_powerful_spec(privileged=True)))
-    plain = await desk.control.update_service(
+    fixture = make_fixture(a_cluster())
+    await allow(fixture, "privileged")
+    made = await fixture.control.create_service(
+        pb.CreateServiceRequest(spec=a_powerful_spec(privileged=True))
+    )
+    plain = await fixture.control.update_service(
         pb.UpdateServiceRequest(service_id=made.service_id, version=made.index, spec=a_spec())
     )
-    await allow(desk)
+    await allow(fixture)
 
     with pytest.raises(FailedPrecondition, match="does not allow services these privileges: privileged"):
-        await desk.control.update_service(
+        await fixture.control.update_service(
             pb.UpdateServiceRequest(service_id=made.service_id, version=plain.index, rollback="previous")
         )
 
 
 async def test_a_privilege_that_does_not_exist_cannot_be_allowed() -> None:
     with pytest.raises(InvalidArgument, match="unknown privilege 'root': known are privileged, devices"):
-        await allow(make_desk(a_cluster()), "root")
+        await allow(make_fixture(a_cluster()), "root")
 
 
 async def test_a_new_version_of_a_secret_starts_no_tasks_with_privileges_that_were_withdrawn() -> None:
     secret = a_secret("key")
-    desk = make_desk(a_cluster(), secret)
-    await allow(desk, "privileged")
+    fixture = make_fixture(a_cluster(), secret)
+    await allow(fixture, "privileged")
     spec = a_powerful_spec(privileged=True)
     spec.task_template.container_spec.secrets.add(secret_id=secret.id, secret_name="key").file.name = "key"
-    await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
-    await allow(desk)
-    version = desk.store.view.secrets.by_name("key").version.index
+    await fixture.control.create_service(pb.CreateServiceRequest(spec=spec))
+    await allow(fixture)
+    version = fixture.store.view.secrets.by_name("key").version.index
     request = pb.UpdateSecretRequest(secret_id=secret.id, version=version, spec=pb.SecretSpec(data=b"new"))
 
     with pytest.raises(FailedPrecondition, match=f"service {spec.name} uses the secret .* does not allow"):
-        await desk.control.update_secret(request)
+        await fixture.control.update_secret(request)
 
-    assert [each.id for each in desk.store.view.secrets] == [secret.id]
+    assert [each.id for each in fixture.store.view.secrets] == [secret.id]

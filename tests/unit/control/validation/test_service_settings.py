@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
 from tests.builders import a_cluster, a_config, a_service, a_task
-from tests.unit.control.fakes import a_spec, make_desk, scaled, updated
+from tests.unit.control.fakes import a_spec, make_fixture, scaled, updated
 from tests.unit.engineapi.api import an_api
 
 CONFIG = a_config("site")
@@ -36,15 +36,15 @@ async def test_a_setting_is_refused_only_where_it_is_new(template, reason) -> No
         each.task_template.MergeFrom(from_docker(pb.TaskSpec, template))
     cluster = a_cluster()
     cluster.spec.allowed_privileges.append("security-opt")
-    desk = make_desk(cluster, CONFIG, plain, old)
+    fixture = make_fixture(cluster, CONFIG, plain, old)
 
     with pytest.raises(InvalidArgument, match=reason):
-        await desk.control.create_service(pb.CreateServiceRequest(spec=spec))
+        await fixture.control.create_service(pb.CreateServiceRequest(spec=spec))
     spec.name = "plain"
     with pytest.raises(InvalidArgument, match=reason):
-        await updated(desk, plain, spec)
+        await updated(fixture, plain, spec)
 
-    await updated(desk, old, scaled(old, 3))
+    await updated(fixture, old, scaled(old, 3))
 
 
 @pytest.mark.parametrize("hostname", ["h" * 64, "{{.Node.Hostname}}-{{.Task.Slot}}" * 2])
@@ -52,7 +52,7 @@ async def test_a_hostname_that_fits_is_accepted(hostname: str) -> None:
     spec = a_spec()
     spec.task_template.container_spec.hostname = hostname
 
-    await make_desk().control.create_service(pb.CreateServiceRequest(spec=spec))
+    await make_fixture().control.create_service(pb.CreateServiceRequest(spec=spec))
 
 
 async def test_dockers_clients_are_not_shown_a_stored_name_server_that_they_cannot_read() -> None:
@@ -69,7 +69,7 @@ async def test_dockers_clients_are_not_shown_a_stored_name_server_that_they_cann
         await api.post("/services/web/update", found["Spec"], version=str(found["Version"]["Index"]))
 
         # Scaling replaces no task.
-        assert api.desk.store.view.services.by_name("web").spec.task_template == service.spec.task_template
+        assert api.fixture.store.view.services.by_name("web").spec.task_template == service.spec.task_template
 
 
 @pytest.mark.parametrize("options", [{"encrypt": ""}, {"Encrypted": "true"}])
@@ -77,11 +77,11 @@ async def test_a_misspelt_option_for_encryption_is_refused(options) -> None:
     spec = pb.NetworkSpec(name="back", driver_configuration=pb.Driver(options=options))
 
     with pytest.raises(InvalidArgument, match=next(iter(options))):
-        await make_desk(a_cluster()).control.create_network(pb.CreateNetworkRequest(spec=spec))
+        await make_fixture(a_cluster()).control.create_network(pb.CreateNetworkRequest(spec=spec))
 
 
 async def test_a_template_driver_has_no_options() -> None:
     spec = pb.ConfigSpec(name="a", data=b"a", templating=pb.Driver(name="golang", options={"a": "b"}))
 
     with pytest.raises(InvalidArgument, match="has no options"):
-        await make_desk().control.create_config(pb.CreateConfigRequest(spec=spec))
+        await make_fixture().control.create_config(pb.CreateConfigRequest(spec=spec))

@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
 from tests.builders import a_cluster, a_config, a_network, a_node, a_service, a_task
-from tests.unit.control.fakes import make_desk, scaled, updated
+from tests.unit.control.fakes import make_fixture, scaled, updated
 
 CONFIG = a_config("site")
 NETWORKS = [
@@ -59,31 +59,31 @@ def service_with(given, name="web", replicas=1):
     return service
 
 
-def desk_with(*objects, runtimes=("docker",)):
+def fixture_with(*objects, runtimes=("docker",)):
     nodes = [a_node(runtime) for runtime in runtimes]
     for node in nodes:
         node.description.engine.runtime = node.description.hostname
-    return make_desk(a_cluster(), CONFIG, *NETWORKS, *nodes, *objects)
+    return make_fixture(a_cluster(), CONFIG, *NETWORKS, *nodes, *objects)
 
 
-async def warnings_of_creating(desk, service):
-    return list((await desk.control.create_service(pb.CreateServiceRequest(spec=service.spec))).warnings)
+async def warnings_of_creating(fixture, service):
+    return list((await fixture.control.create_service(pb.CreateServiceRequest(spec=service.spec))).warnings)
 
 
 @pytest.mark.parametrize(("given", "reason"), UNRUNNABLE)
 async def test_a_setting_is_refused_where_it_is_new(given, reason):
     plain = a_service("plain")
-    desk = desk_with(plain)
+    fixture = fixture_with(plain)
 
     with pytest.raises(InvalidArgument, match=reason):
-        await warnings_of_creating(desk, service_with(given))
+        await warnings_of_creating(fixture, service_with(given))
     with pytest.raises(InvalidArgument, match=reason):
-        await updated(desk, plain, service_with(given, "plain").spec)
+        await updated(fixture, plain, service_with(given, "plain").spec)
 
 
 @pytest.mark.parametrize("given", RUNNABLE)
 async def test_similar_settings_that_work_are_accepted_without_a_word(given):
-    assert await warnings_of_creating(desk_with(), service_with(given)) == []
+    assert await warnings_of_creating(fixture_with(), service_with(given)) == []
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ async def test_similar_settings_that_work_are_accepted_without_a_word(given):
 async def test_what_an_earlier_release_has_served_only_gets_a_warning(replicas, runtimes, count):
     service = service_with(settings("host", "front"), replicas=replicas)
 
-    warnings = await warnings_of_creating(desk_with(runtimes=runtimes), service)
+    warnings = await warnings_of_creating(fixture_with(runtimes=runtimes), service)
 
     assert [text.partition(":")[0] for text in warnings] == [
         "no Docker Engine can run the tasks of web"
@@ -102,11 +102,11 @@ async def test_what_an_earlier_release_has_served_only_gets_a_warning(replicas, 
 
 async def test_a_service_that_has_it_already_can_be_scaled_mended_and_rolled_back():
     old = service_with(settings("host", "front"))
-    desk = desk_with(old)
+    fixture = fixture_with(old)
 
-    await updated(desk, old, scaled(old, 3))
-    await updated(desk, old, service_with(settings("host")).spec)
-    service = await updated(desk, old, old.spec, rollback="previous")
+    await updated(fixture, old, scaled(old, 3))
+    await updated(fixture, old, service_with(settings("host")).spec)
+    service = await updated(fixture, old, old.spec, rollback="previous")
 
     assert len(service.spec.task_template.networks) == 2
 
@@ -114,11 +114,11 @@ async def test_a_service_that_has_it_already_can_be_scaled_mended_and_rolled_bac
 async def test_an_update_names_the_nodes_that_are_too_old_for_its_stop_settings():
     service, node = a_service(), a_node("old")
     node.description.feature_level = 7
-    desk = desk_with(service, node, a_task(service, node_id=node.id))
+    fixture = fixture_with(service, node, a_task(service, node_id=node.id))
     spec = service_with(settings(StopGracePeriod=60 * 10**9)).spec
 
     request = pb.UpdateServiceRequest(service_id=service.id, version=service.version.index, spec=spec)
-    (warning,) = (await desk.control.update_service(request)).warnings
+    (warning,) = (await fixture.control.update_service(request)).warnings
 
     assert "on old is too old" in warning and warning.endswith("a grace period of 10s")
 
@@ -126,6 +126,6 @@ async def test_an_update_names_the_nodes_that_are_too_old_for_its_stop_settings(
 async def test_every_front_end_is_told_of_network_options_without_effect():
     spec = pb.NetworkSpec(name="back", driver_configuration=pb.Driver(name="overlay", options={"a": "b"}))
 
-    response = await desk_with().control.create_network(pb.CreateNetworkRequest(spec=spec))
+    response = await fixture_with().control.create_network(pb.CreateNetworkRequest(spec=spec))
 
     assert response.warnings == ["these options are stored, but have no effect: a"]

@@ -10,74 +10,74 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.https.control import certificates as route_certificates
 from tests.builders import NOW, a_cluster, a_service
 from tests.certificates import DAY, a_certificate, a_leaf
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 SHOP, WWW = "shop.example.com", "www.example.com"
 ORDERED = {"automatic": True, "source": pb.CERTIFICATE_SOURCE_ACME}
 
 
-def desk_with(*objects, hosts=(SHOP,), **cluster):
+def fixture_with(*objects, hosts=(SHOP,), **cluster):
     routes = [pb.Route(host=host, target_port=80) for host in hosts]
     service = a_service(endpoint_spec=pb.EndpointSpec(routes=routes))
-    return make_desk(a_cluster(feature_level=FEATURE_LEVEL, **cluster), service, *objects)
+    return make_fixture(a_cluster(feature_level=FEATURE_LEVEL, **cluster), service, *objects)
 
 
-async def add(desk, *names):
+async def add(fixture, *names):
     pair = a_leaf(*names, start=NOW - DAY)
-    return await desk.control.add_certificate(pb.AddCertificateRequest(pem=pair.pem + pair.key_pem))
+    return await fixture.control.add_certificate(pb.AddCertificateRequest(pem=pair.pem + pair.key_pem))
 
 
-async def renew(desk):
-    await desk.control.renew_certificate(pb.RenewRouteCertificateRequest(name=SHOP))
+async def renew(fixture):
+    await fixture.control.renew_certificate(pb.RenewRouteCertificateRequest(name=SHOP))
 
 
-async def remove(desk):
-    await desk.control.remove_certificate(pb.RemoveCertificateRequest(name=SHOP))
+async def remove(fixture):
+    await fixture.control.remove_certificate(pb.RemoveCertificateRequest(name=SHOP))
 
 
-async def listed(desk):
-    return (await desk.control.list_certificates(pb.ListCertificatesRequest())).certificates
+async def listed(fixture):
+    return (await fixture.control.list_certificates(pb.ListCertificatesRequest())).certificates
 
 
 async def test_an_own_certificate_takes_the_place_of_the_automatic_one_and_is_listed_without_its_key():
-    desk = desk_with(a_certificate(spec=ORDERED, failure={"message": "no"}, renew_at={"seconds": 1}))
+    fixture = fixture_with(a_certificate(spec=ORDERED, failure={"message": "no"}, renew_at={"seconds": 1}))
 
-    await add(desk, SHOP)
+    await add(fixture, SHOP)
 
-    (shown,) = await listed(desk)
+    (shown,) = await listed(fixture)
     assert shown.spec == pb.CertificateSpec(name=SHOP, source=pb.CERTIFICATE_SOURCE_USER)
     assert (shown.issued.names, shown.issued.key_pem) == ([SHOP], b"")
     assert not shown.HasField("failure") and not shown.HasField("renew_at")
 
 
 async def test_the_swarm_signs_a_valid_name_later():
-    desk = desk_with()
+    fixture = fixture_with()
 
-    added = (await desk.control.add_certificate(pb.AddCertificateRequest(sign_name=SHOP))).certificate
+    added = (await fixture.control.add_certificate(pb.AddCertificateRequest(sign_name=SHOP))).certificate
 
     assert (added.spec.source, added.HasField("issued")) == (pb.CERTIFICATE_SOURCE_SWARM, False)
     with pytest.raises(InvalidArgument):
-        await desk.control.add_certificate(pb.AddCertificateRequest(sign_name="no name"))
+        await fixture.control.add_certificate(pb.AddCertificateRequest(sign_name="no name"))
 
 
 async def test_a_replacement_has_to_cover_all_routes_of_the_certificate():
-    desk = desk_with(hosts=(SHOP, WWW, "other.test"))
-    await add(desk, SHOP, WWW)
-    await add(desk, SHOP, "*.example.com")
+    fixture = fixture_with(hosts=(SHOP, WWW, "other.test"))
+    await add(fixture, SHOP, WWW)
+    await add(fixture, SHOP, "*.example.com")
 
     with pytest.raises(FailedPrecondition, match=f"serves {WWW}, and the new one does not"):
-        await add(desk, SHOP)
+        await add(fixture, SHOP)
 
 
 async def test_only_added_certificates_count_for_the_limit_and_they_can_still_be_replaced(monkeypatch):
     monkeypatch.setattr(route_certificates, "ADDED_MAX", 1)
-    desk = desk_with(a_certificate(spec=ORDERED))
-    await add(desk, WWW)
-    await add(desk, WWW)
+    fixture = fixture_with(a_certificate(spec=ORDERED))
+    await add(fixture, WWW)
+    await add(fixture, WWW)
 
     for name in (SHOP, "new.example.com"):
         with pytest.raises(InvalidArgument, match="remove those that are unused"):
-            await add(desk, name)
+            await add(fixture, name)
 
 
 def failed(retry_seconds, *, rate_limited=True):
@@ -89,11 +89,11 @@ def failed(retry_seconds, *, rate_limited=True):
 
 @pytest.mark.parametrize("certificate", [failed(0), failed(60, rate_limited=False)])
 async def test_a_renewal_is_due_at_once_also_after_a_failure(certificate):
-    desk = desk_with(certificate)
+    fixture = fixture_with(certificate)
 
-    await renew(desk)
+    await renew(fixture)
 
-    (shown,) = await listed(desk)
+    (shown,) = await listed(fixture)
     assert (shown.renew_at.seconds, shown.HasField("failure")) == (NOW.timestamp(), False)
 
 
@@ -108,16 +108,16 @@ async def test_a_renewal_is_due_at_once_also_after_a_failure(certificate):
 )
 async def test_a_renewal_that_would_not_happen_is_refused(certificate, swarm, reason):
     with pytest.raises(FailedPrecondition, match=reason):
-        await renew(desk_with(certificate, **swarm))
+        await renew(fixture_with(certificate, **swarm))
 
 
 async def test_a_certificate_can_be_removed_once_neither_a_route_nor_a_dns_record_needs_it():
     with pytest.raises(FailedPrecondition, match="in use by a route"):
-        await remove(desk_with(a_certificate(spec=ORDERED)))
+        await remove(fixture_with(a_certificate(spec=ORDERED)))
     with pytest.raises(FailedPrecondition, match="is not removed yet"):
-        await remove(desk_with(a_certificate(spec=ORDERED, challenge_records=[{}]), hosts=()))
+        await remove(fixture_with(a_certificate(spec=ORDERED, challenge_records=[{}]), hosts=()))
 
-    desk = desk_with(a_certificate(spec=ORDERED, challenge_records=[{"failures": 1}]), hosts=())
-    await remove(desk)
+    fixture = fixture_with(a_certificate(spec=ORDERED, challenge_records=[{"failures": 1}]), hosts=())
+    await remove(fixture)
     with pytest.raises(NotFound, match=f"certificate {SHOP} not found"):
-        await remove(desk)
+        await remove(fixture)

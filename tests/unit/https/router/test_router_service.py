@@ -10,7 +10,7 @@ from swarmlet.api.features import ROUTES_LEVEL
 from swarmlet.https.router.controller import router_spec
 from swarmlet.rules.routes.router import DEFAULT_IMAGE, ROUTER_NAME
 from tests.builders import a_cluster, a_service
-from tests.unit.control.fakes import a_spec, created, make_desk, updated, with_image
+from tests.unit.control.fakes import a_spec, created, make_fixture, updated, with_image
 from tests.unit.engineapi.api import an_api
 from tests.unit.https.router.router_hosts import a_host, routes, set_routes
 from tests.unit.manager.harness import Cluster
@@ -86,24 +86,24 @@ def test_tasks_are_replaced_for_a_new_port_but_not_for_a_new_name():
 
 async def test_users_can_restart_the_router_but_not_change_remove_or_imitate_it():
     router = a_router()
-    desk = make_desk(a_cluster(), router, a_service(endpoint_spec=routes("a.test:80")))
+    fixture = make_fixture(a_cluster(), router, a_service(endpoint_spec=routes("a.test:80")))
     forced = deepcopy(router.spec)
     forced.task_template.force_update = 1
 
-    assert (await updated(desk, router, forced)).spec == forced
+    assert (await updated(fixture, router, forced)).spec == forced
     with pytest.raises(FailedPrecondition, match="--router-image"):
-        await updated(desk, router, with_image(router, "other:1"))
+        await updated(fixture, router, with_image(router, "other:1"))
     with pytest.raises(FailedPrecondition, match="after the last route"):
-        await desk.control.remove_service(pb.RemoveServiceRequest(service_id=router.id))
+        await fixture.control.remove_service(pb.RemoveServiceRequest(service_id=router.id))
     with pytest.raises(InvalidArgument, match="itself"):
-        await created(desk, a_spec("mine", endpoint_spec=pb.EndpointSpec(is_router=True)))
+        await created(fixture, a_spec("mine", endpoint_spec=pb.EndpointSpec(is_router=True)))
 
 
 async def test_routes_wait_for_all_managers_to_know_them():
-    desk = make_desk(a_cluster(feature_level=ROUTES_LEVEL - 1))
+    fixture = make_fixture(a_cluster(feature_level=ROUTES_LEVEL - 1))
 
     with pytest.raises(FailedPrecondition, match="upgrade all managers"):
-        await created(desk, a_spec(endpoint_spec=routes("a.test:80")))
+        await created(fixture, a_spec(endpoint_spec=routes("a.test:80")))
 
 
 @pytest.mark.parametrize("endpoint", [{"Mode": "vip"}, None])
@@ -118,5 +118,5 @@ async def test_routes_survive_an_update_by_a_client_of_docker(endpoint):
         sent = read["Spec"] | {"EndpointSpec": endpoint, "Labels": {"new": "1"}}
         await api.post("/services/web/update", sent, version=str(read["Version"]["Index"]))
 
-        stored = api.desk.store.view.services.get(web.id).spec
+        stored = api.fixture.store.view.services.get(web.id).spec
         assert (stored.endpoint_spec, dict(stored.labels)) == (web.spec.endpoint_spec, {"new": "1"})

@@ -14,7 +14,7 @@ from swarmlet.https.validation.router_settings import check_proxies
 from swarmlet.rules.routes.router import ROUTER_NAME
 from swarmlet.store.tables import Tables
 from tests.builders import a_cluster, a_secret, a_service, make_store
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 IN_STACK = {STACK_LABEL: "shop"}
 PASSWORDS = b"ann:{SHA}" + b"A" * 27 + b"="
@@ -108,11 +108,14 @@ def test_ways_around_a_routes_access_rules_are_named():
 async def test_a_preview_leaves_only_the_password_file_that_its_stack_will_store_unchecked(
     labels, secrets, is_refused
 ):
-    desk, spec = make_desk(a_cluster(feature_level=FEATURE_LEVEL), *secrets), routed(basic_auth="users").spec
+    fixture, spec = (
+        make_fixture(a_cluster(feature_level=FEATURE_LEVEL), *secrets),
+        routed(basic_auth="users").spec,
+    )
     spec.labels.update(labels)
 
     with pytest.raises(InvalidArgument, match="users") if is_refused else nullcontext():
-        response = await desk.control.preview_services(pb.PreviewServicesRequest(specs=[spec]))
+        response = await fixture.control.preview_services(pb.PreviewServicesRequest(specs=[spec]))
         assert [each.name for each in response.services] == ["web"]
 
 

@@ -14,7 +14,7 @@ from swarmlet.control.operations.pushed_images import ImageTransfers, holders_of
 from swarmlet.manager.images import replicator as image_replicator
 from swarmlet.manager.images.replicator import ImageReplicator
 from tests.builders import NOW, a_cluster, a_node, a_service, a_task
-from tests.unit.control.fakes import a_spec, created, make_desk
+from tests.unit.control.fakes import a_spec, created, make_fixture
 
 AMD64 = "linux/amd64"
 
@@ -38,8 +38,8 @@ class Swarm:
 
     def __init__(self, level=LAST_GOOD_LEVEL):
         nodes = [an_engine("arm", "aarch64"), *map(an_engine, "abcd")]
-        self.desk = make_desk(a_cluster(feature_level=level), *nodes)
-        self.store, self.view = self.desk.store, self.desk.store.view
+        self.fixture = make_fixture(a_cluster(feature_level=level), *nodes)
+        self.store, self.view = self.fixture.store, self.fixture.store.view
         self.now = NOW
         self.transfers = ImageTransfers(self.store, self, lambda: self.now)
         self.received, self.broken, self.full = [], set(), set()
@@ -210,7 +210,7 @@ async def test_a_starting_task_gets_its_image_again_after_a_prune(swarm):
     task = a_task(a_service(), state=pb.TASK_STATE_STARTING, node_id="d")
     task.spec.container_spec.image = a_push(1).spec.name
 
-    await swarm.desk.store.update(lambda tx: tx.create(task))
+    await swarm.fixture.store.update(lambda tx: tx.create(task))
 
     await swarm.until(lambda: swarm.holders(1) == "abcd")
 
@@ -219,11 +219,11 @@ async def test_cleanup_keeps_the_images_of_stored_revisions_and_the_newest_for_a
     for version in range(13):
         swarm.now += timedelta(minutes=1)
         await swarm.push(version)
-    service = await created(swarm.desk, a_spec(image=a_push(0).spec.name))
+    service = await created(swarm.fixture, a_spec(image=a_push(0).spec.name))
     for version in range(1, 12):
         current, spec = swarm.view.services.get(service.id), a_spec(image=a_push(version).spec.name)
         request = pb.UpdateServiceRequest(service_id=service.id, version=current.version.index, spec=spec)
-        await swarm.desk.control.update_service(request)
+        await swarm.fixture.control.update_service(request)
 
     swarm.now += timedelta(hours=2)
     await swarm.until(lambda: not swarm.holders(1))
@@ -248,7 +248,7 @@ async def test_a_full_disk_loses_only_copies_that_three_other_nodes_have(swarm):
 
 async def test_a_service_cannot_follow_a_pushed_image(swarm):
     with pytest.raises(InvalidArgument, match="is in no registry"):
-        await created(swarm.desk, a_spec(image=a_push(1).spec.name, follow_image_ns=60 * 10**9))
+        await created(swarm.fixture, a_spec(image=a_push(1).spec.name, follow_image_ns=60 * 10**9))
 
 
 async def test_a_refused_copy_is_fetched_elsewhere_and_reported_until_it_is_removed(swarm):

@@ -22,7 +22,7 @@ from swarmlet.rules.data.project_files import FOLDER_LABEL
 from swarmlet.stack.losses import read_losses
 from swarmlet.stack.rollback import rollback_target
 from tests.builders import NOW, a_cluster, a_config, a_node, a_service, a_task, make_store
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 UNNAMED = "a" * 64
 VOLUME = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="data", target="/data")
@@ -187,7 +187,7 @@ def test_a_volume_that_an_earlier_release_has_claimed_is_known_by_its_name_in_a_
 
 
 async def test_with_managers_that_cannot_tell_the_client_finds_the_losses_itself():
-    control = make_desk(a_cluster(), *objects_of(with_mounts("db", VOLUME), names=["data"])).control
+    control = make_fixture(a_cluster(), *objects_of(with_mounts("db", VOLUME), names=["data"])).control
 
     async def too_old(request):
         raise TooOld(TOO_OLD)

@@ -14,7 +14,7 @@ from swarmlet.manager.volumes.marks import reconcile_marks
 from swarmlet.manager.volumes.mover import run_moves
 from swarmlet.rules.data.volumes import VolumeKey, is_moving, reported_mark
 from tests.builders import NOW, a_cluster
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 from tests.unit.control.volumes import a_host
 
 
@@ -29,10 +29,10 @@ class Swarm:
     """Nodes a and b have the volume, and report their marks."""
 
     def __init__(self):
-        self.desk = make_desk(
+        self.fixture = make_fixture(
             a_cluster(feature_level=VOLUME_SAFEGUARDS_LEVEL), a_new_host("a"), a_new_host("b")
         )
-        self.store, self.view = self.desk.store, self.desk.store.view
+        self.store, self.view = self.fixture.store, self.fixture.store.view
         self.calls, self.errors = [], []
 
     async def call(self, node_id, request, inputs=None, *, seconds):
@@ -57,7 +57,7 @@ class Swarm:
         await self.edit(node_id, lambda node: setattr(node.status, "state", state))
 
     async def claim_for(self, node, *, force=False):
-        await self.desk.control.claim_volume(pb.ClaimVolumeRequest(name="data", node=node, force=force))
+        await self.fixture.control.claim_volume(pb.ClaimVolumeRequest(name="data", node=node, force=force))
 
     async def replace_on(self, node_id):
         node = self.view.nodes.get(node_id)
@@ -104,7 +104,7 @@ async def test_superseded_copy_is_claimed_only_by_force_which_moves_the_mark(swa
 async def test_copy_of_a_lost_node_is_marked_when_the_host_returns(swarm, returns_as):
     await swarm.set_state("a", pb.NODE_STATE_DOWN)
     await swarm.claim_for("b", force=True)
-    volumes = (await swarm.desk.control.list_volumes(pb.ListVolumesRequest())).volumes
+    volumes = (await swarm.fixture.control.list_volumes(pb.ListVolumesRequest())).volumes
     assert [(v.HasField("superseded"), v.is_current) for v in volumes] == [(True, False), (False, True)]
 
     if returns_as == "a":
@@ -119,7 +119,7 @@ async def test_copy_of_a_lost_node_is_marked_when_the_host_returns(swarm, return
 async def test_release_names_the_other_copy(swarm):
     await swarm.claim_for("b", force=True)
 
-    released = await swarm.desk.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
+    released = await swarm.fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))
 
     assert "Another copy is on a (superseded by the copy on b)" in released.warnings[0]
 

@@ -14,7 +14,7 @@ from swarmlet.migration.swarm.importer import apply_plan
 from swarmlet.migration.swarm.plan import make_plan
 from swarmlet.migration.swarm.source import DockerSwarm
 from tests.unit.cli.cluster import Cluster, served
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 from tests.unit.migration.swarm.docker import a_docker_node, a_docker_service, a_docker_swarm, a_docker_task
 from tests.unit.migration.swarm.plans import constraints
 
@@ -33,7 +33,7 @@ def test_deploying_the_file_of_an_imported_stack_changes_nothing(tmp_path):
     shutil.copy(HERE / "shop.yml", tmp_path)
     (tmp_path / "key").write_text("the secret")
     (tmp_path / "motd").write_text("hello")
-    cluster = Cluster(tmp_path / "s.sock", make_desk(pb.Cluster(id="c1", feature_level=FEATURE_LEVEL)))
+    cluster = Cluster(tmp_path / "s.sock", make_fixture(pb.Cluster(id="c1", feature_level=FEATURE_LEVEL)))
 
     with served(cluster):
         client = Client(str(cluster.socket), 5, is_patient=False, stale=False, answer_bytes_max=None)

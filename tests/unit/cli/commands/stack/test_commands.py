@@ -258,7 +258,7 @@ def test_the_cluster_may_change_a_services_scale_while_it_is_deployed(
             web.spec.mode.replicated.replicas = 3
 
     def put_slowly(*args: Any) -> None:
-        asyncio.run_coroutine_threadsafe(cluster.desk.store.update(scale), cluster.loop).result()
+        asyncio.run_coroutine_threadsafe(cluster.fixture.store.update(scale), cluster.loop).result()
         put_images(*args)
 
     monkeypatch.setattr(stack_deploy, "put_images", put_slowly)
@@ -298,7 +298,7 @@ def test_images_are_pinned_and_stay_so_while_the_registry_is_away(cluster: Clust
     else:
         worker = a_node("worker")
         worker.description.engine.runtime = "docker"
-        adding = cluster.desk.store.update(lambda transaction: transaction.create(worker))
+        adding = cluster.fixture.store.update(lambda transaction: transaction.create(worker))
         asyncio.run_coroutine_threadsafe(adding, cluster.loop).result()
     manifest = b'{"manifests": [{"platform": {"os": "linux", "architecture": "amd64"}}]}'
 
@@ -562,5 +562,5 @@ def test_logs_are_those_of_all_services(cluster: Cluster) -> None:
     nothing = cluster.run("stack", "logs", "nope")
 
     assert (logs.exit_code, logs.stdout) == (0, "first\nsecond\n")
-    assert cluster.desk.logs.asked == [LogSubject(service_label="com.docker.stack.namespace=shop")]
+    assert cluster.fixture.logs.asked == [LogSubject(service_label="com.docker.stack.namespace=shop")]
     assert (nothing.exit_code, nothing.stderr) == (1, "nothing found in stack: nope\n")

@@ -38,13 +38,13 @@ def shop(cluster: Cluster) -> Cluster:
 
 
 def test_a_dry_run_prints_the_plan_and_changes_nothing(shop: Cluster) -> None:
-    index = shop.desk.store.applied_index
+    index = shop.fixture.store.applied_index
     edited = SHOP.replace("green", "blue").replace("listen 80", "listen 81").replace("  old:", "  new:")
 
     result = deploy(shop, edited, "--dry-run", "--prune")
 
     config_id = shop.view.configs.by_name("shop_site").id
-    assert (result.exit_code, shop.desk.store.applied_index) == (0, index)
+    assert (result.exit_code, shop.fixture.store.applied_index) == (0, index)
     assert result.stdout == f"""\
 ~ update config shop_site
     @@ -1,2 +1,2 @@
@@ -145,7 +145,7 @@ def test_an_older_manager_cannot_tell_what_finds_a_node(shop: Cluster, monkeypat
     async def unimplemented(request):
         raise TooOld(TOO_OLD)
 
-    monkeypatch.setattr(shop.desk.control, "preview_services", unimplemented)
+    monkeypatch.setattr(shop.fixture.control, "preview_services", unimplemented)
 
     result = shop.run("service", "update", "--dry-run", "--format", "json", "--force", "shop_web")
 

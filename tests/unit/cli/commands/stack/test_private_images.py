@@ -49,7 +49,7 @@ def _pair(password):
 
 
 def stored(cluster):
-    container = cluster.desk.store.view.services.by_name("shop_web").spec.task_template.container_spec
+    container = cluster.fixture.store.view.services.by_name("shop_web").spec.task_template.container_spec
     return container.image, credentials.decode(container.pull_auth)["password"]
 
 

@@ -90,7 +90,7 @@ def test_users_with_pre_start_get_new_data_only_after_the_others_have_converged(
     cluster.run("secret", "create", "key", "-", input="first")
     for name in ("db", "web"):
         cluster.run("service", "create", "--detach", "--name", name, "--secret", "key", "image")
-    asyncio.run_coroutine_threadsafe(cluster.desk.store.update(add_step), cluster.loop).result()
+    asyncio.run_coroutine_threadsafe(cluster.fixture.store.update(add_step), cluster.loop).result()
     cluster.failing.add("db")
 
     failed = cluster.run("secret", "update", "key", "-", input="second")

@@ -16,7 +16,7 @@ from swarmlet.cli.commands.swarm.docker_import import read
 from swarmlet.client.errors import CliError
 from tests.builders import a_network, a_secret
 from tests.unit.cli.cluster import Cluster, served
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 FILE = Path(__file__).with_name("dockerswarm.json")
 
@@ -25,7 +25,7 @@ FILE = Path(__file__).with_name("dockerswarm.json")
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     found = Cluster(
         tmp_path / "s.sock",
-        make_desk(a_secret("db_password"), a_network("host", labels={PREDEFINED_LABEL: "true"})),
+        make_fixture(a_secret("db_password"), a_network("host", labels={PREDEFINED_LABEL: "true"})),
     )
     with served(found):
         yield found
@@ -91,7 +91,7 @@ def test_a_second_import_changes_nothing(cluster: Cluster) -> None:
 
 
 def test_missing_secrets_are_named_before_anything_is_made(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path / "s.sock", make_desk())
+    cluster = Cluster(tmp_path / "s.sock", make_fixture())
     with served(cluster):
         result = cluster.run("swarm", "import", str(FILE))
 
@@ -136,7 +136,7 @@ def test_a_network_keeps_its_reference_to_each_nodes_configuration(tmp_path: Pat
     lan = {**common, "Id": "2", "Name": "lan", "Driver": "macvlan", "Scope": "swarm"}
     state = {"AdvertiseAddr": "192.0.2.1:2377", "DataPathAddr": "10.88.0.1"}
     text = json.dumps([here, {**lan, "ConfigFrom": {"Network": "here"}}]) + json.dumps(state)
-    cluster = Cluster(tmp_path / "s.sock", make_desk(pb.Cluster(id="c1", feature_level=FEATURE_LEVEL)))
+    cluster = Cluster(tmp_path / "s.sock", make_fixture(pb.Cluster(id="c1", feature_level=FEATURE_LEVEL)))
 
     with served(cluster):
         imported = cluster.run("swarm", "import", "-", input=text)
