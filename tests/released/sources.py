@@ -13,8 +13,8 @@ from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "828cfa1c"
-"""The commit of 0.7. A test that needs one particular release names that itself."""
+LAST_RELEASE = "5497ce71"
+"""The commit of 0.8. A test that needs one particular release names that itself."""
 
 
 def archive(commit: str, *paths: str) -> bytes:
