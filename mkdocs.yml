@@ -101,6 +101,12 @@ nav:
       - explanation/packets.md
       - explanation/failover.md
       - explanation/security.md
+  - Internals:
       - architecture.md
+      - internals/changes.md
+      - internals/raft.md
+      - internals/dispatcher.md
+      - internals/data.md
+      - internals/testing.md
   - Contributing: contributing.md
   - changelog.md

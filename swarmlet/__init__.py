@@ -1,4 +1,4 @@
-"""Swarmlet: a container cluster manager. Each subpackage is a room; docs/architecture.md is the map."""
+"""Swarmlet: a container cluster manager. docs/architecture.md describes its packages."""
 
 import os
 

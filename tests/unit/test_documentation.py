@@ -32,6 +32,7 @@ def test_blocks_say_what_they_are_and_commands_can_be_given(page: Path) -> None:
 
 def test_pages_about_the_code_name_files_that_there_are() -> None:
     pages = ("architecture.md", "explanation/failover.md")
+    pages += tuple(f"internals/{name}.md" for name in ("changes", "raft", "dispatcher", "data"))
     text = "".join((ROOT / "docs" / page).read_text() for page in pages)
     named = set(re.findall(r"`([a-z_]+/[\w./]+)`", text))
     for line in text.splitlines():
