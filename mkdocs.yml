@@ -59,6 +59,7 @@ nav:
       - Servers:
           - how-to/remote.md
           - how-to/servers.md
+          - how-to/maintenance.md
           - how-to/floating-address.md
           - how-to/install.md
           - how-to/ansible.md
