@@ -12,5 +12,5 @@ def go_architecture(name: str) -> str:
 
 
 def kernel_architectures(go_name: str) -> list[str]:
-    """The names by which nodes may report it."""
-    return [name for name, each in _GO_NAMES.items() if each == go_name] or [go_name]
+    """Returns the kernel's names for a Go architecture, which are what nodes report."""
+    return [name for name, mapped in _GO_NAMES.items() if mapped == go_name] or [go_name]

@@ -45,4 +45,4 @@ def with_defaults(service: pb.Service) -> pb.Service:
 
 USAGE_STEP_SECONDS = 30.0
 USAGE_POINTS = 121
-"""Of a `UsageSeries`: an hour, with both ends."""
+"""The points in a `UsageSeries`: an hour, including both ends."""

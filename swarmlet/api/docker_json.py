@@ -73,14 +73,14 @@ def to_docker(message: Message) -> dict[str, Any]:
     written: dict[str, Any] = {}
     for field in _fields_of(message.DESCRIPTOR):
         value = getattr(message, field.name)
-        current = message.HasField(field.name) if field.has_presence else bool(value)
-        if not current and not field.always:
+        is_set = message.HasField(field.name) if field.has_presence else bool(value)
+        if not is_set and not field.always:
             continue
         if field.map_value is not None:
             written[field.key] = {str(k): _write(field.map_value, value[k]) for k in sorted(value)}
         elif field.is_repeated:
             written[field.key] = [_write(field.descriptor, item) for item in value]
-        elif not current and isinstance(value, Timestamp):
+        elif not is_set and isinstance(value, Timestamp):
             written[field.key] = ZERO_TIME
         else:
             written[field.key] = _write(field.descriptor, value)
@@ -88,7 +88,7 @@ def to_docker(message: Message) -> dict[str, Any]:
 
 
 def from_docker(message_type: type[M], data: object) -> M:
-    """The message that parsed JSON describes.
+    """Converts Docker's parsed JSON to a message of this type.
 
     Raises InvalidArgument with the path of what does not fit:
     "TaskTemplate.ContainerSpec.Env[2]: expected a string".
@@ -134,10 +134,12 @@ def _fields_by_key(descriptor: Descriptor) -> dict[str, _Field]:
 
 @cache
 def _bare_field(descriptor: Descriptor) -> _Field | None:
+    """Returns the field marked `bare`, whose value stands for the whole message in JSON, if any."""
     return next((f for f in _fields_of(descriptor) if f.descriptor.GetOptions().Extensions[pb.bare]), None)
 
 
 def _map_value_of(field: FieldDescriptor) -> FieldDescriptor | None:
+    """Returns the descriptor of a map field's values; None for other fields."""
     entry = field.message_type
     if entry is None or not entry.GetOptions().map_entry:
         return None
@@ -145,6 +147,7 @@ def _map_value_of(field: FieldDescriptor) -> FieldDescriptor | None:
 
 
 def _write(field: FieldDescriptor, value: Any) -> Any:
+    """Converts one protobuf value to its form in Docker's JSON."""
     if isinstance(value, Timestamp):
         return _write_time(value)
     if isinstance(value, Message):
@@ -183,6 +186,7 @@ def _write_float(value: float, *, is_single: bool) -> float | int:
 
 
 def _read_message(message: Message, data: object, path: str) -> None:
+    """Fills the message from a JSON object. `path` locates it in errors."""
     if not isinstance(data, Mapping):
         raise _expected(path, "an object")
     known = _fields_by_key(message.DESCRIPTOR)
@@ -246,6 +250,7 @@ def _read_list(target: Any, field: FieldDescriptor, data: object, path: str) -> 
 
 
 def _read_into(target: Message, value: object, path: str) -> None:
+    """Fills a nested message from its JSON form: a time, a bare value or an object."""
     if isinstance(target, Timestamp):
         _read_time(target, value, path)
     elif (bare := _bare_field(target.DESCRIPTOR)) is not None:
@@ -259,7 +264,7 @@ def _read_scalar(field: FieldDescriptor, value: object, path: str) -> Any:
         # Within a list or a map null is Go's zero value.
         return _ZERO_VALUES.get(field.type, 0)
     if field.enum_type is not None:
-        return _read_word(field.enum_type, value, path)
+        return _read_enum(field.enum_type, value, path)
     kind = field.cpp_type
     if kind == FieldDescriptor.CPPTYPE_BOOL:
         if not isinstance(value, bool):
@@ -310,7 +315,7 @@ def _read_float(value: object, path: str, *, is_single: bool) -> float:
     return float(value)
 
 
-def _read_word(enum: EnumDescriptor, value: object, path: str) -> int:
+def _read_enum(enum: EnumDescriptor, value: object, path: str) -> int:
     words = words_of(enum)
     allowed = ", ".join(word for word in words.values() if word)
     if not isinstance(value, str):
@@ -342,4 +347,5 @@ def _read_time(target: Timestamp, value: object, path: str) -> None:
 
 
 def _expected(path: str, what: str) -> InvalidArgument:
+    """Returns the error for a value at `path` that is not `what`."""
     return InvalidArgument(f"{path or 'the document'}: expected {what}")

@@ -22,7 +22,7 @@ V = TypeVar("V", bound=int)
 
 @cache
 def words_of(enum: EnumDescriptor) -> dict[int, str]:
-    """The word for each number."""
+    """Maps each number of the enum to Docker's name for it."""
     prefix = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", enum.name).upper() + "_"
     words = {}
     for value in enum.values:
@@ -40,4 +40,5 @@ def word_of(enum: _EnumTypeWrapper[V], value: V) -> str:
 
 
 def by_word(enum: _EnumTypeWrapper[V]) -> dict[str, V]:
+    """Maps Docker's name for each value of the enum to that value."""
     return {word_of(enum, value): value for value in enum.values()}

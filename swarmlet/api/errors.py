@@ -20,7 +20,7 @@ class SwarmletError(Exception):
     """Base of every error that is meant for a user."""
 
     code_name: ClassVar[str] = "INTERNAL"
-    """gRPC's, which commands do not import."""
+    """The gRPC status code, by name because commands do not import gRPC."""
     http_status: ClassVar[int] = 500
     kind: ClassVar[str] = ""
     """Sent beside the code, for a type that callers must tell from others with that code."""
@@ -103,9 +103,9 @@ class AmbiguousAddress(InvalidArgument):
     kind = "ambiguous-address"
 
 
-_BY_CODE_NAME = {each.code_name: each for each in SwarmletError.__subclasses__()}
+_BY_CODE_NAME = {error.code_name: error for error in SwarmletError.__subclasses__()}
 _BY_KIND: dict[str, type[SwarmletError]] = {
-    each.kind: each for each in (TooOld, Superseded, AmbiguousAddress)
+    error.kind: error for error in (TooOld, Superseded, AmbiguousAddress)
 }
 
 

@@ -4,7 +4,7 @@ All managers apply one log and must come to the same state by it. So a manager m
 only what all the others can apply as it does itself. Every version knows features up to
 a level and says so; the leader raises the swarm's level, an entry of the log like any
 other, once all managers know the next (`manager.features`). What is new is used from that
-entry on, and a version that does not know the level ends there, instead of going its own way.
+entry on, and a version that does not know the level stops there, instead of diverging.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 from swarmlet.api.errors import FailedPrecondition
 
 FEATURE_LEVEL = 9
-"""The highest that this version knows.
+"""The highest feature level that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
 command, or another rule of `Store.apply` for those that there are, the uniqueness of names
@@ -92,7 +92,7 @@ MEASURED_MEMORY_LEVEL = 9
 
 
 class VersionTooOld(FailedPrecondition):
-    """The swarm uses what this version does not know: this manager must not go on with it."""
+    """The swarm uses features that this version does not know, so this manager must stop."""
 
 
 def require_level(used: int, known: int = FEATURE_LEVEL) -> None:

@@ -24,11 +24,12 @@ def marked_fields(message: Descriptor, option: Any) -> dict[str, Any]:
 
 
 def leads_to_marks(field: FieldDescriptor, option: Any) -> bool:
+    """Whether the field's message type has a field with the option, at any depth."""
     return field.message_type is not None and bool(marked_fields(field.message_type, option))
 
 
 def require_features(spec: Message, level: int, current: Message | None = None) -> None:
-    """Applies `require_feature` to the fields that have a level in the proto, and differ from `current`."""
+    """Raises FailedPrecondition if a set field that differs from `current` needs a higher feature level."""
     marks = marked_fields(spec.DESCRIPTOR, pb.level)
     for field, value in spec.ListFields():
         before = getattr(current, field.name, None)

@@ -13,14 +13,14 @@ _DEVICE_RIGHTS = "rwm"
 def parse_device(text: str) -> pb.DeviceMapping:
     """Parses `/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rw`."""
     host, *rest = text.split(":")
-    rights = rest.pop() if rest and _are_rights(rest[-1]) else _DEVICE_RIGHTS
+    rights = rest.pop() if rest and _is_device_permissions(rest[-1]) else _DEVICE_RIGHTS
     target = rest.pop() if rest else host
     if rest or not host.startswith("/") or not target.startswith("/"):
         raise ValueError(f"bad format for path: {text}")
     return pb.DeviceMapping(path_on_host=host, path_in_container=target, cgroup_permissions=rights)
 
 
-def _are_rights(text: str) -> bool:
+def _is_device_permissions(text: str) -> bool:
     return bool(text) and len(set(text)) == len(text) and set(text) <= set(_DEVICE_RIGHTS)
 
 
@@ -40,9 +40,9 @@ def set_security_options(
         elif not separator or not value:
             raise ValueError(f'invalid {what}: "{option}"')
         elif name == "seccomp":
-            privileges.seccomp.CopyFrom(_seccomp(value, read_file))
+            privileges.seccomp.CopyFrom(_parse_seccomp(value, read_file))
         elif name == "apparmor":
-            privileges.apparmor.CopyFrom(_apparmor(value))
+            privileges.apparmor.CopyFrom(_parse_apparmor(value))
         elif name == "label":
             _set_label(privileges.selinux_context, value, option, what)
         elif option == "systempaths=unconfined":
@@ -51,7 +51,7 @@ def set_security_options(
             raise ValueError(f'invalid {what}: "{option}"')
 
 
-def _seccomp(value: str, read_file: Callable[[str], bytes]) -> pb.SeccompOptions:
+def _parse_seccomp(value: str, read_file: Callable[[str], bytes]) -> pb.SeccompOptions:
     if value in ("builtin", "unconfined"):
         return pb.SeccompOptions(mode="default" if value == "builtin" else value)
     try:
@@ -63,7 +63,7 @@ def _seccomp(value: str, read_file: Callable[[str], bytes]) -> pb.SeccompOptions
     return pb.SeccompOptions(mode="custom", profile=profile.encode())
 
 
-def _apparmor(value: str) -> pb.AppArmorOptions:
+def _parse_apparmor(value: str) -> pb.AppArmorOptions:
     if value in ("docker-default", "unconfined"):
         return pb.AppArmorOptions(mode="default" if value == "docker-default" else "disabled")
     return pb.AppArmorOptions(mode="custom", profile=value)

@@ -84,7 +84,7 @@ def _zone(schedule: pb.Schedule) -> ZoneInfo:
 
 
 def begin_run(status: pb.JobStatus, now: datetime, *, beside: bool = False) -> None:
-    """Makes a run the newest one: in place of all that there are, or `beside` them."""
+    """Starts the job's next iteration, which replaces the earlier ones or runs `beside` them."""
     if not beside:
         del status.earlier_iterations[:]
     elif status.HasField("last_execution"):
@@ -107,6 +107,6 @@ def skipped_at(status: pb.JobStatus) -> datetime | None:
 
 
 def runs_of(status: pb.JobStatus) -> list[int]:
-    """The iterations that are to be brought to their end, or are there already; the newest is last."""
+    """Returns the job's current iterations, running or completed; the newest is last."""
     newest = [status.job_iteration.index] if status.HasField("last_execution") else []
     return [*status.earlier_iterations, *newest]

@@ -13,7 +13,7 @@ from datetime import datetime
 from swarmlet.api import pb
 
 DISORDER_NS = 2_000_000_000
-"""How much older than the last line of a task one of its other stream may be that comes after it."""
+"""How far out of order the lines of a task's stdout and stderr may arrive."""
 SOURCES_MAX = 50_000
 """A crash loop adds tasks without end. The streams that were silent longest are forgotten, and may repeat."""
 
@@ -22,20 +22,20 @@ _Source = tuple[str, pb.LogStream.ValueType]
 
 class LogPosition:
     def __init__(self, options: pb.LogOptions, began: datetime) -> None:
-        """`options` are what was asked for at first, at `began`."""
+        """Starts tracking a log request that was first made with `options` at `began`."""
         self._options = options
         self._began = began
         self._last: OrderedDict[_Source, tuple[int, int]] = OrderedDict()
-        """The newest time, and how many lines had it."""
+        """By task and stream: the newest time, and how many lines had it."""
         self._repeated: dict[_Source, tuple[int, int]] = {}
-        """The same, where what comes may have come before."""
+        """The same at the time of resuming: lines up to there are duplicates."""
 
     def new_of(self, lines: Iterable[pb.LogLine]) -> list[pb.LogLine]:
-        """Returns the lines that did not come before the last call of `resumed`."""
+        """Advances the position, and returns the lines that were not already seen before resuming."""
         return [line for line in lines if self._take(line)]
 
     def resumed(self, task_ids: Collection[str] | None = None) -> pb.LogOptions:
-        """What to ask for now to get what follows, of these tasks or of all."""
+        """Returns the log options that resume at this position, for these tasks or for all."""
         options = pb.LogOptions()
         options.CopyFrom(self._options)
         newest: dict[str, int] = {}
@@ -47,7 +47,7 @@ class LogPosition:
         for task_id, time_ns in newest.items():
             options.since_of_task[task_id].FromNanoseconds(max(0, time_ns - DISORDER_NS))
         if options.follow and options.tail >= 0:
-            # Of a task that had said nothing, the last lines are not enough: all are new.
+            # For a task that had logged nothing, the tail is not enough: all lines are new.
             options.tail = -1
             began = pb.LogOptions()
             began.since.FromDatetime(self._began)
@@ -56,6 +56,7 @@ class LogPosition:
         return options
 
     def _take(self, line: pb.LogLine) -> bool:
+        """Advances the position past the line. Returns False if it is a duplicate."""
         source = (line.task_id, line.stream)
         time_ns = line.timestamp.ToNanoseconds()
         repeated_ns, count = self._repeated.get(source, (0, 0))

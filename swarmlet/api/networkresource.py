@@ -18,7 +18,7 @@ from swarmlet.api.taskstate import is_terminal
 def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict[str, Any]:
     """Returns the network as Docker's API shows it, with the standalone containers of `nodes`."""
     standalone_containers = [
-        g for node in nodes for g in node.description.guests if g.network_id == network.id
+        guest for node in nodes for guest in node.description.guests if guest.network_id == network.id
     ]
     spec = network.spec
     state = network.driver_state if network.driver_state.name else spec.driver_configuration
@@ -42,7 +42,7 @@ def network_resource(network: pb.Network, nodes: Iterable[pb.Node] = ()) -> dict
         "ConfigFrom": {"Network": spec.config_from.network},
         "ConfigOnly": networks.is_config_only(network),
         "Containers": {
-            standalone.container_id or f"ep-{standalone.endpoint_id}": _shown(standalone)
+            standalone.container_id or f"ep-{standalone.endpoint_id}": _container_resource(standalone)
             for standalone in standalone_containers
         }
         or None,
@@ -78,7 +78,7 @@ def network_services(
 
 
 def read_resource(resource: Mapping[str, Any]) -> pb.NetworkSpec:
-    """The spec of a network that is shown like this, or is to be created. Raises InvalidArgument."""
+    """Parses a network in the format of Docker's network API into a spec. Raises InvalidArgument."""
     given = {key.casefold(): value for key, value in resource.items()}
     ipam = given.get("ipam") or {}
     if not isinstance(ipam, dict):
@@ -98,7 +98,7 @@ def read_resource(resource: Mapping[str, Any]) -> pb.NetworkSpec:
     return spec
 
 
-def _shown(standalone: pb.Guest) -> dict[str, str]:
+def _container_resource(standalone: pb.Guest) -> dict[str, str]:
     return {
         "Name": standalone.name,
         "EndpointID": standalone.endpoint_id,

@@ -26,12 +26,12 @@ PREDEFINED = {"bridge": "bridge", "host": "host", "none": "null"}
 PREDEFINED_LABEL = "com.docker.swarm.predefined"
 VXLAN_IDS_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 VXLAN_PORT = 4789
-"""UDP, where the cluster was not made with another data path port."""
+"""The default UDP port of the data path."""
 VXLAN_PORT_OPTION = "swarmlet.vxlan-port"
-"""In what a network was allocated: the port between nodes, where it is another one."""
+"""In a network's driver state: the data path port, if it is not the default."""
 ENCRYPTED_OPTION = "encrypted"
 ENCRYPTED_DATA_PATH_PORT = 4793
-"""UDP. Packets of encrypted networks have one of their own, and only inside of ESP."""
+"""The UDP port of encrypted networks, which is used only inside ESP."""
 WITHOUT_ENCRYPTION = "overlay encryption is not to be had on this node"
 UNENCRYPTED_TASKS = f"{WITHOUT_ENCRYPTION}: its tasks are not on overlay networks in the kernel"
 DATA_PATH_IGNORED = (
@@ -54,29 +54,29 @@ GATEWAY_BRIDGE = "docker_gwbridge"
 ENGINE_DRIVER = "swarmlet"
 """What a node's engine calls the driver of the cluster's networks, which the daemon serves."""
 ENGINE_IPAM_DRIVER = "swarmlet-ipam"
-"""Likewise, of the addresses on attachable networks."""
+"""The engine's name for the IPAM driver of attachable networks."""
 ENGINE_IPAM_OPTION = "swarmlet.ipam"
 """In the options of an engine's network that has that driver."""
 LEASES_MAX = 500
-"""Of one node: its description lists them, with their containers."""
+"""The most address leases of one node: its description lists them, with their containers."""
 ENGINE_NETWORK_LABEL = "io.swarmlet.network"
 """On an engine's network: the id of the cluster's network that it stands for."""
 ENGINE_NETWORK_OPTION = "swarmlet.network"
 """In the options of an engine's network: the id of the cluster's network that it stands for."""
 ENGINE_TASK_OPTION = "swarmlet.task"
-"""In the options of a container's place: the task that it is of."""
+"""In the options of a container's endpoint: the task that it belongs to."""
 ENGINE_SERVICE_OPTION = "swarmlet.service"
 """In the options of a task's endpoint on the ingress network: the id of its service."""
 ENGINE_ROUTER = "router"
 """In place of that id for the router, which alone may open connections on the ingress network."""
 NAMES_ONLY_OPTION = "swarmlet.names-only"
-"""In the options of a container's place: other names than the cluster's are somebody else's to answer."""
+"""In the options of a container's endpoint: resolve only the cluster's names, and leave the rest."""
 STANDALONE_PREFIX = "guest/"
 """In the endpoint table: begins the service ids of containers that no task made."""
 RESOLVER_ADDRESS = "127.0.0.12"
-"""Where the node answers names, inside of every container on a cluster network: the engine asks there."""
+"""The node's DNS server inside every container on a cluster network. The engine forwards queries to it."""
 ENGINE_RESOLVER = "127.0.0.11"
-"""Where an engine answers names, inside of every container that is not on its default bridge alone."""
+"""The engine's DNS server, inside every container that is not only on the default bridge."""
 DEFAULT_ADDRESS_POOL = "10.0.0.0/8"
 DEFAULT_SUBNET_SIZE = 24
 """Prefix length of the subnets that networks get from the pools."""
@@ -87,7 +87,7 @@ ATTACHED_RUNTIME = "docker"
 """Nodes of this runtime have the networks in their kernel."""
 _BLOCKS_REMEMBERED = 10_000
 _IPV6_PREFIX_MAX = 94
-"""Of subnets that have room for the shares behind what tasks and services get."""
+"""The longest prefix that leaves room for nodes' shares after the addresses of tasks and services."""
 
 
 def driver_of(spec: pb.NetworkSpec) -> str:
@@ -133,7 +133,7 @@ def overhead_bytes(*, encrypted: bool) -> int:
 
 
 def subnets_of(network: pb.Network) -> list[IPNetwork]:
-    """The subnets that nobody else in the cluster may have."""
+    """Returns the subnets that the network reserves in the cluster; none for a node-local network."""
     if is_node_local(network):
         return []
     return [ipaddress.ip_network(config.subnet) for config in ipam_configs(network) if config.subnet]
@@ -146,7 +146,7 @@ def is_attached(node: pb.Node) -> bool:
 
 
 def data_path_address(node: pb.Node) -> str:
-    """Where the node takes the packets of containers; empty while its interface for that has no address."""
+    """Returns the node's address for overlay traffic; empty while its data path interface has none."""
     description = node.description
     return description.data_path.addr if description.HasField("data_path") else node.status.addr
 
@@ -164,7 +164,7 @@ def takes_standalone_containers(network: pb.Network) -> bool:
 def addresses_of(block: pb.NodeShare) -> tuple[str, ...]:
     """Returns the block's addresses that were not released, with their prefix length."""
     found = _addresses_in(block.ip_range, block.prefix_length)
-    return tuple(each for each in found if each not in block.released) if block.released else found
+    return tuple(address for address in found if address not in block.released) if block.released else found
 
 
 def standalone_addresses(node: pb.Node) -> list[tuple[str, str]]:
@@ -189,18 +189,17 @@ def ipv6_addresses_of(block: pb.NodeShare, network: pb.Network) -> list[str]:
 
 
 def ipv6_range(block: pb.NodeShare, config: pb.IPAMConfig) -> str:
-    """The IPv6 addresses that go with a node's share, as many as it has, or "" without a share or without
-    such addresses.
+    """Returns the IPv6 range that corresponds to a node's IPv4 share, with the same size; empty if none.
 
-    They are at the end of the subnet, which has room for every IPv4 address there; the cluster gives
+    It is at the end of the subnet, which has room for every IPv4 address there; the cluster gives
     addresses to its tasks and services from the beginning of the subnet, or of its range.
     """
     subnet = ipaddress.ip_network(config.subnet)
     if not block.ip_range or subnet.version != 6 or subnet.prefixlen > _IPV6_PREFIX_MAX:
         return ""
-    of = ipaddress.IPv4Network(block.ip_range)
-    first = int(subnet.broadcast_address) - (1 << 32) + 1 + int(of.network_address)
-    found = ipaddress.IPv6Network((first, 96 + of.prefixlen))
+    share = ipaddress.IPv4Network(block.ip_range)
+    first = int(subnet.broadcast_address) - (1 << 32) + 1 + int(share.network_address)
+    found = ipaddress.IPv6Network((first, 96 + share.prefixlen))
     if config.ip_range:
         given = ipaddress.IPv6Network(config.ip_range, strict=False)
         last = min(int(given.broadcast_address), int(given.network_address) + (1 << 32) - 1)
@@ -229,12 +228,12 @@ def vxlan_id(network: pb.Network) -> int:
 
 
 def vxlan_port(network: pb.Network) -> int:
-    """Where nodes take the network's packets, unless they are encrypted."""
+    """Returns the UDP port for the network's unencrypted VXLAN packets."""
     return int(network.driver_state.options.get(VXLAN_PORT_OPTION, VXLAN_PORT))
 
 
 def is_encrypted(network: pb.Network) -> bool:
-    """Whether what its tasks say to those on other nodes must be encrypted. The value does not count."""
+    """Whether this is an overlay with the option `encrypted`, whatever its value."""
     options = network.spec.driver_configuration.options
     return driver_of(network.spec) == OVERLAY and ENCRYPTED_OPTION in options
 

@@ -25,10 +25,10 @@ def parse_port(text: str) -> list[pb.PortConfig]:
     The long one is `published=8080,target=80,protocol=tcp,mode=ingress`, optionally with `source=preserve`
     and `host_ip=192.0.2.1`. The short one is `[192.0.2.1:]8080:80/tcp`.
     """
-    return _long_ports(text) if LONG_SYNTAX.search(text) else _short_ports(text)
+    return _parse_long_syntax(text) if LONG_SYNTAX.search(text) else _parse_short_syntax(text)
 
 
-def _long_ports(text: str) -> list[pb.PortConfig]:
+def _parse_long_syntax(text: str) -> list[pb.PortConfig]:
     port, numbers = pb.PortConfig(), {"target": [0], "published": [0]}
     for field in parse_fields(text):
         key, value = parse_pair(field)
@@ -43,13 +43,15 @@ def _long_ports(text: str) -> list[pb.PortConfig]:
             port.publish_mode = _PUBLISH_MODES[value]
         elif key in numbers:
             is_range = value.find("-") > 0
-            numbers[key] = _range(f"{key} port range", value) if is_range else [_long_port_number(key, value)]
+            numbers[key] = (
+                _range(f"{key} port range", value) if is_range else [_parse_port_number(key, value)]
+            )
         elif key == "source":
             if value not in _PORT_SOURCES:
                 raise ValueError(f"invalid source value ({value}): must be either 'masquerade' or 'preserve'")
             port.source = _PORT_SOURCES[value]
         elif key == "host_ip":
-            port.host_ip = _host_ip(value)
+            port.host_ip = _parse_host_ip(value)
         else:
             raise ValueError(f"invalid field key: {key}")
     targets, published = numbers["target"], numbers["published"]
@@ -62,12 +64,12 @@ def _long_ports(text: str) -> list[pb.PortConfig]:
     if len(targets) != len(published):
         raise ValueError(f"invalid ranges: {len(published)} published ports for {len(targets)} target ports")
     ports = [pb.PortConfig(published_port=p, target_port=t) for p, t in zip(published, targets, strict=True)]
-    for each in ports:
-        each.MergeFrom(port)
+    for expanded in ports:
+        expanded.MergeFrom(port)
     return ports
 
 
-def _long_port_number(which: str, text: str) -> int:
+def _parse_port_number(which: str, text: str) -> int:
     if not re.fullmatch(r"[0-9]+", text):
         raise InvalidPortNumber(f"invalid {which} port ({text}): value must be an integer: invalid syntax")
     if int(text) > 65535:
@@ -77,14 +79,14 @@ def _long_port_number(which: str, text: str) -> int:
     return int(text)
 
 
-def _host_ip(text: str) -> str:
+def _parse_host_ip(text: str) -> str:
     try:
         return str(ipaddress.ip_address(text))
     except ValueError:
         raise ValueError(f"invalid host_ip ({text}): value must be an IP address") from None
 
 
-def _short_ports(text: str) -> list[pb.PortConfig]:
+def _parse_short_syntax(text: str) -> list[pb.PortConfig]:
     ports, slash, protocol = text.partition("/")
     protocol = (protocol or "tcp").lower()
     address, _, rest = ports.rpartition(":")
@@ -93,7 +95,7 @@ def _short_ports(text: str) -> list[pb.PortConfig]:
         raise ValueError(f"invalid proto: {protocol}")
     if not rest:
         raise ValueError(f"no port specified: {text}<empty>")
-    host_ip = _host_ip(host.removeprefix("[").removesuffix("]")) if host else ""
+    host_ip = _parse_host_ip(host.removeprefix("[").removesuffix("]")) if host else ""
     targets = _range("containerPort", rest)
     sources = _range("hostPort", published) if published else [0] * len(targets)
     if len(targets) == 1:
@@ -111,6 +113,7 @@ def _short_ports(text: str) -> list[pb.PortConfig]:
 
 
 def _range(which: str, text: str) -> list[int]:
+    """Parses "80" or "8000-8010" into port numbers. Raises InvalidPortNumber, which names `which`."""
     match = re.fullmatch(r"(\d+)(?:-(\d+))?", text, re.ASCII)
     if match is None:
         raise InvalidPortNumber(f"invalid {which}: {text}")

@@ -25,10 +25,12 @@ PUSH_AGAIN: Final = 'push it again with "swarmlet compose up", "stack deploy --b
 
 
 def is_pushed(image: str) -> bool:
+    """Whether the name is that of an image pushed to the swarm's nodes, not of one in a registry."""
     return _NAME.fullmatch(image) is not None
 
 
 def pushed_name(repository: str, variants: Iterable[pb.ImageVariant]) -> str:
+    """Returns a pushed image's name, whose tag is a hash of its variants' digests."""
     digests = " ".join(sorted(variant.digest for variant in variants))
     return f"{PREFIX}{repository}:{hashlib.sha256(digests.encode()).hexdigest()[:HASH_LENGTH]}"
 

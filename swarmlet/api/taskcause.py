@@ -30,7 +30,7 @@ def set_cause(status: pb.TaskStatus, cause: pb.TaskCause | None, level: int) -> 
 
 
 def _cause_in_released_texts(status: pb.TaskStatus) -> pb.TaskCause:
-    """Reads the texts of releases up to 0.5, which store no cause. These are their words, not today's."""
+    """Infers the cause from the status texts of releases up to 0.5, which store none. Keep their wording."""
     if status.message == "shut down before it was assigned to a node":
         return pb.TaskCause(kind=pb.TASK_CAUSE_KIND_NEVER_ASSIGNED)
     if not status.err:

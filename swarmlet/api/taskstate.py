@@ -38,7 +38,7 @@ def is_to_run(desired: TaskState.ValueType) -> bool:
 
 
 def has_completed(task: pb.Task) -> bool:
-    """Whether a job's task has done its part. Elsewhere an end is never the aim."""
+    """Whether this is a job's task in the state Complete. Other tasks are not meant to end."""
     return task.status.state == pb.TASK_STATE_COMPLETE and task.HasField("job_iteration")
 
 
@@ -60,12 +60,15 @@ def is_server(task: pb.Task) -> bool:
 
 
 def is_desired_up(task: pb.Task) -> bool:
-    """Whether the task is meant to run, now or later, however it fares."""
+    """Whether the task's desired state is to run, now or later, even if it has failed.
+
+    False for a job's task that has completed.
+    """
     return is_to_run(task.desired_state) and not has_completed(task)
 
 
 def is_desired(task: pb.Task) -> bool:
-    """Whether the cluster wants the task to run, now or once its turn comes."""
+    """Whether the task's desired state is to run, now or later, and it has not ended."""
     return is_to_run(task.desired_state) and not is_terminal(task.status.state)
 
 
@@ -75,6 +78,7 @@ def has_run(task: pb.Task) -> bool:
 
 
 def is_running(task: pb.Task) -> bool:
+    """Whether the task is in the state Running, and is not meant to stop."""
     return task.status.state == pb.TASK_STATE_RUNNING and is_to_run(task.desired_state)
 
 

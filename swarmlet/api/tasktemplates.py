@@ -17,10 +17,10 @@ from swarmlet.util.gotemplate.functions import Functions
 from swarmlet.util.gotemplate.template import Fields, Template, TemplateError
 
 FUNCTIONS: Functions = {"join": lambda mark, *texts: mark.join(texts)}
-"""SwarmKit's, beside Go's own."""
+"""SwarmKit's template functions, in addition to Go's own."""
 
 _WORK_MAX = 250_000
-"""More than fits into a variable, and a moment's work for the leader."""
+"""A template's budget in characters: more than fits in a variable, yet quick for the leader."""
 
 
 def container_name(task: pb.Task) -> str:

@@ -30,7 +30,7 @@ def is_rolling_back(service: pb.Service) -> bool:
 
 
 def still_paused_warning(service: pb.Service) -> str:
-    """Tells a user whose change is no release that the service's update or rollback stays paused."""
+    """Returns the warning that a change updates no task, as the update or rollback stays paused."""
     name = service.spec.name
     if service.update_status.state in ROLLED_BACK:
         kind, undo = "rollback", ""

@@ -1,4 +1,4 @@
-"""Reads certificates and keys from files as people have them, and returns plain PEM. For the command line.
+"""Reads certificates and keys from files in any common format, and returns plain PEM. For the command line.
 
 PEM in any encoding, with any line ends or indentation and with text around it; DER; PKCS #7; PKCS #12.
 """
@@ -54,17 +54,18 @@ def read_as_pem(data: bytes, name: str, passphrase: Passphrase) -> bytes:
 
 
 def _from_pem(text: str, name: str, passphrase: Passphrase) -> Iterator[_Part]:
+    """Yields the certificates and keys in PEM text. Raises ValueError for a damaged block."""
     for block in _BLOCK.finditer(text):
         label, body, end = block.groups()
         if not label.endswith(("CERTIFICATE", "PRIVATE KEY", "PKCS7")):
             continue
-        # Copied out of JSON or a variable, line ends are written out.
+        # Text that was copied from JSON or a variable has escaped line ends.
         body = body.replace("\\r", "").replace("\\n", "\n")
         parts: list[_Part] = []
         if end and (headers := _OPENSSL_HEADERS.match(body)):
             lines = [f"-----BEGIN {label}-----", "Proc-Type: 4,ENCRYPTED", f"DEK-Info: {headers[1]}", ""]
             pem = "\n".join([*lines, *body[headers.end() :].split(), end]).encode()
-            parts = [_decrypted(serialization.load_pem_private_key, pem, passphrase())]
+            parts = [_decrypt_key(serialization.load_pem_private_key, pem, passphrase())]
         elif end:
             der = b""
             with suppress(ValueError):
@@ -77,6 +78,7 @@ def _from_pem(text: str, name: str, passphrase: Passphrase) -> Iterator[_Part]:
 
 
 def _from_der(data: bytes, passphrase: Passphrase) -> list[_Part]:
+    """Parses a DER certificate or key, or a PKCS #7 or PKCS #12 bundle; empty for anything else."""
     if _PKCS12.match(data):
         with suppress(_WrongPassphrase):
             return _from_pkcs12(data, None)
@@ -87,7 +89,7 @@ def _from_der(data: bytes, passphrase: Passphrase) -> list[_Part]:
         try:
             return [serialization.load_der_private_key(data, None)]
         except TypeError:
-            return [_decrypted(serialization.load_der_private_key, data, passphrase())]
+            return [_decrypt_key(serialization.load_der_private_key, data, passphrase())]
     with suppress(*_UNREADABLE):
         return list(pkcs7.load_der_pkcs7_certificates(data))
     return []
@@ -101,7 +103,7 @@ def _from_pkcs12(data: bytes, passphrase: bytes | None) -> list[_Part]:
     return [part for part in (key, certificate, *chain) if part is not None]
 
 
-def _decrypted(load: Callable[[bytes, bytes], PrivateKeyTypes], data: bytes, passphrase: bytes) -> _Part:
+def _decrypt_key(load: Callable[[bytes, bytes], PrivateKeyTypes], data: bytes, passphrase: bytes) -> _Part:
     try:
         return load(data, passphrase)
     except (*_UNREADABLE, TypeError):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from swarmlet.api import pb
 
 EXPIRES_SOON = timedelta(days=14)
-"""Or a sixth of the lifetime, if that is less: renewals begin with a third."""
+"""How long a certificate is "expiring", but at most a sixth of its lifetime: renewal begins at a third."""
 
 
 class CertificateState(NamedTuple):
@@ -43,6 +43,7 @@ def state_of(certificate: pb.Certificate | None, now: datetime) -> CertificateSt
 
 
 def expiring_from(issued: pb.IssuedCertificate) -> datetime:
+    """Returns the time from which the certificate is shown as "expiring"."""
     not_before, not_after = issued.not_before.ToDatetime(UTC), issued.not_after.ToDatetime(UTC)
     return not_after - min(EXPIRES_SOON, (not_after - not_before) / 6)
 
@@ -51,12 +52,14 @@ def lacks_dns(certificate: pb.Certificate) -> bool:
     """Whether nothing is ordered because the name has no address, or the wildcard no DNS provider."""
     text = certificate.unreachable
     # Releases up to 0.5 only say it in these words.
-    is_said = text.endswith("has no address in DNS") or text.startswith("a wildcard needs the DNS challenge")
-    return bool(text) and (certificate.lacks_dns or is_said)
+    is_legacy = text.endswith("has no address in DNS") or text.startswith(
+        "a wildcard needs the DNS challenge"
+    )
+    return bool(text) and (certificate.lacks_dns or is_legacy)
 
 
 def error_of(certificate: pb.Certificate) -> str:
-    """Why it is not issued or renewed; empty if nothing stands in the way."""
+    """Returns why the certificate is not issued or renewed; empty if there is no error."""
     if certificate.unreachable or not certificate.HasField("failure"):
         return certificate.unreachable
     failure = certificate.failure

@@ -36,10 +36,10 @@ def provided_root(certificate_pem: bytes, key_pem: bytes, now: datetime) -> Root
         raise InvalidArgument(
             "the CA certificate needs its key: the swarm signs its nodes' certificates with it"
         )
-    certificate = _certificate(certificate_pem)
+    certificate = _parse_certificate(certificate_pem)
     _check_is_root(certificate)
     _check_dates(certificate, now)
-    key = _key(key_pem)
+    key = _parse_key(key_pem)
     if key.public_key() != certificate.public_key():
         raise InvalidArgument("the CA key does not belong to the CA certificate")
     return RootCA(join_certificates([certificate]), key_to_pem(key))
@@ -56,7 +56,7 @@ def supported_key(key: object, what: str) -> SigningKey:
     )
 
 
-def _certificate(pem: bytes) -> x509.Certificate:
+def _parse_certificate(pem: bytes) -> x509.Certificate:
     if len(pem) > _FILE_BYTES_MAX:
         raise InvalidArgument(f"the CA certificate is larger than {_FILE_BYTES_MAX} bytes")
     try:
@@ -106,6 +106,7 @@ def _check_is_root(certificate: x509.Certificate) -> None:
 
 
 def _check_dates(certificate: x509.Certificate, now: datetime) -> None:
+    """Raises InvalidArgument unless the certificate is valid now, and for at least LIFE_LEFT_MIN."""
     if certificate.not_valid_before_utc > now:
         raise InvalidArgument(
             f"the CA certificate is not valid before {certificate.not_valid_before_utc}; check the clock"
@@ -119,7 +120,7 @@ def _check_dates(certificate: x509.Certificate, now: datetime) -> None:
         )
 
 
-def _key(pem: bytes) -> SigningKey:
+def _parse_key(pem: bytes) -> SigningKey:
     if len(pem) > _FILE_BYTES_MAX:
         raise InvalidArgument(f"the CA key is larger than {_FILE_BYTES_MAX} bytes")
     try:

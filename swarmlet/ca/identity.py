@@ -38,7 +38,7 @@ from swarmlet.util.files import replace_file
 # crash can never leave the key of one certificate beside another certificate.
 FILE_NAME = "identity.pem"
 
-# Early, because a node can be away from a running swarm only for the rest: 72 of 90 days.
+# Early, because a node can stay offline only for the rest of the lifetime: 72 of 90 days.
 _RENEW_EARLIEST = 0.1
 RENEW_LATEST = 0.2
 _KEY_END = b"-----END PRIVATE KEY-----\n"
@@ -77,7 +77,7 @@ class Identity:
         that was off for long must still know its identity. Raises InvalidArgument.
         """
         leaf, *others = parse_certificates(certificate_pem, "the certificate")
-        intermediates = [c for c in others if not is_signed_by(c, c)]
+        intermediates = [other for other in others if not is_signed_by(other, other)]
         roots = parse_certificates(root_pem, "the root certificate")
         try:
             key = serialization.load_pem_private_key(key_pem, password=None)
@@ -106,7 +106,7 @@ class Identity:
 
     @property
     def lifetime(self) -> timedelta:
-        """Counted from the signing, not from the earlier start date in the certificate."""
+        """The time from the certificate's signing, not from its earlier start date, to its expiry."""
         return self.not_after - self.signed_at
 
     def is_valid(self, now: datetime) -> bool:
@@ -210,7 +210,7 @@ def subject_of(leaf: x509.Certificate) -> tuple[str, pb.NodeRole.ValueType, str]
 
 
 def _sealed(key_pem: bytes, ring: KeyRing) -> bytes:
-    """The block that replaces `key_pem` in the file."""
+    """Encrypts the private key, and returns it as a PEM-like block for the identity file."""
     encoded = base64.b64encode(ring.seal(key_pem, _SEAL_CONTEXT)).decode()
     lines = "\n".join(textwrap.wrap(encoded, 64))
     return _SEALED_KEY_BEGIN + lines.encode() + b"\n" + _SEALED_KEY_END
@@ -232,6 +232,7 @@ def _opened(data: bytes, ring: KeyRing | None) -> bytes:
 
 
 def _decode(data: bytes) -> Identity:
+    """Parses the decrypted content of an identity file. Raises InvalidArgument."""
     if not data:
         raise InvalidArgument("the file is empty")
     key_pem, end, certificates_pem = data.partition(_KEY_END)
@@ -249,11 +250,11 @@ def _decode(data: bytes) -> Identity:
 
 
 def parse_certificates(pem: bytes, what: str) -> list[x509.Certificate]:
-    """Raises InvalidArgument, which names the text as `what`."""
+    """Parses all certificates in PEM text. Raises InvalidArgument, which names the text as `what`."""
     try:
         certificates = split_certificates(pem)
         for certificate in certificates:
-            # Parsed when they are asked for, so that damage in them would show later.
+            # These fields are parsed lazily. Reading them now finds any damage here.
             certificate.public_key()
             _ = certificate.subject, certificate.issuer, certificate.extensions
             _ = certificate.not_valid_before_utc, certificate.not_valid_after_utc
@@ -265,9 +266,9 @@ def parse_certificates(pem: bytes, what: str) -> list[x509.Certificate]:
 def _issuer(
     leaf: x509.Certificate, intermediates: list[x509.Certificate], roots: list[x509.Certificate]
 ) -> x509.Certificate | None:
-    """Who signed the leaf; None when no root vouches for that."""
-    vouched = [c for c in intermediates if any(is_signed_by(c, root) for root in roots)]
-    return next((c for c in (*roots, *vouched) if is_signed_by(leaf, c)), None)
+    """Returns the root or intermediate that signed the leaf; None if the chain reaches no root."""
+    trusted = [cert for cert in intermediates if any(is_signed_by(cert, root) for root in roots)]
+    return next((cert for cert in (*roots, *trusted) if is_signed_by(leaf, cert)), None)
 
 
 def is_signed_by(leaf: x509.Certificate, root: x509.Certificate) -> bool:

@@ -22,6 +22,7 @@ _ALGORITHM = ec.ECDSA(hashes.SHA256())
 
 
 def prove(identity: Identity, csr_pem: bytes, token: str = "") -> pb.RenewalProof:
+    """Returns a renewal proof: the certificate request's signature by the identity's key."""
     key = serialization.load_pem_private_key(identity.key_pem, password=None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     signature = key.sign(_CONTEXT + csr_pem, _ALGORITHM)

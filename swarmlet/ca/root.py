@@ -89,7 +89,7 @@ def key_to_pem(key: SigningKey) -> bytes:
 
 
 def public_key_to_der(key: CertificatePublicKeyTypes) -> bytes:
-    """A SubjectPublicKeyInfo."""
+    """Encodes the key as a DER SubjectPublicKeyInfo."""
     return key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
@@ -161,7 +161,7 @@ class RootCA:
         return cls(join_certificates([certificate]), key_to_pem(key))
 
     def digest(self) -> str:
-        """The first part of this root's join tokens."""
+        """Returns the root certificate's digest, as join tokens contain it."""
         return root_digest(self.certificate_pem)
 
     def sign(
@@ -176,7 +176,7 @@ class RootCA:
         role_version: int = 0,
         begins_with_root: bool = True,
     ) -> bytes:
-        """A node's certificate for the key of a request: PEM of the leaf, the cross-signed root, the root.
+        """Issues a node's certificate for a request. Returns PEM: leaf, cross-signed root (if any), root.
 
         Only the request's public key is used, after checking that the request is signed with it. Valid
         until `lifetime` after `now`, but never longer than the root. It begins when the root does, so that
@@ -235,7 +235,7 @@ class RootCA:
         common_name: str = PAGES_COMMON_NAME,
         lifetime: timedelta = PAGES_LIFETIME,
     ) -> tuple[bytes, bytes]:
-        """A certificate for a web server with these names and addresses, and its key: both PEM.
+        """Issues a web server certificate for these names and addresses. Returns it and its key as PEM.
 
         It names no node, so that peers do not accept it as a node's. The root comes after the leaf.
         """
@@ -265,24 +265,24 @@ class RootCA:
         identifies the other root's key as that root itself does, so that verifiers accept either as the
         leaf's issuer.
         """
-        here = split_certificates(self.certificate_pem)[0]
-        there = split_certificates(other.certificate_pem)[0]
+        issuer = split_certificates(self.certificate_pem)[0]
+        other_root = split_certificates(other.certificate_pem)[0]
         return self._signed(
             x509.CertificateBuilder()
-            .subject_name(there.subject)
-            .issuer_name(here.subject)
-            .public_key(there.public_key())
+            .subject_name(other_root.subject)
+            .issuer_name(issuer.subject)
+            .public_key(other_root.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(max(here.not_valid_before_utc, there.not_valid_before_utc))
-            .not_valid_after(min(here.not_valid_after_utc, there.not_valid_after_utc))
+            .not_valid_before(max(issuer.not_valid_before_utc, other_root.not_valid_before_utc))
+            .not_valid_after(min(issuer.not_valid_after_utc, other_root.not_valid_after_utc))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(signs_certificates=True), critical=True)
-            .add_extension(_key_identifier(there), critical=False)
-            .add_extension(_key_identifier_of_issuer(here), critical=False)
+            .add_extension(_key_identifier(other_root), critical=False)
+            .add_extension(_key_identifier_of_issuer(issuer), critical=False)
         )
 
     def _signed(self, builder: x509.CertificateBuilder) -> bytes:
-        """The certificate, PEM."""
+        """Signs the certificate with the root's key, and returns it as PEM."""
         key = serialization.load_pem_private_key(self.private_key_pem, password=None)
         assert isinstance(key, SigningKey)
         return join_certificates([builder.sign(key, _hash_for(key))])

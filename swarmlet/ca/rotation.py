@@ -11,7 +11,7 @@ trust and which one should have signed their certificate:
 3. finish, when the new root has signed every node's certificate: the old one is dropped.
 
 Until the finish, all certificates are valid under the old root. So a rotation may at any time be
-restarted towards another root, or taken back.
+restarted towards another root, or cancelled.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def signer(root_ca: pb.RootCA) -> RootCA:
 def issuer_public_key(root_ca: pb.RootCA) -> bytes:
     """The key that should have signed every node's certificate now: a SubjectPublicKeyInfo, DER."""
     rotation = root_ca.rotation
-    return _key_in(rotation.certificate_pem if rotation.signs else root_ca.certificate_pem)
+    return _public_key_der(rotation.certificate_pem if rotation.signs else root_ca.certificate_pem)
 
 
 def trusts_next(root_ca: pb.RootCA, node: pb.Node) -> bool:
@@ -49,7 +49,7 @@ def trusts_next(root_ca: pb.RootCA, node: pb.Node) -> bool:
 def is_certified_by_next(root_ca: pb.RootCA, node: pb.Node) -> bool:
     """Whether the node has reported a certificate signed by the next root."""
     issuer = node.description.tls_info.cert_issuer_public_key
-    return bool(issuer) and issuer == _key_in(root_ca.rotation.certificate_pem)
+    return bool(issuer) and issuer == _public_key_der(root_ca.rotation.certificate_pem)
 
 
 def begin(cluster: pb.Cluster, root: RootCA, join_tokens: pb.JoinTokens) -> None:
@@ -64,18 +64,19 @@ def begin(cluster: pb.Cluster, root: RootCA, join_tokens: pb.JoinTokens) -> None
     cluster.root_ca.rotation.CopyFrom(rotation)
     cluster.root_rotation_in_progress = True
     cluster.desired_root_pem = root.certificate_pem.decode("ascii")
-    _name_issuer(cluster, root.certificate_pem)
+    _set_issuer(cluster, root.certificate_pem)
 
 
 def cancel_rotation(cluster: pb.Cluster) -> None:
-    """Keeps the present root. Nodes that already have a certificate from the next one get a new one."""
+    """Ends the rotation and keeps the current root. Nodes certified by the next one get a new certificate."""
     cluster.root_ca.ClearField("rotation")
     cluster.root_rotation_in_progress = False
     cluster.desired_root_pem = ""
-    _name_issuer(cluster, cluster.root_ca.certificate_pem)
+    _set_issuer(cluster, cluster.root_ca.certificate_pem)
 
 
 def enable_signing(cluster: pb.Cluster) -> None:
+    """Makes the rotation's next root sign nodes' certificates."""
     cluster.root_ca.rotation.signs = True
 
 
@@ -99,12 +100,12 @@ def tls_info(root_pem: bytes) -> pb.TLSInfo:
     )
 
 
-def _name_issuer(cluster: pb.Cluster, issuer_pem: bytes) -> None:
-    """Shows a rotation as Docker does: the trusted root is still the old one, the issuer the new one."""
+def _set_issuer(cluster: pb.Cluster, issuer_pem: bytes) -> None:
+    """Sets the issuer in the cluster's `tls_info`. As in Docker, the trust root stays the current one."""
     cluster.tls_info.CopyFrom(tls_info(issuer_pem))
     cluster.tls_info.trust_root = cluster.root_ca.certificate_pem.decode("ascii")
 
 
 @functools.lru_cache(maxsize=16)
-def _key_in(certificate_pem: bytes) -> bytes:
+def _public_key_der(certificate_pem: bytes) -> bytes:
     return public_key_to_der(split_certificates(certificate_pem)[0].public_key())

@@ -71,7 +71,7 @@ def parse(text: str) -> JoinToken:
 def role_for(token: str, tokens: pb.JoinTokens) -> pb.NodeRole.ValueType | None:
     """The role that the token gives in the cluster with these tokens; None for an unknown token.
 
-    Takes the same time whichever token is nearer.
+    The comparison takes constant time.
     """
     offered = token.strip().encode("utf-8", "surrogatepass")
     # Both are always compared; an empty token in the cluster is no invitation.
@@ -83,4 +83,5 @@ def role_for(token: str, tokens: pb.JoinTokens) -> pb.NodeRole.ValueType | None:
 
 
 def _fits(text: str, length: int, bits: int) -> bool:
+    """Whether the text is a base-36 number of exactly `length` digits and at most `bits` bits."""
     return len(text) == length and _BASE36.fullmatch(text) is not None and int(text, 36) < 1 << bits

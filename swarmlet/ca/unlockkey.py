@@ -17,7 +17,7 @@ PREFIX = "SWMKEY-1-"
 INVALID_KEY = "swarm could not be unlocked: invalid key provided"
 
 _ID = bytes(KEY_ID_BYTES)
-"""What is sealed with it names no key: there is one at a time."""
+"""A fixed key id, because there is only one unlock key at a time."""
 
 
 class InvalidUnlockKey(InvalidArgument):

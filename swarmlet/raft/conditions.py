@@ -1,7 +1,7 @@
-"""What one manager has lately seen of the group's links, disks and elections.
+"""One manager's recent observations of stalled links, slow disks and elections.
 
-`state` derives the election timeout from it, and users are told of what repeats. Nothing in here decides
-over data: any timeout is safe. No I/O; times are seconds on the caller's monotonic clock.
+`state` derives the election timeout from them, and recurring problems are reported to users. Safety does not
+depend on this module: any timeout is safe. No I/O; times are seconds on the caller's monotonic clock.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SLOW_SYNC_SECONDS = 0.5
 REPORT_SECONDS = 600.0
 """How long slow syncs and elections are reported."""
 EVENTS_MAX = 256
-"""Of one kind, for each manager."""
+"""How many events of one kind are kept for each manager."""
 
 
 class _Event(NamedTuple):
@@ -29,7 +29,7 @@ class _Event(NamedTuple):
     seconds: float
 
 
-def _events() -> deque[_Event]:
+def _new_event_buffer() -> deque[_Event]:
     return deque(maxlen=EVENTS_MAX)
 
 
@@ -41,10 +41,10 @@ class Conditions:
     def __init__(self) -> None:
         self._heard: dict[str, tuple[int, float]] = {}
         """By peer: the term and the time of its last heartbeat or reply."""
-        self._stalls: defaultdict[str, deque[_Event]] = defaultdict(_events)
+        self._stalls: defaultdict[str, deque[_Event]] = defaultdict(_new_event_buffer)
         self._stall_seconds = 0.0
         self._stalls_counted_at = float("-inf")
-        self._syncs: defaultdict[str, deque[_Event]] = defaultdict(_events)
+        self._syncs: defaultdict[str, deque[_Event]] = defaultdict(_new_event_buffer)
         self._sync_numbers: dict[str, int] = {}
         self._lost_leaders: deque[tuple[float, str]] = deque(maxlen=EVENTS_MAX)
 
@@ -57,11 +57,13 @@ class Conditions:
             self._stalls_counted_at = float("-inf")
 
     def stall_seconds(self, now: float) -> float:
-        """Returns how long the worst link has stalled repeatedly of late; 0 if none has."""
-        # Asked for every message, so it is computed only once a second.
+        """Returns the duration of the recent, repeated stalls on the worst link; 0 if there are none."""
+        # Called for every message, so it is computed only once a second.
         if now - self._stalls_counted_at >= 1.0:
             self._stalls_counted_at = now
-            recent = (sorted(_durations(each, now - STALL_MEMORY_SECONDS)) for each in self._stalls.values())
+            recent = (
+                sorted(_durations(events, now - STALL_MEMORY_SECONDS)) for events in self._stalls.values()
+            )
             # Not the longest: that may have been an outage.
             repeated = (stalls[-2] for stalls in recent if len(stalls) >= STALLS_MIN)
             self._stall_seconds = max(repeated, default=0.0)
@@ -85,6 +87,7 @@ class Conditions:
         self._lost_leaders.append((now, leader))
 
     def report(self, now: float) -> pb.RaftConditions:
+        """Returns the recent lost leaders, link stalls and slow disks."""
         since = now - REPORT_SECONDS
         report = pb.RaftConditions(
             silent_leader_ids=[leader for at, leader in self._lost_leaders if at >= since],

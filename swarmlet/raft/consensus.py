@@ -9,7 +9,7 @@ from swarmlet.api import pb
 
 
 class Restoring(Protocol):
-    """A state that is built beside the one in use, step by step."""
+    """A snapshot restore in progress. The new state is built incrementally, beside the one in use."""
 
     def feed(self, data: bytes) -> None:
         """Reads the next bytes of a snapshot, which may be split anywhere. Takes time in proportion to them.
@@ -36,9 +36,10 @@ class StateMachine(Protocol):
         """
 
     def snapshot(self) -> Iterator[bytes]:
-        """Takes a consistent copy, which is fast. A thread then encodes it by iterating over the result.
+        """Returns the encoded parts of a consistent copy of the state.
 
-        Each part takes a few milliseconds at most.
+        The copy is taken at once, which is fast. A thread then encodes it by iterating over the result. Each
+        part takes a few milliseconds at most.
         """
 
     def begin_restore(self, index: int) -> Restoring:

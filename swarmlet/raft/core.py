@@ -8,8 +8,8 @@ Used by `node` only, from one thread at a time. One round of a manager is
 
 so that `advance`, which counts votes for entries and answers callers, only ever sees
 what is on disk. Messages that promise something about the log, the term or the vote
-are marked `after_sync`; the node sends those once the sync is done. `during_sync` has
-what goes on meanwhile.
+are marked `after_sync`; the node sends those once the sync is done. `during_sync` covers
+what a manager does meanwhile.
 
 How it differs from PySyncObj 0.3.17; each point corrects a defect:
   - late acks: nextIndex never falls below matchIndex + 1, and a follower only
@@ -30,7 +30,7 @@ How it differs from PySyncObj 0.3.17; each point corrects a defect:
   - pre-vote and leader stickiness: a node that returns, or hears no leader, does not
     depose a leader that a majority hears;
   - a leader that a majority does not answer steps down;
-  - a group made anew from one manager accepts no messages from the rest of the old one;
+  - a group re-created from one manager accepts no messages from the rest of the old one;
   - a message that is impossible is refused; one that contradicts committed entries
     stops this manager, which keeps them.
 """
@@ -50,15 +50,16 @@ from swarmlet.raft.wal import Entry
 
 APPLY_ENTRIES_MAX = 256
 APPLY_BYTES_MAX = 16 << 10
-"""Applied in one round, so that a long backlog does not hold up heartbeats."""
+"""How much is applied in one round, so that a long backlog does not delay heartbeats."""
 
 log = structlog.get_logger(__name__)
 
 
 class Core(DuringSync, FollowerRole):
-    """One manager's protocol. Everything durable is in the journal and the snapshot given."""
+    """One manager's Raft protocol. All durable state is in the given journal and snapshot."""
 
     def receive(self, sender: str, message: pb.RaftMessage) -> None:
+        """Validates a peer's message, and dispatches it by kind and term."""
         if (reason := message_error(message, self.term)) is not None:
             log.error("refused a message from a manager", sender=sender, reason=reason)
             return
@@ -140,6 +141,7 @@ class Core(DuringSync, FollowerRole):
                 callback(result, None if term == entry[2] else Outcome.DISCARDED)
 
     def _apply(self, entry: Entry) -> object:
+        """Applies a data entry to the state machine. Returns the result, or the exception that it raised."""
         command, index, _ = entry
         if command[:1] != DATA:
             return None

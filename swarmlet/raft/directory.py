@@ -57,7 +57,7 @@ def open_journal(directory: Path, keys: KeyRing, *, read_only: bool = False) -> 
 
 
 def note_diverged(directory: Path, error: LogDiverged) -> None:
-    """Keeps the files from being used again, so that a restarted manager does not pass for healthy."""
+    """Marks the log as diverged on disk, so that a restarted manager refuses to use it."""
     replace_file(directory / DIVERGED, [error.message.encode()])
 
 

@@ -16,7 +16,7 @@ from swarmlet.raft.leader import LeaderRole
 from swarmlet.raft.state import LEADER
 
 FASTER_FACTOR = 4
-"""A leader makes way only for managers whose syncs are this many times as fast as its own."""
+"""A leader hands over only to managers whose syncs are this many times as fast as its own."""
 IDLE_HANG_SECONDS = 5.0
 """How long a leader waits for its disk if no entry shows how fast those of the others are at present."""
 
@@ -27,7 +27,7 @@ class DuringSync(LeaderRole):
     _last_logged_sync = 0
 
     def receive_during_sync(self, sender: str, message: pb.RaftMessage) -> None:
-        """Takes a message of this term as a sign of life. It is still to be received in the next round."""
+        """Records that the sender of a message of this term is alive. The next round handles the message."""
         if message.term != self.term or self._is_stale_generation(sender, message.generation):
             return
         kind = message.WhichOneof("message")
@@ -38,11 +38,11 @@ class DuringSync(LeaderRole):
             self._hear_leader(sender, getattr(message, kind).round)
 
     def is_reply_to_leader(self, message: pb.RaftMessage) -> bool:
-        """Whether a message only moves a follower's progress, which may be noted during a sync."""
+        """Whether this is an append reply to this leader in its term, which may be handled during a sync."""
         return self.state == LEADER and message.term == self.term and message.HasField("append_reply")
 
     def tick_during_sync(self, number: int, seconds: float) -> None:
-        """Shows the others that this manager is alive. Its sync of this number has taken `seconds` so far."""
+        """Sends heartbeats and slow-sync notices to the peers. Sync `number` has taken `seconds` so far."""
         now = self.now()
         self.conditions.record_sync(self.node_id, number, seconds, now)
         if seconds >= SLOW_SYNC_SECONDS and number != self._last_logged_sync:
@@ -70,6 +70,7 @@ class DuringSync(LeaderRole):
             self._send_message(leader, reply, False)
 
     def _lead_during_sync(self, seconds: float, now: float) -> None:
+        """Keeps replicating, or steps down if the quorum is lost or other managers have faster disks."""
         self._check_quorum(now)
         if self.state != LEADER:
             return

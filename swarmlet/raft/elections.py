@@ -14,16 +14,16 @@ from swarmlet.api import pb
 from swarmlet.raft.state import CANDIDATE, FOLLOWER, LEADER, EngineState
 
 MISSED_LEADER_SHARES = (0.4, 1.0)
-"""Of the shortest election timeout: how long a leader whose connection broke may take to reconnect."""
+"""How long a disconnected leader may take to reconnect, in fractions of the shortest election timeout."""
 
 log = structlog.get_logger(__name__)
 
 
 class Elections(EngineState):
     was_superseded = False
-    """Whether this manager was removed because the group was made anew from another manager."""
+    """Whether this manager was removed because the group was re-created from another manager."""
     _last_leader: tuple[str, int] | None = None
-    """A leader and its term, unless it has handed over or closed its connection: a successor is no news."""
+    """The last leader and its term. None if it handed over or disconnected, so is not reported as silent."""
     reported_managers: Sequence[pb.ManagerAddress] = ()
     """The managers as this node's agent last heard of them. They are asked too when the leader is silent.
 
@@ -31,6 +31,7 @@ class Elections(EngineState):
     """
 
     def _follow(self, leader: str, message: pb.RaftMessage) -> None:
+        """Accepts the sender of an append or a snapshot chunk as the leader."""
         # A leader knows its own address, while the log here may still have an older one.
         self._note_contact(leader, message.sender_address)
         if message.term > self.term or self.state != FOLLOWER or self.leader_id != leader:
@@ -41,12 +42,14 @@ class Elections(EngineState):
         self._hear_leader(leader, message.append_entries.round or message.snapshot_chunk.round)
 
     def _hear_leader(self, leader: str, round_: int) -> None:
+        """Records the leader's heartbeat, and resets the election timer."""
         self._leader_heard_at = now = self.now()
         self._leader_round = leader, self.term, round_
         self.conditions.record_message(leader, self.term, now, self._settings.heartbeat_seconds)
         self._postpone_election()
 
     def _note_leadership(self, leader: str) -> None:
+        """Records this term's leader, and counts a predecessor that went silent as lost."""
         if self._last_leader is not None and self._last_leader[1] < self.term:
             self.conditions.record_lost_leader(self._last_leader[0], self.now())
         self._last_leader = leader, self.term
@@ -57,7 +60,7 @@ class Elections(EngineState):
         return self.leader_id is not None and self.now() - self._leader_heard_at < self.election_seconds_min
 
     def peer_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
-        """Campaigns earlier if this was the leader: when its process dies, the kernel closes its connections.
+        """Records a disconnect, and campaigns earlier if the peer was the leader, which may have died.
 
         A leader that is alive reconnects before that, or is still heard by the managers that
         are asked for a pre-vote. Bad conditions do not lengthen this wait: they explain silence, but not a
@@ -74,7 +77,7 @@ class Elections(EngineState):
     @property
     def missing_entries(self) -> int:
         """How many entries the last leader had committed beyond this log. No log without them gets a vote."""
-        return max(0, self._committed_there - self.last_index)
+        return max(0, self._leader_commit_index - self.last_index)
 
     def _campaign(self) -> None:
         """Asks for pre-votes: only an election that can be won may disturb the others with a new term.
@@ -91,9 +94,9 @@ class Elections(EngineState):
             log.warning(
                 "this manager waits for one that has all entries that the last leader had confirmed",
                 last_entry=self.last_index,
-                commit_index=self._committed_there,
+                commit_index=self._leader_commit_index,
             )
-        is_eligible = self._may_have_all(self._journal[-1][2], self.last_index)
+        is_eligible = self._is_log_up_to_date(self._journal[-1][2], self.last_index)
         self._pre_votes = {self.node_id} if is_eligible else set()
         self._pre_vote_term = self.term + 1
         if self._is_majority(self._pre_votes):
@@ -135,7 +138,7 @@ class Elections(EngineState):
         if sender not in self.members and self._is_known_non_member(sender):
             self._send(sender, removed=pb.Removed())
             return
-        is_current = self._may_have_all(request.last_log_term, request.last_log_index)
+        is_current = self._is_log_up_to_date(request.last_log_term, request.last_log_index)
         if request.pre_vote:
             granted = term > self.term and is_current and not self._has_live_leader()
             if granted:
@@ -161,15 +164,15 @@ class Elections(EngineState):
         """Holds back this manager's own campaign after it has granted a pre-vote.
 
         Two candidates would split the votes, which costs a whole election timeout. Of two that have asked at
-        the same time, each gets the other's request before its answer, and the smaller id goes on.
+        the same time, each gets the other's request before its answer, and the smaller id continues.
         """
         pause = MISSED_LEADER_SHARES[0] * self._settings.election_seconds_min
         self.election_deadline = max(self.election_deadline, self.now() + pause)
         if candidate < self.node_id:
             self._pre_vote_term = 0
 
-    def _may_have_all(self, last_term: int, last_index: int) -> bool:
-        """Whether a log that ends there may have all committed entries, as far as this manager knows.
+    def _is_log_up_to_date(self, last_term: int, last_index: int) -> bool:
+        """Whether a log with this last entry may have all committed entries, as far as this manager knows.
 
         A manager that was removed and added again has lost entries that it had confirmed. It must not vote
         until it has the whole log again, although older entries in that may already list it as a member.
@@ -179,7 +182,7 @@ class Elections(EngineState):
         return (
             not is_new_here
             and (last_term, last_index) >= (own_term, self.last_index)
-            and last_index >= self._committed_there
+            and last_index >= self._leader_commit_index
         )
 
     def _known_leader(self) -> pb.RaftMember | None:
@@ -196,14 +199,15 @@ class Elections(EngineState):
         )
 
     def _on_removed(self, term: int, generation: int) -> None:
+        """Handles the leader's notice that this manager was removed. Ignores a stale notice."""
         # A manager that was added again since was first brought up to date, so it has entries of a later
         # term or a newer group. Its current term proves nothing: it may have raised that itself.
-        is_of_now = term >= self._journal[-1][2] and generation == self.generation
+        is_current = term >= self._journal[-1][2] and generation == self.generation
         # If it was added again in the same term, it hears the leader and asks for no votes: the message
         # then answers a request that it sent before.
-        is_asking = self._pre_vote_term > 0 or self.state == CANDIDATE
+        is_campaigning = self._pre_vote_term > 0 or self.state == CANDIDATE
         self.observe_generation(generation)
-        if is_of_now and is_asking:
+        if is_current and is_campaigning:
             self.was_removed = True
 
     def observe_generation(self, generation: int) -> None:
@@ -235,14 +239,15 @@ class Elections(EngineState):
 
     def _note_leader(self, leader: pb.RaftMember) -> None:
         """Connects to a leader that this log does not list, or lists at an outdated address."""
-        is_in_touch = leader.node_id in self.members and self.is_connected(leader.node_id)
-        if leader.node_id != self.node_id and not is_in_touch:
+        is_connected_member = leader.node_id in self.members and self.is_connected(leader.node_id)
+        if leader.node_id != self.node_id and not is_connected_member:
             self._note_contact(leader.node_id, leader.address)
 
     def _is_majority(self, voters: set[str]) -> bool:
         return len(voters & self.members.keys()) >= self._quorum()
 
     def _lead(self) -> None:
+        """Becomes the leader after winning an election."""
         self._pre_vote_term = 0
         self._is_leader_transferring = False
         self._note_leadership(self.node_id)

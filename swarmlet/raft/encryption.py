@@ -19,7 +19,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.ca.keyring import KEY_ID_BYTES, OVERHEAD_BYTES, KeyRing, SealBroken, SealingKey
 
 PIECE_BYTES = 1 << 20
-"""Sealed at once; larger pieces would hold the interpreter, and so the event loop, too long."""
+"""How much is encrypted at once. Larger pieces would hold the GIL, and so block the event loop, too long."""
 _FILE_ID_BYTES = 16
 _MAGIC_BYTES = 8
 _NAMES = struct.Struct(f"<{_MAGIC_BYTES}s{KEY_ID_BYTES}s{_FILE_ID_BYTES}s")
@@ -29,7 +29,7 @@ HEADER_BYTES = _NAMES.size + _CRC.size + OVERHEAD_BYTES
 
 @dataclass(frozen=True)
 class FileSeal:
-    """How one file is sealed."""
+    """The key and the header fields with which one file is encrypted."""
 
     key: SealingKey
     names: bytes
@@ -37,6 +37,7 @@ class FileSeal:
 
     @classmethod
     def new(cls, magic: bytes, key: SealingKey) -> FileSeal:
+        """Creates the seal of a new file, with a random file id."""
         return cls(key, _NAMES.pack(magic, key.id, os.urandom(_FILE_ID_BYTES)))
 
     @classmethod
@@ -47,12 +48,14 @@ class FileSeal:
 
         Raises `corrupt`, or SealBroken when the key is not there.
         """
-        what = f"{path} is not a raft {magic[2:6].decode().lower()} of this version"
+        message = f"{path} is not a raft {magic[2:6].decode().lower()} of this version"
         if header[:_MAGIC_BYTES] != magic:
             if header[: _MAGIC_BYTES - 1] == magic[:-1] and len(header) >= _MAGIC_BYTES:
-                what += f": it has format {header[_MAGIC_BYTES - 1]}, this version reads format {magic[-1]}; "
-                what += "start the version of Swarmlet that wrote it"
-            raise corrupt(what)
+                message += (
+                    f": it has format {header[_MAGIC_BYTES - 1]}, this version reads format {magic[-1]}; "
+                )
+                message += "start the version of Swarmlet that wrote it"
+            raise corrupt(message)
         if len(header) < HEADER_BYTES:
             raise corrupt(f"{path} is damaged: it ends within its first bytes")
         names, check = header[: _NAMES.size], header[_NAMES.size + _CRC.size : HEADER_BYTES]
@@ -71,6 +74,7 @@ class FileSeal:
         return self.names + _CRC.pack(zlib.crc32(check, zlib.crc32(self.names))) + check
 
     def seal(self, data: bytes, place: bytes) -> bytes:
+        """Encrypts `data`, bound to this file and to its position `place`."""
         return self.key.seal(data, self.names + place)
 
     def open(self, sealed: bytes, place: bytes) -> bytes:

@@ -17,13 +17,13 @@ from swarmlet.raft.wal import Entry
 
 class FollowerRole(Elections):
     def _on_append(self, sender: str, append: pb.AppendEntries) -> None:
-        self._committed_there = append.commit_index
-        entries: list[Entry] = [(e.command, e.index, e.term) for e in append.entries]
+        self._leader_commit_index = append.commit_index
+        entries: list[Entry] = [(entry.command, entry.index, entry.term) for entry in append.entries]
         previous, previous_term = append.prev_index, append.prev_term
         last = entries[-1][1] if entries else previous
         if previous < self.commit_index:
             # Committed entries must match the leader's: only those after them may be replaced.
-            entries = [e for e in entries if e[1] > self.commit_index]
+            entries = [entry for entry in entries if entry[1] > self.commit_index]
         elif (own := self._entry(previous)) is None or own[2] != previous_term:
             self._reject(sender, append, own)
             return
@@ -59,6 +59,7 @@ class FollowerRole(Elections):
         return None
 
     def _contradicts(self, index: int, term: int, stated_checksum: int | None) -> bool:
+        """Whether the leader's entry differs from a committed one here, or from one of the same term."""
         own = self._entry(index)
         if own is None:
             # Entries in the snapshot have no later term than the first one that is still in the log.
@@ -70,6 +71,7 @@ class FollowerRole(Elections):
         return are_real and stated_checksum not in (None, checksum(own[0]))
 
     def _reject(self, sender: str, append: pb.AppendEntries, own: Entry | None) -> None:
+        """Rejects an append that does not match this log, and replies with the index to resend from."""
         if own is None:
             next_index = min(self.last_index + 1, append.prev_index)
         else:
@@ -93,11 +95,11 @@ class FollowerRole(Elections):
         # No caller waits for these: all were answered "unknown" when this manager lost the leadership.
         self._journal.truncate_from(index)
         if self._configurations[-1][0] >= index:
-            self._configurations = [c for c in self._configurations if c[0] < index]
+            self._configurations = [config for config in self._configurations if config[0] < index]
             self._adopt_configuration()
 
     def _on_snapshot_chunk(self, sender: str, chunk: pb.SnapshotChunk) -> None:
-        self._committed_there = max(self._committed_there, chunk.last_index)
+        self._leader_commit_index = max(self._leader_commit_index, chunk.last_index)
         if chunk.last_index <= self.commit_index:
             reply = pb.AppendReply(success=True, next_index=self.commit_index + 1, round=chunk.round)
             self._send(sender, append_reply=reply)
@@ -110,24 +112,24 @@ class FollowerRole(Elections):
             incoming.is_busy = True
             self._snapshot_manager.write_part(incoming, chunk)
         else:
-            self._send_log_position(incoming, chunk.round)
+            self._send_snapshot_offset(incoming, chunk.round)
 
     def part_written(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
-        """Acknowledges a part of a snapshot that is in its file.
+        """Acknowledges a snapshot chunk that has been written to the file.
 
-        After the last one, `incoming` stays busy: it is installed.
+        After the last chunk, `incoming` stays busy while the snapshot is installed.
         """
         incoming.size += len(chunk.data)
         incoming.is_busy = chunk.last
         if incoming is self._incoming:
-            self._send_log_position(incoming, chunk.round)
+            self._send_snapshot_offset(incoming, chunk.round)
 
     def refuse_snapshot(self, incoming: IncomingSnapshot) -> None:
         """Drops a snapshot that is damaged or cannot be kept: the leader is asked for all of it again."""
         if incoming is self._incoming:
             self._incoming = None
 
-    def _send_log_position(self, incoming: IncomingSnapshot, round_: int) -> None:
+    def _send_snapshot_offset(self, incoming: IncomingSnapshot, round_: int) -> None:
         reply = pb.SnapshotReply(last_index=incoming.last_index, next_offset=incoming.size, round=round_)
         self._send(incoming.sender, snapshot_reply=reply)
 
@@ -154,10 +156,10 @@ class FollowerRole(Elections):
         self._snapshot_index = snapshot.last_index
         self.generation = max(self.generation, snapshot.generation)
         self._bytes_since_snapshot = 0
-        for passed in [i for i in self._waiting if i <= snapshot.last_index]:
-            self._waiting.pop(passed)[1](None, Outcome.UNKNOWN)
-        newer = [c for c in self._configurations if c[0] > snapshot.last_index]
-        members = {m.node_id: m.address for m in snapshot.members}
+        for covered_index in [i for i in self._waiting if i <= snapshot.last_index]:
+            self._waiting.pop(covered_index)[1](None, Outcome.UNKNOWN)
+        newer = [config for config in self._configurations if config[0] > snapshot.last_index]
+        members = {member.node_id: member.address for member in snapshot.members}
         self._configurations = [(snapshot.last_index, members), *(newer if continues_here else [])]
         self._adopt_configuration()
         if sender == self.leader_id:

@@ -25,7 +25,7 @@ from swarmlet.raft.state import (
 from swarmlet.raft.wal import Entry
 
 PROPOSALS_TAKEN_MAX = 4096
-"""In one round."""
+"""How many proposals are appended in one round."""
 APPEND_BYTES_MAX = 1 << 20
 APPEND_ENTRIES_MAX = 1024
 IN_FLIGHT_BYTES_MAX = 16 << 20
@@ -66,7 +66,7 @@ class LeaderRole(Elections):
         return not (is_removal and change.member.node_id == self.node_id)
 
     def add_learner(self, member: pb.RaftMember) -> None:
-        """Begins to bring a manager up to date that has no vote yet. Leader only, not replicated."""
+        """Starts replicating to a manager that has no vote yet. Only the leader knows its learners."""
         if member.node_id in self.members:
             return
         self._learners[member.node_id] = member.address
@@ -84,15 +84,13 @@ class LeaderRole(Elections):
         match = self.match_index.get(node_id, 0)
         return match > 0 and match >= self.commit_index - LEARNER_LAG_ENTRIES_MAX
 
-    # ---- replicating
-
     def replicate(self) -> None:
         """Sends what followers lack, the commit index when it moved, and heartbeats when they are due."""
         now = self.now()
         is_due = now >= self._heartbeat_due
-        desired = self._replicate_now or now >= self._commit_notify_by
+        is_requested = self._replicate_now or now >= self._commit_notify_by
         self._replicate_now = False
-        if self.state != LEADER or not (is_due or desired):
+        if self.state != LEADER or not (is_due or is_requested):
             return
         self._commit_notify_by = float("inf")
         if is_due:
@@ -109,22 +107,22 @@ class LeaderRole(Elections):
             self._send_snapshot(peer)
             return
         self._transfers.pop(peer, None)
-        flight = self._flights.setdefault(peer, Inflights())
+        inflights = self._flights.setdefault(peer, Inflights())
         must_send = True
-        while must_send or (next_index <= self.last_index and flight.bytes < IN_FLIGHT_BYTES_MAX):
-            place = next_index, flight.bytes < IN_FLIGHT_BYTES_MAX
-            known = self._appends.get(place)
-            if known is None:
-                known = self._appends[place] = self._append_at(*place)
-            message, size = known
+        while must_send or (next_index <= self.last_index and inflights.bytes < IN_FLIGHT_BYTES_MAX):
+            key = next_index, inflights.bytes < IN_FLIGHT_BYTES_MAX
+            cached = self._appends.get(key)
+            if cached is None:
+                cached = self._appends[key] = self._build_append(*key)
+            message, size = cached
             self._send_message(peer, message, self._journal.term_pending)
             if message.append_entries.entries:
                 next_index += len(message.append_entries.entries)
-                flight.sent(next_index - 1, size)
+                inflights.sent(next_index - 1, size)
             must_send = False
         self.next_index[peer] = next_index
 
-    def _append_at(self, next_index: int, has_capacity: bool) -> tuple[pb.RaftMessage, int]:
+    def _build_append(self, next_index: int, has_capacity: bool) -> tuple[pb.RaftMessage, int]:
         """The message for all followers that lack the entries from `next_index` on, and its size in bytes."""
         entries = self._entries_for(next_index) if has_capacity else []
         previous = self._entry(next_index - 1)
@@ -137,9 +135,10 @@ class LeaderRole(Elections):
         append.round = self._round
         for command, index, term in entries:
             append.entries.add(index=index, term=term, command=command)
-        return message, sum(len(e[0]) + ENTRY_OVERHEAD_BYTES for e in entries)
+        return message, sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in entries)
 
     def _entries_for(self, next_index: int) -> list[Entry]:
+        """Returns the entries from `next_index` on that fit in one append message."""
         start = next_index - self._journal[0][1]
         entries = self._journal[start : start + APPEND_ENTRIES_MAX]
         size = 0
@@ -186,14 +185,14 @@ class LeaderRole(Elections):
         if next_[sender] <= self.last_index:
             self._replicate_now = True
 
-    def _hand_over_if_behind(self, peer: str, applied_there: int) -> None:
+    def _hand_over_if_behind(self, peer: str, peer_applied_index: int) -> None:
         """Asks a follower to take over if it can serve at once, while this leader still replays its log.
 
         A manager that has just restarted may be the only one that can be elected, because it alone has the
         last entry. So it cannot stay out of the election, and hands over once the follower has that entry.
         """
-        is_behind = applied_there - self.applied_index > REPLAY_ENTRIES_MAX
-        is_peer_ready = self.last_index - applied_there <= REPLAY_ENTRIES_MAX
+        is_behind = peer_applied_index - self.applied_index > REPLAY_ENTRIES_MAX
+        is_peer_ready = self.last_index - peer_applied_index <= REPLAY_ENTRIES_MAX
         if not (is_behind and is_peer_ready) or self._handover_term == self.term:
             return
         # With slow disks, another election would take longer than the replay.
@@ -202,6 +201,7 @@ class LeaderRole(Elections):
             log.info("handing over: this manager still replays its log", successor=peer, term=self.term)
 
     def _record_response(self, peer: str, round_: int) -> None:
+        """Records when a follower last replied, and the newest round that it confirmed."""
         self.heard_at[peer] = now = self.now()
         self.conditions.record_message(peer, self.term, now, self._settings.heartbeat_seconds)
         # An answer to a round that has not begun proves nothing about it.
@@ -220,6 +220,7 @@ class LeaderRole(Elections):
         self._send_chunk(peer, transfer, b"", is_last=False)
 
     def _read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
+        """Starts reading the next snapshot chunk for the peer, unless a read is in progress."""
         if not transfer.is_reading:
             transfer.is_reading = True
             self._snapshot_manager.read_part(peer, transfer)
@@ -276,8 +277,6 @@ class LeaderRole(Elections):
         assert entry is not None, "the log keeps the entry that the snapshot ends with"
         return entry[2]
 
-    # ---- counting
-
     def _advance_commit(self) -> None:
         reached = int(self._majority_value(self.match_index, self.last_index, 0))
         if reached <= self.commit_index:
@@ -289,6 +288,7 @@ class LeaderRole(Elections):
             self._commit_notify_by = min(self._commit_notify_by, self.now() + COMMIT_NOTIFY_SECONDS)
 
     def _check_quorum(self, now: float) -> None:
+        """Steps down if no majority has replied within the election timeout."""
         oldest = self._majority_value(self.heard_at, now, float("-inf"))
         # The configured timeout first: it is the least, and this runs in every round.
         if now - oldest > self._settings.election_seconds_max and now - oldest > self.election_seconds_max:

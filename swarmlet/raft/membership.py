@@ -24,7 +24,7 @@ LOSS_OF_QUORUM = "can't remove member from the raft: this would result in a loss
 
 
 def keeps_majority(remaining: frozenset[str], reached: frozenset[str]) -> bool:
-    """Whether a group of `remaining` can go on when only the `reached` answer."""
+    """Whether a majority of the `remaining` members is among the `reached` ones."""
     return len(remaining & reached) >= len(remaining) // 2 + 1
 
 
@@ -41,21 +41,21 @@ def fault_tolerance_warning(managers: int) -> str:
             "Use three, which tolerate the failure of one"
         )
     if managers % 2 == 0:
-        borne = managers // 2 - 1
-        return f"{managers} managers are left, which tolerate the failure of {borne}, as {managers - 1} would"
+        spare = managers // 2 - 1
+        return f"{managers} managers are left, which tolerate the failure of {spare}, as {managers - 1} would"
     return ""
 
 
 @dataclass(eq=False, kw_only=True)
 class MembershipChanges:
-    """Changes may be requested at the same time: they wait for each other."""
+    """Adds and removes Raft members. Concurrent changes are serialized."""
 
     core: Core
     propose: Callable[[bytes], Awaitable[object]]
     on_core: Callable[[Callable[[], None]], None]
     """Runs a call in the next round, when nothing else uses the core."""
     check_leads: Callable[[], None]
-    """Raises NotLeader."""
+    """Raises NotLeader unless this manager leads."""
     _lock: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
 
     async def add(self, member: pb.RaftMember) -> None:
@@ -73,6 +73,7 @@ class MembershipChanges:
             self.on_core(lambda: self.core.drop_learner(member.node_id))
 
     async def _catch_up(self, member: pb.RaftMember) -> None:
+        """Adds the manager as a learner, and waits until it has caught up. Raises Unavailable on timeout."""
         self.on_core(lambda: self.core.add_learner(member))
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -101,6 +102,7 @@ class MembershipChanges:
             await self._change(pb.MembershipChange.REMOVE, pb.RaftMember(node_id=node_id))
 
     async def _change(self, action: pb.MembershipChange.Action.ValueType, member: pb.RaftMember) -> None:
+        """Commits a membership change, retrying while an earlier change is uncommitted."""
         command = MEMBERSHIP + pb.MembershipChange(action=action, member=member).SerializeToString()
         async with self._lock:
             while True:

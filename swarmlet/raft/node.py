@@ -2,7 +2,7 @@
 
 The driver is the only user of `core`. It sleeps until something happens or the next heartbeat or election is
 due, and syncs the journal once per round in a thread, so writes that arrive together share one sync.
-Heartbeats and reads go on during a sync that takes long.
+Heartbeats and reads continue during a slow sync.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ INBOX_EVENTS_MAX = 256
 """If this many events wait for the next round, nothing more is read from the other managers."""
 PROPOSE_TIMEOUT_SECONDS = 10.0
 COMMIT_NOTE_SECONDS = 1.0
-"""How old the commit index on disk may be; it only serves a manager that starts again."""
+"""How stale the commit index on disk may be. It is read only after a restart."""
 COMMIT_NOTE_SYNCS = 10
-"""The same in syncs of a slow disk: a write that comes while the note is synced has to wait for it."""
+"""The same limit in sync durations of a slow disk: writes have to wait while the commit index is synced."""
 
 
 class RaftStopped(SwarmletError):
@@ -50,7 +50,7 @@ class RaftStopped(SwarmletError):
 
 
 def bootstrap(files: RaftFiles, member: pb.RaftMember) -> None:
-    """Makes the first manager of a new cluster: a log that says that it is the only member."""
+    """Writes the initial log of a new cluster, with `member` as its only manager."""
     change = pb.MembershipChange(action=pb.MembershipChange.ADD, member=member)
     files.journal.add(NOOP, 1, 0)
     files.journal.add(MEMBERSHIP + change.SerializeToString(), 2, 1)
@@ -80,7 +80,7 @@ class RaftNode:
         """
         self.node_id = node_id
         self.commit_seconds = Histogram()
-        """From a write's proposal here until it is applied here."""
+        """The time from proposing a write on this manager until it is applied here."""
         self.sync_seconds = Histogram()
         """How long it takes to sync additions to the log to disk."""
         self._files = files
@@ -103,16 +103,16 @@ class RaftNode:
         self._is_stopped = False
         if (snapshot := files.snapshot_file.open()) is not None:
             restore_at_once(machine, snapshot)
-        # Three: the journal and a manager that is behind must not wait for a large snapshot.
+        # Three threads: the journal and a manager that is behind must not wait for a large snapshot.
         self._workers = [new_worker(name) for name in ("raft-journal", "raft-snapshot", "raft-transfer")]
-        syncing, keeping, transferring = self._workers
-        self._begin_sync = syncing.begin
+        journal_thread, files_thread, transfer_thread = self._workers
+        self._begin_sync = journal_thread.begin
         self._snapshot_manager = SnapshotManager(
             files=files,
             machine=machine,
             settings=settings,
-            files_thread=keeping,
-            transfer_thread=transferring,
+            files_thread=files_thread,
+            transfer_thread=transfer_thread,
             on_core=self._on_core,
         )
         self.core = Core(
@@ -138,8 +138,6 @@ class RaftNode:
             check_leads=self._check_leads,
         )
         self._contact = Reachability(silence_seconds=2 * settings.election_seconds_max)
-
-    # ---- Consensus
 
     def configure(self, config: pb.RaftConfig) -> None:
         """Applies a cluster's spec to the settings that this manager began with."""
@@ -181,7 +179,9 @@ class RaftNode:
 
     @property
     def members(self) -> Sequence[pb.RaftMember]:
-        return [pb.RaftMember(node_id=k, address=v) for k, v in self.core.members.items()]
+        return [
+            pb.RaftMember(node_id=node_id, address=address) for node_id, address in self.core.members.items()
+        ]
 
     def peer_addresses(self) -> Sequence[str]:
         """Returns the addresses of the managers that this one keeps connections to, the leader's first."""
@@ -257,12 +257,10 @@ class RaftNode:
     async def reseal(self) -> None:
         """Seals everything on disk with the ring's current key; returns when no older one is needed.
 
-        A crash on the way leaves files that the current and the older keys open.
+        A crash meanwhile leaves files that the current and the older keys open.
         Raises OSError when the disk fails, Unavailable when this manager stops before.
         """
         await self._snapshot_manager.reseal(self._waiters.next_round)
-
-    # ---- membership
 
     async def add_member(self, member: pb.RaftMember) -> None:
         """Brings a manager up to date, then lets it vote. Leader only; repeating it is safe.
@@ -282,7 +280,7 @@ class RaftNode:
         await self._changes.remove(node_id)
 
     async def transfer_leadership(self, target: str) -> bool:
-        """Hands the lead to `target`; True once this manager no longer leads.
+        """Transfers the leadership to `target`; True once this manager no longer leads.
 
         New writes wait meanwhile, or no target would ever be up to date under load.
         False after one election timeout and the target's syncs; raises Unavailable when this manager stops.
@@ -307,9 +305,8 @@ class RaftNode:
             self._handing_over -= 1
             self._wake()
 
-    # ---- PeerEvents
-
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
+        """Handles or queues a peer's message. Returns a future to wait for if the inbox is full."""
         self._contact.record_contact(peer, self.core.now())
         if (reply := message.vote_reply).pre_vote:
             self._contact.record_leader_of(
@@ -345,10 +342,8 @@ class RaftNode:
         self._contact.disconnected(peer, self.core.now())
         self._on_core(lambda: self.core.peer_disconnected(peer, timed_out=timed_out))
 
-    # ---- the driver
-
     async def run(self) -> None:
-        """Takes part in the group until cancelled. Raises RaftStopped when this manager must not go on."""
+        """Takes part in the group until cancelled or removed. Raises RaftStopped on a fatal error."""
         self._update_peers()
         self._ended = self._loop.create_future()
         self._wake()
@@ -356,9 +351,9 @@ class RaftNode:
             await self._ended
         except Exception as error:
             self._failure = error
-            disk = error.strerror if isinstance(error, OSError) else None
-            why = f"this manager cannot write its log: {disk}" if disk else error
-            raise RaftStopped(f"raft stopped: {why}") from error
+            disk_error = error.strerror if isinstance(error, OSError) else None
+            reason = f"this manager cannot write its log: {disk_error}" if disk_error else error
+            raise RaftStopped(f"raft stopped: {reason}") from error
         finally:
             await self._shut_down()
 
@@ -373,13 +368,14 @@ class RaftNode:
         return not (self._is_scheduled or self._is_syncing or self._inbox or self._waiters)
 
     def _wake(self) -> None:
-        """Asks for a round; whatever else comes in before it begins is part of it."""
+        """Schedules a round, which handles all events that arrive before it begins."""
         self._is_due = True
         if not (self._is_scheduled or self._is_syncing):
             self._is_scheduled = True
             self._loop.call_soon(self._begin_round)
 
     def _begin_round(self) -> None:
+        """Handles queued events and proposals, replicates, and starts a sync if the journal changed."""
         self._is_scheduled = False
         if self._is_syncing or self._ended is None or self._ended.done():
             return
@@ -416,6 +412,7 @@ class RaftNode:
         self.sync_seconds.observe(time.perf_counter() - began)
 
     def _during_sync(self, number: int, seconds: float) -> None:
+        """Sends heartbeats and completes reads while a slow sync is in progress."""
         try:
             self.core.tick_during_sync(number, seconds)
             if self.core.state != LEADER:
@@ -428,6 +425,7 @@ class RaftNode:
             self._fail(error)
 
     def _synced(self, error: BaseException | None) -> None:
+        """Completes the round after a sync: sends held messages, commits and applies. Stops on `error`."""
         self._is_syncing = False
         self._sync_watch.sync_ends()
         if self._ended is None or self._ended.done():
@@ -444,6 +442,7 @@ class RaftNode:
             self._fail(failure)
 
     def _finish_round(self) -> None:
+        """Notifies waiters, starts snapshot work that is due, and schedules the next round."""
         self._update_peers()
         leader_id = self.core.leader_id
         self._contact.leader_is(leader_id, self.core.now())
@@ -458,6 +457,7 @@ class RaftNode:
             self._set_alarm()
 
     def _fail(self, error: BaseException) -> None:
+        """Ends `run` with this error."""
         assert self._ended is not None
         if not self._ended.done():
             self._ended.set_exception(error)
@@ -480,7 +480,7 @@ class RaftNode:
             self._set_alarm(seconds_min=0.001)
 
     def _note_commit(self) -> None:
-        """Notes the commit index when the journal is written anyway, or after COMMIT_NOTE_SECONDS."""
+        """Persists the commit index when the journal is written anyway, or after COMMIT_NOTE_SECONDS."""
         now = self.core.now()
         if self._files.journal.dirty or now >= self._commit_note_due:
             self._files.journal.note_commit()
@@ -488,16 +488,19 @@ class RaftNode:
             self._commit_note_due = now + max(COMMIT_NOTE_SECONDS, COMMIT_NOTE_SYNCS * sync_seconds)
 
     def _on_core(self, event: Callable[[], None]) -> None:
+        """Queues a call for the next round, in which it may use the core."""
         self._inbox.append(event)
         self._wake()
 
     def _queue_message(self, peer: str, message: pb.RaftMessage, after_sync: bool) -> None:
+        """Sends a message at once, or holds it until the journal is synced if `after_sync` is set."""
         if after_sync:
             self._held.append((peer, message))
         else:
             self._transport.send(peer, message)
 
     def _release_messages(self) -> None:
+        """Sends the messages that were held for the journal sync."""
         held, self._held = self._held, []
         for peer, message in held:
             self._transport.send(peer, message)
@@ -507,8 +510,6 @@ class RaftNode:
             self._release_messages()
         elif self._held:
             self._wake()
-
-    # ---- telling others
 
     def _update_peers(self) -> None:
         peers = dict(self.core.peers)
@@ -534,14 +535,14 @@ class RaftNode:
 
         self._proposals.append((command, finish))
         self._wake()
-        limit = self._loop.call_later(PROPOSE_TIMEOUT_SECONDS, _time_out, done)
+        timer = self._loop.call_later(PROPOSE_TIMEOUT_SECONDS, _time_out, done)
         began = time.perf_counter()
         try:
             result = await done
             self.commit_seconds.observe(time.perf_counter() - began)
             return result
         finally:
-            limit.cancel()
+            timer.cancel()
 
     def _error_of(self, outcome: Outcome) -> SwarmletError:
         if outcome is Outcome.NOT_LEADER:
@@ -582,5 +583,6 @@ class RaftNode:
 
 
 def _time_out(done: asyncio.Future[object]) -> None:
+    """Fails a pending proposal with UnknownOutcome."""
     if not done.done():
         done.set_exception(UnknownOutcome("the managers did not confirm the write in time"))

@@ -15,7 +15,7 @@ class PeerTransport(Protocol):
     def set_peers(self, peers: Mapping[str, str]) -> None:
         """Sets the node ids and addresses to keep connections to.
 
-        Tells PeerEvents when these open and close.
+        Notifies PeerEvents when these open and close.
         """
 
     def send(self, peer: str, message: pb.RaftMessage) -> None:
@@ -24,12 +24,12 @@ class PeerTransport(Protocol):
 
 class PeerEvents(Protocol):
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
-        """Returns a future if too many messages are waiting: read from no peer until it is done."""
+        """Delivers a message. Returns a future if too many are queued: read from no peer until it is done."""
 
     def on_connected(self, peer: str) -> None: ...
 
     def on_attempt(self, peer: str, refusal: pb.PeerRefusal | None) -> None:
-        """An attempt to connect has an outcome. `refusal`: the peer has answered, but it has failed."""
+        """Reports the outcome of a connection attempt. `refusal` is set if it failed at a responding peer."""
 
     def on_disconnected(self, peer: str, *, timed_out: bool = False) -> None:
-        """`timed_out`: the connection was given up because nothing got through, not closed by the peer."""
+        """Reports a lost connection. `timed_out`: it was abandoned as silent, not closed by the peer."""

@@ -1,9 +1,9 @@
-"""Which of the other managers this one can reach, judged by its own connections, leader or not.
+"""Tracks which other managers this one can reach, from its own connections, whether or not it leads.
 
-`node` reports what comes in, and which connections come and go. A connection through a cut network lasts
-until the next keepalive fails, and followers send each other nothing while there is a leader. But without
-one, each manager keeps asking all others for their vote, and those that do not answer are out of reach.
-Those that do answer say whether they still have a leader.
+`node` reports messages, connects and disconnects. In a network partition a connection lasts until the next
+keepalive fails, and followers send each other nothing while there is a leader. But without one, each manager
+keeps requesting votes from all others, and those that do not respond are unreachable. The responses say
+whether their senders still have a leader.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from swarmlet.api import pb
 
 
 class Reachability:
-    """Times are seconds on one monotonic clock, the caller's."""
+    """Tracks contact with each peer. Times are seconds on the caller's monotonic clock."""
 
     def __init__(self, *, silence_seconds: float) -> None:
         """`silence_seconds`: how long a reachable peer may be silent while there is no leader."""
@@ -58,13 +58,16 @@ class Reachability:
             self._refusals[peer] = refusal
 
     def refusals(self, peers: Iterable[str]) -> list[pb.PeerRefusal]:
+        """Returns the refusal of each peer whose last connection attempt ended in one."""
         return [self._refusals[peer] for peer in sorted(peers) if peer in self._refusals]
 
     def connected(self, peer: str, now: float) -> None:
+        """Records that a connection to the peer has opened."""
         self._connected.add(peer)
         self._heard_at[peer] = now
 
     def disconnected(self, peer: str, now: float) -> None:
+        """Records that the connection to the peer has closed."""
         self._connected.discard(peer)
         self._disconnected_at[peer] = now
 
@@ -84,11 +87,11 @@ class Reachability:
         return 0.0 if self._leaderless_since is None else now - self._leaderless_since
 
     def unreachable(self, peers: Iterable[str], now: float) -> Mapping[str, float]:
-        """Those of `peers` out of reach, and for how long."""
-        since = {peer: self._lost_at(peer, now) for peer in peers}
+        """Returns the unreachable `peers`, each with the seconds since contact was lost."""
+        since = {peer: self._unreachable_since(peer, now) for peer in peers}
         return {peer: max(0.0, now - at) for peer, at in since.items() if at is not None}
 
-    def _lost_at(self, peer: str, now: float) -> float | None:
+    def _unreachable_since(self, peer: str, now: float) -> float | None:
         began = now if self._since is None else self._since
         moments = []
         if peer not in self._connected and not self._is_reconnecting(peer, now):

@@ -1,6 +1,6 @@
 """Disaster recovery on a manager's files, while no manager uses them.
 
-Called by the daemon while its manager is stopped, to make a group anew from this
+Called by the daemon while its manager is stopped, to re-create a group from this
 manager or from a backup, and by `system check`. Nothing here talks to other
 managers. What is written is durable on return; a crash leaves the old state or the
 new one, never something in between.
@@ -46,28 +46,28 @@ class Replayed:
 
 
 def replay(journal: Journal, source: SnapshotSource | None, machine: StateMachine) -> Replayed:
-    """Brings `machine`, which must be empty, to the end of the journal.
+    """Applies the snapshot and the whole journal to `machine`, which must be empty.
 
     Raises JournalCorrupt when the log does not continue the snapshot, SnapshotCorrupt, OSError,
     VersionTooOld, and ValueError when the machine refuses the state.
     """
-    done = Replayed(last_index=0, last_term=0, generation=0, members={})
+    replayed = Replayed(last_index=0, last_term=0, generation=0, members={})
     snapshot = source.snapshot if source is not None else None
     fit_log_to_snapshot(journal, snapshot)
     if source is not None and snapshot is not None:
         restore_at_once(machine, source)
-        done = Replayed(
+        replayed = Replayed(
             last_index=snapshot.last_index,
             last_term=snapshot.last_term,
             generation=snapshot.generation,
-            members={m.node_id: m.address for m in snapshot.members},
+            members={member.node_id: member.address for member in snapshot.members},
         )
-    for command, index, term in [entry for entry in journal[:] if entry[1] > done.last_index]:
-        done.last_index, done.last_term = index, term
+    for command, index, term in [entry for entry in journal[:] if entry[1] > replayed.last_index]:
+        replayed.last_index, replayed.last_term = index, term
         if command[:1] == MEMBERSHIP:
             change = pb.MembershipChange.FromString(command[1:])
-            done.members = members_after(change, done.members)
-            done.generation = max(done.generation, change.generation)
+            replayed.members = members_after(change, replayed.members)
+            replayed.generation = max(replayed.generation, change.generation)
         elif command[:1] == DATA:
             try:
                 machine.apply(index, command[1:])
@@ -75,15 +75,15 @@ def replay(journal: Journal, source: SnapshotSource | None, machine: StateMachin
                 raise
             except Exception as error:
                 # As in a running manager: an entry that fails is skipped, on every manager.
-                done.failures.append(f"entry {index} cannot be applied: {error!r}")
-    return done
+                replayed.failures.append(f"entry {index} cannot be applied: {error!r}")
+    return replayed
 
 
 def salvage(directory: Path, keys: KeyRing) -> str:
-    """Cuts a copy of a manager's files down to what is readable; returns what is lost, in words.
+    """Truncates a copy of a manager's files to what is readable. Returns a description of what is lost.
 
-    A damaged snapshot is removed: `replay` tells whether the journal does without it. Raises SealBroken or
-    OSError.
+    A damaged snapshot is removed: `replay` shows whether the journal suffices without it. Raises SealBroken
+    or OSError.
     """
     directory.mkdir(mode=0o700, exist_ok=True)
     mark = WatermarkFile(directory / WATERMARK).read()
@@ -115,7 +115,7 @@ def salvage(directory: Path, keys: KeyRing) -> str:
 def reset_members(
     journal: Journal, replayed: Replayed, member: pb.RaftMember, commands: Sequence[bytes]
 ) -> None:
-    """Makes `member` the only one, and commits `commands` (the state machine's) with that.
+    """Makes `member` the only Raft member, and commits the state machine's `commands` with that change.
 
     The log continues. What is added is one frame of the journal: after a crash at any moment, all of it is
     there or nothing. `journal` must be the one that was replayed. Raises OSError; the journal must then not

@@ -1,10 +1,9 @@
-"""The snapshot file: the state machine's state, the members, and what of the log it covers.
+"""The snapshot file: the state machine's state, the members, and the last log entry that it covers.
 
-As it goes from manager to manager: `magic, header length u32, header, state, SHA-256 of
-everything before`. On disk the same bytes lie in sealed pieces of one MiB (the last is
-shorter), each behind its CRC (`sealed`): every manager seals with a key of its own.
-Written aside, synced and renamed, so there is always one whole snapshot or none.
-Nothing in here holds more than a few pieces in memory.
+The wire format is `magic, header length u32, header, state, SHA-256 of everything before`. On disk the same
+bytes are stored in sealed pieces of one MiB (the last is shorter), each after its CRC (see `encryption`):
+every manager seals with its own key. The file is replaced atomically, so there is always one whole snapshot
+or none. Nothing in here holds more than a few pieces in memory.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.ca.keyring import OVERHEAD_BYTES, KeyRing, SealBroken
 from swarmlet.raft.encryption import HEADER_BYTES, PIECE_BYTES, FileSeal
-from swarmlet.util.files import BREATH_BYTES, AtomicFile, remove_leftovers, yield_gil
+from swarmlet.util.files import YIELD_BYTES, AtomicFile, remove_leftovers, yield_gil
 
 FILE_MAGIC = b"SWSNAP\x00\x02"
 STREAM_MAGIC = b"SWSTRM\x00\x01"
@@ -44,20 +43,17 @@ class SnapshotCorrupt(SwarmletError):
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What a snapshot covers; the state itself is never in memory as a whole."""
+    """A snapshot's metadata. The encoded state is never in memory as a whole."""
 
     last_index: int
     last_term: int
     members: Sequence[pb.RaftMember]
     generation: int = 0
-    """How often the group was made anew from one manager."""
-
-
-# ---- as it goes from manager to manager
+    """How often the group was re-created from one manager."""
 
 
 def encoded(snapshot: Snapshot, state: Iterable[bytes]) -> Iterator[bytes]:
-    """The bytes of a snapshot, in parts about as large as those of `state`."""
+    """Yields a snapshot in the wire format, in parts about as large as those of `state`."""
     header = pb.SnapshotHeader(
         format=FORMAT,
         last_index=snapshot.last_index,
@@ -76,7 +72,7 @@ def encoded(snapshot: Snapshot, state: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def decoded(parts: Iterable[bytes], source: str) -> tuple[Snapshot, Iterator[bytes]]:
-    """What the snapshot covers, and its state in parts.
+    """Parses the wire format. Returns the snapshot's metadata, and its state in parts.
 
     The state is valid only if the iterator comes to its end without raising
     SnapshotCorrupt, which names `source`.
@@ -125,9 +121,6 @@ def _verified(stream: Iterator[bytes], held: bytes, digest: hashlib._Hash, sourc
         raise SnapshotCorrupt(f"{source} is damaged: its checksum does not match")
 
 
-# ---- on disk
-
-
 class SnapshotSource(Protocol):
     """A snapshot that can be read even after a newer one has replaced it. One thread at a time."""
 
@@ -136,7 +129,7 @@ class SnapshotSource(Protocol):
 
     @property
     def size(self) -> int:
-        """The number of bytes that go from manager to manager."""
+        """The snapshot's size in bytes, in the wire format."""
 
     def read(self, offset: int, size: int) -> bytes:
         """Returns between one and `size` bytes from `offset` on. Raises SnapshotCorrupt or OSError."""
@@ -169,6 +162,7 @@ class SnapshotReader:
         return self._piece(number)[start : start + size]
 
     def pieces(self) -> Iterator[bytes]:
+        """Yields the decrypted pieces of the file, which make up the wire format."""
         for number in range(self._count):
             yield self._piece(number)
 
@@ -176,6 +170,7 @@ class SnapshotReader:
         return decoded(self.pieces(), str(self._path))[1]
 
     def _piece(self, number: int) -> bytes:
+        """Reads, verifies and decrypts one piece. The last one read is cached."""
         if self._cached[0] == number:
             return self._cached[1]
         slot = os.pread(self._fd, _SLOT_BYTES, HEADER_BYTES + number * _SLOT_BYTES)
@@ -191,22 +186,22 @@ class SnapshotReader:
 
 
 class SnapshotWriter:
-    """A snapshot file that is not in its place yet. Blocking; one thread at a time."""
+    """Writes a snapshot to a temporary file, until it is committed. Blocking; one thread at a time."""
 
     def __init__(self, path: Path, keys: KeyRing) -> None:
-        """`path`: the place it will take. Raises OSError, as every method does."""
-        self._place = path
+        """Creates the temporary file that will replace `path`. Raises OSError, as every method does."""
+        self._path = path
         self._file = AtomicFile(path)
         self.seal = FileSeal.new(FILE_MAGIC, keys.current)
         self._buffer = bytearray()
         self._number = 0
-        self._bytes_in_one_breath = 0
+        self._bytes_since_yield = 0
         self._file.write(self.seal.header())
 
     def write(self, data: bytes) -> None:
-        self._bytes_in_one_breath += len(data)
-        if self._bytes_in_one_breath >= BREATH_BYTES:
-            self._bytes_in_one_breath = 0
+        self._bytes_since_yield += len(data)
+        if self._bytes_since_yield >= YIELD_BYTES:
+            self._bytes_since_yield = 0
             yield_gil()
         self._buffer += data
         # One byte is held back: which piece is the last must be known when it is sealed.
@@ -215,14 +210,14 @@ class SnapshotWriter:
             del self._buffer[:PIECE_BYTES]
 
     def finish(self) -> None:
-        """Writes the last part and syncs the file, which is not in its place yet."""
+        """Writes the last piece and syncs the temporary file, without committing it."""
         self._write_piece(bytes(self._buffer), is_last=True)
         self._buffer.clear()
         self._file.sync()
 
     def reader(self) -> SnapshotReader:
-        """Reads the finished file. Raises SnapshotCorrupt."""
-        return SnapshotReader(self._file.descriptor(), self._place, KeyRing(self.seal.key))
+        """Opens the finished file for reading. Raises SnapshotCorrupt."""
+        return SnapshotReader(self._file.descriptor(), self._path, KeyRing(self.seal.key))
 
     def commit(self) -> None:
         """Replaces the old snapshot with this one. Durable on return."""
@@ -246,7 +241,7 @@ class SnapshotFile:
         self._keys = keys
 
     def open(self) -> SnapshotReader | None:
-        """The snapshot as it is now. Raises SnapshotCorrupt, SealBroken or OSError."""
+        """Opens the current snapshot, if there is one. Raises SnapshotCorrupt, SealBroken or OSError."""
         try:
             fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -254,7 +249,10 @@ class SnapshotFile:
         return SnapshotReader(fd, self._path, self._keys)
 
     def load(self) -> Snapshot | None:
-        """Verifies all of it. Raises SnapshotCorrupt, SealBroken or OSError."""
+        """Verifies the whole snapshot and returns its metadata; None if there is no snapshot.
+
+        Raises SnapshotCorrupt, SealBroken or OSError.
+        """
         reader = self.open()
         if reader is None:
             return None
@@ -280,7 +278,7 @@ class SnapshotFile:
             writer.discard()
 
     def reseal(self) -> None:
-        """Seals what is there with the current key. Raises SnapshotCorrupt, SealBroken or OSError."""
+        """Re-encrypts the snapshot with the current key. Raises SnapshotCorrupt, SealBroken or OSError."""
         reader = self.open()
         if reader is not None and reader.seal.key.id != self._keys.current.id:
             self._write(reader.pieces())

@@ -54,7 +54,7 @@ class SnapshotManager:
     files_thread: Worker
     transfer_thread: Worker
     on_core: Callable[[Callable[[], None]], None]
-    """Makes a call part of the next round."""
+    """Queues a call for the next round."""
     _background: TaskSet = field(init=False, default_factory=TaskSet)
     _taking: asyncio.Task[None] | None = field(init=False, default=None)
     _rewriting: asyncio.Task[OSError | None] | None = field(init=False, default=None)
@@ -69,13 +69,13 @@ class SnapshotManager:
 
     def start_due_work(self) -> None:
         """Starts a snapshot or a rewrite of the journal if one is due. Called once per round."""
-        takes = self._taking is None and self.core.snapshot_is_due(self._kept_bytes)
-        rewrites = self._rewriting is None and self.files.journal.may_shrink
-        if not (takes or rewrites) or asyncio.get_running_loop().time() < self._not_before:
+        is_snapshot_due = self._taking is None and self.core.snapshot_is_due(self._kept_bytes)
+        is_rewrite_due = self._rewriting is None and self.files.journal.may_shrink
+        if not (is_snapshot_due or is_rewrite_due) or asyncio.get_running_loop().time() < self._not_before:
             return
-        if takes:
-            self._taking = self._background.spawn(self._take())
-        if rewrites:
+        if is_snapshot_due:
+            self._taking = self._background.spawn(self._take_snapshot())
+        if is_rewrite_due:
             self._rewriting = self._background.spawn(self._rewrite_journal())
 
     async def close(self) -> None:
@@ -87,9 +87,7 @@ class SnapshotManager:
             writer.discard()
         self._writers.clear()
 
-    # ---- this manager's own snapshots
-
-    async def _take(self) -> None:
+    async def _take_snapshot(self) -> None:
         try:
             covered, state = self.core.begin_snapshot()
             self._kept_bytes = await self.files_thread.run(lambda: self._write(covered, state))
@@ -130,10 +128,8 @@ class SnapshotManager:
             else:
                 writer.discard()
 
-    # ---- the journal
-
     async def _rewrite_journal(self) -> OSError | None:
-        """Returns the error if the new file could not be written."""
+        """Compacts the journal into a new file. Returns the error if that file could not be written."""
         journal = self.files.journal
         try:
             # As an event of a round: otherwise a sync may be using the journal.
@@ -151,6 +147,7 @@ class SnapshotManager:
             self._rewriting = None
 
     async def _in_round(self, call: Callable[[], R]) -> R:
+        """Runs `call` in the next round, and returns its result."""
         done: asyncio.Future[R] = asyncio.get_running_loop().create_future()
 
         def run() -> None:
@@ -161,7 +158,7 @@ class SnapshotManager:
         return await done
 
     async def reseal(self, next_round: Callable[[], Awaitable[None]]) -> None:
-        """Returns when both journal and snapshot are sealed with the current key.
+        """Re-encrypts the journal and the snapshot with the current key.
 
         Raises OSError, or Unavailable when this manager stops.
         """
@@ -182,12 +179,11 @@ class SnapshotManager:
         with self._lock:
             self.files.snapshot_file.reseal()
 
-    # ---- to a follower
-
     def read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
         self._background.spawn(self._read_part(peer, transfer))
 
     async def _read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
+        """Reads the next snapshot chunk for a follower in a thread, and passes it to the core."""
         offset = transfer.acknowledged
 
         def read() -> bytes:
@@ -205,14 +201,13 @@ class SnapshotManager:
             return
         self.on_core(lambda: self.core.part_read(peer, transfer, offset, data))
 
-    # ---- from the leader
-
     def write_part(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
         self._background.spawn(self._write_part(incoming, chunk))
 
     async def _write_part(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
+        """Writes a received chunk in a thread, and installs the snapshot after the last chunk."""
         try:
-            await self.transfer_thread.run(lambda: self._append(incoming, chunk))
+            await self.transfer_thread.run(lambda: self._append_chunk(incoming, chunk))
         except Exception as error:
             self._fail(error)
             return
@@ -220,7 +215,7 @@ class SnapshotManager:
         if chunk.last:
             await self._install(incoming)
 
-    def _append(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
+    def _append_chunk(self, incoming: IncomingSnapshot, chunk: pb.SnapshotChunk) -> None:
         writer = self._writers.get(incoming)
         if writer is None:
             # An earlier snapshot that is still incomplete is discarded.
@@ -254,7 +249,10 @@ class SnapshotManager:
                 await asyncio.sleep(0)
 
     async def _verify(self, writer: SnapshotWriter, incoming: IncomingSnapshot) -> tuple[Snapshot, Restoring]:
-        """Reads all of it into a state beside the one in use. Raises SnapshotCorrupt, ValueError, OSError."""
+        """Verifies a received snapshot, and loads it into a new state that is not in use yet.
+
+        Raises SnapshotCorrupt, ValueError or OSError.
+        """
         await self.transfer_thread.run(writer.finish)
         reader = writer.reader()
         reason = snapshot_error(reader.snapshot, incoming.last_index, incoming.last_term)

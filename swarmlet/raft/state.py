@@ -50,14 +50,14 @@ SNAPSHOT_LOG_RATIO = 4
 CONTACTS_MAX = 8
 HEARTBEAT_TICKS_MAX = 10
 ADAPTED_SECONDS_MAX = 5.0
-"""How far the shortest election timeout grows by itself."""
+"""The limit up to which the shortest election timeout grows in bad conditions."""
 TRANSFER_SECONDS = 3.0
 """The shortest election timeout while bulk data passes through the leader."""
 STALL_FACTOR = 3
 VOTE_SYNCS = 2
-"""A voter may have to finish one sync before it can begin that of its vote."""
+"""The syncs that a vote may take: a voter may have to finish one before it syncs its vote."""
 UNDOUBLED_TERMS = 2
-"""An election and one repetition: votes are split now and then in the best of conditions."""
+"""Terms without a commit before the election timeout doubles. Even a healthy group has split votes."""
 
 log = structlog.get_logger(__name__)
 
@@ -68,7 +68,7 @@ class RaftSettings:
     election_seconds_min: float = 0.5
     election_seconds_max: float = 1.0
     snapshot_entries: int = 10_000
-    """Applied entries after which the log is folded into a snapshot."""
+    """Applied entries after which the log is compacted into a snapshot."""
     snapshot_entries_min: int = 1_000
     """The same while the state is small. A restarted manager answers only after its replay."""
     snapshot_bytes: int = 32 << 20
@@ -113,24 +113,26 @@ SendFunction = Callable[[str, pb.RaftMessage, bool], None]
 """peer, message, after_sync"""
 
 
-def _renamed(name: str) -> Any:
+def _syncobj_attribute(name: str) -> Any:
     """Returns a property that reads and sets PySyncObj's private attribute `name`."""
-    theirs = f"_SyncObj__{name}"
-    return property(attrgetter(theirs), lambda state, value: setattr(state, theirs, value))
+    mangled_name = f"_SyncObj__{name}"
+    return property(attrgetter(mangled_name), lambda state, value: setattr(state, mangled_name, value))
 
 
 class Inflights:
-    """What was sent to one follower and not confirmed yet: entries up to an index, and bytes."""
+    """The appends sent to one follower and not acknowledged yet, with their total size."""
 
     def __init__(self) -> None:
         self._sent: deque[tuple[int, int]] = deque()
         self.bytes = 0
 
     def sent(self, last_index: int, size: int) -> None:
+        """Records an append of `size` bytes that ends at `last_index`."""
         self._sent.append((last_index, size))
         self.bytes += size
 
     def confirmed(self, index: int) -> None:
+        """Drops the appends that the follower has acknowledged, up to `index`."""
         while self._sent and self._sent[0][0] <= index:
             self.bytes -= self._sent.popleft()[1]
 
@@ -184,23 +186,23 @@ class SnapshotCarrier(Protocol):
 class EngineState(SyncObj):  # type: ignore[misc]
     """One manager's protocol state. Everything durable is in the journal and the snapshot given."""
 
-    state: int = _renamed("raftState")
-    term: int = _renamed("raftCurrentTerm")
-    voted_for: str | None = _renamed("votedForNodeId")
-    """In this term; `_enter_term` sets the term and the vote together."""
-    leader_id: str | None = _renamed("raftLeader")
-    commit_index: int = _renamed("raftCommitIndex")
-    applied_index: int = _renamed("raftLastApplied")
-    election_deadline: float = _renamed("raftElectionDeadline")
-    next_index: dict[str, int] = _renamed("raftNextIndex")
-    """What each peer is sent next."""
-    match_index: dict[str, int] = _renamed("raftMatchIndex")
-    """Up to where each peer is known to have this leader's log."""
-    heard_at: dict[str, float] = _renamed("lastResponseTime")
+    state: int = _syncobj_attribute("raftState")
+    term: int = _syncobj_attribute("raftCurrentTerm")
+    voted_for: str | None = _syncobj_attribute("votedForNodeId")
+    """The vote in this term; `_enter_term` sets the term and the vote together."""
+    leader_id: str | None = _syncobj_attribute("raftLeader")
+    commit_index: int = _syncobj_attribute("raftCommitIndex")
+    applied_index: int = _syncobj_attribute("raftLastApplied")
+    election_deadline: float = _syncobj_attribute("raftElectionDeadline")
+    next_index: dict[str, int] = _syncobj_attribute("raftNextIndex")
+    """The index of the next entry to send to each peer."""
+    match_index: dict[str, int] = _syncobj_attribute("raftMatchIndex")
+    """The highest index that each peer is known to have replicated."""
+    heard_at: dict[str, float] = _syncobj_attribute("lastResponseTime")
     """When each peer last answered this leader."""
-    _connected: set[str] = _renamed("connectedNodes")
-    _others: set[str] = _renamed("otherNodes")
-    _opening_index: int = _renamed("noopIDx")
+    _connected: set[str] = _syncobj_attribute("connectedNodes")
+    _others: set[str] = _syncobj_attribute("otherNodes")
+    _opening_index: int = _syncobj_attribute("noopIDx")
     """The index of the entry with which this leader opened its term."""
 
     def __init__(
@@ -215,7 +217,10 @@ class EngineState(SyncObj):  # type: ignore[misc]
         send: SendFunction,
         carrier: SnapshotCarrier,
     ) -> None:
-        """`machine` must hold the snapshot's state. Raises JournalCorrupt when log and snapshot disagree."""
+        """Loads the state from the journal and the snapshot. `machine` must already hold the snapshot.
+
+        Raises JournalCorrupt when log and snapshot disagree.
+        """
         self.node_id = node_id
         self._machine = machine
         self._settings = settings
@@ -253,9 +258,9 @@ class EngineState(SyncObj):  # type: ignore[misc]
         """This manager's address, if its owner knows a newer one than the log."""
         fit_log_to_snapshot(journal, snapshot)
         self.generation = snapshot.generation if snapshot else 0
-        base = {m.node_id: m.address for m in snapshot.members} if snapshot else {}
+        base = {member.node_id: member.address for member in snapshot.members} if snapshot else {}
         self._configurations: list[tuple[int, dict[str, str]]] = [(self._snapshot_index, base)]
-        self._committed_there = journal.commit_index
+        self._leader_commit_index = journal.commit_index
         """The commit index of the leader heard last: this log may not reach so far yet."""
         self._start_engine(journal)
         for entry in journal[:]:
@@ -268,6 +273,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
             self.election_deadline = self.now()
 
     def _start_engine(self, journal: Journal) -> None:
+        """Initializes PySyncObj with the journal's log, term, vote and commit index."""
         conf = SyncObjConf(autoTick=False)
         super().__init__(self.node_id, [], conf=conf, nodeClass=str, transport=Transport(None, None, None))
         self._SyncObj__raftLog = journal
@@ -291,7 +297,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
     def peers(self) -> Mapping[str, str]:
         """The managers that this one keeps connections to, and their addresses."""
         known = {**self._learners, **self.members, **self._contacts}
-        return {k: v for k, v in known.items() if k != self.node_id}
+        return {node_id: address for node_id, address in known.items() if node_id != self.node_id}
 
     @property
     def leads(self) -> bool:
@@ -308,14 +314,14 @@ class EngineState(SyncObj):  # type: ignore[misc]
     def _set_commit(self, index: int) -> None:
         self.commit_index = index
         # If the whole log is committed, the journal also notes how far the leader had committed beyond
-        # it: see `_may_have_all`. After a restart, only entries that are in the log count as committed.
-        self._journal.commit_index = max(index, self._committed_there) if index == self.last_index else index
+        # it: see `_is_log_up_to_date`. After a restart, only entries in the log count as committed.
+        self._journal.commit_index = (
+            max(index, self._leader_commit_index) if index == self.last_index else index
+        )
 
     def _entry(self, index: int) -> Entry | None:
         position = index - self._journal[0][1]
         return self._journal[position] if 0 <= position < len(self._journal) else None
-
-    # ---- connections
 
     def is_connected(self, peer: str) -> bool:
         return peer in self._connected
@@ -343,8 +349,6 @@ class EngineState(SyncObj):  # type: ignore[misc]
         while len(self._contacts) > CONTACTS_MAX:
             self._contacts.pop(next(iter(self._contacts)))
 
-    # ---- the log and the members
-
     def _append(self, entry: Entry) -> None:
         self._journal.add(*entry)
         self._bytes_since_snapshot += len(entry[0])
@@ -352,6 +356,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
             self._adopt_configuration()
 
     def _note_membership(self, entry: Entry) -> bool:
+        """Records the new configuration if the entry is a membership change. Returns whether it is one."""
         command, index, _ = entry
         if command[:1] != MEMBERSHIP:
             return False
@@ -361,6 +366,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         return True
 
     def _adopt_configuration(self) -> None:
+        """Tracks replication progress for new members, and drops that of removed ones."""
         others = self.members.keys() - {self.node_id}
         for gone in self._others - others:
             self._forget_progress(gone)
@@ -382,11 +388,14 @@ class EngineState(SyncObj):  # type: ignore[misc]
 
     def _majority_value(self, of_others: Mapping[str, float], own: float, unknown: float) -> float:
         """The largest value that a majority of the members has reached; `unknown` for those without one."""
-        values = [own if m == self.node_id else of_others.get(m, unknown) for m in self.members]
+        values = [
+            own if member == self.node_id else of_others.get(member, unknown) for member in self.members
+        ]
         values.sort(reverse=True)
         return values[len(values) // 2]
 
     def _is_stale_generation(self, sender: str, generation: int) -> bool:
+        """Whether the sender is a non-member from before the group was last re-created."""
         # Learners and new members learn the group's generation later, from the log.
         is_known = sender in self.members or sender in self._learners
         return generation < self.generation and not is_known
@@ -415,8 +424,8 @@ class EngineState(SyncObj):  # type: ignore[misc]
         """
         now, configured = self.now(), self._settings.election_seconds_min
         committed = self._entry(self.commit_index)
-        fruitless_terms = self.term - committed[2] if committed is not None else 0
-        doublings = min(max(fruitless_terms - UNDOUBLED_TERMS, 0), 10)
+        terms_without_commit = self.term - committed[2] if committed is not None else 0
+        doublings = min(max(terms_without_commit - UNDOUBLED_TERMS, 0), 10)
         seconds = max(configured * 2.0**doublings, STALL_FACTOR * self.conditions.stall_seconds(now))
         if self.leader_id is None:
             seconds += VOTE_SYNCS * self._majority_sync_seconds(now)
@@ -450,6 +459,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self.heard_at.update(dict.fromkeys(self.heard_at, self.now()))
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802 - called by PySyncObj's __onBecomeLeader
+        """Requests replication in the next round, instead of sending at once."""
         self._replicate_now = True
 
     def _become_follower(self, term: int, leader: str | None) -> None:
@@ -466,11 +476,10 @@ class EngineState(SyncObj):  # type: ignore[misc]
         self._transfers.clear()
 
     def _resolve_all_unknown(self) -> None:
+        """Completes every pending proposal with the outcome UNKNOWN."""
         waiting, self._waiting = self._waiting, {}
         for _, callback in waiting.values():
             callback(None, Outcome.UNKNOWN)
-
-    # ---- compaction
 
     def snapshot_is_due(self, last_snapshot_bytes: int) -> bool:
         """Whether the log is long by itself, or in comparison with the state (Ongaro's thesis, 5.1.2)."""
@@ -483,15 +492,15 @@ class EngineState(SyncObj):  # type: ignore[misc]
         )
 
     def begin_snapshot(self) -> tuple[Snapshot, Iterator[bytes]]:
-        """What a snapshot of the applied state covers, and the state, encoded as it is iterated over."""
+        """Returns the metadata of a snapshot of the applied state, and an iterator that encodes it."""
         index = self.applied_index
         entry = self._entry(index)
         assert entry is not None
-        members = [c for c in self._configurations if c[0] <= index][-1][1]
+        members = [config for config in self._configurations if config[0] <= index][-1][1]
         covered = Snapshot(
             last_index=index,
             last_term=entry[2],
-            members=[pb.RaftMember(node_id=k, address=v) for k, v in members.items()],
+            members=[pb.RaftMember(node_id=node_id, address=address) for node_id, address in members.items()],
             generation=self.generation,
         )
         self._bytes_since_snapshot = 0
@@ -502,11 +511,14 @@ class EngineState(SyncObj):  # type: ignore[misc]
         if last_index <= self._snapshot_index:
             return
         self._snapshot_index = last_index
-        covered = [c for c in self._configurations if c[0] <= last_index][-1]
-        self._configurations = [covered, *(c for c in self._configurations if c[0] > last_index)]
+        covered = [config for config in self._configurations if config[0] <= last_index][-1]
+        self._configurations = [
+            covered,
+            *(config for config in self._configurations if config[0] > last_index),
+        ]
         # A follower that is being sent a snapshot also needs the entries after it.
-        desired = min((t.last_index for t in self._transfers.values()), default=last_index)
-        keep_from = min(self._first_retained_index(last_index), desired)
+        needed = min((transfer.last_index for transfer in self._transfers.values()), default=last_index)
+        keep_from = min(self._first_retained_index(last_index), needed)
         keep_from = max(self._journal[0][1], keep_from, last_index - ENTRIES_FOR_TRANSFERS_MAX)
         self._journal.forget_before(keep_from)
 
@@ -523,7 +535,7 @@ class EngineState(SyncObj):  # type: ignore[misc]
 
 
 def checksum(command: bytes) -> int:
-    """Tells commands apart by their beginning, where a transaction has its random id."""
+    """Returns the CRC-32 of a command's first 256 bytes, which hold a transaction's random id."""
     return zlib.crc32(command[:256])
 
 

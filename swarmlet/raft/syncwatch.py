@@ -1,4 +1,4 @@
-"""Keeps time for a manager while it waits for its disk.
+"""A timer that ticks while a manager waits for a slow journal sync.
 
 Used by `node` only, on its loop. One timer serves any number of syncs: most are so
 short that setting a timer for each would take a good part of their time.
@@ -38,6 +38,7 @@ class SyncWatch:
             self._timer.cancel()
 
     def _poll(self) -> None:
+        """Calls `tick` if the current sync has lasted a full period, and rearms the timer."""
         self._timer = None
         if self._began is None:
             return

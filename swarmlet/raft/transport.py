@@ -38,7 +38,7 @@ CONNECT_TIMEOUT_SECONDS = 5.0
 """For three round trips, on a link that may be slow or lose packets."""
 LET_IN = b"\x01"
 _DATE_CAUSES = {9: pb.REFUSAL_CAUSE_NOT_YET_VALID, 10: pb.REFUSAL_CAUSE_EXPIRED}
-"""By OpenSSL's code. It looks at the dates last, so the certificate is the peer's own."""
+"""Refusal causes by OpenSSL's verify code. It checks the dates last, so the certificate is the peer's own."""
 
 Connect = Callable[[str, str, Callable[[], asyncio.Protocol]], Awaitable[object]]
 """(node id, address, protocol): connects to that node and to no other. Raises OSError or SwarmletError."""
@@ -56,20 +56,21 @@ class StreamTransport:
         self._rng = rng
         self._events: PeerEvents | None = None
         self._links: dict[str, _Link] = {}
-        self._calling = TaskSet()
+        self._link_tasks = TaskSet()
         self._encoded: tuple[pb.RaftMessage, bytes] | None = None
 
     def attach(self, events: PeerEvents) -> None:
+        """Sets the receiver of connection events."""
         self._events = events
 
     def set_peers(self, peers: Mapping[str, str]) -> None:
         assert self._events is not None
-        for peer in [p for p, link in self._links.items() if peers.get(p) != link.address]:
+        for peer in [node_id for node_id, link in self._links.items() if peers.get(node_id) != link.address]:
             self._links.pop(peer).task.cancel()
         for peer, address in peers.items():
             if peer not in self._links:
                 link = self._links[peer] = _Link(peer, address, self._connect, self._events, self._rng)
-                link.task = self._calling.spawn(link.run())
+                link.task = self._link_tasks.spawn(link.run())
 
     def send(self, peer: str, message: pb.RaftMessage) -> None:
         """Sends a message, or drops it if the peer is not connected.
@@ -86,7 +87,7 @@ class StreamTransport:
 
     async def close(self) -> None:
         self._links.clear()
-        await self._calling.cancel()
+        await self._link_tasks.cancel()
 
 
 @dataclass(eq=False)
@@ -119,6 +120,7 @@ class _Link:
             self._call.write(frame)
 
     async def run(self) -> None:
+        """Keeps the peer connected until cancelled, reconnecting with backoff."""
         backoff = Backoff(RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX)
         while True:
             try:
@@ -138,7 +140,7 @@ class _Link:
         call = _Call()
         try:
             await self._attempt(call)
-            if not call.is_let_in:
+            if not call.is_accepted:
                 log.debug("cannot reach a peer", peer=self.peer, address=self.address, error="refused")
                 return False
             self._call = call
@@ -153,13 +155,13 @@ class _Link:
             call.abort()
 
     async def _attempt(self, call: _Call) -> None:
-        """Returns once the peer has let this manager in, or closed the connection. Raises as `connect`."""
+        """Connects, waits until the peer accepts or closes, and reports the outcome. Raises as `connect`."""
         cause = None
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
                 await self.connect(self.peer, self.address, lambda: call)
                 await call.settled.wait()
-            if not call.is_let_in and not call.has_timed_out:
+            if not call.is_accepted and not call.has_timed_out:
                 cause = pb.REFUSAL_CAUSE_BY_PEER
         except ssl.SSLCertVerificationError as error:
             cause = _DATE_CAUSES.get(error.verify_code)
@@ -172,24 +174,26 @@ class _Link:
 
 
 class _Call(Connection):
-    """The caller's end: learns whether it was let in, and when the connection ends."""
+    """An outgoing connection. Signals whether the peer accepted it, and when it ends."""
 
     def __init__(self) -> None:
-        self.is_let_in = False
+        self.is_accepted = False
         self.has_timed_out = False
         self.settled = asyncio.Event()
         self.ended = asyncio.Event()
 
     @property
     def waiting_bytes(self) -> int:
+        """The bytes in the write buffer."""
         return self._transport.get_write_buffer_size()
 
     def data_received(self, data: bytes) -> None:
-        if data != LET_IN or self.is_let_in:
+        """Handles the peer's acceptance byte. Any other data aborts the connection."""
+        if data != LET_IN or self.is_accepted:
             log.warning("closing the connection to a peer", reason="it does not keep to the protocol")
             self.abort()
             return
-        self.is_let_in = True
+        self.is_accepted = True
         self.settled.set()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -199,7 +203,7 @@ class _Call(Connection):
 
 
 class PeerStreams:
-    """The receiving ends. Peers are identified by their certificates, never by what they send."""
+    """The incoming connections. Peers are identified by their certificates, never by what they send."""
 
     def __init__(self, on_message: OnMessage) -> None:
         """`on_message`: see `peers.PeerEvents`."""
@@ -232,11 +236,14 @@ class PeerStreams:
             stream.abort()
 
     def _ended(self, stream: _Stream) -> None:
+        """Forgets a closed stream, unless a newer one has replaced it."""
         if self._current.get(stream.peer) is stream:
             del self._current[stream.peer]
 
 
 class _Stream(Connection):
+    """An incoming connection, whose frames are decoded and passed to `on_message`."""
+
     def __init__(self, peer: str, on_message: OnMessage, ended: Callable[[_Stream], None]) -> None:
         self.peer = peer
         self._on_message = on_message

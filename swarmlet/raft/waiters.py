@@ -14,7 +14,7 @@ from swarmlet.raft.state import LEADER
 
 
 class Waiters:
-    """Changes of the leadership, applied entries, linearizable reads and rounds."""
+    """Callers that wait for a leadership change, an applied entry, a linearizable read or a round."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -30,8 +30,9 @@ class Waiters:
         return bool(self._for_round)
 
     async def leadership(self, seen: int) -> int:
+        """Waits until the count of leadership changes is above `seen`, and returns the count."""
         while self._changes <= seen:
-            waiter = _future()
+            waiter = _new_future()
             self._for_change[waiter] = None
             try:
                 await waiter
@@ -54,13 +55,12 @@ class Waiters:
         await self._round(0, 0)
 
     async def _round(self, confirmed: int, applied: int) -> None:
+        """Waits until a majority has confirmed round `confirmed`, and index `applied` is applied."""
         if self._stopped is not None:
             raise self._stopped
-        waiter = _future()
+        waiter = _new_future()
         self._for_round.append((confirmed, applied, waiter))
         await waiter
-
-    # ---- told by the driver
 
     def round_done(self, leadership: object, not_leader: Callable[[], NotLeader]) -> None:
         """Answers the callers whose wait ends with this round. `not_leader` makes the error for reads."""
@@ -80,13 +80,14 @@ class Waiters:
         self.leadership_is(leadership)
 
     def answer_reads(self, leadership: object, not_leader: Callable[[], NotLeader]) -> None:
-        """As `round_done`, but during a sync: those who wait for the round to end go on waiting."""
+        """Completes or fails pending reads during a sync. Callers that wait for the round keep waiting."""
         others = [waiting for waiting in self._for_round if not waiting[0]]
         self._for_round = [waiting for waiting in self._for_round if waiting[0]]
         self.round_done(leadership, not_leader)
         self._for_round += others
 
     def leadership_is(self, leadership: object) -> None:
+        """Records the current leadership, and wakes its waiters if it has changed."""
         if leadership != self._last_leadership:
             self._last_leadership = leadership
             self._changes += 1
@@ -96,6 +97,7 @@ class Waiters:
                     waiter.set_result(None)
 
     def stop(self) -> None:
+        """Fails current and future waits for a round, a read or an entry with Unavailable."""
         self._stopped = Unavailable("this manager is stopping")
         for _, _, waiter in self._for_round:
             if not waiter.done():
@@ -103,5 +105,5 @@ class Waiters:
         self._for_round.clear()
 
 
-def _future() -> asyncio.Future[None]:
+def _new_future() -> asyncio.Future[None]:
     return asyncio.get_running_loop().create_future()

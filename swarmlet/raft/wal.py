@@ -6,7 +6,7 @@ Used by `core`. What is added is in memory at once and on disk after `sync`, whi
 only method that touches the file after opening and may run in a thread while nothing else
 uses the journal. A message that reflects the log or the term may only be sent after `sync`.
 
-File: a header that names the key (`sealed`), then frames. A frame holds everything that
+File: a header that names the key (`encryption`), then frames. A frame holds everything that
 one sync made durable: `magic u32, crc32 u32, length u64, sequence u64`, then `length`
 bytes of records, sealed in pieces. A frame is begun only after the one before it was
 synced, so an unreadable last frame is a write that a crash cut short and that was never
@@ -74,11 +74,11 @@ class JournalCorrupt(SwarmletError):
     def __init__(self, message: str, readable_bytes: int = 0) -> None:
         super().__init__(message)
         self.readable_bytes = readable_bytes
-        """Cut to this size, the file is a journal again; 0 if it cannot be."""
+        """The size to which the file can be truncated to make it valid; 0 if there is none."""
 
 
 class Journal:
-    """One user at a time; `entries` are contiguous by index."""
+    """The log's entries, contiguous by index, with term, vote and commit index. One user at a time."""
 
     def __init__(
         self, path: Path, keys: KeyRing, *, read_only: bool = False, watermark: WatermarkFile | None = None
@@ -93,9 +93,9 @@ class Journal:
         self._entries: list[Entry] = []
         self.term = 0
         self.vote: str | None = None
-        """In this term."""
+        """The vote in this term."""
         self.commit_index = 1
-        """On disk it is as it was at the last `note_commit`."""
+        """The commit index. The file has its value as of the last `note_commit`."""
         self._pending: list[bytes] = []
         self.term_pending = False
         """Whether the term or the vote is not on disk yet."""
@@ -120,12 +120,10 @@ class Journal:
             raise
         self._commit_noted = self.commit_index
 
-    # ---- durability
-
     @property
     def dirty(self) -> bool:
         """Whether something in memory is not on disk yet, or a rewritten file may take its place."""
-        return bool(self._pending) or self._must_rewrite or self._ready is not None
+        return bool(self._pending) or self._must_rewrite or self._written_rewrite is not None
 
     @property
     def key_id(self) -> bytes:
@@ -170,15 +168,13 @@ class Journal:
         if self._rewrite is not None:
             self._rewrite.discard()
 
-    # ---- rewriting
-
     @property
     def may_shrink(self) -> bool:
         """Whether the file holds entries that were dropped since the last rewriting began."""
         return self._may_shrink and self._rewrite is None
 
     @property
-    def _ready(self) -> JournalRewrite | None:
+    def _written_rewrite(self) -> JournalRewrite | None:
         """The new file, if it lacks only what was added to the journal while it was written."""
         return self._rewrite if self._rewrite is not None and self._rewrite.is_written else None
 
@@ -188,8 +184,8 @@ class Journal:
         Call its `write` in any thread, while the journal stays in use; then `finish_rewrite`, or
         `abandon_rewrite` if that failed.
         """
-        if self._ready is not None:
-            self._ready.discard()
+        if self._written_rewrite is not None:
+            self._written_rewrite.discard()
         self._may_shrink = False
         beginning = _encode_record(_RECORD_TERM, _NUMBER.pack(self.term), (self.vote or "").encode())
         end = _encode_record(_RECORD_COMMIT, _NUMBER.pack(self.commit_index))
@@ -215,7 +211,7 @@ class Journal:
 
         If that file cannot be completed, the old one is still good.
         """
-        rewrite = self._ready
+        rewrite = self._written_rewrite
         if rewrite is None:
             return False
         try:
@@ -232,28 +228,27 @@ class Journal:
         return True
 
     def _switch(self, rewrite: JournalRewrite) -> None:
+        """Replaces the journal's file with the rewritten one, and continues in that."""
         old = self._fd
         self._fd, self._seal, self._sequence = rewrite.commit(), rewrite.seal, rewrite.sequence
         self._end = self._file_bytes = os.fstat(self._fd).st_size
         self._rewrite = None
         os.close(old)
 
-    # ---- contents
-
     def add(self, command: bytes, idx: int, term: int) -> None:
         if self._entries and idx != self._entries[-1][1] + 1:
             raise ValueError(f"entry {idx} does not follow entry {self._entries[-1][1]}")
         self._entries.append((command, idx, term))
-        self._record(_RECORD_ENTRY, _ENTRY.pack(idx, term), command)
+        self._queue_record(_RECORD_ENTRY, _ENTRY.pack(idx, term), command)
 
     def clear(self) -> None:
         self._entries.clear()
         self._must_rewrite = True
 
     def truncate_from(self, index: int) -> None:
-        """Drops the entry at `index`, which must be there, and all behind it."""
+        """Drops the entry at `index`, which must be there, and all later ones."""
         del self._entries[index - self._entries[0][1] :]
-        self._record(_RECORD_TRUNCATE, _NUMBER.pack(index))
+        self._queue_record(_RECORD_TRUNCATE, _NUMBER.pack(index))
 
     def forget_before(self, index: int) -> None:
         """Drops the entries before `index`: they are in a snapshot.
@@ -279,17 +274,15 @@ class Journal:
             return
         self.term, self.vote = term, vote
         self.term_pending = True
-        self._record(_RECORD_TERM, _NUMBER.pack(term), (vote or "").encode())
+        self._queue_record(_RECORD_TERM, _NUMBER.pack(term), (vote or "").encode())
 
     def note_commit(self) -> None:
-        """Notes the commit index, so that a restarted manager shows its state before it hears a leader."""
+        """Queues the commit index for the next sync, so that a restart can apply entries without a leader."""
         if self.commit_index != self._commit_noted:
             self._commit_noted = self.commit_index
-            self._record(_RECORD_COMMIT, _NUMBER.pack(self.commit_index))
+            self._queue_record(_RECORD_COMMIT, _NUMBER.pack(self.commit_index))
 
-    # ---- writing
-
-    def _record(self, kind: int, *parts: bytes) -> None:
+    def _queue_record(self, kind: int, *parts: bytes) -> None:
         record = _encode_record(kind, *parts)
         self._pending.append(record)
         if self._rewrite is not None:
@@ -303,7 +296,7 @@ class Journal:
                 pwrite_all(self._fd, part, position)
                 position += len(part)
             if end > self._file_bytes:
-                self._write_ahead(end)
+                self._preallocate(end)
             os.fdatasync(self._fd)
         except OSError:
             # After a failed sync the frame may be readable, but not on disk: a restart must not find it.
@@ -312,7 +305,7 @@ class Journal:
             raise
         self._end = end
 
-    def _write_ahead(self, end: int) -> None:
+    def _preallocate(self, end: int) -> None:
         """Adds zeros up to a multiple of AHEAD_BYTES; none if the disk has room for the frame alone."""
         self._file_bytes = end
         zeros = AHEAD_BYTES - end % AHEAD_BYTES
@@ -323,21 +316,20 @@ class Journal:
         else:
             self._file_bytes += zeros
 
-    # ---- reading
-
     def _load(self) -> None:
         self._seal = FileSeal.read(
             os.pread(self._fd, HEADER_BYTES, 0), FILE_MAGIC, self._keys, self._path, JournalCorrupt
         )
         position, size = HEADER_BYTES, os.fstat(self._fd).st_size
         while position < size and (sealed := self._read_frame(position, size)) is not None:
-            self._replay(self._opened(sealed, position), position)
+            self._replay(self._decrypt_frame(sealed, position), position)
             position += _FRAME.size + len(sealed)
         self._end, self._file_bytes = position, size
         if position < size:
-            self._read_tail(position, size)
+            self._check_tail(position, size)
 
     def _check_watermark(self) -> None:
+        """Raises JournalCorrupt if the file ends before the position that was recorded as synced."""
         mark = self._watermark.read() if self._watermark is not None else None
         if mark is not None and mark.file_id == self._file_id and mark.synced_bytes > self._end:
             raise JournalCorrupt(
@@ -348,6 +340,7 @@ class Journal:
             )
 
     def _clean_up(self) -> None:
+        """Removes temporary files, moves a torn last write to a file of its own, and syncs the journal."""
         remove_leftovers(self._path)
         if self.unfinished_bytes:
             # The watermark may be behind, so that these were acknowledged all the same.
@@ -385,7 +378,7 @@ class Journal:
         self._sequence = sequence
         return sealed
 
-    def _opened(self, sealed: bytes, position: int) -> bytes:
+    def _decrypt_frame(self, sealed: bytes, position: int) -> bytes:
         pieces = []
         starts = range(0, len(sealed), _SEALED_PIECE_BYTES)
         try:
@@ -398,8 +391,8 @@ class Journal:
             ) from None
         return b"".join(pieces)
 
-    def _read_tail(self, position: int, size: int) -> None:
-        """Checks what follows the last readable frame: only zeros, or a write that a crash cut short, may."""
+    def _check_tail(self, position: int, size: int) -> None:
+        """Records a torn write after the last readable frame. Raises JournalCorrupt if a frame follows it."""
         tail = _pread_all(self._fd, size - position, position)
         if tail.count(0) == len(tail):
             return
@@ -423,6 +416,7 @@ class Journal:
             self._sequence = before
 
     def _replay(self, payload: bytes, position: int) -> None:
+        """Applies the records of one frame to the state in memory. Raises JournalCorrupt."""
         try:
             for kind, body in _decode_records(payload):
                 self._replay_record(kind, body)
@@ -483,14 +477,14 @@ class JournalRewrite:
         self._entries = []
 
     def complete(self) -> None:
-        """Adds what the journal got meanwhile. Durable on return, but still beside the file in use."""
+        """Appends and syncs the records added since the rewrite began. Does not replace the old file."""
         if self.since:
             self._write_frame(self.since)
             assert self._file is not None
             self._file.sync()
 
     def commit(self) -> int:
-        """Returns the descriptor of what is now the journal's file."""
+        """Replaces the journal's file with the new one, and returns a descriptor of it."""
         assert self._file is not None
         descriptor = self._file.descriptor()
         try:
@@ -506,6 +500,7 @@ class JournalRewrite:
                 self._file.discard()
 
     def _records(self) -> Iterable[bytes]:
+        """Yields the encoded records of the new file: term and vote, entries, commit index."""
         yield self._beginning
         for command, index, term in self._entries:
             yield _encode_record(_RECORD_ENTRY, _ENTRY.pack(index, term), command)
@@ -551,7 +546,7 @@ def _encode_frame(seal: FileSeal, sequence: int, payload: bytes) -> list[bytes]:
 
 
 def _pread_all(fd: int, size: int, position: int) -> bytes:
-    """Reads up to the end of the file if that comes first. One call of pread gives at most 2 GiB."""
+    """Reads `size` bytes at `position`, or up to the end of the file. One pread gives at most 2 GiB."""
     parts = []
     while size and (part := os.pread(fd, min(size, PIECE_BYTES), position)):
         parts.append(part)

@@ -21,13 +21,13 @@ _CRC = struct.Struct("<I")
 
 class Watermark(NamedTuple):
     file_id: bytes
-    """A digest of the journal's header, which is another after every rewrite."""
+    """A digest of the journal's header, which changes with every rewrite."""
     synced_bytes: int
     last_index: int
 
 
 class WatermarkFile:
-    """Blocking; one user at a time."""
+    """The file that holds the watermark. Blocking; one user at a time."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

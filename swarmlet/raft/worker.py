@@ -17,16 +17,16 @@ _Job = tuple[Callable[[], object], Callable[[Any, BaseException | None], None]]
 
 
 class Worker:
-    """Made on the event loop that it works for."""
+    """A thread that runs blocking calls in order. Create it on the event loop that uses it."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
-        self._thread = threading.Thread(target=self._work, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run_jobs, name=name, daemon=True)
         self._thread.start()
 
     async def run(self, call: Callable[[], R]) -> R:
-        """What `call` returns or raises. It is finished even when the waiting for it is cancelled."""
+        """Runs `call` in the thread and returns its result. Cancelling the wait does not cancel the call."""
         done: asyncio.Future[R] = self._loop.create_future()
 
         def resolve(result: R, error: BaseException | None) -> None:
@@ -48,19 +48,19 @@ class Worker:
         self._jobs.put((call, lambda _, error: then(error)))
 
     async def stop(self) -> None:
-        """Returns when everything asked for is done; nothing may be asked for afterwards."""
+        """Waits for the queued calls, and ends the thread. No call may be queued afterwards."""
         self._jobs.put(None)
         await asyncio.to_thread(self._thread.join)
 
-    def _work(self) -> None:
+    def _run_jobs(self) -> None:
         while (job := self._jobs.get()) is not None:
-            call, tell = job
+            call, callback = job
             try:
                 outcome: tuple[object, BaseException | None] = call(), None
             except BaseException as error:
                 outcome = None, error
             try:
-                self._loop.call_soon_threadsafe(tell, *outcome)
+                self._loop.call_soon_threadsafe(callback, *outcome)
             except RuntimeError:
                 # The loop was closed meanwhile: no caller waits any more.
                 continue

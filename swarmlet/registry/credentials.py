@@ -27,7 +27,7 @@ def decode(header: bytes) -> dict[str, Any]:
     try:
         return _parse(base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True))
     except (ValueError, RecursionError):
-        # Without the reason, which may have a part of them.
+        # Without the cause, which may quote the credentials.
         raise ValueError from None
 
 
@@ -40,7 +40,8 @@ def decode_stored(auth: bytes) -> dict[str, Any]:
 
 
 def _parse(text: bytes) -> dict[str, Any]:
+    """Parses a JSON object, and puts its keys in lower case. Raises ValueError."""
     config = json.loads(text)
     if not isinstance(config, dict):
-        raise ValueError  # noqa: TRY004 - as a damaged document is one
+        raise ValueError  # noqa: TRY004 - the same error as for invalid JSON
     return {key.lower(): value for key, value in config.items()}

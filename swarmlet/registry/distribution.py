@@ -32,9 +32,9 @@ from swarmlet.util.enginesettings import EngineSettings
 from swarmlet.util.retry_after import parse_retry_after
 
 TIMEOUT_SECONDS: Final = 15.0
-"""For everything that one question takes."""
+"""The time limit for all requests of one lookup."""
 CONNECT_TIMEOUT_SECONDS: Final = 5.0
-"""For a connection, and for all that a mirror says: behind a firewall that drops packets nothing comes."""
+"""The time limit for connecting, and for a whole lookup at a mirror: a firewall may drop packets."""
 DOCUMENT_BYTES_MAX: Final = 4 << 20
 
 _ACCEPT = ", ".join(
@@ -63,7 +63,7 @@ class RegistryUnreachable(RegistryError):
 
 
 class RegistryDenied(RegistryError):
-    """Other credentials may help."""
+    """The registry denies access. Other credentials may help."""
 
 
 class RateLimited(RegistryError):
@@ -78,10 +78,10 @@ class RateLimited(RegistryError):
 class Image:
     digest: str
     platforms: tuple[tuple[str, str], ...]
-    """Operating system and architecture, each in the registry's words; none where it says none."""
+    """Pairs of operating system and architecture, as the registry names them; may be empty."""
     media_type: str = ""
     size_bytes: int = 0
-    """Of the manifest, which the digest is of."""
+    """The size of the manifest that the digest identifies."""
 
 
 @dataclass(frozen=True)
@@ -101,7 +101,7 @@ class Credentials:
         return cls(*(str(given.get(key) or "") for key in keys))
 
     def basic(self) -> str:
-        """The header with the password; empty without a user."""
+        """Returns the Authorization header for Basic authentication; empty without a username."""
         pair = f"{self.username}:{self.password}".encode()
         return f"Basic {base64.b64encode(pair).decode()}" if self.username else ""
 
@@ -116,9 +116,9 @@ def look_up(
     seconds_max: float = TIMEOUT_SECONDS,
     known_digest: str = "",
 ) -> Image:
-    """The image that the name means now. Raises RegistryError.
+    """Queries the registry for the image's current digest and platforms. Raises RegistryError.
 
-    If that still has the `known_digest`, only its digest is returned: registries count that as no pull.
+    If the image still has the `known_digest`, only that is returned: registries count this as no pull.
     """
     if reference.is_image_id():
         raise RegistryError("no registry knows an image by its id")
@@ -134,25 +134,26 @@ def look_up(
                 break
     # That a plain-HTTP registry speaks no TLS is not the reason.
     failures = [failure for failure in failures if not _NO_TLS.search(str(failure))] or failures
-    is_away = all(isinstance(failure, RegistryUnreachable) for failure in failures)
+    is_unreachable = all(isinstance(failure, RegistryUnreachable) for failure in failures)
     text = "; ".join(dict.fromkeys(map(str, failures)))
     last = failures[-1]
     if isinstance(last, RateLimited):
         raise RateLimited(text, last.retry_seconds)
     if isinstance(last, RegistryDenied):
         raise RegistryDenied(text)
-    raise (RegistryUnreachable if is_away else RegistryError)(text)
+    raise (RegistryUnreachable if is_unreachable else RegistryError)(text)
 
 
 def _request_endpoint(
     endpoint: Endpoint, reference: ImageReference, credentials: Credentials, deadline: float, known: str
 ) -> Image:
+    """Looks the image up at one registry endpoint or mirror. `known` is the known digest, if any."""
     name = reference.host
     if endpoint.is_mirror:
         name = f"the mirror {endpoint.url}"
         deadline = min(deadline, time.monotonic() + CONNECT_TIMEOUT_SECONDS)
         if endpoint.url.startswith("http://"):
-            credentials = NOBODY  # Docker Hub's are not for everybody on the way.
+            credentials = NOBODY  # Never send Docker Hub's credentials in the clear.
     with requests.Session() as session:
         try:
             session.mount("https://", _CaAdapter(endpoint))
@@ -191,30 +192,31 @@ class _Registry:
     _session: requests.Session
     _endpoint: Endpoint
     _name: str
-    """For errors."""
+    """The registry's name in error messages."""
     _reference: ImageReference
     _credentials: Credentials
     _deadline: float
     _authorization: str = ""
 
     @property
-    def _manifest(self) -> str:
+    def _manifest_path(self) -> str:
         return f"manifests/{self._reference.digest or self._reference.with_tag().tag}"
 
     def digest(self) -> str:
         """Returns the manifest's digest from a HEAD request; empty if the registry sends none."""
-        return self._request("HEAD", self._manifest).headers.get("Docker-Content-Digest", "")
+        return self._request("HEAD", self._manifest_path).headers.get("Docker-Content-Digest", "")
 
     def image(self) -> Image:
-        document = self._read(self._manifest)
+        """Fetches the manifest, and returns the image's digest and platforms."""
+        document = self._read(self._manifest_path)
         digest = f"sha256:{hashlib.sha256(document).hexdigest()}"
         if self._reference.digest.startswith("sha256:") and self._reference.digest != digest:
             raise RegistryError(f"{self._name} answers with another image than was asked for")
-        manifest = _parse(document)
+        manifest = _parse_json_object(document)
         if "manifests" in manifest:
             platforms = [entry.get("platform") for entry in manifest["manifests"]]
         elif "config" in manifest:
-            platforms = [_parse(self._read(f"blobs/{manifest['config'].get('digest')}"))]
+            platforms = [_parse_json_object(self._read(f"blobs/{manifest['config'].get('digest')}"))]
         else:
             raise RegistryError(f"{self._reference} has a manifest of an old kind that engines do not run")
         found = (_platform(entry) for entry in platforms if isinstance(entry, dict))
@@ -223,14 +225,16 @@ class _Registry:
         media_type = manifest.get("mediaType") or f"application/vnd.oci.image.{kind}.v1+json"
         return Image(digest, known, str(media_type), len(document))
 
-    def _read(self, what: str) -> bytes:
-        return self._body(self._request("GET", what))
+    def _read(self, path: str) -> bytes:
+        """Returns the body of a GET for a path in the image's repository."""
+        return self._body(self._request("GET", path))
 
-    def _request(self, method: str, what: str) -> requests.Response:
-        url = f"{self._endpoint.url}/v2/{self._reference.path}/{what}"
+    def _request(self, method: str, path: str) -> requests.Response:
+        """Requests a path in the repository, authenticating on a 401. Raises RegistryError unless 200."""
+        url = f"{self._endpoint.url}/v2/{self._reference.path}/{path}"
         response = self._send_request(method, url, self._authorization, headers={"Accept": _ACCEPT})
         if response.status_code == 401 and not self._authorization:
-            self._authorization = self._authorized(response.headers.get("WWW-Authenticate", ""))
+            self._authorization = self._authorization_for(response.headers.get("WWW-Authenticate", ""))
             response = self._send_request(method, url, self._authorization, headers={"Accept": _ACCEPT})
         if response.status_code in (401, 403):
             raise RegistryDenied(f"{self._name} denies access to {self._reference}")
@@ -240,7 +244,7 @@ class _Registry:
             raise RegistryError(f"{self._name} answers with status {response.status_code}")
         return response
 
-    def _authorized(self, challenge: str) -> str:
+    def _authorization_for(self, challenge: str) -> str:
         """Returns the Authorization header that satisfies the challenge; empty if there is none to give."""
         given = self._credentials
         challenges = _challenges(challenge)
@@ -250,7 +254,7 @@ class _Registry:
             return f"Bearer {given.registry_token}"
         requested = challenges.get("bearer", {})
         realm = requested.pop("realm", "")
-        # No credentials in the clear where the registry itself is not.
+        # A token service may use plain HTTP only if the registry does.
         schemes = ("https://", "http://") if self._endpoint.url.startswith("http://") else ("https://",)
         if not realm.startswith(schemes):
             if "basic" in challenges:
@@ -275,7 +279,7 @@ class _Registry:
             raise RegistryError(
                 f"the token service of {self._name} answers with status {response.status_code}"
             )
-        answer = _parse(self._body(response))
+        answer = _parse_json_object(self._body(response))
         return f"Bearer {answer.get('token') or answer.get('access_token') or ''}"
 
     def _send_request(
@@ -297,7 +301,7 @@ class _Registry:
             timeout=(min(CONNECT_TIMEOUT_SECONDS, left), left),
             stream=True,
             proxies=_proxies(url),
-            # Said with each request, as REQUESTS_CA_BUNDLE would replace the session's.
+            # Passed with each request, as REQUESTS_CA_BUNDLE would replace the session's.
             verify=self._endpoint.verify,
             **arguments,
         )
@@ -309,6 +313,7 @@ class _Registry:
         return response
 
     def _body(self, response: requests.Response) -> bytes:
+        """Reads a response's body within the size limit and the deadline."""
         body = b""
         for chunk in response.iter_content(_CHUNK_BYTES):
             body += chunk
@@ -353,7 +358,7 @@ def _challenges(header: str) -> dict[str, dict[str, str]]:
     return found
 
 
-def _parse(document: bytes) -> dict[str, Any]:
+def _parse_json_object(document: bytes) -> dict[str, Any]:
     try:
         parsed = json.loads(document)
     except ValueError:

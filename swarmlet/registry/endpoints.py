@@ -18,7 +18,7 @@ from swarmlet.registry.reference import HUB
 from swarmlet.util.enginesettings import DIRECTORY, EngineSettings
 
 _HUB_HOST = "registry-1.docker.io"
-_MACHINE_ITSELF = ("127.0.0.0/8", "::1/128")
+_LOOPBACK_NETWORKS = ("127.0.0.0/8", "::1/128")
 # Where Go programs, as the engine is one, find the system's authorities: Debian, Fedora, SUSE, Alpine.
 _SYSTEM_AUTHORITIES = (
     Path("/etc/ssl/certs/ca-certificates.crt"),
@@ -34,12 +34,12 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 class Endpoint:
     url: str
     verify: bool = True
-    """Whether its certificate is checked: by the system's authorities, and by these."""
+    """Whether its certificate is verified, against the system's CAs and `authorities`."""
     authorities: tuple[Path, ...] = ()
     certificates: tuple[tuple[Path, Path], ...] = ()
-    """The client's own, each with its key."""
+    """Client certificates, each with its key."""
     is_mirror: bool = False
-    """Of Docker Hub: what it does not have, or refuses, is asked of the next endpoint."""
+    """Whether this is a mirror of Docker Hub. After any failure there, the next endpoint is tried."""
 
     def tls(self) -> ssl.SSLContext:
         """Builds the endpoint's TLS context. Raises OSError for a file that cannot be read."""
@@ -62,7 +62,7 @@ class Endpoint:
 
 
 def addresses_of(name: str) -> list[Address]:
-    """What the machine's resolver says, empty where it knows nothing."""
+    """Resolves a hostname to its IP addresses; empty if that fails."""
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
@@ -75,13 +75,13 @@ def endpoints(
     directory: Path = DIRECTORY,
     resolve: Callable[[str], Iterable[Address]] = addresses_of,
 ) -> list[Endpoint]:
-    """Where to ask the registry `host` (as in an image's name), in this order."""
+    """Returns the endpoints of the registry `host` (as in an image's name), in the order to try them."""
     settings = EngineSettings(directory)
     insecure = [
         _without_scheme(entry) for entry in settings.values("insecure-registries", "insecure-registry")
     ]
 
-    def trusted(address: str, *, is_mirror: bool = False) -> Endpoint:
+    def endpoint_at(address: str, *, is_mirror: bool = False) -> Endpoint:
         name = _without_scheme(address)
         if _is_insecure(name, insecure, resolve):
             return Endpoint(address, verify=False, is_mirror=is_mirror)
@@ -96,9 +96,9 @@ def endpoints(
 
     if host == HUB:
         mirrors = (mirror.rstrip("/") for mirror in settings.values("registry-mirrors", "registry-mirror"))
-        known = [trusted(mirror, is_mirror=True) for mirror in dict.fromkeys(mirrors) if "://" in mirror]
+        known = [endpoint_at(mirror, is_mirror=True) for mirror in dict.fromkeys(mirrors) if "://" in mirror]
         return [*known, Endpoint(f"https://{_HUB_HOST}")]
-    endpoint = trusted(f"https://{host}")
+    endpoint = endpoint_at(f"https://{host}")
     return [endpoint] if endpoint.verify else [endpoint, Endpoint(f"http://{host}")]
 
 
@@ -107,7 +107,7 @@ def _is_insecure(host: str, insecure: list[str], resolve: Callable[[str], Iterab
     if host in insecure:
         return True
     networks = []
-    for entry in (*insecure, *_MACHINE_ITSELF):
+    for entry in (*insecure, *_LOOPBACK_NETWORKS):
         if "/" in entry:
             with suppress(ValueError):
                 networks.append(ipaddress.ip_network(entry, strict=False))

@@ -20,7 +20,7 @@ class LayerFile(NamedTuple):
 
 
 def archive_end(name: str, config: bytes, layers: Sequence[LayerFile]) -> bytes:
-    """Returns all that follows the layers. Without it, no engine takes the archive for an image."""
+    """Returns the tar entries that follow the layers and make them an image: config, manifests, index."""
     described = [
         {"mediaType": f"{_OCI}.layer.v1.tar", "digest": layer.diff_id, "size": layer.size_bytes}
         for layer in layers
@@ -53,16 +53,19 @@ def digest_of(data: bytes) -> str:
 
 
 def path_of(digest: str) -> str:
+    """Returns a blob's path in the OCI layout."""
     return f"blobs/{digest.replace(':', '/')}"
 
 
 def header(path: str, size_bytes: int) -> bytes:
+    """Returns the tar header of a file."""
     entry = tarfile.TarInfo(path)
     entry.size = size_bytes
     return entry.tobuf()
 
 
 def padding(size_bytes: int) -> bytes:
+    """Returns the zeros that fill a file of this size up to a whole tar block."""
     return bytes(-size_bytes % tarfile.BLOCKSIZE)
 
 

@@ -19,7 +19,7 @@ _ENVIRONMENT = "DOCKER_AUTH_CONFIG"
 
 
 def login_for(image: str) -> bytes:
-    """The credentials in the form of Docker's X-Registry-Auth; empty when the user has none.
+    """Returns the user's `docker login` for the image's registry as X-Registry-Auth; empty if none.
 
     Raises FailedPrecondition when the configuration or its helper cannot be read.
     """
@@ -42,6 +42,7 @@ def login_for(image: str) -> bytes:
 
 
 def _resolve(configuration: str, registry: str) -> bytes:
+    """Returns the registry's login as X-Registry-Auth, from Docker's JSON config or its credential helper."""
     # Imported here, since that takes longer than most commands.
     from docker import auth, errors
 

@@ -16,7 +16,7 @@ from swarmlet.api import pb
 from swarmlet.api.pushed_images import is_pushed
 from swarmlet.registry.reference import ImageReference, with_tag
 
-QUESTIONS_AT_ONCE_MAX: Final = 16
+CONCURRENT_LOOKUPS_MAX: Final = 16
 LOGIN_ADVICE: Final = 'run "docker login", and deploy with --with-registry-auth'
 RATE_LIMIT: Final = re.compile(r"too ?many ?requests|rate limit|limits the rate", re.IGNORECASE)
 """Matches the errors of registries, of both image stores, and of our own lookup."""
@@ -25,7 +25,7 @@ RATE_LIMIT: Final = re.compile(r"too ?many ?requests|rate limit|limits the rate"
 @dataclass(frozen=True)
 class PinnedImage:
     name: str
-    """With a digest, unless `reason` says why there is none to be had."""
+    """The image's name with its digest, unless `reason` says why the lookup failed."""
     platforms: tuple[pb.Platform, ...] = ()
     reason: str = ""
     is_denied: bool = False
@@ -56,7 +56,7 @@ class PinnedImage:
         return f"{self.reason}; if the image is private, {LOGIN_ADVICE}" if self.is_denied else self.reason
 
     def after_retry(self, retried: PinnedImage) -> PinnedImage:
-        """The result of this lookup and one with another login: the one that says more about the image."""
+        """Returns `retried` (with another login), or this result if the retry was denied or unreachable."""
         return self if retried.is_denied or retried.is_unreachable else retried
 
     def apply_to(self, task: pb.TaskSpec) -> None:
@@ -71,7 +71,7 @@ class PinnedImage:
 
 
 def pin(image: str, auth: bytes) -> PinnedImage:
-    """Asks the registry, with the credentials `auth` as in X-Registry-Auth."""
+    """Resolves the image's tag to a digest at its registry. `auth` is as in X-Registry-Auth."""
     return pin_all({image: auth})[image]
 
 
@@ -87,20 +87,20 @@ def pin_each(lookups: Iterable[tuple[str, bytes]]) -> dict[tuple[str, bytes], Pi
     """
     images = list(dict.fromkeys(lookups))
     # Each thread takes the next one: the interpreter's lock lets only one at a time.
-    questions = iter(images)
+    pending = iter(images)
     responses: SimpleQueue[tuple[tuple[str, bytes], PinnedImage | Exception]] = SimpleQueue()
-    away: dict[str, str] = {}
+    unreachable: dict[str, str] = {}
 
-    def send_request() -> None:
-        for lookup in questions:
+    def run_lookups() -> None:
+        for lookup in pending:
             try:
-                responses.put((lookup, _pin(*lookup, away)))
+                responses.put((lookup, _pin(*lookup, unreachable)))
             except Exception as error:
                 responses.put((lookup, error))
 
-    for _ in range(min(len(images), QUESTIONS_AT_ONCE_MAX)):
+    for _ in range(min(len(images), CONCURRENT_LOOKUPS_MAX)):
         # Not an executor's: those keep a program that was interrupted until a registry has answered.
-        threading.Thread(target=send_request, name="registry", daemon=True).start()
+        threading.Thread(target=run_lookups, name="registry", daemon=True).start()
     pinned = {}
     for _ in images:
         lookup, response = responses.get()
@@ -110,7 +110,8 @@ def pin_each(lookups: Iterable[tuple[str, bytes]]) -> dict[tuple[str, bytes], Pi
     return pinned
 
 
-def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
+def _pin(image: str, auth: bytes, unreachable: dict[str, str]) -> PinnedImage:
+    """Pins one image. Skips the registries in `unreachable` (host to error), and adds new ones to it."""
     # Its HTTP library takes longer to import than all else.
     from swarmlet.registry.distribution import (
         Credentials,
@@ -127,12 +128,12 @@ def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
         reference = ImageReference.parse(name)
     except ValueError:
         return PinnedImage(image)
-    if reference.host in away:
-        return PinnedImage(name, reason=away[reference.host], is_unreachable=True)
+    if reference.host in unreachable:
+        return PinnedImage(name, reason=unreachable[reference.host], is_unreachable=True)
     try:
         found = look_up(reference, Credentials.from_header(auth))
     except RegistryUnreachable as error:
-        away[reference.host] = str(error)
+        unreachable[reference.host] = str(error)
         return PinnedImage(name, reason=str(error), is_unreachable=True)
     except RegistryError as error:
         return PinnedImage(name, reason=str(error), is_denied=isinstance(error, RegistryDenied))
@@ -142,7 +143,7 @@ def _pin(image: str, auth: bytes, away: dict[str, str]) -> PinnedImage:
 def placeable(platforms: Iterable[tuple[str, str]]) -> tuple[pb.Platform, ...]:
     """An image's platforms, as a task's placement has them."""
     return tuple(
-        # Nodes call it armv7l and the like, so that no node would have it.
+        # Nodes report "armv7l" and the like, so "arm" would match none.
         pb.Platform(os=os, architecture="" if architecture == "arm" else architecture)
         for os, architecture in platforms
     )
@@ -166,10 +167,10 @@ def warnings_of(images: Iterable[PinnedImage]) -> list[str]:
     for image in images:
         if image.reason and image.name not in names.setdefault(image.explanation, []):
             names[image.explanation].append(image.name)
-    return [_warning(each, reason) for reason, each in names.items()]
+    return [_unpinned_warning(image_names, reason) for reason, image_names in names.items()]
 
 
-def _warning(names: list[str], reason: str) -> str:
+def _unpinned_warning(names: list[str], reason: str) -> str:
     if len(names) == 1:
         return (
             f"image {names[0]} could not be accessed on a registry to record\n"

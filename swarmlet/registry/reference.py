@@ -35,7 +35,7 @@ _IMAGE_ID = re.compile(r"[a-f0-9]{64}")
 
 @dataclass(frozen=True)
 class ImageReference:
-    """A name with nothing left out: `nginx` is the path `library/nginx` at `docker.io`."""
+    """A fully qualified image name: `nginx` is the path `library/nginx` at `docker.io`."""
 
     host: str
     path: str
@@ -79,7 +79,10 @@ def is_image_reference(text: str) -> bool:
 
 
 def with_tag(image: str) -> str:
-    """The name as Docker's client sends it; what names no image is left alone, for the cluster to refuse."""
+    """Normalizes an image name as Docker's client does, adding `:latest` if it has no tag or digest.
+
+    An invalid name is returned unchanged, for the cluster to refuse.
+    """
     try:
         return str(ImageReference.parse(image).with_tag())
     except ValueError:

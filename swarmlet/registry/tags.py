@@ -16,7 +16,7 @@ from swarmlet.registry.reference import ImageReference
 
 LOGINS_MAX: Final = 3
 TIMEOUT_SECONDS: Final = 90.0
-"""For all logins, and a credential helper that hangs."""
+"""The time limit for trying all logins, which also covers a credential helper that hangs."""
 
 
 @dataclass(frozen=True)
@@ -27,14 +27,14 @@ class TagCheck:
     login: bytes = field(default=b"", repr=False)
     """The credentials that the registry needed: nodes need them too."""
     denied_logins: tuple[bytes, ...] = field(default=(), repr=False, kw_only=True)
-    """Those that were tried before `login`."""
+    """The logins that were denied before `login`."""
     error: str = ""
     is_rate_limited: bool = False
     retry_seconds: float = 0.0
 
 
 async def check_tag(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
-    """Asks the registry with the services' `logins`; if it denies them, with this host's `docker login`."""
+    """Looks up the tag's digest with the services' `logins`; if denied, with this host's `docker login`."""
     result: Future[TagCheck] = Future()
     result.set_running_or_notify_cancel()
 
@@ -56,6 +56,7 @@ async def check_tag(name: str, logins: Sequence[bytes], known_digest: str) -> Ta
 
 
 def _check(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
+    """Looks up the tag's digest with each login until one is accepted. Blocking; errors are in the result."""
     # Its HTTP library takes long to import.
     from swarmlet.registry.distribution import (
         Credentials,
@@ -90,8 +91,8 @@ def _check(name: str, logins: Sequence[bytes], known_digest: str) -> TagCheck:
 
 
 def _candidates(name: str, logins: Sequence[bytes]) -> Iterator[bytes]:
-    """The host's login is only looked for when the others were denied."""
+    """Yields the logins to try: the services', then this host's, which is looked up only if needed."""
     own = [*dict.fromkeys(filter(None, logins))][:LOGINS_MAX] or [b""]
     yield from own
-    if (hosts := login_for(name)) and hosts not in own:
-        yield hosts
+    if (host_login := login_for(name)) and host_login not in own:
+        yield host_login

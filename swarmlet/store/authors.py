@@ -18,9 +18,9 @@ from typing import Final
 from swarmlet.api import pb
 
 USER: Final = "user"
-"""Of a local socket, as the kernel reports it."""
+"""The user of a local socket, as the kernel reports it."""
 CERTIFICATE: Final = "certificate"
-"""Of a Docker client over TLS."""
+"""The certificate of a Docker client over TLS."""
 TOKEN: Final = "token"
 """An access token of the dashboard."""
 LINK: Final = "link"
@@ -28,7 +28,7 @@ LINK: Final = "link"
 TASK: Final = "task"
 """A task that has mounted Docker's socket."""
 CONTAINER: Final = "container"
-"""Another container that has."""
+"""A container that is not a task and has mounted Docker's socket."""
 CLIENTS: Final = frozenset({USER, CERTIFICATE, TOKEN, LINK, TASK, CONTAINER})
 HOOK: Final = "hook"
 """A caller of a service's webhook, named by the hook's id."""
@@ -40,6 +40,7 @@ _author: ContextVar[pb.Author | None] = ContextVar("author", default=None)
 
 
 def controller(name: str) -> pb.Author:
+    """Returns the author for changes made by the named controller."""
     return pb.Author(kind=CONTROLLER, name=name)
 
 

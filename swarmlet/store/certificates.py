@@ -1,4 +1,4 @@
-"""Questions about the certificates of routes, for control, the dispatcher and the leader's controllers."""
+"""Queries about the certificates of routes, for control, the dispatcher and the leader's controllers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
     covering = [*view.certificates.find("covers", host), *view.certificates.find("covers", wildcard)]
     chosen = [certificate for certificate in covering if not certificate.spec.automatic]
     if chosen:
-        return max(chosen, key=lambda c: (c.issued.not_after.seconds, c.spec.name))
+        return max(
+            chosen, key=lambda certificate: (certificate.issued.not_after.seconds, certificate.spec.name)
+        )
     own, shared = view.certificates.by_name(host), view.certificates.by_name(wildcard)
     if shared is None or not shared.spec.automatic or shared.unreachable:
         return own
@@ -29,7 +31,7 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
 
 
 def coverage_of(certificate: pb.Certificate) -> object:
-    """What `certificate_for` depends on and what routers serve, to tell whether a change matters."""
+    """Returns a comparable value of the fields that affect `certificate_for` and what routers serve."""
     is_wildcard = certificate.spec.name.startswith("*.")
     problems = is_wildcard and (bool(certificate.unreachable), certificate.HasField("failure"))
     return certificate.spec, served_content(certificate.issued), problems

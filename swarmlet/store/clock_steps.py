@@ -1,4 +1,4 @@
-"""Stored times as the leader's present clock would have shown them, so that no step counts as a duration.
+"""Corrects stored times for steps of the leader's clock, so that no step counts as a duration.
 
 `manager.leader_clock` records the steps. What is stored keeps the times that it was written with, and
 controllers measure with the copies from here. Never store a time from such a copy: it would be moved twice.
@@ -25,7 +25,7 @@ Dated = pb.Task | pb.Service | pb.Node
 
 
 class ClockSteps:
-    """The recorded steps. Most swarms have none, and get every object back as it is."""
+    """The recorded clock steps. Most swarms have none, and objects are then returned unchanged."""
 
     def __init__(self, view: Tables) -> None:
         cluster = view.cluster()
@@ -34,15 +34,15 @@ class ClockSteps:
         self._total_ns = steps[-1].total_ns if steps else 0
 
     def steady(self, now: datetime) -> datetime:
-        """Returns `now` without all steps, for the times that a controller keeps in its memory."""
+        """Returns `now` minus all clock steps, for the times that a controller keeps in memory."""
         return now - timedelta(microseconds=self._total_ns // 1000)
 
     def time_of(self, owner: Dated, stamp: Timestamp) -> datetime:
-        """Returns when something happened, by the present clock. `stamp` is a field of `owner`."""
+        """Returns `stamp`, a field of `owner`, corrected for the clock steps since it was written."""
         return stamp.ToDatetime(UTC) + timedelta(microseconds=self._since_ns(owner, stamp) // 1000)
 
     def task(self, task: pb.Task) -> pb.Task:
-        """Returns the task with its times by the present clock."""
+        """Returns the task with its timestamps corrected for clock steps. The original is not changed."""
         if not self._newest_first or not self._since_ns(task, task.created_at):
             return task
         moved = deepcopy(task)
@@ -53,7 +53,7 @@ class ClockSteps:
         return moved
 
     def service(self, service: pb.Service) -> pb.Service:
-        """Returns the service with the times of its update and its stop for a backup by the present clock."""
+        """Returns the service with its update, gate and backup timestamps corrected for clock steps."""
         if not self._newest_first:
             return service
         moved = deepcopy(service)
@@ -63,7 +63,7 @@ class ClockSteps:
         return moved
 
     def _move(self, owner: Dated, message: Any, name: str, set_at: Timestamp | None = None) -> None:
-        """Moves a field that is present. A deadline moves with the time at which it was set."""
+        """Shifts a timestamp field, if set, by the clock steps since then, or since `set_at` (deadlines)."""
         if message.HasField(name):
             stamp = getattr(message, name)
             stamp.FromNanoseconds(stamp.ToNanoseconds() + self._since_ns(owner, set_at or stamp))

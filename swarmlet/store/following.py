@@ -21,12 +21,13 @@ from swarmlet.store.tables import Tables
 FOLLOWER: Final = controller("follow-image")
 ROLLED_BACK_MAX: Final = 20
 RETRY_DELAY: Final = timedelta(minutes=1)
-"""After a failed check of a tag with a longer interval; doubled with each failure."""
+"""The delay after a failed check, if the tag's interval is longer. It doubles with each failure."""
 _ENDED = (pb.UPDATE_STATE_NONE, pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROLLBACK_COMPLETED)
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 def digest_of(spec: pb.ServiceSpec) -> str:
+    """Returns the digest that the spec's image is pinned to; empty if there is none."""
     return spec.task_template.container_spec.image.partition("@")[2]
 
 
@@ -38,25 +39,27 @@ def interval_of(services: Sequence[pb.Service]) -> timedelta:
 def next_turn(name: str, interval: timedelta, after: datetime) -> datetime:
     """Returns the tag's first regular check after `after`.
 
-    Every tag has a moment of its own within the interval, which spreads the requests out.
+    Every tag has its own offset within the interval, which spreads the requests out.
     """
     offset = interval * (zlib.crc32(name.encode()) / 2**32)
     return after + interval - (after - _EPOCH - offset) % interval
 
 
 def next_check(tag: pb.FollowedTag, interval: timedelta) -> datetime:
-    """The next regular check of a tag that has had one."""
+    """Returns when to check an already checked tag again, allowing for failures and backoff."""
     checked_at = tag.checked_at.ToDatetime(UTC)
     if tag.HasField("backoff_until"):
         return next_turn(tag.spec.name, min(interval, RETRY_DELAY), tag.backoff_until.ToDatetime(UTC))
-    turn = next_turn(tag.spec.name, interval, checked_at)
-    return min(turn, checked_at + RETRY_DELAY * (1 << min(tag.failures - 1, 16))) if tag.failures else turn
+    regular = next_turn(tag.spec.name, interval, checked_at)
+    return (
+        min(regular, checked_at + RETRY_DELAY * (1 << min(tag.failures - 1, 16))) if tag.failures else regular
+    )
 
 
 def is_busy(service: pb.Service) -> bool:
     """Whether a new digest has to wait for the service's update.
 
-    One that a broken image has paused does not hold up the next image, which probably mends it.
+    An update that a broken image has paused does not delay the next image, which probably fixes it.
     """
     state = service.update_status.state
     if state in PAUSED:
@@ -65,6 +68,7 @@ def is_busy(service: pb.Service) -> bool:
 
 
 def _without_image(spec: pb.ServiceSpec) -> pb.TaskSpec:
+    """Returns a copy of the task template without its image, registry login and platforms."""
     task = deepcopy(spec.task_template)
     task.container_spec.image, task.container_spec.pull_auth = "", b""
     task.placement.SetInParent()
@@ -76,7 +80,7 @@ def note_rollback(service: pb.Service, undone: pb.ServiceSpec) -> None:
     """Remembers the image of the `undone` spec, which a rollback has replaced in `service`."""
     digest, restored = digest_of(undone), digest_of(service.spec)
     if digest and digest != restored and (undone.follow_image_ns or service.spec.follow_image_ns):
-        earlier = [each for each in service.rolled_back_digests if each not in (digest, restored)]
+        earlier = [known for known in service.rolled_back_digests if known not in (digest, restored)]
         service.rolled_back_digests[:] = [*earlier, digest][-ROLLED_BACK_MAX:]
 
 
@@ -89,17 +93,17 @@ def note_replacement(service: pb.Service, replaced: pb.ServiceSpec) -> None:
     if not (replaced.follow_image_ns and service.spec.follow_image_ns) or current_author() == FOLLOWER:
         service.ClearField("replaced_digests")
     elif digest and chosen and digest != chosen:
-        earlier = [each for each in service.replaced_digests if each not in (digest, chosen)]
+        earlier = [known for known in service.replaced_digests if known not in (digest, chosen)]
         service.replaced_digests[:] = [*earlier, digest][-ROLLED_BACK_MAX:]
 
 
 def wants(service: pb.Service, digest: str) -> bool:
-    """Whether the service is to get the digest that its tag has."""
+    """Whether to roll `digest` out: the service does not run it, and it was not rolled back or replaced."""
     return digest not in (digest_of(service.spec), *service.rolled_back_digests, *service.replaced_digests)
 
 
 def renew_login(service: pb.Service, login: bytes) -> None:
-    """Gives the login to all that new tasks are made from. It is no update: no task is replaced."""
+    """Sets the login in the service's task templates that use the image's registry. No task is replaced."""
     image = service.spec.task_template.container_spec.image
     for task in stored_templates(service):
         if have_same_registry(task.container_spec.image, image):
@@ -107,12 +111,13 @@ def renew_login(service: pb.Service, login: bytes) -> None:
 
 
 def add_follow_status(view: Tables, shown: pb.Service) -> None:
+    """Fills in `follow_status` on a copy of a service, if it follows its image."""
     if shown.spec.follow_image_ns:
         shown.follow_status.CopyFrom(follow_status(view, shown))
 
 
 def follow_status(view: Tables, service: pb.Service) -> pb.FollowStatus:
-    """What was found for a service that follows its image, when, or why not."""
+    """Returns the result of the last check of the service's followed tag, and the time of the next."""
     tag = view.followed_tags.by_name(followed_tag(service.spec))
     if tag is None or not tag.HasField("checked_at"):
         return pb.FollowStatus(message="not checked yet")
@@ -125,6 +130,7 @@ def follow_status(view: Tables, service: pb.Service) -> pb.FollowStatus:
 
 
 def _explain(tag: pb.FollowedTag, service: pb.Service) -> str:
+    """Returns a message that says whether the service runs the tag's digest, and why not."""
     if tag.error:
         return tag.error
     if tag.digest == digest_of(service.spec):

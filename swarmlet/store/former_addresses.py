@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.store.store import Transaction
 
 FORMER_ADDRESSES_MAX = 64
-"""Per network, which is written again for every address that is assigned."""
+"""The limit per network. The network object is rewritten for every address that is assigned."""
 
 
 def remember_virtual_ips(tx: Transaction, service: pb.Service) -> None:
@@ -34,6 +34,7 @@ def former_address(network: pb.Network, service_name: str, family: int) -> str |
 
 
 def forget_address(network: pb.Network, address: str) -> None:
+    """Removes an address from the network's former virtual IPs."""
     for position, former in enumerate(network.former_virtual_ips):
         if former.addr == address:
             del network.former_virtual_ips[position]

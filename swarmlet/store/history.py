@@ -21,10 +21,10 @@ from swarmlet.api.pushed_images import pushed_images_of
 
 CLIENT_RECORDS_MAX: Final = 5_000
 OWN_RECORDS_MAX: Final = 2_000
-"""Of the swarm's own changes."""
+"""How many audit records of the swarm's own changes are kept."""
 REVISIONS_SHOWN: Final = 10
 REVISIONS_KEPT: Final = REVISIONS_SHOWN + 1
-"""One more, to tell what the oldest has changed."""
+"""One more than is shown, to compute what the oldest shown revision changed."""
 
 
 class Record(NamedTuple):
@@ -47,11 +47,9 @@ class History:
         """The secrets, configs and pushed images of each revision that a service can go back to."""
         self._version_counts: Counter[str] = Counter()
         self.last_index = 0
-        """Of the newest record."""
+        """The Raft index of the newest record."""
         self.dropped_index = 0
-        """Of the newest record that this manager has dropped since it started or restored a snapshot."""
-
-    # ---- reading
+        """The Raft index of the newest record dropped since this manager started or restored a snapshot."""
 
     def records_after(self, index: int) -> list[Record]:
         """Returns the audit records after a raft index, oldest first."""
@@ -73,6 +71,7 @@ class History:
         return version_id in self._version_counts
 
     def service_ids(self) -> list[str]:
+        """Returns the ids of the services that have revisions."""
         return list(self._revisions)
 
     @property
@@ -82,8 +81,6 @@ class History:
     @property
     def revision_count(self) -> int:
         return sum(map(len, self._revisions.values()))
-
-    # ---- the state machine
 
     def apply(self, index: int, transaction: pb.Transaction) -> None:
         """Adds the entries of a transaction that was accepted, and forgets the services that it removes."""
@@ -124,6 +121,7 @@ class History:
         self._release(versions[:-REVISIONS_SHOWN])
 
     def _release(self, dropped: Iterable[frozenset[str]]) -> None:
+        """Decrements the reference counts of the secrets, configs and images of dropped revisions."""
         for version_id in chain.from_iterable(dropped):
             self._version_counts[version_id] -= 1
             if not self._version_counts[version_id]:
@@ -138,11 +136,12 @@ def version_ids(template: pb.TaskSpec) -> frozenset[str]:
     """The ids of the secrets and configs that tasks of this spec get."""
     container = template.container_spec
     return frozenset(
-        chain((each.secret_id for each in container.secrets), (each.config_id for each in container.configs))
+        chain((ref.secret_id for ref in container.secrets), (ref.config_id for ref in container.configs))
     )
 
 
 def _parts(records: list[Record], revisions: list[tuple[bytes, ...]]) -> Iterator[pb.StoreSnapshot]:
+    """Yields one snapshot message for each audit record and each revision."""
     for record in records:
         yield pb.StoreSnapshot(records=[pb.AuditRecord.FromString(record.data)])
     for of_service in revisions:

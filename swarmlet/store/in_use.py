@@ -1,4 +1,4 @@
-"""Who needs a secret, config, network or pushed image: for removals, prunes and garbage collection.
+"""Finds the users of a secret, config, network or pushed image, for removals, prunes and garbage collection.
 
 `rules.services.in_use` has the definition.
 """
@@ -51,7 +51,7 @@ def describe_rollback(
 
 
 def describe_task(view: Tables, task: pb.Task) -> str:
-    """Names a task that is meant to run, and how it ends. Empty if its service was removed."""
+    """Describes a task that blocks a removal, with the remedy. Empty if its service was removed."""
     service = view.services.get(task.service_id)
     if service is None and not needs_no_service(task.service_id):
         return ""

@@ -1,4 +1,4 @@
-"""One-off tasks: what they take over from their service, and on which node they run.
+"""One-off tasks: what they inherit from their service, and on which node they run.
 
 For both control (`service run`) and the orchestrator (`pre_start`). The scheduler and the agents treat them
 like other tasks, but they are in no slot of their service: see `slot_key` and the index "one_off".
@@ -22,7 +22,7 @@ from swarmlet.store.volumes import claimable_keys, claimed_keys, is_pinned, is_s
 def one_off_task(
     view: Tables, service: pb.Service, kind: pb.OneOff.ValueType, task_id: str, now: datetime
 ) -> pb.Task:
-    """A NEW task of the service's present spec, with the volumes of its first replica."""
+    """Builds a one-off task in the state NEW from the service's spec, with its first replica's volumes."""
     task = pb.Task(
         id=task_id,
         one_off=kind,
@@ -56,12 +56,15 @@ def one_off_task(
 
 
 def override(container: pb.ContainerSpec, step: pb.PreStartStep) -> None:
-    """Makes the container run the step's command; its image is left to the caller."""
+    """Applies the step's command, environment, directory, user and privileges, but not its image."""
     if step.command:
         container.command[:] = step.command
     container.args[:] = step.args
     names = {entry.partition("=")[0] for entry in step.env}
-    container.env[:] = [*(e for e in container.env if e.partition("=")[0] not in names), *step.env]
+    container.env[:] = [
+        *(entry for entry in container.env if entry.partition("=")[0] not in names),
+        *step.env,
+    ]
     container.dir = step.dir or container.dir
     container.user = step.user or container.user
     if step.privileged:
@@ -84,11 +87,15 @@ def place(view: Tables, service: pb.Service, task: pb.Task, node_id: str = "") -
 
 
 def _node_with_data(view: Tables, service: pb.Service, task: pb.Task) -> str:
+    """Returns the id of the node that has the service's data for this task; empty if none has.
+
+    Raises FailedPrecondition if a single replica's volume is on several nodes.
+    """
     volumes = volume_names(task)
     if not volumes and not data_of(task):
         return ""
 
-    def fits(node: pb.Node | None) -> bool:
+    def meets_constraints(node: pb.Node | None) -> bool:
         return node is not None and node_matches(task.spec.placement.constraints, node)
 
     def is_active(node_id: str) -> bool:
@@ -96,16 +103,22 @@ def _node_with_data(view: Tables, service: pb.Service, task: pb.Task) -> str:
         return node is not None and node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
 
     ran = [
-        t for t in view.tasks.find("service", service.id) if t.HasField("running_since") and not t.is_archived
+        replica
+        for replica in view.tasks.find("service", service.id)
+        if replica.HasField("running_since") and not replica.is_archived
     ]
-    ran = [t for t in ran if fits(view.nodes.get(t.node_id))]
-    serving = [t for t in ran if is_serving(view, t) and is_active(t.node_id)]
+    ran = [replica for replica in ran if meets_constraints(view.nodes.get(replica.node_id))]
+    serving = [replica for replica in ran if is_serving(view, replica) and is_active(replica.node_id)]
     # A directory of the host may be on every node, but a volume is waited for.
     if users := serving or (ran if volumes else []):
-        return max(users, key=lambda t: (t.slot == task.slot, t.running_since.ToNanoseconds())).node_id
+        return max(
+            users, key=lambda replica: (replica.slot == task.slot, replica.running_since.ToNanoseconds())
+        ).node_id
     for name in volumes:
-        holders = [node for node in view.nodes.find("volume", name) if fits(node)]
-        holders.sort(key=lambda n: (n.status.state != pb.NODE_STATE_READY, not is_active(n.id), n.id))
+        holders = [node for node in view.nodes.find("volume", name) if meets_constraints(node)]
+        holders.sort(
+            key=lambda node: (node.status.state != pb.NODE_STATE_READY, not is_active(node.id), node.id)
+        )
         # Several replicas have a volume each, and any of these will do.
         if len(holders) > 1 and task.slot and service.spec.mode.replicated.replicas <= 1:
             hostnames = ", ".join(sorted(view.hostname(node.id) for node in holders))

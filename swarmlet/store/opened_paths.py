@@ -12,30 +12,30 @@ from swarmlet.store.tables import Tables
 
 
 def opened_paths(view: Tables, change: pb.PreviewLossesRequest) -> Iterator[pb.Loss]:
-    """Yields each path that had access rules, and that leads to the same tasks without any afterwards."""
+    """Yields a loss for each routed path that the change leaves reachable without its access rules."""
     if not any(_has_new_routes(view, spec) for spec in change.specs):
         return
     changed = {spec.name for spec in change.specs}
-    before, after, had, has = {}, {}, {}, {}
+    before, after, old_owners, new_owners = {}, {}, {}, {}
     for route, owner in all_routes(view):
         name = route_name(route)
-        before[name], had[name] = route, owner.spec.name
+        before[name], old_owners[name] = route, owner.spec.name
         if owner.spec.name not in changed and owner.id not in change.removed_service_ids:
-            after[name], has[name] = route, owner.spec.name
+            after[name], new_owners[name] = route, owner.spec.name
     if not any(map(is_guarded, before.values())):
         return
     for spec in change.specs:
         for route in spec.endpoint_spec.routes:
-            after[route_name(route)], has[route_name(route)] = route, spec.name
+            after[route_name(route)], new_owners[route_name(route)] = route, spec.name
     for name, route in sorted((before | after).items()):
         if before.get(name) == after.get(name):
             continue
         old, new = (route_for(route.host, route.path, routes) for routes in (before, after))
         if old is None or new is None or not is_guarded(old) or is_guarded(new) or new.options.redirect_to:
             continue
-        service, former = has[route_name(new)], had[route_name(old)]
+        service, former = new_owners[route_name(new)], old_owners[route_name(old)]
         # A route that keeps its name is the same page, also if it moves to another service.
-        is_renamed = view.services.by_name(service) is None and former not in has.values()
+        is_renamed = view.services.by_name(service) is None and former not in new_owners.values()
         if service == former or is_renamed or route_name(new) == route_name(old):
             through = "" if route_name(new) == name else f", through the route {route_name(new)}"
             text = f"route {name} loses its access rules, and is open to everybody{through}"

@@ -1,4 +1,4 @@
-"""Where a task has its data in a path of the node. `store.volumes` makes claims of the answer.
+"""Locates a task's data in bind-mounted host paths. `store.volumes` turns the result into claims.
 
 Unlike a volume's name, a path says nothing about whose it is: two databases may each have /srv/db on a node
 of their own. So a path has one claim for each node, told apart by their numbers, and a claim lists the slots
@@ -22,7 +22,7 @@ from swarmlet.store.tables import Tables
 
 @dataclass(frozen=True)
 class PathLocation:
-    """Where a slot has a path. At most one field is set; with none, nothing says where the data is."""
+    """Where a slot's data in a host path is. At most one field is set; with none, it is unknown."""
 
     claims: Sequence[pb.VolumeClaim] = ()
     """The claim that the task follows; several if only the user can choose."""
@@ -32,7 +32,7 @@ class PathLocation:
 
 
 def locate_path(view: Tables, task: pb.Task, path: str, placement: pb.Placement) -> PathLocation:
-    """Returns where the task's slot has the path. `placement` is that of its service.
+    """Returns where the task's slot has its data in a host path. `placement` is that of its service.
 
     The evidence is tried from the strongest to the weakest. What the slot itself has used comes first, then
     what a user has chosen, and only then what other slots and services have under the same path.
@@ -69,7 +69,7 @@ def locate_path(view: Tables, task: pb.Task, path: str, placement: pb.Placement)
 
 
 def path_key(view: Tables, task: pb.Task, path: str, placement: pb.Placement) -> VolumeKey | None:
-    """Returns the claim that the task follows or makes for the path; None if the path does not hold it."""
+    """Returns the key of the claim that the task follows or makes for a host path; None if it needs none."""
     if view.feature_level < PATH_CLAIMS_LEVEL:
         return None
     if not placement.pin_volumes and not view.volume_claims.count("name", path):
@@ -87,7 +87,7 @@ def path_key(view: Tables, task: pb.Task, path: str, placement: pb.Placement) ->
 
 
 def _may_follow(view: Tables, task: pb.Task, claim: pb.VolumeClaim, placement: pb.Placement) -> bool:
-    """Whether a slot that has never used the path is meant to share that node's with its other users."""
+    """Whether a new slot may join the claim: it is not released, and its node fits the placement."""
     node = view.nodes.get(claim.spec.node_id)
     is_excluded = node is not None and not node_matches(placement.constraints, node)
     if claim.spec.released or is_excluded:
@@ -98,9 +98,10 @@ def _may_follow(view: Tables, task: pb.Task, claim: pb.VolumeClaim, placement: p
 
 
 def _last_writer(view: Tables, task: pb.Task, path: str) -> pb.Task | None:
+    """Returns the last started task of this task's slot that had the path mounted writable."""
     slot = view.tasks.find("slot", (task.service_id, task.slot, ""))
-    writers = (each for each in slot if has_run(each) and path in written_paths(each))
-    return max(writers, key=lambda each: each.running_since.ToNanoseconds(), default=None)
+    writers = (other for other in slot if has_run(other) and path in written_paths(other))
+    return max(writers, key=lambda other: other.running_since.ToNanoseconds(), default=None)
 
 
 def _is_about_to_be_claimed(view: Tables, path: str) -> bool:

@@ -1,4 +1,4 @@
-"""Questions about routes, for control, the dispatcher, the dashboard and the leader's controllers."""
+"""Queries about routes, for control, the dispatcher, the dashboard and the leader's controllers."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class ServiceRoute(NamedTuple):
 def all_routes(view: Tables) -> list[ServiceRoute]:
     """Returns the routes of all services, sorted by host and path."""
     services = view.services.find("routed", True)
-    found = (ServiceRoute(route, each) for each in services for route in each.spec.endpoint_spec.routes)
-    return sorted(found, key=lambda each: (each.route.host, each.route.path))
+    found = (ServiceRoute(route, owner) for owner in services for route in owner.spec.endpoint_spec.routes)
+    return sorted(found, key=lambda entry: (entry.route.host, entry.route.path))
 
 
 def routed_hosts(view: Tables) -> list[str]:
@@ -36,7 +36,7 @@ def route_for(host: str, path: str, by_name: Mapping[str, pb.Route]) -> pb.Route
     paths = ["/".join(segments[:length]) for length in range(len(segments), 0, -1)]
     if not any(route.host == host for route in by_name.values()):
         host = wildcard_of(host)
-    names = (host + each for each in paths)
+    names = (host + prefix for prefix in paths)
     return next(filter(None, map(by_name.get, names)), None)
 
 

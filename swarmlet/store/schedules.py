@@ -12,6 +12,7 @@ from swarmlet.store.tables import Tables
 
 
 def are_paused(view: Tables) -> bool:
+    """Whether the swarm's schedules are paused after a restore."""
     cluster = view.cluster()
     return cluster is not None and cluster.HasField("recovery")
 

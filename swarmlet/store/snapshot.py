@@ -36,7 +36,7 @@ def encoded_state(
     records: list[bytes] = []
     size = 0
     entries = (entry.SerializeToString(deterministic=True) for entry in history)
-    for record in chain(_records(objects, operations), entries):
+    for record in chain(_encode_records(objects, operations), entries):
         records.append(record)
         size += len(record)
         if size >= PART_BYTES:
@@ -46,7 +46,9 @@ def encoded_state(
         yield b"".join(records)
 
 
-def _records(objects: Iterable[StoredObject], operations: Iterable[tuple[str, int]]) -> Iterator[bytes]:
+def _encode_records(
+    objects: Iterable[StoredObject], operations: Iterable[tuple[str, int]]
+) -> Iterator[bytes]:
     for value in objects:
         yield pb.StoreSnapshot(objects=[wrap(value)]).SerializeToString(deterministic=True)
     for operation_id, index in operations:
@@ -77,7 +79,7 @@ class Restoring:
         position = 0
         while (found := _next_record(data, position)) is not None:
             tag, start, end = found
-            self._take(tag, data[start:end])
+            self._load_record(tag, data[start:end])
             position = end
         self._unread = data[position:]
 
@@ -91,9 +93,10 @@ class Restoring:
         self._install(self._tables, self._operations)
 
     def free_some(self) -> bool:
+        """Frees a batch of objects of the discarded tables. Returns False when none is left."""
         return any(table.forget_some(FREED_AT_ONCE) for table in self._tables.all_tables())
 
-    def _take(self, tag: int, record: bytes) -> None:
+    def _load_record(self, tag: int, record: bytes) -> None:
         try:
             if tag == _OBJECT_TAG:
                 # A message that was parsed takes twice the memory of its copy.

@@ -1,4 +1,4 @@
-"""The store: a state machine for raft below, transactions and watches above.
+"""The store: the state machine for Raft, with transactions and watches for other packages.
 
 One event loop, no locks. Between two awaits the tables do not change, so a reader
 that does not await sees one consistent state.
@@ -42,7 +42,7 @@ class Proposer(Protocol):
     """What the store needs of `raft.consensus`."""
 
     async def propose(self, data: bytes) -> object:
-        """Returns what `apply` returned for this entry, once it is committed and applied here.
+        """Commits an entry, and returns what `apply` returned for it on this manager.
 
         Raises Unavailable or NotLeader (not done) or UnknownOutcome.
         """
@@ -73,7 +73,7 @@ class Store:
     def __init__(
         self, *, now: Callable[[], datetime], rng: random.Random, feature_level: int = FEATURE_LEVEL
     ) -> None:
-        """`feature_level`: the highest that may be applied here."""
+        """Creates an empty store. `feature_level` is the highest that may be applied here."""
         self._feature_level = feature_level
         self.view = Tables()
         """The state as it is now; do not hold a result across an await."""
@@ -88,11 +88,9 @@ class Store:
         self.time_slicer = TimeSlicer()
         """For long computations on this state."""
         self.transactions = 0
-        """Committed for callers on this manager."""
+        """How many transactions were committed for callers on this manager."""
         self.conflicts = 0
-        """Refused because another change was committed first; they are made again."""
-
-    # ---- reading
+        """How many transactions were refused because another was committed first. They are retried."""
 
     def operation_index(self, operation_id: str) -> int | None:
         """The raft index at which an operation was applied, if it was and is remembered."""
@@ -112,7 +110,7 @@ class Store:
                 await watcher.changed()
 
     def listen(self, listener: Listener) -> None:
-        """Tells `listener` of every change, for as long as the store lives."""
+        """Notifies `listener` of every change, for as long as the store lives."""
         self._listeners[listener] = None
 
     @contextmanager
@@ -124,9 +122,8 @@ class Store:
         finally:
             del self._listeners[listener]
 
-    # ---- writing
-
     def attach(self, proposer: Proposer) -> None:
+        """Sets the proposer through which transactions are committed."""
         self._proposer = proposer
 
     async def update(self, change: Callable[[Transaction], object], *, operation_id: str = "") -> None:
@@ -160,7 +157,10 @@ class Store:
         raise Conflict(f"gave up after {RETRIES_MAX} attempts: {conflict}")
 
     async def record(self, *, operation_id: str = "") -> None:
-        """Commits nothing but what `annotate` adds: for a call that changes no object. Raises as `update`."""
+        """Commits only the audit record from `annotate`, for a call that changes no object.
+
+        Raises as `update`.
+        """
         for _ in range(RETRIES_MAX - 1):
             with suppress(Conflict):
                 return await self._commit(self._begin(), operation_id)
@@ -215,6 +215,7 @@ class Store:
         return Transaction(self.view, lambda: new_id(self._rng))
 
     async def _commit(self, transaction: Transaction, operation_id: str) -> None:
+        """Proposes the transaction to Raft and waits until it is applied. Raises the error if refused."""
         if self._proposer is None:
             raise RuntimeError("the store has no proposer")
         entry = pb.Transaction(operation_id=operation_id or new_id(self._rng), changes=transaction.changes)
@@ -235,8 +236,6 @@ class Store:
                 f"the managers failed to apply the change ({type(outcome).__name__}); see their logs"
             )
         self.transactions += 1
-
-    # ---- the state machine that raft drives
 
     def apply(self, index: int, data: bytes) -> SwarmletError | None:
         """Applies one committed entry; the result is the same on every manager.
@@ -307,18 +306,18 @@ class Store:
     def _check_references(self, writes: list[_Write]) -> None:
         """Refuses to remove an object that another transaction has just begun to use, and the reverse.
 
-        Both were valid for the state that they read. The second is made again, and then fails with a reason.
+        Both were valid for the state that they read. The second is retried, and then fails with a reason.
         """
         services = self.view.services
         written: dict[str, pb.Service | None] = {}
         removed: dict[str, set[object]] = {kind: set() for kind in REFERENCES}
-        there: dict[str, set[object]] = {kind: set() for kind in REFERENCES}
+        present: dict[str, set[object]] = {kind: set() for kind in REFERENCES}
         for write in writes:
-            is_gone = write.kind == pb.CHANGE_KIND_DELETE
+            is_deleted = write.kind == pb.CHANGE_KIND_DELETE
             if isinstance(write.value, pb.Service):
-                written[write.id] = None if is_gone else write.value
+                written[write.id] = None if is_deleted else write.value
             elif (kind := write.table.kind) in REFERENCES:
-                (removed if is_gone else there)[kind].add(write.id)
+                (removed if is_deleted else present)[kind].add(write.id)
         for kind in REFERENCES:
             for key in removed[kind]:
                 if any(user.id not in written for user in services.find(kind, key)):
@@ -326,15 +325,15 @@ class Store:
             known = self.view.table_of_kind(kind)
             for service in filter(None, written.values()):
                 old = services.get(service.id)
-                had = services.keys(kind, old) if old is not None else set()
-                for key in services.keys(kind, service) - there[kind] - (had - removed[kind]):
+                old_keys = services.keys(kind, old) if old is not None else set()
+                for key in services.keys(kind, service) - present[kind] - (old_keys - removed[kind]):
                     if key in removed[kind] or known.get(str(key)) is None:
                         raise Conflict(f"{kind} {key} no longer exists")
 
     def _check_nodes(self, writes: list[_Write]) -> None:
         """Refuses to assign a task to a node that another transaction has just removed."""
         nodes = self.view.nodes
-        added = {w.id for w in writes if w.table is nodes and w.kind != pb.CHANGE_KIND_DELETE}
+        added = {write.id for write in writes if write.table is nodes and write.kind != pb.CHANGE_KIND_DELETE}
         for write in writes:
             task, old = write.value, write.old
             if write.kind != pb.CHANGE_KIND_DELETE and isinstance(task, pb.Task) and isinstance(old, pb.Task):
@@ -354,6 +353,7 @@ class Store:
         return ObjectChange(write.kind, index, write.old, value, time)
 
     def _remember(self, operation_id: str, index: int) -> None:
+        """Records an applied operation id for deduplication, and evicts the oldest beyond the limit."""
         if not operation_id:
             return
         self._operations[operation_id] = index

@@ -62,7 +62,7 @@ IndexKeys = Callable[[T], Iterable[object]]
 KINDS: dict[type[StoredObject], str] = {
     type(getattr(pb.StoreObject(), name)): name for name in pb.StoreObject.DESCRIPTOR.fields_by_name
 }
-"""Their names, which are also the fields of a `StoreObject`."""
+"""The name of each kind of object, which is also its field in a `StoreObject`."""
 
 _revisions = count(1)
 """One counter for all tables, so that no two of them ever have the same revision."""
@@ -80,7 +80,7 @@ class Table(Generic[T]):
         followed: Collection[str] = (),
         dates_specs: bool = False,
     ) -> None:
-        """`followed` are the indexes that have revisions; `dates_specs` is for `is_spec_of`."""
+        """Creates an empty table. `followed` indexes have revisions; `dates_specs` enables `is_spec_of`."""
         self.content: type[T] = content
         self.kind = KINDS[content]
         self.unique_name: Callable[[T], str] = unique_name
@@ -150,7 +150,7 @@ class Table(Generic[T]):
         return AlreadyExists(f"name conflicts with an existing object: {self.kind} {name} already exists")
 
     def put(self, value: T) -> None:
-        """Adds or replaces. Names are not checked: within a transaction they may pass from one to another."""
+        """Adds or replaces an object. Names are not checked: a transaction may pass one to another object."""
         object_id = value.id
         old = self._by_id.get(object_id)
         self._by_id[object_id] = value
@@ -253,8 +253,8 @@ class Tables:
             unique_name=lambda s: s.spec.name,
             indexes={
                 "network": lambda s: [a.target for a in (*s.spec.task_template.networks, *s.spec.networks)],
-                "secret": lambda s: _secrets_of(s.spec),
-                "config": lambda s: _configs_of(s.spec),
+                "secret": lambda s: _secret_ids_of(s.spec),
+                "config": lambda s: _config_ids_of(s.spec),
                 "reference": stored_references,
                 "virtual_ip": lambda s: [(vip.network_id, vip.addr) for vip in s.endpoint.virtual_ips],
                 "autoscaled": lambda s: [True] if s.spec.mode.replicated.HasField("autoscale") else [],
@@ -398,7 +398,7 @@ def kind_of(value: StoredObject) -> str:
 
 
 def unwrap(wrapped: pb.StoreObject) -> StoredObject:
-    """The object of any kind that an entry of the raft log or a snapshot holds."""
+    """Returns the object inside a `StoreObject`. Raises ValueError if it is empty."""
     field = wrapped.WhichOneof("object")
     if field is None:
         raise ValueError("store object without content: written by a newer version?")
@@ -447,19 +447,25 @@ def data_of(task: pb.Task) -> frozenset[str]:
 
 
 def _written_by(task: pb.Task, kind: pb.MountType.ValueType) -> Iterator[str]:
+    """Yields the sources of the task's writable mounts of this type, except project folders."""
     mounts = task.spec.container_spec.mounts
     # Tasks are meant to share a project's folder; the scheduler knows when it has data.
-    return (m.source for m in mounts if m.type == kind and m.source and not m.read_only and not is_folder(m))
+    return (
+        mount.source
+        for mount in mounts
+        if mount.type == kind and mount.source and not mount.read_only and not is_folder(mount)
+    )
 
 
 def _networks_of_task(task: pb.Task) -> list[str]:
-    """The networks that the task has, or may still have, a place on."""
+    """Returns the ids of the networks that the task is attached to; none once it has ended."""
     if not task.networks_attachments or is_terminal(task.status.state):
         return []
     return [attachment.network.id for attachment in task.networks_attachments]
 
 
 def _addresses_of_task(task: pb.Task) -> list[tuple[str, str]]:
+    """Returns the task's (network id, address) pairs; none once it has ended."""
     if not task.networks_attachments or is_terminal(task.status.state):
         return []
     return [
@@ -470,13 +476,14 @@ def _addresses_of_task(task: pb.Task) -> list[tuple[str, str]]:
 
 
 def _addresses_of_node(node: pb.Node) -> list[tuple[str, str]]:
+    """Returns the (network id, address) pairs of the node's ingress attachment and standalone containers."""
     own = [(node.ingress.network.id, address) for address in node.ingress.addresses]
     return own + networks.standalone_addresses(node)
 
 
-def _secrets_of(spec: pb.ServiceSpec) -> list[str]:
+def _secret_ids_of(spec: pb.ServiceSpec) -> list[str]:
     return [secret.secret_id for secret in spec.task_template.container_spec.secrets]
 
 
-def _configs_of(spec: pb.ServiceSpec) -> list[str]:
+def _config_ids_of(spec: pb.ServiceSpec) -> list[str]:
     return [config.config_id for config in spec.task_template.container_spec.configs]

@@ -14,7 +14,7 @@ import structlog
 R = TypeVar("R")
 
 SHARED_SECONDS = 0.003
-"""For all computations in one turn of the loop; the rest is left for the next turn."""
+"""The time budget of all computations in one loop iteration; the rest waits for the next."""
 
 log = structlog.get_logger(__name__)
 
@@ -22,15 +22,15 @@ log = structlog.get_logger(__name__)
 class TimeSlicer:
     """Runs the long computations of all callers piece by piece, in the order of the calls.
 
-    An event loop runs everything that is ready in one turn, be it ten controllers or a thousand sessions, and
-    looks at heartbeats and elections only before the next one.
+    An event loop runs every pending callback in one iteration, be it ten controllers or a thousand sessions,
+    and handles heartbeats and elections only before the next one.
     """
 
     def __init__(self) -> None:
         self._pieces: deque[Callable[[], None]] = deque()
 
     async def run(self, compute: Callable[[], R]) -> R:
-        """Returns or raises what `compute` does, which may take a few milliseconds, and must not await."""
+        """Runs `compute` in a time slice and returns its result. It may take a few milliseconds."""
         loop = asyncio.get_running_loop()
         outcome: asyncio.Future[R] = loop.create_future()
 
@@ -51,7 +51,7 @@ class TimeSlicer:
         if not self._pieces:
             loop = asyncio.get_running_loop()
             loop.call_soon(self._run_slice, loop)
-        # In the caller's context, which has the author of its changes: one turn serves many callers.
+        # In the caller's context, which has the author of its changes: one slice serves many callers.
         self._pieces.append(partial(copy_context().run, compute))
 
     def _run_slice(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -63,7 +63,7 @@ class TimeSlicer:
                 # The computations behind it must still run.
                 log.exception("a computation failed")
             finally:
-                # Only now: `soon` would begin another turn if it found the queue empty.
+                # Only now: `soon` would begin another slice if it found the queue empty.
                 self._pieces.popleft()
             if loop.time() >= end:
                 break

@@ -86,7 +86,7 @@ class Transaction:
 
     @contextmanager
     def edit(self, value: T) -> Iterator[T]:
-        """A copy of what was read, to be changed in the block; then it replaces the object, as `update` does.
+        """Yields a copy of the object to change, and passes it to `update` when the block ends.
 
         Nothing is written when the block raises.
         """
@@ -136,6 +136,7 @@ class Transaction:
         return True
 
     def _roll_back(self) -> None:
+        """Undoes the changes of the current unit."""
         for key, change in reversed(list(self._undo)):
             self._set(key, change)
 
@@ -156,6 +157,7 @@ class Transaction:
                 raise table.name_taken(name)
 
     def _record(self, kind: pb.ChangeKind.ValueType, value: StoredObject, expected_version: int) -> None:
+        """Adds a pending change of the object, with the current author."""
         change = pb.StoreChange(kind=kind, expected_version=expected_version)
         getattr(change.object, kind_of(value)).CopyFrom(value)
         key = type(value), value.id
@@ -163,6 +165,7 @@ class Transaction:
         self._authors[key] = current_author()
 
     def _set(self, key: _Key, change: pb.StoreChange | None) -> None:
+        """Sets or drops an object's pending change, and updates the undo log, size and slot counts."""
         before = self._changes.get(key)
         self._undo.append((key, before))
         if key[0] is pb.Task:
@@ -177,5 +180,6 @@ class Transaction:
             self.size_bytes += self._sizes[key]
 
     def _count_slot(self, change: pb.StoreChange | None, sign: int) -> None:
+        """Adds `sign` to the slot's count of new tasks, if the change creates a task."""
         if change is not None and change.kind == pb.CHANGE_KIND_CREATE:
             self._new_in_slot[slot_key(change.object.task)] += sign

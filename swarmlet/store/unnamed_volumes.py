@@ -16,6 +16,7 @@ from swarmlet.store.volumes import placement_of
 
 
 def keeps_unnamed(view: Tables, task: pb.Task) -> bool:
+    """Whether the task's slot keeps its unnamed volumes from one task to the next."""
     return view.feature_level >= VOLUME_SAFEGUARDS_LEVEL and inherits_unnamed(task, placement_of(view, task))
 
 
@@ -29,12 +30,13 @@ def _claims_of_slot(view: Tables, task: pb.Task) -> list[pb.VolumeClaim]:
     """The claims of the slot's unnamed volumes, the most recently made last. They outlive the service."""
     claims = view.volume_claims.find("owner", (task.service_name, task.slot))
     return sorted(
-        (c for c in claims if not c.spec.released), key=lambda c: (c.created_at.ToNanoseconds(), c.id)
+        (claim for claim in claims if not claim.spec.released),
+        key=lambda claim: (claim.created_at.ToNanoseconds(), claim.id),
     )
 
 
 def inherited_by(view: Tables, task: pb.Task) -> list[pb.UnnamedVolume]:
-    """The volumes that a new task mounts: one for each path that its spec gives nothing else."""
+    """Returns the slot's unnamed volumes that a new task mounts, at paths that no other mount covers."""
     mounts = task.spec.container_spec.mounts
     covered = {posixpath.normpath(m.target) for m in mounts if m.source or m.type != pb.MOUNT_TYPE_VOLUME}
     # Of several claims for one path, the most recent one wins.

@@ -68,6 +68,7 @@ def _table_violations(table: Table[Any], last_index: int) -> Iterator[str]:
 
 
 def _addresses(tables: Tables) -> Iterable[Any]:
+    """Returns the distinct (network id, address) pairs of all tasks, services and nodes."""
     return dict.fromkeys(
         address
         for kind, index in _ADDRESS_INDEXES.items()
@@ -92,7 +93,10 @@ def addresses_given_twice(tables: Tables, addresses: Iterable[Any]) -> Iterator[
 
 
 def ports_given_twice(services: Iterable[pb.Service]) -> Iterator[str]:
-    """Leaves out host-mode ports: the scheduler keeps their tasks on different nodes."""
+    """Yields a line for each routing mesh port that is assigned to two services.
+
+    Host-mode ports are left out: the scheduler keeps their tasks on different nodes.
+    """
     holders: dict[tuple[int, int], pb.Service] = {}
     for service in services:
         for port in mesh_ports(service.endpoint.ports):

@@ -1,4 +1,4 @@
-"""Questions about volume claims, for both control and the leader's controllers.
+"""Queries about volume claims, for both control and the leader's controllers.
 
 Several nodes may have a local volume of one name, each with other data. A *node's copy* is one of these.
 A *claim* says which node has the current data, and the scheduler sends the volume's tasks there. When a claim
@@ -34,9 +34,9 @@ from swarmlet.store.transaction import Transaction
 
 CLAIMS_MAX = 10_000
 PENDING_MARKS_MAX = 16
-"""Of one claim."""
+"""How many pending marks one claim keeps."""
 USES_MAX = 256
-"""Of one claim. Further slots follow it as those of a new service do."""
+"""How many uses one claim lists. Further slots follow it as those of a new service do."""
 
 
 def is_pinned(view: Tables, placement: pb.Placement) -> bool:
@@ -123,20 +123,20 @@ def is_unwritten(view: Tables, name: str, node_id: str = "") -> bool:
 
 
 def written_copies(view: Tables, name: str) -> list[pb.Node]:
-    """The nodes on which a project's folder has data that still counts."""
+    """Returns the nodes with written data in a project folder, unless it is released or superseded."""
     released = {claim.spec.node_id for claim in view.volume_claims.find("name", name) if claim.spec.released}
     in_use = {task.node_id for task in view.tasks.find("local_volume", name) if is_serving(view, task)}
     # With a release, a user gives the data up. That does not hold while a task still runs on it.
-    given_up = released - in_use
+    abandoned = released - in_use
     return [
         node
         for node in holders_of(view, name)
-        if not (node.id in given_up or is_unwritten(view, name, node.id) or is_superseded(view, name, node))
+        if not (node.id in abandoned or is_unwritten(view, name, node.id) or is_superseded(view, name, node))
     ]
 
 
 def data_storages(view: Tables, spec: pb.TaskSpec, node_id: str = "") -> list[Storage]:
-    """Where tasks may keep data, with the project's folders that were written to on that node, or any."""
+    """Returns the spec's data mounts, including project folders written to on that node (default: any)."""
     folders = (m for m in spec.container_spec.mounts if is_folder(m) and not m.read_only)
     written = (m for m in folders if any(node_id in ("", node.id) for node in written_copies(view, m.source)))
     return [*storages(spec), *map(Storage.of, written)]
@@ -159,6 +159,7 @@ def claim_count(view: Tables) -> int:
 
 
 def claimed_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
+    """Returns the keys of the task's volumes and paths that have an unreleased claim."""
     return [key for key in claimable_keys(view, task) if claim_of(view, key) is not None]
 
 
@@ -173,7 +174,7 @@ def awaited_claims(view: Tables, task: pb.Task, node_id: str) -> list[pb.VolumeC
 
 
 def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: str, target: str) -> str:
-    """Says how the data gets from that node to `target`, a hostname or the placeholder NODE."""
+    """Returns advice, with a command, for getting the data from that node to `target` (hostname or NODE)."""
     node = view.nodes.get(node_id)
     argument = volume_argument(claim)
     is_up = node is not None and node.status.state != pb.NODE_STATE_DOWN
@@ -212,7 +213,7 @@ def writers_of(view: Tables, name: str) -> list[pb.Task]:
 
 
 def is_serving(view: Tables, task: pb.Task) -> bool:
-    """Whether the task runs, and its node still says so."""
+    """Whether the task is running on a Ready node."""
     node = view.nodes.get(task.node_id)
     return is_running(task) and node is not None and node.status.state == pb.NODE_STATE_READY
 
@@ -249,6 +250,7 @@ def marks_of(view: Tables, name: str, node: pb.Node) -> list[pb.VolumeMark]:
 
 
 def is_superseded(view: Tables, name: str, node: pb.Node) -> bool:
+    """Whether the node's copy of the volume is outdated: it has a reported or pending mark."""
     return bool(marks_of(view, name, node))
 
 
@@ -267,7 +269,7 @@ def nodes_of_pending(view: Tables, pending: pb.PendingVolumeMark) -> list[pb.Nod
         nodes = rejoined or nodes
     specs = (claim.spec for claim in view.volume_claims.find("name", pending.mark.name))
     claimed = {spec.node_id for spec in specs if not spec.released}
-    return [each for each in nodes if each.id not in claimed]
+    return [candidate for candidate in nodes if candidate.id not in claimed]
 
 
 def write_claim(
@@ -282,7 +284,7 @@ def write_claim(
     claim = tx.get(pb.VolumeClaim, key.claim_id)
     if claim is None:
         owner = owner or next(
-            (each for each in node.description.volumes.unnamed if each.name == key.name), None
+            (volume for volume in node.description.volumes.unnamed if volume.name == key.name), None
         )
         tx.create(pb.VolumeClaim(id=key.claim_id, spec=spec, has_data=has_data, owner=owner))
         return
@@ -297,7 +299,7 @@ def write_claim(
 
 
 def missing_uses(view: Tables, claim: pb.VolumeClaim, task: pb.Task) -> list[pb.VolumeUse]:
-    """The task's mounts of what is claimed, unless the claim lists them already or is full."""
+    """Returns the task's uses of the claimed volume that the claim does not list yet; none if it is full."""
     if view.feature_level < PATH_CLAIMS_LEVEL or len(claim.uses) >= USES_MAX:
         return []
     name = claim.spec.name
@@ -315,6 +317,7 @@ def missing_uses(view: Tables, claim: pb.VolumeClaim, task: pb.Task) -> list[pb.
 
 
 def record_uses(tx: Transaction, key: VolumeKey, task: pb.Task) -> None:
+    """Adds the task's mounts of the volume to the uses that its claim lists."""
     claim = tx.get(pb.VolumeClaim, key.claim_id)
     if claim is not None and (uses := missing_uses(tx.view, claim, task)):
         with tx.edit(claim) as changed:
@@ -332,10 +335,10 @@ def _pending_marks(
         mark = pb.VolumeMark(name=new.name, id=mark_id, successor=new.hostname)
         pending.append(pb.PendingVolumeMark(node_id=old.spec.node_id, hostname=old.spec.hostname, mark=mark))
 
-    def is_new_host(each: pb.PendingVolumeMark) -> bool:
-        former = tx.view.nodes.get(each.node_id)
+    def is_new_host(pending_mark: pb.PendingVolumeMark) -> bool:
+        former = tx.view.nodes.get(pending_mark.node_id)
         has_left = former is None or former.status.state != pb.NODE_STATE_READY
-        return each.node_id == new.node_id or (has_left and each.hostname == new.hostname)
+        return pending_mark.node_id == new.node_id or (has_left and pending_mark.hostname == new.hostname)
 
     # The newly claimed host has the current data by definition, so no mark may wait for it.
-    return [each for each in pending if not is_new_host(each)]
+    return [pending_mark for pending_mark in pending if not is_new_host(pending_mark)]

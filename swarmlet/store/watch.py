@@ -29,7 +29,7 @@ class ObjectChange:
     old: StoredObject | None
     new: StoredObject | None
     time: Timestamp = field(default_factory=Timestamp)
-    """By the clock of the manager that proposed it; the same on every manager."""
+    """The change's time, by the clock of the manager that proposed it; the same on every manager."""
     current: StoredObject = field(init=False, repr=False, compare=False)
     """The object as it is, or as it last was. Every listener reads it."""
 
@@ -49,7 +49,7 @@ ChangeFilter = Callable[[ObjectChange], bool]
 
 
 class Listener(Protocol):
-    """Called at once, while the change is being applied: must not wait."""
+    """Receives changes synchronously, while they are applied. It must not block."""
 
     def offer(self, changes: Iterable[ObjectChange]) -> None:
         """Receives the changes of one transaction. If this raises, `overflow` is called."""
@@ -89,7 +89,7 @@ class Watcher:
                 await self.next()
 
     def offer(self, changes: Iterable[ObjectChange]) -> None:
-        """Queues what is wanted."""
+        """Queues the changes that pass the filter, or overflows if too many are queued."""
         if self._overflowed:
             return
         self._pending.extend(filter(self._wanted, changes))
@@ -99,7 +99,7 @@ class Watcher:
             self._ready.set()
 
     def overflow(self) -> None:
-        """Forgets what is queued; nothing more is queued until the reader was told."""
+        """Drops the queued changes, and queues no more until the reader has got WatchOverflow."""
         self._overflowed = True
         self._pending.clear()
         self._ready.set()

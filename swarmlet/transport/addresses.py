@@ -1,4 +1,4 @@
-"""Reading and writing addresses as users and peers do."""
+"""Parses and formats HOST:PORT addresses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _HOST = re.compile(r"[A-Za-z0-9._%:-]+")
 
 def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, int]:
     """Host and port of HOST, HOST:PORT, IPv6, [IPv6] or [IPv6]:PORT. Raises InvalidArgument."""
-    host, port = _parts(address.strip())
+    host, port = _split_host_port(address.strip())
     is_port = not port or (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65535)
     if not _HOST.fullmatch(host) or not is_port:
         raise InvalidArgument(
@@ -51,8 +51,8 @@ def join_address(host: str, port: int) -> str:
 
 
 def host_of(address: str) -> str:
-    """The host of an address that was checked before; as it is where there is no port."""
-    return _parts(address)[0]
+    """Returns the host part of a validated address, which may lack a port."""
+    return _split_host_port(address)[0]
 
 
 def is_unspecified(host: str) -> bool:
@@ -70,19 +70,19 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def _parts(text: str) -> tuple[str, str]:
+def _split_host_port(text: str) -> tuple[str, str]:
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")
         return (host, rest.removeprefix(":")) if closed and rest[:1] in ("", ":") else ("", "")
     if text.count(":") == 1:
         host, _, port = text.partition(":")
-        # "host:" has a port that is wrong, not none.
+        # "host:" has an invalid port, not a missing one.
         return host, port or "?"
     return text, ""
 
 
 def plain_host(text: str) -> str:
-    """An IP address as people write it: without a zone, IPv4 not in IPv6. Other text stays as it is."""
+    """Strips the zone from an IP address, and unwraps an IPv4-mapped one. A hostname is left as it is."""
     text = text.partition("%")[0]
     try:
         address = ipaddress.ip_address(text)

@@ -40,13 +40,13 @@ FOR_MANAGERS = frozenset(
 FOR_ALL_NODES = frozenset({"/swarmlet.v1.Dispatcher", "/swarmlet.v1.Certificates"})
 
 NOTIFIES_REMOVED_NODES = "/swarmlet.v1.Dispatcher/Session"
-"""The method itself refuses removed nodes, from state that is sure to be complete: the node acts on it."""
+"""Removed nodes may call this method. It refuses them itself, from complete state: the node acts on that."""
 
 NOTIFIES_DEMOTED_MANAGERS = "/swarmlet.v1.RaftMembership"
-"""The same for demoted managers."""
+"""Demoted managers may call this service, which likewise refuses them itself."""
 
 if TYPE_CHECKING:
-    # Generic in the stubs alone; here they are of every message type at once.
+    # These classes are generic only in the stubs.
     _Context = grpc.aio.ServicerContext[Any, Any]
     _Handler = grpc.RpcMethodHandler[Any, Any]
     _Entered = Callable[[_Context], AbstractAsyncContextManager["_Call"]]
@@ -64,7 +64,7 @@ class Peer:
 
 
 def peer_of(context: _Context) -> Peer:
-    """The caller. Raises Unauthenticated if it has no node's certificate."""
+    """Returns the calling node. Raises Unauthenticated if the caller has no node certificate."""
     certificates = list(context.auth_context().get("x509_pem_cert", ()))
     if len(certificates) != 1:
         raise Unauthenticated("this call needs the certificate of a node of the swarm")
@@ -84,7 +84,7 @@ class RoleInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
     cluster_id: str
     is_removed: Callable[[Peer], bool]
     is_demoted: Callable[[Peer], bool]
-    _under_way: dict[Peer, set[_Call]] = field(init=False, default_factory=dict)
+    _active_calls: dict[Peer, set[_Call]] = field(init=False, default_factory=dict)
 
     def end_forbidden_calls(self) -> None:
         """Ends at once all calls that nodes may no longer make: call it when nodes are removed or demoted.
@@ -92,22 +92,22 @@ class RoleInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         These are all calls of removed nodes, with NOT_FOUND, and streams that demoted managers receive
         as managers. Their other calls end by themselves; one may be the demotion.
         """
-        for peer, calls in list(self._under_way.items()):
+        for peer, calls in list(self._active_calls.items()):
             if self.is_removed(peer):
                 for call in list(calls):
-                    call.end(NotFound(_removed(peer)))
+                    call.end(NotFound(_removed_message(peer)))
             elif self.is_demoted(peer):
                 for call in [call for call in calls if call.is_managers_stream]:
-                    call.end(PermissionDenied(_demoted(peer)))
+                    call.end(PermissionDenied(_demoted_message(peer)))
 
     @asynccontextmanager
-    async def _entered(
+    async def _authorized_call(
         self, method: str, for_managers: bool, is_stream: bool, context: _Context
     ) -> AsyncGenerator[_Call, None]:
         """Authorizes a call for the block, and aborts it when its node loses the right to it."""
         peer = await self._check(method, for_managers, context)
         call = _Call(is_managers_stream=is_stream and for_managers)
-        calls = self._under_way.setdefault(peer, set())
+        calls = self._active_calls.setdefault(peer, set())
         calls.add(call)
         try:
             yield call
@@ -119,7 +119,7 @@ class RoleInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         finally:
             calls.discard(call)
             if not calls:
-                self._under_way.pop(peer, None)
+                self._active_calls.pop(peer, None)
 
     async def intercept_service(
         self,
@@ -135,9 +135,12 @@ class RoleInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         if handler is None:
             return _refusing(method)
         is_stream = handler.response_streaming
-        return _guarded(handler, functools.partial(self._entered, method, service in FOR_MANAGERS, is_stream))
+        return _guarded(
+            handler, functools.partial(self._authorized_call, method, service in FOR_MANAGERS, is_stream)
+        )
 
     async def _check(self, method: str, for_managers: bool, context: _Context) -> Peer:
+        """Returns the authorized caller, or logs the refusal and aborts the call."""
         try:
             peer = peer_of(context)
             self._authorize(peer, method, for_managers)
@@ -151,24 +154,24 @@ class RoleInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         if peer.cluster_id != self.cluster_id:
             raise PermissionDenied(f"node {peer.node_id} belongs to another swarm")
         if method != NOTIFIES_REMOVED_NODES and self.is_removed(peer):
-            raise PermissionDenied(_removed(peer))
+            raise PermissionDenied(_removed_message(peer))
         if for_managers and peer.role != pb.NODE_ROLE_MANAGER:
             raise PermissionDenied(f"node {peer.node_id} ({role_name(peer.role)}) may not call {method}")
-        is_told_there = method.startswith(f"{NOTIFIES_DEMOTED_MANAGERS}/")
-        if for_managers and not is_told_there and self.is_demoted(peer):
-            raise PermissionDenied(_demoted(peer))
+        notifies_demoted = method.startswith(f"{NOTIFIES_DEMOTED_MANAGERS}/")
+        if for_managers and not notifies_demoted and self.is_demoted(peer):
+            raise PermissionDenied(_demoted_message(peer))
 
 
-def _removed(peer: Peer) -> str:
+def _removed_message(peer: Peer) -> str:
     return f"node {peer.node_id} was removed from the swarm"
 
 
-def _demoted(peer: Peer) -> str:
+def _demoted_message(peer: Peer) -> str:
     return f"node {peer.node_id} is not a swarm manager any more"
 
 
 class _Call:
-    """One call that is under way, in the task that made this."""
+    """A call in progress. It runs in the asyncio task that created this object."""
 
     def __init__(self, *, is_managers_stream: bool) -> None:
         self.is_managers_stream = is_managers_stream
@@ -177,12 +180,14 @@ class _Call:
         self._task = asyncio.current_task()
 
     def end(self, reason: SwarmletError) -> None:
+        """Cancels the call for this reason: at once, or after the response that is being sent."""
         if self._task is not None and self.ended_by is None:
             self.ended_by = reason
             if not self._is_sending:
                 self._task.cancel()
 
     async def send(self, context: _Context, response: Any) -> None:
+        """Writes a response. Raises CancelledError if the caller has left or the call was ended."""
         # gRPC takes no status while it sends: a call cancelled in here would end for us alone.
         self._is_sending = True
         try:
@@ -207,6 +212,8 @@ def peer_from_certificate(pem: bytes) -> Peer:
 
 
 def _refusing(method: str) -> _Handler:
+    """Returns a handler that refuses the method with PERMISSION_DENIED."""
+
     async def refuse(_requests: AsyncIterator[bytes], context: _Context) -> None:
         log.warning("call refused", method=method, peer=context.peer(), reason="method not served to nodes")
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"{method} is not served to nodes")
@@ -216,18 +223,20 @@ def _refusing(method: str) -> _Handler:
 
 
 def _guarded(handler: _Handler, entered: _Entered) -> _Handler:
-    """The same handler, run within `entered`."""
-    requested, answered = (
+    """Wraps a handler so that each call runs in the authorizing context manager `entered`."""
+    request_kind, response_kind = (
         "stream" if is_stream else "unary"
         for is_stream in (handler.request_streaming, handler.response_streaming)
     )
-    behaviour = getattr(handler, f"{requested}_{answered}")
+    behaviour = getattr(handler, f"{request_kind}_{response_kind}")
     guard = _guarded_stream if handler.response_streaming else _guarded_unary
-    make: Callable[..., _Handler] = getattr(grpc, f"{requested}_{answered}_rpc_method_handler")
+    make: Callable[..., _Handler] = getattr(grpc, f"{request_kind}_{response_kind}_rpc_method_handler")
     return make(guard(behaviour, entered), handler.request_deserializer, handler.response_serializer)
 
 
 def _guarded_unary(behaviour: Any, entered: _Entered) -> Any:
+    """Wraps a handler with a single response in `entered`."""
+
     async def call(request: Any, context: _Context) -> Any:
         async with entered(context):
             return await behaviour(request, context)

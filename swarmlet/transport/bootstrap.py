@@ -67,9 +67,9 @@ if TYPE_CHECKING:
 log = structlog.get_logger(__name__)
 
 PORT_OFFSET = 1
-"""From the cluster's port to the one of this module."""
+"""The join port's offset from the cluster port."""
 ALTERNATE_PORT = 7946
-"""Serves the same. Docker Swarm gossips on it, so firewalls that were set up for Docker let it through."""
+"""A second join port. Docker Swarm gossips on it, so firewalls set up for Docker let it through."""
 PEER_PROTOCOL = "swarmlet-raft/1"
 """Requested in the handshake (ALPN) by a manager that calls another one for raft: see `dialer`."""
 AGENT_PROTOCOL = "swarmlet-agent/1"
@@ -101,7 +101,7 @@ Issue = Callable[[pb.IssueCertificateRequest, str], Awaitable[pb.IssueCertificat
 
 
 def tls_ports(cluster_port: int) -> tuple[int, ...]:
-    """The ports of this module at a manager, in the order in which to try them.
+    """Returns a manager's join ports, in the order in which to try them.
 
     Only a manager on the default port has the alternate one, because several may share an address.
     """
@@ -110,7 +110,7 @@ def tls_ports(cluster_port: int) -> tuple[int, ...]:
 
 
 class BootstrapServer:
-    """The manager's side. `issue` gets the request and the peer's IP address, and raises SwarmletErrors.
+    """The join server. `issue` gets the request and the peer's IP address, and raises SwarmletErrors.
 
     `identity_source` is asked at every handshake, so a renewed identity is shown at once.
     """
@@ -153,10 +153,12 @@ class BootstrapServer:
             await self._http.stop()
 
     def _accept_anonymous(self, transport: asyncio.Transport) -> None:
+        """Pauses a joining node's connection, and passes it to the HTTP server in the background."""
         transport.pause_reading()
         self._loading.spawn(self._serve_anonymous(transport))
 
     async def _serve_anonymous(self, transport: asyncio.Transport) -> None:
+        """Passes a paused connection to the HTTP server, once that is loaded."""
         try:
             http = await self._http_server()
         except BaseException:
@@ -180,26 +182,27 @@ class BootstrapServer:
             return _respond(pb.GetRootCertificateResponse(certificate_pem=self._roots()))
         if (request.method, request.raw_path) == ("POST", CERTIFICATE_PATH):
             return await self._certificate(body, plain_host(request.remote or ""))
-        return _refusal(404, grpc.StatusCode.NOT_FOUND, "this port serves only joining nodes")
+        return _error_response(404, grpc.StatusCode.NOT_FOUND, "this port serves only joining nodes")
 
     async def _certificate(self, body: bytes, peer: str) -> Response:
+        """Handles a certificate request. Failed attempts are rate-limited by address."""
         now = asyncio.get_running_loop().time()
         wait_seconds = self._failures.wait_seconds(peer, now)
         if wait_seconds > 0:
             text = f"too many failed attempts to join from {peer}; try again in {math.ceil(wait_seconds)} s"
-            return _refusal(429, grpc.StatusCode.UNAVAILABLE, text)
+            return _error_response(429, grpc.StatusCode.UNAVAILABLE, text)
         try:
-            response = await self._issue(_request_in(body), peer)
+            response = await self._issue(_parse_request(body), peer)
         except SwarmletError as error:
             if isinstance(error, (InvalidArgument, Unauthenticated, PermissionDenied)):
                 self._failures.note(peer, now)
             log.warning("join refused", peer=peer, reason=error.message, may_repeat=True)
-            return _refusal(error.http_status, error.code, error.message)
+            return _error_response(error.http_status, error.code, error.message)
         except Exception as error:
             # Formatted here: a log renderer may show local variables, and the token is among them.
             trace = "".join(traceback.format_exception(error))
             log.error("join failed", peer=peer, trace=trace)
-            return _refusal(500, grpc.StatusCode.INTERNAL, "internal error; see the manager's log")
+            return _error_response(500, grpc.StatusCode.INTERNAL, "internal error; see the manager's log")
         return _respond(response)
 
 
@@ -211,7 +214,7 @@ class _AlpnRouter(asyncio.Protocol):
         self._admit = admit
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's is none by class.
+        # uvloop's transports do not inherit from asyncio.Transport.
         transport = cast(asyncio.Transport, transport)
         connection: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
         agreed = connection.selected_alpn_protocol() if connection is not None else None
@@ -257,7 +260,7 @@ async def join(
     does not answer in time, and the manager's own errors.
     """
     parsed = tokens.parse(token)
-    async with _calling(address, timeout_seconds) as client:
+    async with _manager_client(address, timeout_seconds) as client:
         root_pem = await client.trusted_root(parsed.digest)
         key_pem, csr_pem = new_key_and_csr()
         request = pb.IssueCertificateRequest(
@@ -271,7 +274,7 @@ async def join(
         response = await client.call(
             CERTIFICATE_PATH, anonymous_context(root_pem), pb.IssueCertificateResponse, request
         )
-    return _verified(address, response, key_pem, root_pem), response
+    return _verified_identity(address, response, key_pem, root_pem), response
 
 
 async def renew(
@@ -287,15 +290,15 @@ async def renew(
         feature_level=FEATURE_LEVEL,
         renewal=renewal_proof.prove(identity, csr_pem, token.strip()),
     )
-    async with _calling(address, timeout_seconds) as client:
+    async with _manager_client(address, timeout_seconds) as client:
         response = await client.call(
             CERTIFICATE_PATH, anonymous_context(identity.root_pem), pb.IssueCertificateResponse, request
         )
-    return _verified(address, response, key_pem, identity.root_pem), response
+    return _verified_identity(address, response, key_pem, identity.root_pem), response
 
 
 @asynccontextmanager
-async def _calling(address: str, timeout_seconds: float) -> AsyncGenerator[_Client, None]:
+async def _manager_client(address: str, timeout_seconds: float) -> AsyncGenerator[_Client, None]:
     """Yields a client that has found the manager's port, and limits the time of the block."""
     host, port = split_address(address)
     if port + PORT_OFFSET > 65535:
@@ -362,6 +365,7 @@ class _Client:
         response: type[R],
         request: pb.IssueCertificateRequest | None = None,
     ) -> R:
+        """Sends a GET, or a POST of `request`, and decodes the response. Raises SwarmletErrors."""
         from swarmlet.transport.http import fetch
 
         try:
@@ -384,7 +388,7 @@ class _Client:
             raise self._not_a_manager() from error
         if status != 200:
             secret = (request.token or request.renewal.token) if request else ""
-            refusal = self._raised(headers.get(_CODE_HEADER), body, secret)
+            refusal = self._error_from_response(headers.get(_CODE_HEADER), body, secret)
             if request and request.HasField("renewal") and isinstance(refusal, Unauthenticated):
                 # It knows no proofs, and misses the token of a join.
                 raise FailedPrecondition("the leader's version renews no expired certificates: upgrade it")
@@ -395,7 +399,7 @@ class _Client:
             raise self._not_a_manager() from error
 
     async def _connect(self) -> socket.socket:
-        """Retries a refusal for a moment: a manager closes its ports while it restarts or recovers."""
+        """Connects to a join port. Retries refusals briefly: a restarting manager closes its ports."""
         for _ in range(_REFUSALS_RETRIED):
             try:
                 return await first_connected(self._host, self._ports, seconds_max=_CONNECT_SECONDS)
@@ -403,7 +407,8 @@ class _Client:
                 await asyncio.sleep(_RETRY_SECONDS)
         return await first_connected(self._host, self._ports, seconds_max=_CONNECT_SECONDS)
 
-    def _raised(self, code_name: str | None, body: bytes, secret: str) -> SwarmletError:
+    def _error_from_response(self, code_name: str | None, body: bytes, secret: str) -> SwarmletError:
+        """Returns the manager's error, with the token redacted."""
         code = next((c for c in grpc.StatusCode if c.name == code_name), None)
         if code is None:
             return self._not_a_manager()
@@ -429,6 +434,7 @@ class _FailureLimit:
         return max(0.0, over / _FAILURES_PER_SECOND)
 
     def note(self, peer: str, now: float) -> None:
+        """Counts a failed attempt from this address."""
         count = self._count(peer, now) + 1
         self._failures.pop(peer, None)
         self._failures[peer] = (count, now)
@@ -436,13 +442,15 @@ class _FailureLimit:
             del self._failures[next(iter(self._failures))]
 
     def _count(self, peer: str, now: float) -> float:
+        """Returns the address's failure count, which decays with time."""
         count, at = self._failures.get(peer, (0.0, now))
         return max(0.0, count - (now - at) * _FAILURES_PER_SECOND)
 
 
-def _verified(
+def _verified_identity(
     address: str, response: pb.IssueCertificateResponse, key_pem: bytes, root_pem: bytes
 ) -> Identity:
+    """Builds the identity from the response. Raises Unavailable for an unusable or mismatched certificate."""
     try:
         identity = Identity.from_pem(
             certificate_pem=response.certificate_pem,
@@ -467,7 +475,7 @@ def _unverified_context() -> ssl.SSLContext:
     return context
 
 
-def _request_in(body: bytes) -> pb.IssueCertificateRequest:
+def _parse_request(body: bytes) -> pb.IssueCertificateRequest:
     try:
         return pb.IssueCertificateRequest.FromString(body)
     except DecodeError as error:
@@ -478,5 +486,5 @@ def _respond(message: pb.GetRootCertificateResponse | pb.IssueCertificateRespons
     return 200, {"Content-Type": _CONTENT_TYPE}, message.SerializeToString()
 
 
-def _refusal(status: int, code: grpc.StatusCode, text: str) -> Response:
+def _error_response(status: int, code: grpc.StatusCode, text: str) -> Response:
     return status, {"Content-Type": "text/plain; charset=utf-8", _CODE_HEADER: code.name}, text.encode()

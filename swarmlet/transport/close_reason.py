@@ -30,6 +30,7 @@ def encode_close_reason(reason: SwarmletError) -> bytes:
 
 
 def reason_of(end: pb.SessionEnd) -> SwarmletError:
+    """Returns the error that a SessionEnd message encodes."""
     if end.HasField("leader_address"):
         return NotLeader(end.leader_address)
     if end.is_orderly or end.message == _ENDED:

@@ -7,7 +7,7 @@ from typing import cast
 
 
 class _NullTransport(asyncio.Transport):
-    """Where a connection leads that has not been made yet: as one that has ended."""
+    """The placeholder before a connection is made. It behaves like a closed transport."""
 
     def is_closing(self) -> bool:
         return True
@@ -34,5 +34,5 @@ class Connection(asyncio.Protocol):
             self._transport.write(data)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's is none by class.
+        # uvloop's transports do not inherit from asyncio.Transport.
         self._transport = cast(asyncio.Transport, transport)

@@ -1,8 +1,8 @@
 """Dials managers without gRPC: mutual TLS 1.3 on their join ports.
 
-A `Dialer` makes them; `admit` and `admit_agent` identify the caller and check its role. They carry
-the messages of `raft.transport`, or an agent's session. A connection keeps the certificates that it
-was made with; the manager closes those of removed nodes, and ignores managers that were demoted.
+A `Dialer` opens connections; `admit` and `admit_agent` identify the caller and check its role. A connection
+carries the messages of `raft.transport`, or an agent's session. It keeps the certificates that it was made
+with; the manager closes connections of removed nodes, and ignores managers that were demoted.
 """
 
 from __future__ import annotations
@@ -24,8 +24,7 @@ from swarmlet.transport.tls import caller_host, client_context, first_connected
 SILENT_SECONDS = 3
 """How long the other machine may leave data unacknowledged, or keepalive probes unanswered."""
 CONNECT_SECONDS = 1.0
-"""How long it may take to answer at all, which a machine without power does not. A busy manager may take
-longer for the handshake."""
+"""The TCP connect timeout, which detects a dead machine. A busy manager's TLS handshake may take longer."""
 PEER_CONNECT_SECONDS = 2.0
 """The same between managers, which have no other machine to try: enough to repeat a lost packet once."""
 
@@ -37,7 +36,7 @@ class Dialer:
         """`protocol` is asked for in the handshake; managers of an earlier release may not agree to it."""
         self._identity_source = identity_source
         self._protocol = protocol
-        self._made: tuple[Identity, ssl.SSLContext] | None = None
+        self._cached_context: tuple[Identity, ssl.SSLContext] | None = None
 
     async def __call__(
         self, peer: str, address: str, protocol: Callable[[], asyncio.Protocol]
@@ -60,10 +59,11 @@ class Dialer:
         return transport
 
     def _context(self) -> ssl.SSLContext:
+        """Returns the TLS client context, which is cached until the identity changes."""
         identity = self._identity_source()
-        if self._made is None or self._made[0] != identity:
-            self._made = identity, client_context(identity, self._protocol)
-        return self._made[1]
+        if self._cached_context is None or self._cached_context[0] != identity:
+            self._cached_context = identity, client_context(identity, self._protocol)
+        return self._cached_context[1]
 
 
 def has_negotiated(transport: asyncio.BaseTransport, protocol: str) -> bool:
@@ -73,7 +73,7 @@ def has_negotiated(transport: asyncio.BaseTransport, protocol: str) -> bool:
 
 
 def _keep_alive(transport: asyncio.BaseTransport) -> None:
-    """Ends a connection through a cut network after some seconds, also while nothing is said."""
+    """Sets TCP keepalive and timeouts, so that a network partition ends even an idle connection."""
     connection = transport.get_extra_info("socket")
     if connection is None:
         return
@@ -88,11 +88,11 @@ def _keep_alive(transport: asyncio.BaseTransport) -> None:
 
 
 def admit(transport: asyncio.BaseTransport, *, cluster_id: str, is_removed: Callable[[Peer], bool]) -> Peer:
-    """The calling manager, from its certificate. Raises Unauthenticated or PermissionDenied.
+    """Authorizes and returns the calling manager. Raises Unauthenticated or PermissionDenied.
 
     It may have been demoted since and call because it does not know yet: see `node.security.peer_roles`.
     """
-    peer = _caller(transport, cluster_id)
+    peer = _authenticate_caller(transport, cluster_id)
     if is_removed(peer):
         raise PermissionDenied(f"node {peer.node_id} was removed from the swarm")
     if peer.role != pb.NODE_ROLE_MANAGER:
@@ -102,16 +102,16 @@ def admit(transport: asyncio.BaseTransport, *, cluster_id: str, is_removed: Call
 
 
 def admit_agent(transport: asyncio.BaseTransport, *, cluster_id: str) -> tuple[Peer, str]:
-    """The calling node, and its IP address. Raises like `admit`.
+    """Authenticates the calling node, and returns it with its IP address. Raises like `admit`.
 
     It may have been removed: its session tells it so, from state that is sure to be complete.
     """
-    peer = _caller(transport, cluster_id)
+    peer = _authenticate_caller(transport, cluster_id)
     _keep_alive(transport)
     return peer, caller_host(transport)
 
 
-def _caller(transport: asyncio.BaseTransport, cluster_id: str) -> Peer:
+def _authenticate_caller(transport: asyncio.BaseTransport, cluster_id: str) -> Peer:
     connection: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     certificate = connection.getpeercert(binary_form=True) if connection is not None else None
     if certificate is None:

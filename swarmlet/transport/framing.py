@@ -24,7 +24,7 @@ class BrokenFrame(ValueError):
 
 
 class Frames:
-    """Restores the messages of one connection from the pieces in which its bytes arrive."""
+    """Reassembles the length-prefixed messages of one connection from chunks of bytes."""
 
     def __init__(self, header: struct.Struct = _LENGTH, *, bytes_max: int = MESSAGE_BYTES_MAX) -> None:
         """`header` is what precedes each message; its first field is the message's length."""
@@ -32,7 +32,7 @@ class Frames:
         self._bytes_max = bytes_max
         self._rest = bytearray()
         self._needed_bytes = 0
-        """With fewer, no message is complete: a large one is not copied for each of its pieces."""
+        """The buffer size that completes the next message. It avoids a copy for every chunk."""
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         """The messages that `data` completes. Raises BrokenFrame for one that is too large."""

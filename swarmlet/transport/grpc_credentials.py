@@ -36,7 +36,7 @@ CHANNEL_OPTIONS: Options = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     # Despite its name the time that one attempt to connect may take; the default of
-    # 20 s would outlast a cut that was healed meanwhile.
+    # 20 s would outlast a network partition that has healed meanwhile.
     ("grpc.min_reconnect_backoff_ms", 2_000),
     # Nodes speak to each other directly, whatever https_proxy says.
     ("grpc.enable_http_proxy", 0),
@@ -56,24 +56,24 @@ def server_credentials(identity_source: Callable[[], Identity]) -> grpc.ServerCr
 
     `identity_source` is asked at every handshake, from gRPC's own threads: it must
     be thread-safe and fast (returning an attribute is). A client without a
-    certificate of the identity's root is refused. Held connections live on.
+    certificate of the identity's root is refused. Established connections stay open.
     """
     lock = threading.Lock()
-    shown = identity_source()
+    presented = identity_source()
 
     def fetch() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal shown
-        # gRPC goes on with the former certificate when it is given None or an exception.
+        nonlocal presented
+        # gRPC keeps the former certificate when it is given None or an exception.
         identity = identity_source()
         with lock:
-            if identity == shown:
+            if identity == presented:
                 return None
-            shown = identity
+            presented = identity
         log.info("server certificate replaced", node_id=identity.node_id, not_after=str(identity.not_after))
-        return _configuration(identity)
+        return _certificate_configuration(identity)
 
     return grpc.dynamic_ssl_server_credentials(
-        _configuration(shown),
+        _certificate_configuration(presented),
         # The stubs do not know that None means "no change".
         fetch,  # type: ignore[arg-type]
         require_client_authentication=True,
@@ -96,7 +96,7 @@ def channel(address: str, identity: Identity, *, target: str) -> grpc.aio.Channe
     return grpc.aio.secure_channel(address, credentials, options=options)
 
 
-def _configuration(identity: Identity) -> grpc.ServerCertificateConfiguration:
+def _certificate_configuration(identity: Identity) -> grpc.ServerCertificateConfiguration:
     return grpc.ssl_server_certificate_configuration(
         [(identity.key_pem, identity.certificate_pem)], root_certificates=identity.root_pem
     )

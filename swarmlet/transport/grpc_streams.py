@@ -1,7 +1,7 @@
 """Helpers for gRPC streams that stop the producer of the messages when the call ends.
 
-Given to a stub, an asynchronous iterator is waited for by gRPC, and never closed, also after
-the call has ended.
+If a stub is given an asynchronous iterator, gRPC never closes it, and keeps waiting for it after the call has
+ended.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ import grpc.aio
 from swarmlet.util.task_set import cancel
 
 _FAILED_WRITE = "Internal error from Core"
-"""What gRPC says of it, and of nothing else."""
+"""The status details that gRPC gives for a failed write, and for nothing else."""
 
 
 @asynccontextmanager
 async def sending(call: Any, messages: AsyncIterator[Any]) -> AsyncGenerator[None, None]:
-    """Writes the messages in the background; at the block's end the call is over, done or not."""
+    """Writes the messages to the call in the background, and cancels the call when the block ends."""
     async with in_background(call, _write_all(call, messages)):
         yield
 
@@ -45,32 +45,32 @@ async def _write_all(call: Any, messages: AsyncIterator[Any]) -> None:
 
 
 class CallStatus:
-    """With what the other side ends a call that is still written to.
+    """Captures the status with which the server ends a call that the client still writes to.
 
-    gRPC puts the failure of a write that comes later in its place, or tells of that failure first.
+    gRPC overwrites that status with the failure of a later write, or reports that failure first.
     """
 
     def __init__(self, call: Any) -> None:
         self._call = call
         self._first: grpc.aio.AioRpcError | None = None
-        call.add_done_callback(self._take)
+        call.add_done_callback(self._capture_status)
 
     async def error(self) -> grpc.aio.AioRpcError | None:
         """Returns the call's error, or None for a success. Ask only when the call is done."""
-        found = self._first or await self._current()
+        found = self._first or await self._current_status()
         while found.code() is grpc.StatusCode.INTERNAL and found.details() == _FAILED_WRITE:
             await asyncio.sleep(0)
-            found = await self._current()
+            found = await self._current_status()
         return None if found.code() is grpc.StatusCode.OK else found
 
-    def _take(self, _call: object) -> None:
-        # What is known needs no wait, and would be another thing after one.
+    def _capture_status(self, _call: object) -> None:
+        # Read synchronously: the status is already there, and a failed write may soon overwrite it.
         try:
-            self._current().send(None)
+            self._current_status().send(None)
         except StopIteration as known:
             self._first = known.value
 
-    async def _current(self) -> grpc.aio.AioRpcError:
+    async def _current_status(self) -> grpc.aio.AioRpcError:
         call = self._call
         return grpc.aio.AioRpcError(
             await call.code(),

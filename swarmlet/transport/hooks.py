@@ -22,6 +22,7 @@ CallHook = Callable[[bytes, bool], Awaitable[None]]
 
 
 async def respond_to_hook(request: web.BaseRequest, secret: str, call: CallHook) -> web.Response:
+    """Handles a webhook request: passes the secret's digest to `call`, and returns the JSON response."""
     is_push = not await _is_other_event(request)
     try:
         await call(hashlib.sha256(secret.encode(errors="replace")).digest(), is_push)
@@ -35,9 +36,9 @@ async def respond_to_hook(request: web.BaseRequest, secret: str, call: CallHook)
 
 
 async def _is_other_event(request: web.BaseRequest) -> bool:
-    """Whether this is a notification of Docker's registry, and not of a pushed tag.
+    """Whether this is a Docker registry notification about anything but a pushed tag.
 
-    It also reports every layer and every pull, including the check that a call would cause.
+    The registry also reports every layer and every pull, including the check that a call would cause.
     """
     is_small = 0 < (request.content_length or 0) <= BODY_BYTES_MAX
     if is_small and request.content_type.startswith("application/vnd.docker.distribution.events"):

@@ -41,6 +41,7 @@ class HttpServer:
         self._handling = TaskSet()
 
     def protocol(self) -> asyncio.Protocol:
+        """Returns the asyncio protocol for one new connection."""
         return _Connection(self._server, self._timeout_seconds)
 
     async def stop(self, *, grace_seconds: float = 0.0) -> None:
@@ -58,6 +59,7 @@ class HttpServer:
         return response
 
     async def _respond(self, request: web.BaseRequest) -> Response:
+        """Reads the body and calls the handler. An incomplete or oversized body gets status 400."""
         try:
             body = await _read(request.content, self._body_bytes_max)
         except (aiohttp.http.HttpProcessingError, web.RequestPayloadError, OSError):
@@ -68,7 +70,7 @@ class HttpServer:
 
 
 class _Connection(web.RequestHandler):
-    """With a deadline: aiohttp has none for a client that sends its request slowly."""
+    """A connection with a deadline: aiohttp has none for a client that sends its request slowly."""
 
     def __init__(self, server: web.Server, timeout_seconds: float) -> None:
         loop = asyncio.get_running_loop()

@@ -10,16 +10,16 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 TASK_SOCKET_NAME = "tasks"
-"""Of the socket that tasks get in place of the engine's."""
+"""The name of the socket that tasks get in place of the engine's."""
 FAILURE_SUFFIX = ".failure"
 RESTARTING_SUFFIX = ".restarting"
-"""Of a file beside the socket whose time says since when a daemon is expected there."""
+"""The suffix of a file beside the socket, whose time says since when a daemon is expected there."""
 RESTARTING_TIMEOUT_SECONDS = 30.0
 """How long clients wait for a daemon that has ended."""
 
 
 def failure_beside(path: Path) -> Path:
-    """The file that says what ended the daemon of the socket `path`, while none has been there since."""
+    """Returns the path of the file that says why the socket's daemon failed, until another one starts."""
     return path.with_name(path.name + FAILURE_SUFFIX)
 
 

@@ -24,6 +24,7 @@ def peer_pid(transport: asyncio.BaseTransport | None) -> int | None:
 
 
 def _credentials(transport: asyncio.BaseTransport | None) -> tuple[int, ...] | None:
+    """Returns the peer's pid, uid and gid; None unless this is an open Unix socket."""
     connection = None if transport is None else transport.get_extra_info("socket")
     if connection is None or connection.family != socket.AF_UNIX:
         return None

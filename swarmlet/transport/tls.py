@@ -56,14 +56,14 @@ async def first_connected(host: str, ports: Sequence[int], *, seconds_max: float
     finally:
         for attempt in attempts:
             attempt.cancel()
-            attempt.add_done_callback(_discard)
+            attempt.add_done_callback(_close_if_connected)
 
 
 def _has_connected(attempt: asyncio.Task[socket.socket]) -> bool:
     return attempt.done() and not attempt.cancelled() and attempt.exception() is None
 
 
-def _discard(attempt: asyncio.Task[socket.socket]) -> None:
+def _close_if_connected(attempt: asyncio.Task[socket.socket]) -> None:
     if _has_connected(attempt):
         attempt.result().close()
 
@@ -81,7 +81,7 @@ async def connected(host: str, port: int, *, seconds_max: float) -> socket.socke
         except TimeoutError:
             refusals.append(OSError(errno.EHOSTUNREACH, f"{host}:{port} does not answer"))
         except OSError as error:
-            # The event loop's own text tells of its calls.
+            # The event loop's message names its internal calls.
             refusals.append(OSError(error.errno, os.strerror(error.errno)) if error.errno else error)
     raise refusals[0]
 
@@ -104,7 +104,7 @@ def caller_host(transport: asyncio.BaseTransport) -> str:
 
 
 class Acceptor:
-    """Accepts TLS connections, one per turn of the event loop.
+    """Accepts TLS connections, one per iteration of the event loop.
 
     A handshake takes milliseconds of processor time, and a thousand nodes connect at once when a manager
     returns. Handled together, the handshakes would block everything else for seconds, and all nodes would
@@ -178,20 +178,20 @@ def rotating_server_context(
     Clients need no certificate, but one that they present must be signed by a root of the identity.
     `protocols`: what a client may request in the handshake (ALPN); most request none.
     """
-    shown = identity_source()
-    current = _server_context(shown, protocols)
+    presented = identity_source()
+    current = _server_context(presented, protocols)
 
     def choose(connection: ssl.SSLSocket | ssl.SSLObject, _name: str | None, _: ssl.SSLContext) -> None:
-        nonlocal shown, current
+        nonlocal presented, current
         identity = identity_source()
-        if identity != shown:
-            shown, current = identity, _server_context(identity, protocols)
+        if identity != presented:
+            presented, current = identity, _server_context(identity, protocols)
         connection.context = current
 
     # Called in every handshake, also when the client names no server.
-    entrance = _server_context(shown, protocols)
-    entrance.sni_callback = choose
-    return entrance
+    listening_context = _server_context(presented, protocols)
+    listening_context.sni_callback = choose
+    return listening_context
 
 
 def anonymous_context(root_pem: bytes) -> ssl.SSLContext:
@@ -203,10 +203,10 @@ def anonymous_context(root_pem: bytes) -> ssl.SSLContext:
 
 
 def client_context(identity: Identity, protocol: str) -> ssl.SSLContext:
-    """Presents the identity, accepts only servers under its roots, and requests one protocol."""
+    """Returns a TLS context that presents the identity, trusts only its roots, and requests `protocol`."""
     context = anonymous_context(identity.root_pem)
     _set_group(context)
-    _show(context, identity)
+    _load_identity(context, identity)
     context.set_alpn_protocols([protocol])
     return context
 
@@ -216,7 +216,7 @@ def _server_context(identity: Identity, protocols: Sequence[str]) -> ssl.SSLCont
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
     _set_group(context)
-    _show(context, identity)
+    _load_identity(context, identity)
     context.set_alpn_protocols([*protocols])
     context.load_verify_locations(cadata=identity.root_pem.decode("ascii"))
     context.verify_mode = ssl.CERT_OPTIONAL
@@ -232,7 +232,7 @@ def _set_group(context: ssl.SSLContext) -> None:
     context.set_ecdh_curve("prime256v1")
 
 
-def _show(context: ssl.SSLContext, identity: Identity) -> None:
+def _load_identity(context: ssl.SSLContext, identity: Identity) -> None:
     # OpenSSL's Python binding reads keys from files only; this one is in memory.
     descriptor = syscalls.memfd_create("identity")
     with os.fdopen(descriptor, "wb") as file:

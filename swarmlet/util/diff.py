@@ -8,7 +8,7 @@ from difflib import Match, SequenceMatcher
 from typing import Final
 
 STEPS_MAX: Final = 3_000_000
-"""Pairs of equal lines that are looked at: about a second."""
+"""How many pairs of equal lines are examined, which takes about a second."""
 _CONTEXT_LINES: Final = 2
 _WINDOW_LINES_FIRST: Final = 32
 _AGREEING_LINES_MIN: Final = 8
@@ -29,11 +29,15 @@ def difference(before: str, after: str) -> list[str]:
 
 
 def _range(start: int, end: int) -> str:
+    """Formats a line range for the hunk header of a unified diff."""
     return str(end) if end - start == 1 else f"{start + (end > start)},{end - start}"
 
 
 class _Matcher(SequenceMatcher[str]):
-    """difflib's search takes cubic time if lines repeat. Parts that it has no time for count as replaced."""
+    """A SequenceMatcher with a step limit, because difflib takes cubic time if lines repeat.
+
+    Parts beyond the limit count as replaced.
+    """
 
     def __init__(self, old: Sequence[str], new: Sequence[str]) -> None:
         super().__init__(None, old, new)

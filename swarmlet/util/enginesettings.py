@@ -55,7 +55,7 @@ class EngineSettings:
         return found
 
     def proxies(self) -> dict[str, str]:
-        """Those that are set of "http", "https" and "no"."""
+        """Returns the engine's proxy settings, under the keys "http", "https" and "no" where set."""
         configured = self._config.get("proxies")
         environment = self._environment()
         found = {}
@@ -78,12 +78,14 @@ class EngineSettings:
 
 
 def _engine_process() -> Path | None:
+    """Returns the /proc directory of the running dockerd, if any."""
     pid = _read(PID_FILE).strip()
     process = Path("/proc", pid)
     return process if pid.isdecimal() and "dockerd" in _read(process / "cmdline").partition("\0")[0] else None
 
 
 def _unit_environment() -> Iterator[str]:
+    """Yields the NAME=VALUE entries in the systemd drop-in files of docker.service."""
     for path in sorted(UNIT_DIRECTORY.glob("*.conf")):
         for line in _read(path).replace("\\\n", " ").splitlines():
             key, _, value = line.partition("=")
@@ -93,6 +95,7 @@ def _unit_environment() -> Iterator[str]:
 
 
 def _flag(argv: Sequence[str], name: str) -> Iterator[str]:
+    """Yields each value of the flag `--name` in `argv`."""
     for word, following in pairwise([*argv, ""]):
         flag, equals, value = word.partition("=")
         if flag == f"--{name}":
@@ -100,6 +103,7 @@ def _flag(argv: Sequence[str], name: str) -> Iterator[str]:
 
 
 def _read(path: Path) -> str:
+    """Returns the file's text; empty if it cannot be read."""
     try:
         return path.read_text(encoding="utf-8-sig", errors="replace")
     except OSError:

@@ -22,6 +22,7 @@ def parse_fields(text: str) -> list[str]:
 
 
 def parse_pair(field: str) -> tuple[str, str]:
+    """Splits KEY=VALUE, and puts the key in lower case. Raises ValueError."""
     key, equals, value = field.partition("=")
     if not equals or not key:
         raise ValueError(f"invalid field '{field}' must be a key=value pair")

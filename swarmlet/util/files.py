@@ -10,27 +10,30 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-BREATH_SECONDS = 0.0005
-BREATH_BYTES = 64 << 10
+YIELD_SECONDS = 0.0005
+YIELD_BYTES = 64 << 10
 
 _numbers = itertools.count(1)
 
 
 def replace_file(path: Path, parts: Iterable[bytes], *, mode: int = 0o600) -> None:
-    """Writes aside, syncs, renames and syncs the directory. Raises OSError; `path` is then untouched."""
-    aside = path.with_name(path.name + ".tmp")
+    """Replaces a file's content atomically and durably. Raises OSError.
+
+    After an error `path` is untouched, unless only the final sync of the directory failed.
+    """
+    temporary = path.with_name(path.name + ".tmp")
     # What a crash left there may have another mode.
-    aside.unlink(missing_ok=True)
-    fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    temporary.unlink(missing_ok=True)
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
         with os.fdopen(fd, "wb") as file:
             for part in parts:
                 file.write(part)
             file.flush()
             os.fsync(file.fileno())
-        aside.replace(path)
+        temporary.replace(path)
     except OSError:
-        aside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
     sync_directory(path.parent)
 
@@ -48,6 +51,7 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
 
 
 def _refuse_foreign(path: Path) -> None:
+    """Raises PermissionError if another user owns a part of the path inside a world-writable directory."""
     trusted = {"0", str(os.geteuid()), os.environ.get("SUDO_UID")}
     for whole in (path.absolute(), Path(os.path.realpath(path))):
         for step in (whole, *whole.parents):
@@ -75,9 +79,9 @@ def sync_directory(directory: Path) -> None:
 def yield_gil() -> None:
     """Lets other threads run.
 
-    A thread that computes calls it about every BREATH_BYTES: otherwise the others wait 5 ms each time.
+    A thread that computes calls it about every YIELD_BYTES: otherwise the others wait 5 ms each time.
     """
-    time.sleep(BREATH_SECONDS)
+    time.sleep(YIELD_SECONDS)
 
 
 def pwrite_all(fd: int, data: bytes, position: int) -> None:
@@ -97,10 +101,10 @@ class AtomicFile:
 
     def __init__(self, path: Path) -> None:
         self._target = path
-        # A number of its own: several may be under way for one place.
-        self._aside = path.with_name(f"{path.name}.{next(_numbers)}.tmp")
+        # Numbered, because several writers may have the same target.
+        self._temporary = path.with_name(f"{path.name}.{next(_numbers)}.tmp")
         flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-        self._fd = os.open(self._aside, flags, 0o600)
+        self._fd = os.open(self._temporary, flags, 0o600)
         self._is_open = True
 
     def write(self, data: bytes) -> None:
@@ -118,7 +122,7 @@ class AtomicFile:
     def commit(self) -> None:
         """Replaces the old file. What was written must be synced. Closes the file, also after an error."""
         try:
-            self._aside.replace(self._target)
+            self._temporary.replace(self._target)
             sync_directory(self._target.parent)
         finally:
             self.discard()
@@ -128,10 +132,10 @@ class AtomicFile:
         if self._is_open:
             self._is_open = False
             os.close(self._fd)
-            self._aside.unlink(missing_ok=True)
+            self._temporary.unlink(missing_ok=True)
 
 
 def remove_leftovers(path: Path) -> None:
-    """Removes what a crash left of files that were to take the place of `path`."""
+    """Removes the temporary files for `path` that a crash left behind."""
     for left in path.parent.glob(f"{path.name}.*tmp"):
         left.unlink(missing_ok=True)

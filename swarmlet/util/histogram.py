@@ -11,7 +11,7 @@ SIZES = (1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1000.0)
 
 
 class Histogram:
-    """How many values lay between each two of `bounds`, and their sum. For one thread that observes."""
+    """Counts values in buckets with the upper `bounds`, and sums them. Only one thread may observe."""
 
     def __init__(self, bounds: Sequence[float] = SECONDS) -> None:
         self.bounds = tuple(bounds)

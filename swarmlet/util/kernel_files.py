@@ -1,4 +1,4 @@
-"""For the kernel's files and sockets that are polled, or kept open, for every task."""
+"""Helpers for the kernel's files and sockets that are polled, or kept open, for every task."""
 
 from __future__ import annotations
 

@@ -69,6 +69,7 @@ def format_duration(nanoseconds: int) -> str:
 
 
 def _decimal(number: int, size: int) -> str:
+    """Formats `number / size` as a decimal without trailing zeros. `size` is a power of ten."""
     whole, part = divmod(number, size)
     fraction = str(part).rjust(len(str(size)) - 1, "0").rstrip("0")
     return f"{whole}.{fraction}" if fraction else str(whole)
@@ -76,7 +77,7 @@ def _decimal(number: int, size: int) -> str:
 
 def parse_moment(text: str, now: datetime) -> datetime:
     """The time that `--since` names: a date, an RFC 3339 time, Unix seconds, or how long ago ("42m")."""
-    # Here and below: what prints lists must not wait for this module.
+    # Imported lazily, here and below, so that commands which only print lists start fast.
     from decimal import Decimal, InvalidOperation
 
     try:

@@ -37,6 +37,7 @@ def _syscall(*arguments: int) -> int:
 
 
 def _checked(result: int) -> int:
+    """Returns a C call's result, or raises OSError from errno if it is negative."""
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

@@ -10,20 +10,20 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-async def cancel(*works: asyncio.Future[Any] | None) -> None:
-    """Returns when all have ended, however they do. None: nothing to cancel."""
-    begun = [work for work in works if work is not None]
-    for work in begun:
-        work.cancel()
-    await asyncio.gather(*begun, return_exceptions=True)
+async def cancel(*futures: asyncio.Future[Any] | None) -> None:
+    """Cancels the futures and waits for them, ignoring their results and errors. None is skipped."""
+    started = [future for future in futures if future is not None]
+    for future in started:
+        future.cancel()
+    await asyncio.gather(*started, return_exceptions=True)
 
 
-async def first_of(*works: Coroutine[Any, Any, Any]) -> list[asyncio.Task[Any]]:
-    """Returns when one of the works has ended, however it did; cancels the others.
+async def first_of(*coroutines: Coroutine[Any, Any, Any]) -> list[asyncio.Task[Any]]:
+    """Runs the coroutines until one returns or raises, and cancels the others.
 
-    Returns what has ended by itself, in the order of the arguments.
+    Returns the tasks that ended by themselves, in the order of the arguments.
     """
-    tasks = [asyncio.create_task(work) for work in works]
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -31,37 +31,37 @@ async def first_of(*works: Coroutine[Any, Any, Any]) -> list[asyncio.Task[Any]]:
     return [task for task in tasks if task in ended]
 
 
-async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
-    """Runs the work and returns its result. If the caller is cancelled, it still waits for the end.
+async def run_to_completion(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Runs the coroutine and returns its result. If the caller is cancelled, it still waits for the end.
 
     For work that must be over before the next one begins, such as writing a file in a thread.
     """
-    working = asyncio.ensure_future(work)
+    task = asyncio.ensure_future(coroutine)
     try:
-        return await asyncio.shield(working)
+        return await asyncio.shield(task)
     except asyncio.CancelledError:
-        while not working.done():
+        while not task.done():
             # Also when it is cancelled again.
             with suppress(asyncio.CancelledError):
-                await asyncio.wait({working})
+                await asyncio.wait({task})
         raise
 
 
 class TaskSet:
-    """Keeps the tasks that are at work; asyncio alone would let them be collected as garbage."""
+    """Holds references to running tasks, which asyncio alone would let be garbage-collected."""
 
     def __init__(self) -> None:
         self.tasks: set[asyncio.Task[Any]] = set()
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(work)
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(coroutine)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
         return task
 
-    async def run_shielded(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs the work and returns its result. The work goes on if the caller is cancelled."""
-        return await asyncio.shield(self.spawn(work))
+    async def run_shielded(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Runs the coroutine and returns its result. It continues if the caller is cancelled."""
+        return await asyncio.shield(self.spawn(coroutine))
 
     async def cancel(self) -> None:
         await cancel(*self.tasks)

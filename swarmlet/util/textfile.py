@@ -1,4 +1,4 @@
-"""Text files as people save them: in other encodings, with other line ends."""
+"""Decodes text files in UTF-8, UTF-16 or UTF-32, with any line ends."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MARKS = (
 
 
 def decode(data: bytes, name: str) -> str:
-    """The text without its mark, and with "\\n" at the end of every line.
+    """Decodes a file, without its byte order mark, and with "\\n" at the end of every line.
 
     It is UTF-8, or what its mark says; PowerShell writes UTF-16. `name` is for errors: raises
     ValueError with the line where the text is neither.
@@ -25,18 +25,18 @@ def decode(data: bytes, name: str) -> str:
         text = data[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:
         before = error.object[: error.start].decode(encoding, "replace")
-        line = _with_newlines(before).count("\n") + 1
+        line = _normalize_newlines(before).count("\n") + 1
         kind = encoding.removesuffix("-le").removesuffix("-be").upper()
         raise ValueError(f"{name}:{line}: invalid {kind}: save the file as UTF-8") from None
-    return _with_newlines(text)
+    return _normalize_newlines(text)
 
 
 def encoding_of(data: bytes) -> tuple[bytes, str]:
     """Returns the file's byte order mark, which may be empty, and the encoding of the rest."""
-    return next(((m, e) for m, e in _MARKS if data.startswith(m)), (b"", _unmarked(data)))
+    return next(((m, e) for m, e in _MARKS if data.startswith(m)), (b"", _guess_encoding(data)))
 
 
-def _unmarked(data: bytes) -> str:
+def _guess_encoding(data: bytes) -> str:
     """Guesses the encoding of a file without a byte order mark.
 
     As in YAML, it assumes that the file begins with an ASCII character.
@@ -46,5 +46,5 @@ def _unmarked(data: bytes) -> str:
     return "utf-16-le" if len(data) >= 2 and data[0] and not data[1] else "utf-8"
 
 
-def _with_newlines(text: str) -> str:
+def _normalize_newlines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -98,7 +98,7 @@ class CallFailed(Exception):
 
 
 class BlockingChannel:
-    """To one socket. Calls raise CallFailed."""
+    """A synchronous ttRPC channel to one socket. Calls raise CallFailed."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class BlockingChannel:
     ) -> None:
         """`socket` is a path, or a function that connects and raises CallFailed.
 
-        A longer answer to a call that is no stream is a failure, as gRPC's limit has it.
+        A unary response larger than `answer_bytes_max` fails the call, as in gRPC.
         """
         self._socket = socket
         self._response_bytes_max = answer_bytes_max
@@ -140,6 +140,7 @@ class BlockingChannel:
         return None
 
     def _release(self, connection: Connection) -> None:
+        """Returns a connection to the idle pool, or closes it if it is cheap or the pool is full."""
         with self._lock:
             if callable(self._socket) and len(self._idle) < _IDLE_CONNECTIONS_MAX:
                 self._idle.append(connection)
@@ -252,10 +253,11 @@ class Connection:
         self._deadline: float | None = None
         self._stream_id = -1
         self._splitter = frames.Splitter()
-        self._taken: list[frames.Frame] = []
+        self._received: list[frames.Frame] = []
 
     @classmethod
     def to(cls, path: str | os.PathLike[str], timeout: float | None) -> Connection:
+        """Connects to the Unix socket at `path`. Raises CallFailed."""
         opened = socket.socket(socket.AF_UNIX)
         try:
             opened.settimeout(timeout)
@@ -292,16 +294,22 @@ class Connection:
         *,
         is_streaming: bool = False,
     ) -> None:
+        """Starts a call: sets its deadline, and sends the request frame on a new stream."""
         self._deadline = None if timeout is None else time.monotonic() + timeout
         # A client's streams have odd numbers.
         self._stream_id += 2
         frame = frames.request_frame(
-            self._stream_id, path, payload, timeout=self._left(), metadata=metadata, is_streaming=is_streaming
+            self._stream_id,
+            path,
+            payload,
+            timeout=self._seconds_left(),
+            metadata=metadata,
+            is_streaming=is_streaming,
         )
         self._send(frame)
 
     def upload(self, payloads: Iterable[bytes]) -> None:
-        """Sends all; stops early when the other side has answered already."""
+        """Streams the payloads, then ends the stream. Stops early if the server has closed the connection."""
         for payload in payloads:
             try:
                 self._send(frames.encode(self._stream_id, frames.DATA, payload))
@@ -319,23 +327,25 @@ class Connection:
             self.shut()
 
     def answer(self) -> bytes:
+        """Waits for the call's response and returns its payload. Raises CallFailed."""
         return CallFailed.payload_of(self.next_frame())
 
     def next_frame(self) -> frames.Frame:
-        while not self._taken:
+        while not self._received:
             try:
-                self._socket.settimeout(self._left())
+                self._socket.settimeout(self._seconds_left())
                 data = self._socket.recv(_READ_BYTES)
-                self._taken.extend(self._splitter.feed(data))
+                self._received.extend(self._splitter.feed(data))
             except TimeoutError:
                 raise CallFailed(StatusCode.DEADLINE_EXCEEDED, DEADLINE) from None
             except (OSError, BrokenFrame) as error:
                 raise CallFailed(StatusCode.UNAVAILABLE, f"{LOST}: {error}") from error
             if not data:
                 raise CallFailed(StatusCode.UNAVAILABLE, LOST)
-        return self._taken.pop(0)
+        return self._received.pop(0)
 
     def shut(self) -> None:
+        """Shuts the socket down, which interrupts a call in another thread."""
         try:
             self._socket.shutdown(socket.SHUT_RDWR)
         except OSError:
@@ -344,14 +354,14 @@ class Connection:
 
     def _send(self, data: bytes) -> None:
         try:
-            self._socket.settimeout(self._left())
+            self._socket.settimeout(self._seconds_left())
             self._socket.sendall(data)
         except TimeoutError:
             raise CallFailed(StatusCode.DEADLINE_EXCEEDED, DEADLINE) from None
         except OSError as error:
             raise CallFailed(StatusCode.UNAVAILABLE, f"{LOST}: {error.strerror}") from error
 
-    def _left(self) -> float | None:
+    def _seconds_left(self) -> float | None:
         """Returns the seconds until the deadline.
 
         Raises CallFailed if none are left: 0 would mean not to wait.

@@ -21,7 +21,7 @@ NO_DATA: Final = 0x4
 """The frame has no content, not even an empty message."""
 
 FRAME_BYTES_MAX = MESSAGE_BYTES_MAX + 64 * 1024
-"""Of one frame's content; ttRPC's own 4 MiB would not hold a list of 10,000 tasks."""
+"""The limit for one frame's content; ttRPC's own 4 MiB would not hold a list of 10,000 tasks."""
 
 _HEADER = struct.Struct(">IIBB")
 DEADLINE = "Deadline Exceeded"

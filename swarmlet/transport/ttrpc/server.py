@@ -26,11 +26,11 @@ from swarmlet.transport.ttrpc import frames
 from swarmlet.transport.ttrpc.frames import Frame, Metadata
 
 CALLS_MAX = 1024
-"""At work for one connection; it is not read from while there are more."""
+"""The concurrent calls on one connection at which reading from it pauses."""
 UPLOAD_BYTES_MAX = 4 * 1024 * 1024
-"""Read ahead of a method that takes a stream; its connection is not read from while there are more."""
+"""The buffered bytes of request streams at which reading from their connection pauses."""
 PROBE_SECONDS = 2.0
-"""Between two checks whether a caller that is not being read from is still connected."""
+"""The interval between checks that a caller is still connected, while reading is paused."""
 
 log = structlog.get_logger(__name__)
 
@@ -77,10 +77,8 @@ class Server:
         self._connections: set[_Connection] = set()
         self._listening: asyncio.Server | None = None
 
-    # What generated code calls.
-
     def add_generic_rpc_handlers(self, handlers: object) -> None:
-        """Does nothing: the same methods come to `add_registered_method_handlers`."""
+        """Does nothing: generated code passes the same methods to `add_registered_method_handlers`."""
 
     def add_registered_method_handlers(self, service: str, methods: Mapping[str, Any]) -> None:
         for name, method in methods.items():
@@ -130,8 +128,6 @@ class _Connection(Connection):
         for call in self.calls.values():
             call.cancel()
 
-    # ---- asyncio.Protocol
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._peer_uid = peer_uid(transport)
@@ -152,24 +148,22 @@ class _Connection(Connection):
     def data_received(self, data: bytes) -> None:
         try:
             for frame in self._splitter.feed(data):
-                self._take(frame)
+                self._dispatch_frame(frame)
         except BrokenFrame as error:
             log.warning("a caller on the local socket does not speak ttRPC", reason=str(error))
             self.close()
 
-    # ---- calls
-
-    def _take(self, frame: Frame) -> None:
+    def _dispatch_frame(self, frame: Frame) -> None:
         upload = self._uploads.get(frame.stream_id)
         if frame.kind == frames.REQUEST and frame.stream_id not in self.calls:
-            self._begin(frame)
+            self._start_call(frame)
         elif frame.kind == frames.DATA and upload is not None:
             upload.take(frame)
         elif frame.kind != frames.DATA:
             raise BrokenFrame(f"a frame of kind {frame.kind} on stream {frame.stream_id}")
         self._set_reading()
 
-    def _begin(self, frame: Frame) -> None:
+    def _start_call(self, frame: Frame) -> None:
         try:
             request = pb.CallRequest.FromString(frame.content)
         except (DecodeError, ValueError) as error:
@@ -177,13 +171,14 @@ class _Connection(Connection):
         upload = None
         if not frame.flags & frames.REMOTE_CLOSED:
             method = self._methods.get((request.service, request.method))
-            is_answered_meanwhile = method is not None and method.response_streaming
-            upload = _Upload(self._set_reading, is_answered_meanwhile=is_answered_meanwhile)
+            is_bidirectional = method is not None and method.response_streaming
+            upload = _Upload(self._set_reading, is_bidirectional=is_bidirectional)
             self._uploads[frame.stream_id] = upload
         call = self._loop.create_task(self._serve(frame.stream_id, request, upload))
         self.calls[frame.stream_id] = call
 
     def _set_reading(self) -> None:
+        """Pauses reading while there are too many calls or buffered bytes, and resumes it otherwise."""
         if not self.is_open:
             return
         ahead_bytes = sum(upload.waiting_bytes for upload in self._uploads.values())
@@ -195,14 +190,15 @@ class _Connection(Connection):
             self._transport.resume_reading()
 
     def _probe(self) -> None:
-        """Sends callers that stream an empty frame: while none is read from, only that shows a loss."""
+        """Sends an empty frame on each bidirectional stream, to detect a lost caller while not reading."""
         self._probing = None
         for stream_id, upload in self._uploads.items():
-            if upload.is_answered_meanwhile:
+            if upload.is_bidirectional:
                 self.write(frames.encode(stream_id, frames.DATA, b"", frames.NO_DATA))
         self._set_reading()
 
     async def _serve(self, stream_id: int, request: pb.CallRequest, upload: _Upload | None) -> None:
+        """Runs one call within its deadline, and sends the final response or error."""
         deadline = self._loop.time() + request.timeout_nano / 1e9 if request.timeout_nano else None
         context = CallContext([(pair.key, pair.value) for pair in request.metadata], deadline, self._peer_uid)
         limit = asyncio.timeout_at(deadline)
@@ -211,13 +207,13 @@ class _Connection(Connection):
             async with limit:
                 response.payload = await self._run(stream_id, request, upload, context)
         except Aborted as aborted:
-            _fail(response, aborted.code, aborted.details, context.trailers)
+            _set_error(response, aborted.code, aborted.details, context.trailers)
         except Exception as error:
             if limit.expired():
-                _fail(response, grpc.StatusCode.DEADLINE_EXCEEDED, frames.DEADLINE)
+                _set_error(response, grpc.StatusCode.DEADLINE_EXCEEDED, frames.DEADLINE)
             else:
                 log.error("a method of the local socket failed", method=request.method, exc_info=error)
-                _fail(response, grpc.StatusCode.UNKNOWN, "internal error; see the daemon's log")
+                _set_error(response, grpc.StatusCode.UNKNOWN, "internal error; see the daemon's log")
         finally:
             self.calls.pop(stream_id, None)
             self._uploads.pop(stream_id, None)
@@ -228,6 +224,7 @@ class _Connection(Connection):
     async def _run(
         self, stream_id: int, request: pb.CallRequest, upload: _Upload | None, context: CallContext
     ) -> bytes:
+        """Invokes the method. Returns its serialized response, or empty bytes after streaming responses."""
         method = self._methods.get((request.service, request.method))
         if method is None:
             raise Aborted(
@@ -235,7 +232,7 @@ class _Connection(Connection):
             )
         argument: object
         if method.request_streaming:
-            argument = _requests(upload, method.request_deserializer)
+            argument = _deserialize_requests(upload, method.request_deserializer)
         else:
             try:
                 argument = method.request_deserializer(request.payload)
@@ -260,15 +257,16 @@ class _Connection(Connection):
 
 
 class _Upload:
-    """What a caller streams, until the method takes it."""
+    """Buffers a caller's request stream until the method reads it."""
 
-    def __init__(self, changed: Any, *, is_answered_meanwhile: bool) -> None:
-        self.is_answered_meanwhile = is_answered_meanwhile
+    def __init__(self, changed: Any, *, is_bidirectional: bool) -> None:
+        self.is_bidirectional = is_bidirectional
         self._frames: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._changed = changed
         self.waiting_bytes = 0
 
     def take(self, frame: Frame) -> None:
+        """Queues a data frame's content, and the end of the stream if the frame closes it."""
         if not frame.flags & frames.NO_DATA:
             self.waiting_bytes += len(frame.content)
             self._frames.put_nowait(frame.content)
@@ -283,7 +281,7 @@ class _Upload:
         return content
 
 
-async def _requests(upload: _Upload | None, deserialize: Any) -> AsyncGenerator[Any, None]:
+async def _deserialize_requests(upload: _Upload | None, deserialize: Any) -> AsyncGenerator[Any, None]:
     while upload is not None and (content := await upload.next()) is not None:
         try:
             yield deserialize(content)
@@ -291,7 +289,9 @@ async def _requests(upload: _Upload | None, deserialize: Any) -> AsyncGenerator[
             raise Aborted(grpc.StatusCode.INVALID_ARGUMENT, f"the request cannot be read: {error}") from error
 
 
-def _fail(response: pb.CallResponse, code: grpc.StatusCode, details: str, trailers: Metadata = ()) -> None:
+def _set_error(
+    response: pb.CallResponse, code: grpc.StatusCode, details: str, trailers: Metadata = ()
+) -> None:
     response.status.code = code.value[0]
     response.status.message = details
     for key, value in trailers:

@@ -62,6 +62,7 @@ def go_text(value: Any) -> str:
 
 
 def _index(value: Any, *keys: Any) -> Any:
+    """Go's `index`: looks up each key in turn in nested maps and lists."""
     for key in keys:
         if isinstance(value, Mapping):
             # Go gives the zero value of the map's type: "" of labels, which a path would call <no value>.
@@ -102,6 +103,7 @@ def _printf(pattern: str, *values: Any) -> str:
 
 
 def _print(*values: Any) -> str:
+    """Go's `print`: returns the concatenated texts of the values."""
     return "".join(map(go_text, values))
 
 

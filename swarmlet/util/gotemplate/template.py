@@ -18,7 +18,7 @@ from swarmlet.util.gotemplate.functions import BUILTINS, Functions, go_text
 
 
 class TemplateError(Exception):
-    """In Go's words. They may quote the template and, once it runs, the values that it reads."""
+    """A parse or execution error, worded as in Go. It may quote the template and the values that it reads."""
 
     def __init__(self, text: str) -> None:
         super().__init__(f"template: {text}")
@@ -46,7 +46,7 @@ _TOKEN = re.compile(
     )""",
     re.VERBOSE,
 )
-# There is one way to read a text: a node reads what users write, and must not try every other. Only sets of
+# The pattern is unambiguous: a node parses what users write, and must not backtrack at length. Only sets of
 # characters are possessive, since groups that are do not match in Python 3.11.2, which is Debian 12's.
 _ACTION = re.compile(
     r"""\{\{(?P<left>-(?=\s))?(?:
@@ -58,12 +58,12 @@ _ACTION = re.compile(
 _CONSTANTS = {"true": True, "false": False, "nil": None}
 _KEYWORDS = ("if", "range", "with", "else", "end")
 _ESCAPES = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
-_DECIDING = {"and": False, "or": True}
-"""What ends these functions: the arguments after it may be fields of something that is not there."""
+_SHORT_CIRCUIT = {"and": False, "or": True}
+"""The value at which each function short-circuits: later arguments may be fields of a missing value."""
 _NESTING_MAX = 50
 _WORK_MAX = 64_000_000
-"""Characters that loops and functions may produce; a turn and a call count as some."""
-_WORK_OF_A_TURN = 64
+"""Characters that loops and functions may produce; each iteration and call also has a fixed cost."""
+_WORK_PER_STEP = 64
 
 
 @dataclass(frozen=True)
@@ -100,11 +100,12 @@ _END = _Token("end", "", _Location("", 0))
 class _Scope:
     dot: Any
     variables: ChainMap[str, Any]
-    """Those of each block that this one is in, the innermost first."""
+    """The variables of each enclosing block, the innermost first."""
     functions: Functions
     budget: _Budget
 
     def inner(self, dot: Any) -> _Scope:
+        """Returns the scope of a nested block, with this value as its dot."""
         return _Scope(dot, self.variables.new_child(), self.functions, self.budget)
 
 
@@ -116,7 +117,8 @@ class _Budget:
     spent: int = 0
 
     def spend(self, text: str) -> None:
-        self.spent += len(text) + _WORK_OF_A_TURN
+        """Charges the text's length to the budget. Raises TemplateError once that is exceeded."""
+        self.spent += len(text) + _WORK_PER_STEP
         if self.spent > self.work_max:
             raise TemplateError(f"produces more than {self.work_max} characters in loops and functions")
 
@@ -159,18 +161,21 @@ class Template:
         """
         called = {**self._functions, **(functions or {})}
         with _limited_nesting():
-            return _run(self._nodes, _Scope(value, ChainMap({"$": value}), called, _Budget(work_max)))
+            return _render_nodes(
+                self._nodes, _Scope(value, ChainMap({"$": value}), called, _Budget(work_max))
+            )
 
 
 @contextmanager
 def _limited_nesting() -> Iterator[None]:
+    """Turns a RecursionError in the block into a TemplateError."""
     try:
         yield
     except RecursionError:
         raise TemplateError("nested too deep") from None
 
 
-def _run(nodes: list[Node], scope: _Scope) -> str:
+def _render_nodes(nodes: list[Node], scope: _Scope) -> str:
     return "".join(node(scope) for node in nodes)
 
 
@@ -187,7 +192,7 @@ def _parse(text: str, functions: Functions) -> list[Node]:
         literal = literal.lstrip() if trim else literal
         literal = literal.rstrip() if action["left"] else literal
         if literal:
-            stack[-1].add(_text(literal))
+            stack[-1].add(_text_node(literal))
         position = action.end()
         body = action["body"]
         if body is None:
@@ -195,15 +200,15 @@ def _parse(text: str, functions: Functions) -> list[Node]:
             continue
         trim = body.endswith("-") and body[-2:-1].isspace()
         tokens = list(_tokens(text, action.start("body"), body[:-1] if trim else body))
-        _take_action(tokens, stack, functions, _Location(text, position))
+        _parse_action(tokens, stack, functions, _Location(text, position))
     if len(stack) > 1:
         raise _Location(text, len(text)).error("unexpected EOF")
     rest = text[position:]
-    root.add(_text(rest.lstrip() if trim else rest))
+    root.add(_text_node(rest.lstrip() if trim else rest))
     return root.body
 
 
-def _text(literal: str) -> Node:
+def _text_node(literal: str) -> Node:
     return lambda _scope: literal
 
 
@@ -220,7 +225,8 @@ def _tokens(template: str, start: int, body: str) -> Iterator[_Token]:
         position = match.end()
 
 
-def _take_action(tokens: list[_Token], stack: list[_Block], functions: Functions, place: _Location) -> None:
+def _parse_action(tokens: list[_Token], stack: list[_Block], functions: Functions, place: _Location) -> None:
+    """Parses one `{{...}}` action: opens, continues or closes a block on the stack, or adds a node."""
     if len(stack) > _NESTING_MAX:
         raise place.error("nested too deep")
     keyword = tokens[0].text if tokens and tokens[0].text in _KEYWORDS else ""
@@ -230,7 +236,7 @@ def _take_action(tokens: list[_Token], stack: list[_Block], functions: Functions
         block = stack.pop()
         stack[-1].add(_block_node(block))
         if block.chained:
-            _take_action(tokens, stack, functions, place)
+            _parse_action(tokens, stack, functions, place)
     elif keyword == "else":
         if len(stack) == 1 or stack[-1].in_else:
             raise place.error("unexpected {{else}}")
@@ -256,11 +262,11 @@ def _open_block(tokens: list[_Token], functions: Functions, place: _Location) ->
 
 
 def _set_node(name: str, expression: Expression, *, is_new: bool) -> Node:
-    """Sets the variable in this block, or else where it was declared, which may be outside of it."""
+    """Returns a node that declares the variable in this block (`is_new`), or assigns it where declared."""
 
     def node(scope: _Scope) -> str:
         value, maps = expression(scope), scope.variables.maps
-        declared = (each for each in maps if name in each)
+        declared = (variables for variables in maps if name in variables)
         (maps[0] if is_new else next(declared, maps[0]))[name] = value
         return ""
 
@@ -268,24 +274,25 @@ def _set_node(name: str, expression: Expression, *, is_new: bool) -> Node:
 
 
 def _block_node(block: _Block) -> Node:
+    """Returns the node that renders an `if`, `with` or `range` block."""
     condition = block.condition
     assert condition is not None
 
     def node(scope: _Scope) -> str:
         value = condition(scope)
         if not value:
-            return _run(block.otherwise, scope)
+            return _render_nodes(block.otherwise, scope)
         if block.keyword == "range":
-            return _range(block, value, scope)
+            return _render_range(block, value, scope)
         inner = scope.inner(value if block.keyword == "with" else scope.dot)
         if block.names:
             inner.variables[block.names[-1]] = value
-        return _run(block.body, inner)
+        return _render_nodes(block.body, inner)
 
     return node
 
 
-def _range(block: _Block, value: Any, scope: _Scope) -> str:
+def _render_range(block: _Block, value: Any, scope: _Scope) -> str:
     if isinstance(value, Mapping):
         items = [(key, value[key]) for key in sorted(value)]
     elif isinstance(value, list | tuple):
@@ -299,7 +306,7 @@ def _range(block: _Block, value: Any, scope: _Scope) -> str:
             inner.variables[block.names[-1]] = item
         if len(block.names) == 2:
             inner.variables[block.names[0]] = key
-        out.append(_run(block.body, inner))
+        out.append(_render_nodes(block.body, inner))
         scope.budget.spend(out[-1])
     return "".join(out)
 
@@ -317,11 +324,12 @@ class _Parser:
     def _token(self) -> _Token:
         return self._tokens[self._next]
 
-    def _take(self) -> _Token:
+    def _consume(self) -> _Token:
         self._next += 1
         return self._tokens[self._next - 1]
 
     def pipeline(self) -> tuple[list[str], Expression]:
+        """Parses the whole action. Returns the variables that it sets, and its expression."""
         names = self._declared()
         expression = self._commands()
         if self._token is not _END:
@@ -329,6 +337,7 @@ class _Parser:
         return names, expression
 
     def _declared(self) -> list[str]:
+        """Consumes a leading `$a :=`, `$a, $b :=` or assignment, and returns the variables' names."""
         texts = [t.text for t in self._tokens[:4]]
         for count, mark in ((1, 1), (2, 3)):
             if len(texts) > mark and texts[mark] in (":=", "=") and texts[0].startswith("$"):
@@ -337,18 +346,20 @@ class _Parser:
         return []
 
     def _commands(self) -> Expression:
+        """Parses commands that are joined by `|`."""
         expression = self._command(None)
         while self._token.text == "|":
-            self._take()
+            self._consume()
             expression = self._command(expression)
         return expression
 
     def _command(self, piped: Expression | None) -> Expression:
+        """Parses a call or an operand. `piped` becomes a function's last argument."""
         token = self._token
         if token is _END:
             raise self._place.error("missing value for command")
         if token.kind == "word" and token.text not in _CONSTANTS:
-            self._take()
+            self._consume()
             if token.text not in self._functions:
                 raise self._place.error(f'function "{token.text}" not defined')
             arguments = []
@@ -363,7 +374,7 @@ class _Parser:
         return operand
 
     def _operand(self) -> Expression:
-        token = self._take()
+        token = self._consume()
         if token.kind == "string":
             text = token.text[1:-1]
             literal = (
@@ -379,8 +390,8 @@ class _Parser:
             inner = self._commands()
             if self._token.text != ")":
                 raise self._place.error("unclosed left paren")
-            self._take()
-            return _fields_of(inner, self._take()) if self._token.kind == "fields" else inner
+            self._consume()
+            return _fields_of(inner, self._consume()) if self._token.kind == "fields" else inner
         if token.kind == "word" and token.text in _CONSTANTS:
             return lambda _scope: _CONSTANTS[token.text]
         if token.kind == "word" and token.text in self._functions:
@@ -392,16 +403,18 @@ class _Parser:
 
 
 def _call(token: _Token, arguments: list[Expression]) -> Expression:
+    """Returns an expression that calls the function named by the token."""
+
     def call(scope: _Scope) -> Any:
         values = []
         for argument in arguments:
             values.append(argument(scope))
-            if bool(values[-1]) is _DECIDING.get(token.text):
+            if bool(values[-1]) is _SHORT_CIRCUIT.get(token.text):
                 break
         try:
             value = scope.functions[token.text](*values)
         except (ValueError, TypeError, LookupError, AttributeError) as error:
-            # A method that a value does not have tells of Python, not of the template.
+            # An AttributeError's text is about Python, not about the template.
             reason = "invalid value" if isinstance(error, AttributeError) else error
             raise token.error(f"error calling {token.text}: {reason}") from None
         if isinstance(value, str):
@@ -413,6 +426,8 @@ def _call(token: _Token, arguments: list[Expression]) -> Expression:
 
 
 def _call_method(token: _Token, method: Expression, argument: Expression) -> Expression:
+    """Returns an expression that calls a `Method` with one argument."""
+
     def call(scope: _Scope) -> Any:
         found = method(scope)
         if not isinstance(found, Method):
@@ -424,6 +439,7 @@ def _call_method(token: _Token, method: Expression, argument: Expression) -> Exp
 
 
 def _path(token: _Token) -> Expression:
+    """Returns an expression that evaluates a path such as `.Spec.Name` or `$task.ID`."""
     variable = token.text.partition(".")[0]
 
     def start(scope: _Scope) -> Any:
@@ -435,7 +451,7 @@ def _path(token: _Token) -> Expression:
 
 
 def _fields_of(inner: Expression, token: _Token) -> Expression:
-    """The fields that the token names: also those of what is in parentheses, `(index .Ports 0).Name`."""
+    """Returns an expression that follows the token's field names, starting from the value of `inner`."""
     names = [name for name in token.text.split(".")[1:] if name]
 
     def walk(scope: _Scope) -> Any:
@@ -448,6 +464,7 @@ def _fields_of(inner: Expression, token: _Token) -> Expression:
 
 
 def _get(value: Any, name: str, token: _Token) -> Any:
+    """Returns a field or map entry; None for a missing map key. Raises TemplateError for a missing field."""
     if isinstance(value, Mapping) and name in value:
         return value[name]
     if isinstance(value, Mapping) and not isinstance(value, Fields):

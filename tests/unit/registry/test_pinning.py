@@ -3,7 +3,7 @@ from __future__ import annotations
 import threading
 
 from swarmlet.registry.distribution import Image, RegistryUnreachable
-from swarmlet.registry.pinning import QUESTIONS_AT_ONCE_MAX, PinnedImage, pin_all
+from swarmlet.registry.pinning import CONCURRENT_LOOKUPS_MAX, PinnedImage, pin_all
 
 FOUND = Image(f"sha256:{'a' * 64}", (("linux", "arm"), ("linux", "amd64")))
 
@@ -30,7 +30,7 @@ def test_images_are_asked_for_side_by_side(monkeypatch):
 
 
 def test_a_registry_that_is_away_is_waited_for_once(monkeypatch):
-    first = threading.Barrier(QUESTIONS_AT_ONCE_MAX, timeout=10)
+    first = threading.Barrier(CONCURRENT_LOOKUPS_MAX, timeout=10)
     requested = []
 
     def look_up(reference, _credentials):
@@ -42,7 +42,7 @@ def test_a_registry_that_is_away_is_waited_for_once(monkeypatch):
 
     pinned = pin_all({f"r.example/app:{number}": b"" for number in range(100)})
 
-    assert len(requested) == QUESTIONS_AT_ONCE_MAX
+    assert len(requested) == CONCURRENT_LOOKUPS_MAX
     assert {each.reason for each in pinned.values()} == {"r.example does not answer in time"}
 
 

@@ -150,13 +150,13 @@ async def test_who_shows_no_certificate_is_refused_however_he_asks() -> None:
 
 def _context(identity: Identity | None) -> ssl.SSLContext:
     """Of a caller that trusts whom it calls, whatever it shows itself."""
-    from swarmlet.transport.tls import _show
+    from swarmlet.transport.tls import _load_identity
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(cadata=CLUSTER.root.certificate_pem.decode())
     context.set_alpn_protocols([PEER_PROTOCOL])
     if identity is not None:
-        _show(context, identity)
+        _load_identity(context, identity)
     return context
 
 

@@ -251,7 +251,7 @@ def votes_of_those_who_forgot() -> object:
     def has_as_much(core: Core, last_term: int, last_index: int) -> bool:
         return (last_term, last_index) >= (core._journal[-1][2], core.last_index)
 
-    return _instead(Core, _may_have_all=has_as_much)
+    return _instead(Core, _is_log_up_to_date=has_as_much)
 
 
 def entries_counted_before_they_are_on_disk() -> object:

@@ -420,7 +420,7 @@ def test_random_damage_to_a_good_file_never_invents_anything(rng: random.Random)
 def test_a_record_of_an_unknown_kind_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     journal = Journal(path, KEYS)
-    journal._record(99, b"from the future")
+    journal._queue_record(99, b"from the future")
     journal.sync()
     journal.close()
 
