@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True)
 class Endpoint:
-    """A container's end on a cluster network, as the engine asked for it."""
+    """A container's endpoint on a cluster network, as the engine requested it."""
 
     endpoint: str
     """The engine's id."""
@@ -54,7 +54,10 @@ class Endpoint:
 
 
 class Attachments:
-    """One event loop. The file is written in a thread, one write at a time."""
+    """The persistent records of this node's endpoints and of the engine's networks.
+
+    Use it from one event loop. The file is written in a thread, one write at a time.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -75,13 +78,13 @@ class Attachments:
             with_ipam = set(raw.get("with_ipam", ()))
             services = raw.get("services", {})
             joined = [
-                Endpoint(**{"service_id": services.get(each["endpoint"], ""), **each})
-                for each in raw["joined"]
+                Endpoint(**{"service_id": services.get(record["endpoint"], ""), **record})
+                for record in raw["joined"]
             ]
-            for each in joined:
-                IPv4Interface(each.address)
-                if each.address6:
-                    IPv6Interface(each.address6)
+            for endpoint in joined:
+                IPv4Interface(endpoint.address)
+                if endpoint.address6:
+                    IPv6Interface(endpoint.address6)
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
@@ -92,7 +95,7 @@ class Attachments:
             )
             return
         self._networks, self._with_ipam = networks, with_ipam
-        self._joined = {each.endpoint: each for each in joined}
+        self._joined = {endpoint.endpoint: endpoint for endpoint in joined}
 
     def network_of(self, engine_network: str) -> str | None:
         """The cluster network that a network of the engine stands for."""
@@ -100,11 +103,11 @@ class Attachments:
 
     def has_ipam(self, network_id: str) -> bool:
         """Whether the engine asks the daemon for addresses on that network, and keeps no count itself."""
-        return any(self._networks.get(each) == network_id for each in self._with_ipam)
+        return any(self._networks.get(engine_network) == network_id for engine_network in self._with_ipam)
 
     @property
     def needs_ipam(self) -> bool:
-        """Whether the engine has any such network."""
+        """Whether any of the engine's networks uses our IPAM driver."""
         return bool(self._with_ipam)
 
     def get(self, endpoint: str) -> Endpoint | None:
@@ -116,8 +119,8 @@ class Attachments:
     def addresses(self) -> dict[str, set[IPv4Address]]:
         """The IPv4 addresses on each network."""
         found: dict[str, set[IPv4Address]] = defaultdict(set)
-        for each in self._joined.values():
-            found[each.network_id].add(each.ip)
+        for endpoint in self._joined.values():
+            found[endpoint.network_id].add(endpoint.ip)
         return found
 
     async def add_network(self, engine_network: str, network_id: str, *, has_ipam: bool = False) -> None:
@@ -132,6 +135,7 @@ class Attachments:
             await self._save()
 
     async def put(self, joined: Endpoint) -> None:
+        """Adds or replaces the endpoint's record, and saves the file."""
         self._joined[joined.endpoint] = joined
         await self._save()
 
@@ -143,9 +147,9 @@ class Attachments:
     async def _save(self) -> None:
         """Writes the records to their file. Raises OSError."""
         async with self._writing:
-            joined = [asdict(each) for each in self._joined.values()]
-            # Apart from the records, because earlier versions cannot read one with an unknown key.
-            services = {each["endpoint"]: each.pop("service_id") for each in joined}
+            joined = [asdict(endpoint) for endpoint in self._joined.values()]
+            # Stored separately, because earlier versions cannot read a record with an unknown key.
+            services = {record["endpoint"]: record.pop("service_id") for record in joined}
             content: dict[str, object] = {"networks": self._networks, "joined": joined, "services": services}
             content["with_ipam"] = sorted(self._with_ipam)
             text = json.dumps(content, indent=1).encode()

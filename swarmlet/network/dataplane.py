@@ -59,15 +59,16 @@ __all__ = [
 REPAIR_SECONDS = 4.0
 """How often the kernel's events are collected. A burst of them causes one check."""
 DATA_PATH_SECONDS = 1.0
-UNTOLD = "no manager has told this node of its networks yet"
+NO_TABLE_ERROR = "no manager has told this node of its networks yet"
 
 log = structlog.get_logger(__name__)
 
 
 class KernelDataplane:
-    """One event loop.
+    """Implements this node's overlays, virtual IPs, DNS and published ports in the kernel.
 
-    `start` comes first. After `close` everything in the kernel goes on working, until a successor takes over.
+    Use it from one event loop, and call `start` first. After `close` the kernel's state keeps working until
+    the next daemon takes over.
     """
 
     def __init__(
@@ -89,12 +90,15 @@ class KernelDataplane:
         cut_off_seconds: Callable[[], float] = lambda: 0.0,
         host_mode_ports: Callable[[], Iterable[pb.PortConfig]] = tuple,
     ) -> None:
-        """`address`: of this node; also for VXLAN packets, unless `data_path` names an address or interface.
+        """Assembles the components, without changing the kernel.
+
+        `address`: of this node; also for VXLAN packets, unless `data_path` names an address or interface.
         `state`: a file of its own, beside which it keeps others. `ports` publishes what the kernel does not.
         `rng`: as for `dns.Upstream`. `without_encryption`: why this kernel cannot encrypt, empty if it can.
         `balances_ipv6`: whether the balancers take IPv6 services. `plugin_specs`: the engine's directory for
-        those; without it there is no IPAM driver. `cut_off_seconds`: for how long no manager has answered.
-        `host_mode_ports`: those of this node's tasks."""
+        spec files; without it there is no IPAM driver. `cut_off_seconds`: how long no manager has answered.
+        `host_mode_ports`: those of this node's tasks.
+        """
         self._node_id = node_id
         self._address = address
         self._rng = rng
@@ -155,10 +159,11 @@ class KernelDataplane:
         """How long it took to write, or to check, everything that the kernel has of these networks."""
 
     async def start(self, remembered: EndpointTable | None = None, *, balancer: str = AUTO) -> None:
-        """Takes over what a predecessor left. Raises FailedPrecondition when the engine cannot be served.
+        """Takes over the previous daemon's state, and starts the engine's plugins and the repair loop.
 
-        `remembered`: the predecessor's last table. Names are answered from it until `apply`; the kernel stays
-        as it is. `balancer`: the back end for published ports.
+        `remembered` is that daemon's last table: DNS uses it until `apply`, and the kernel stays unchanged.
+        `balancer` is the back end for published ports. Raises FailedPrecondition if the engine cannot be
+        served.
         """
         await asyncio.to_thread(self._attachments.load)
         await asyncio.to_thread(self._addresses.load)
@@ -183,48 +188,50 @@ class KernelDataplane:
         await self._ports.resume(remembered)
         self._background.spawn(self._repair_loop())
         if self.data_path is not None:
-            self._background.spawn(self._follow(self.data_path))
+            self._background.spawn(self._watch_data_path(self.data_path))
 
     async def apply(self, table: EndpointTable) -> None:
         """Applies the whole endpoint table; see `ServiceProxy.apply`."""
         self._reconciler.table = table
         await asyncio.gather(
-            self._keep_addresses(self._addresses.update(table.networks)),
+            self._save_addresses(self._addresses.update(table.networks)),
             self._reconciler.sync(),
             self._ports.apply(table),
         )
         await self._sandboxes.wait_for_connections()
 
     def guests(self) -> Sequence[pb.Guest]:
-        """The containers here that no task made, as far as the engine has reported them."""
+        """Returns the endpoints of this node's standalone containers, as far as the engine reported them."""
         joined = sorted(self._attachments.all(), key=attrgetter("endpoint"))
         return [
             pb.Guest(
-                endpoint_id=each.endpoint,
-                network_id=each.network_id,
-                address=each.address,
-                address6=each.address6,
+                endpoint_id=endpoint.endpoint,
+                network_id=endpoint.network_id,
+                address=endpoint.address,
+                address6=endpoint.address6,
             )
-            for each in joined
-            if each.is_guest
+            for endpoint in joined
+            if endpoint.is_guest
         ]
 
     def describe(self, description: pb.NodeDescription) -> None:
-        """Adds what the managers need to know besides the `guests`."""
+        """Adds the address book's report, the port conflicts and the data path to the node's description."""
         self._addresses.describe(description)
         description.port_conflicts[:] = self._reservation.problems
         if self.data_path is not None:
             description.data_path.CopyFrom(self.data_path.described())
 
     def table_after_reboot(self) -> EndpointTable | None:
-        """What still holds of earlier tables: the attachable networks, with nobody on them. Any thread."""
+        """Returns a table with only the saved attachable networks, or None if there are none. Thread-safe."""
         known = self._addresses.saved_networks()
         return EndpointTable(networks=known) if known else None
 
     def task_addresses(self) -> set[tuple[str, str]]:
         """The network ids and IPv4 addresses at which tasks' containers are plugged in."""
-        tasks = (each for each in self._attachments.all() if each.sandbox and not each.is_guest)
-        return {(each.network_id, each.address.partition("/")[0]) for each in tasks}
+        tasks = (
+            endpoint for endpoint in self._attachments.all() if endpoint.sandbox and not endpoint.is_guest
+        )
+        return {(endpoint.network_id, endpoint.address.partition("/")[0]) for endpoint in tasks}
 
     def key_use(self) -> tuple[int, int]:
         """Returns what the leader needs to know of this node's keys; see `Overlays.key_use`."""
@@ -238,6 +245,7 @@ class KernelDataplane:
         return {**await self._sandboxes.traffic(), **await self._ports.traffic(table)}
 
     def errors(self) -> Sequence[str]:
+        """Returns the current errors of the reconciler, the data path and the published ports."""
         own = filter(None, [self._reconciler.error, self.data_path_error()])
         return [*own, *self._ports.errors()]
 
@@ -251,7 +259,7 @@ class KernelDataplane:
         return path.error or (DATA_PATH_IGNORED if is_ignored else "")
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
-        """Reports what is wrong, for a manager. Takes some seconds."""
+        """Probes and repairs the requested ports and networks, and reports the faults. Takes seconds."""
         faults = Drift()
         table = self._reconciler.table or EndpointTable()
         with suppress(SwarmletError, OSError):
@@ -264,7 +272,7 @@ class KernelDataplane:
         ports = await probe()
         repaired = self.repaired["published_port"]
         if examination.service_id:
-            self._reservation.stop_waiting(each.port for each in ports.ports)
+            self._reservation.stop_waiting(probed.port for probed in ports.ports)
         if needs_another_probe(ports) or examination.network_ids:
             with suppress(SwarmletError, OSError):
                 await self._reconciler.repair(faults=faults)
@@ -285,12 +293,15 @@ class KernelDataplane:
                 ],
                 rng=self._rng,
             )
-        report.errors.extend(self.errors() if self._reconciler.table is not None else [UNTOLD])
+        report.errors.extend(self.errors() if self._reconciler.table is not None else [NO_TABLE_ERROR])
         report.MergeFrom(ports)
         return report
 
     async def probe_paths(self, paths: Sequence[NodePath]) -> dict[NodePath, bool]:
-        """Returns whether each path answers, for those that an overlay leads over. Raises OSError."""
+        """Pings other nodes through the overlays, and returns whether each path responds.
+
+        Omits paths that no overlay uses. Raises OSError.
+        """
         table, desired = self._reconciler.in_overlays, self._sandboxes.intended
         if table is None or desired is None:
             return {}
@@ -300,7 +311,7 @@ class KernelDataplane:
             sources[place.network_id] = Source(namespace.run, place.address.ip)
             if self._path_probes.covers(table, place.network_id, paths):
                 return await self._path_probes.probe(table, sources, paths)
-        # The oldest first: the other nodes may not know the way back to a new container yet.
+        # The oldest first: the other nodes may have no route to a new container yet.
         for sandbox in self._sandboxes.opened():
             for network_id, address in sandbox.callers.items():
                 if network_id not in sources and desired.has(network_id, self._node_id, address):
@@ -308,7 +319,7 @@ class KernelDataplane:
         return await self._path_probes.probe(table, sources, paths)
 
     async def repair_names(self) -> None:
-        """Leads the containers' DNS queries to this process again."""
+        """Redirects the containers' DNS queries to this process again."""
         await self._sandboxes.repair_names()
 
     async def clear(self) -> None:
@@ -333,14 +344,15 @@ class KernelDataplane:
     async def _close_plugins(self) -> None:
         await asyncio.gather(*(plugin.close() for plugin in self._plugins))
 
-    async def _keep_addresses(self, change: Awaitable[None]) -> None:
-        """Awaits the change, logging an OSError: a full disk must not stop updates of the kernel."""
+    async def _save_addresses(self, change: Awaitable[None]) -> None:
+        """Awaits a change of the address book. Only logs an OSError: a full disk must not stop syncs."""
         try:
             await change
         except OSError as error:
             log.error("cannot save the addresses of containers", error=str(error))
 
-    async def _follow(self, path: DataPath) -> None:
+    async def _watch_data_path(self, path: DataPath) -> None:
+        """Polls the data path, and repairs the networks whenever it has changed."""
         while True:
             await asyncio.sleep(DATA_PATH_SECONDS)
             try:
@@ -362,7 +374,7 @@ class KernelDataplane:
                 for plugin in self._plugins:
                     await plugin.ensure_socket()
                 if self._reconciler.table is not None:
-                    await self._keep_addresses(self._addresses.release_unused())
+                    await self._save_addresses(self._addresses.release_unused())
                 await self._sandboxes.read_nameservers()
                 await self._reconciler.repair_changed()
             except (SwarmletError, OSError) as error:

@@ -29,7 +29,7 @@ from swarmlet.rules.services.port_targets import mesh_ports, targets_in_task
 
 
 @dataclass(frozen=True)
-class _Served:
+class _VirtualIp:
     """One virtual IP, with backends of its family."""
 
     virtual_ip: Address
@@ -42,7 +42,7 @@ class _OnNetwork:
     """One service on one network."""
 
     network_id: str
-    served: tuple[_Served, ...]
+    served: tuple[_VirtualIp, ...]
     places: tuple[tuple[str, IPv4Address, str, tuple[Address, ...]], ...]
     """For all its tasks, in every state: node, address, hardware address, addresses of both families."""
     draining: tuple[tuple[str, IPv4Address], ...]
@@ -50,7 +50,7 @@ class _OnNetwork:
     named: NamedService
     service_id: str
     targets: frozenset[TargetPort]
-    """What its published ports lead to in a task."""
+    """The target ports of its published ports and routes."""
     other_targets: Mapping[IPv4Address, frozenset[TargetPort]]
     """The same for tasks from before an update, by their addresses."""
     ports: Sequence[pb.PortConfig]
@@ -64,11 +64,11 @@ class _Task:
     own: IPv4Address
     """The address that identifies it on its node."""
     addresses: tuple[Address, ...]
-    """That one, and an IPv6 address if the network has them."""
+    """`own`, and an IPv6 address if the network has IPv6."""
 
 
 class Reader:
-    """Reads one table after the other."""
+    """Converts successive endpoint tables to desired states, reusing the results for unchanged services."""
 
     def __init__(self, *, without_ipv6: bool = False) -> None:
         """`without_ipv6`: services have no IPv6 virtual IPs here; their names resolve to IPv4 only."""
@@ -76,12 +76,12 @@ class Reader:
         self._names = NameTable(())
 
     def read(self, table: EndpointTable) -> DesiredState:
-        found: dict[str, list[_OnNetwork]] = defaultdict(list)
+        by_network: dict[str, list[_OnNetwork]] = defaultdict(list)
         for on_networks in self._services.read(table.services):
-            for each in on_networks:
-                found[each.network_id].append(each)
-        self._names = names = NameTable(_named_networks(table, found), self._names)
-        return DesiredState(table, found, names)
+            for service in on_networks:
+                by_network[service.network_id].append(service)
+        self._names = names = NameTable(_named_networks(table, by_network), self._names)
+        return DesiredState(table, by_network, names)
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ class DesiredState:
         self, node_id: str, attached: Mapping[str, Collection[IPv4Address]]
     ) -> list[OverlaySpec]:
         """The overlays of one node. `attached`: network id -> its containers' addresses."""
-        vteps = {n.node_id: vtep_of(n) for n in self.table.nodes.values() if n.node_id != node_id}
+        vteps = {node.node_id: vtep_of(node) for node in self.table.nodes.values() if node.node_id != node_id}
         specs = []
         for network in self.table.networks.values():
             vni = networks.vxlan_id(network)
@@ -126,11 +126,11 @@ class DesiredState:
     def virtual_services(
         self, callers: Mapping[str, IPv4Address], callers6: Mapping[str, IPv6Address] | None = None
     ) -> list[VirtualService]:
-        """What is balanced for a container with these addresses: network id -> its own address there."""
+        """Returns the virtual services for one container. `callers`: its address, by network id."""
         return [
-            VirtualService(served.virtual_ip, caller, _turned(served.active, caller), served.draining)
-            for of in (callers, callers6 or {})
-            for network_id, caller in of.items()
+            VirtualService(served.virtual_ip, caller, _rotated(served.active, caller), served.draining)
+            for addresses in (callers, callers6 or {})
+            for network_id, caller in addresses.items()
             for service in self._services.get(network_id, ())
             for served in service.served
             if served.virtual_ip.version == caller.version
@@ -146,12 +146,12 @@ class DesiredState:
         }
 
     def has(self, network_id: str, node_id: str, address: IPv4Address) -> bool:
-        """Whether the managers know of a container with that address there."""
+        """Whether the table has a container with this address on the given network and node."""
         services = self._services.get(network_id, ())
-        return any((node_id, address) == place[:2] for each in services for place in each.places)
+        return any((node_id, address) == place[:2] for service in services for place in service.places)
 
     def target_ports(self, address: IPv4Address, service_id: str) -> frozenset[TargetPort]:
-        """What published ports lead to in the task with this address on the ingress network.
+        """Returns the target ports of the task with this address on the ingress network.
 
         `service_id`: finds the ports of a task that is not in the table yet; empty if unknown.
         """
@@ -159,7 +159,7 @@ class DesiredState:
         return frozenset() if service is None else service.other_targets.get(address, service.targets)
 
     def preserves_ipv6(self, node_id: str, address: IPv4Address, service_id: str) -> bool:
-        """Whether that task, on this node, is to see the addresses of IPv6 clients."""
+        """Whether the task with this ingress address must see the source addresses of IPv6 clients."""
         service, node = self._on_ingress(address, service_id), self.table.nodes.get(node_id)
         if service is None or node is None:
             return False
@@ -176,17 +176,19 @@ class DesiredState:
         }
 
     def _on_ingress(self, address: IPv4Address, service_id: str) -> _OnNetwork | None:
+        """Finds a service on the ingress network by its id, or, without an id, by a task's address."""
         for service in self._services.get(self.table.ingress_id, ()):
             if service.service_id == service_id or (not service_id and address in service.named.members):
                 return service
         return None
 
     def _peers(self, network: pb.Network, vteps: Mapping[str, IPv4Address | None]) -> Iterator[OverlayPeer]:
+        """Yields the network's remote containers and, on the ingress network, the other nodes."""
         for service in self._services.get(network.id, ()):
             for node_id, _, mac, addresses in service.places:
                 vtep = vteps.get(node_id)
                 if vtep is not None:
-                    yield from (OverlayPeer(each, mac, vtep) for each in addresses)
+                    yield from (OverlayPeer(ip, mac, vtep) for ip in addresses)
         if not network.spec.ingress:
             return
         for node in self.table.nodes.values():
@@ -197,10 +199,13 @@ class DesiredState:
 
 
 def _named_networks(table: EndpointTable, services: Mapping[str, Sequence[_OnNetwork]]) -> list[NamedNetwork]:
+    """Returns the DNS view of every network except the ingress network."""
     found = []
     for network in table.networks.values():
         if not network.spec.ingress:
-            named = sorted((each.named for each in services.get(network.id, ())), key=attrgetter("name"))
+            named = sorted(
+                (service.named for service in services.get(network.id, ())), key=attrgetter("name")
+            )
             stack = network.spec.labels.get(STACK_LABEL, "")
             found.append(
                 NamedNetwork(network.id, network.spec.name, tuple(named), stack, network.spec.internal_only)
@@ -208,22 +213,23 @@ def _named_networks(table: EndpointTable, services: Mapping[str, Sequence[_OnNet
     return found
 
 
-def _turned(backends: tuple[Address, ...], caller: Address) -> tuple[Address, ...]:
+def _rotated(backends: tuple[Address, ...], caller: Address) -> tuple[Address, ...]:
     """Rotates the backends by caller: each balances on its own, and all would begin with the same backend."""
-    turn = int(caller) % len(backends) if backends else 0
-    return backends[turn:] + backends[:turn]
+    offset = int(caller) % len(backends) if backends else 0
+    return backends[offset:] + backends[:offset]
 
 
 def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterator[_OnNetwork]:
+    """Yields the service's virtual IPs, tasks and DNS names on each of its networks."""
     reported = {network.network_id: network for network in service.networks}
     tasks: dict[str, list[_Task]] = defaultdict(list)
     for endpoint in service.endpoints:
-        for place in endpoint.networks:
-            addresses = [ipaddress.ip_interface(text).ip for text in place.addresses]
-            own = next((each for each in addresses if isinstance(each, IPv4Address)), None)
+        for attachment in endpoint.networks:
+            addresses = [ipaddress.ip_interface(text).ip for text in attachment.addresses]
+            own = next((address for address in addresses if isinstance(address, IPv4Address)), None)
             if own is not None:
-                tasks[place.network_id].append(_Task(endpoint, own, tuple(addresses)))
-    targets = _targets(service, pb.TaskEndpoint())
+                tasks[attachment.network_id].append(_Task(endpoint, own, tuple(addresses)))
+    targets = _target_ports(service, pb.TaskEndpoint())
     for network_id in dict.fromkeys((*reported, *tasks)):
         network = reported.get(network_id, pb.ServiceNetwork())
         here = tasks[network_id]
@@ -242,27 +248,29 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
         yield _OnNetwork(
             network_id=network_id,
             served=tuple(
-                _Served(vip, _addresses(active, vip.version), _addresses(draining, vip.version))
+                _VirtualIp(vip, _addresses(active, vip.version), _addresses(draining, vip.version))
                 for vip in virtual_ips
             ),
-            places=tuple((t.endpoint.node_id, t.own, mac_of(t.own), t.addresses) for t in here),
-            draining=tuple((t.endpoint.node_id, t.own) for t in draining),
+            places=tuple(
+                (task.endpoint.node_id, task.own, mac_of(task.own), task.addresses) for task in here
+            ),
+            draining=tuple((task.endpoint.node_id, task.own) for task in draining),
             named=NamedService(
                 name=service.service_name,
                 aliases=tuple(network.aliases),
                 virtual_ips=virtual_ips,
-                tasks=tuple(_named(service, task) for task in named),
-                starting=tuple(_named(service, task) for task in here if _lacks_health(task.endpoint)),
-                unreachable=tuple(_named(service, task) for task in unreachable),
+                tasks=tuple(_named_task(service, task) for task in named),
+                starting=tuple(_named_task(service, task) for task in here if _lacks_health(task.endpoint)),
+                unreachable=tuple(_named_task(service, task) for task in unreachable),
                 stack=service.stack,
                 members=tuple(address for task in here for address in task.addresses),
             ),
             service_id=service.service_id,
             targets=targets,
             other_targets={
-                t.own: _targets(service, t.endpoint)
-                for t in here
-                if t.endpoint.ports or t.endpoint.HasField("own_routes")
+                task.own: _target_ports(service, task.endpoint)
+                for task in here
+                if task.endpoint.ports or task.endpoint.HasField("own_routes")
             },
             ports=service.ports,
         )
@@ -274,8 +282,8 @@ def _lacks_health(task: pb.TaskEndpoint) -> bool:
     return task.has_begun or (is_avoided and task.readiness == pb.READINESS_UNHEALTHY)
 
 
-def _targets(service: pb.ServiceEndpoints, task: pb.TaskEndpoint) -> frozenset[TargetPort]:
-    """What the service's published ports and routes lead to in the task."""
+def _target_ports(service: pb.ServiceEndpoints, task: pb.TaskEndpoint) -> frozenset[TargetPort]:
+    """Returns the task's target ports for the service's published ports and routes."""
     target_of = targets_in_task(task.ports or service.ports)
     of_routes = filter(None, (target_in_endpoint(route, task) for route in service.routes))
     return frozenset(TargetPort("tcp", port) for port in of_routes).union(
@@ -285,7 +293,8 @@ def _targets(service: pb.ServiceEndpoints, task: pb.TaskEndpoint) -> frozenset[T
     )
 
 
-def _named(service: pb.ServiceEndpoints, task: _Task) -> NamedTask:
+def _named_task(service: pb.ServiceEndpoints, task: _Task) -> NamedTask:
+    """Returns the task's DNS names and addresses."""
     if service.service_id.startswith(networks.STANDALONE_PREFIX):
         return NamedTask((service.service_name,), task.addresses)
     # The container's name on its node.
@@ -300,6 +309,7 @@ def _addresses(tasks: Iterable[_Task], version: int) -> tuple[Address, ...]:
 
 
 def vtep_of(node: pb.NodeAddress) -> IPv4Address | None:
+    """Returns the node's VXLAN tunnel endpoint, or None if its address is not IPv4."""
     try:
         return IPv4Address(node.address)
     except ValueError:

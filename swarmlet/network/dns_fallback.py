@@ -24,7 +24,7 @@ from swarmlet.network.sandbox import Sandbox
 from swarmlet.network.table import EndpointTable
 
 POLL_SECONDS = 1.0
-"""Between two checks whether this is still needed."""
+"""The interval between checks whether the fallback is still needed."""
 
 log = structlog.get_logger(__name__)
 
@@ -49,7 +49,7 @@ async def stand_in(
     for joined in known.all():
         if joined.sandbox and is_sandbox(Path(joined.sandbox)):
             if joined.sandbox not in by_path:
-                by_path[joined.sandbox] = _container(joined, responder, upstream)
+                by_path[joined.sandbox] = _dns_only_sandbox(joined, responder, upstream)
             by_path[joined.sandbox].admit(joined.network_id, joined.ip, joined.ip6)
     containers = list(by_path.values())
     log.info("the daemon is silent, answering DNS queries in its place", containers=len(containers))
@@ -63,7 +63,7 @@ async def stand_in(
     await asyncio.gather(*(container.close() for container in containers))
 
 
-def _container(joined: Endpoint, responder: Responder, upstream: Upstream) -> Sandbox:
+def _dns_only_sandbox(joined: Endpoint, responder: Responder, upstream: Upstream) -> Sandbox:
     return Sandbox(
         Path(joined.sandbox),
         make_balancer=None,
@@ -75,6 +75,7 @@ def _container(joined: Endpoint, responder: Responder, upstream: Upstream) -> Sa
 
 
 async def _open(container: Sandbox) -> None:
+    """Starts serving DNS in the container. Only logs a failure."""
     try:
         await container.open()
     except (SwarmletError, OSError) as error:

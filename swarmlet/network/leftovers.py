@@ -34,6 +34,7 @@ async def remove_former_nodes(node_id: str) -> None:
 
 
 async def _remove(owner: str) -> None:
+    """Removes the overlays and the ingress namespace of the node with the id `owner`."""
     overlays = Overlays(owner)
     try:
         await overlays.sync(())

@@ -78,11 +78,15 @@ def _other_replicas(table: EndpointTable, task: pb.Task) -> list[pb.TaskEndpoint
 
 
 def _is_serving(replicas: Collection[pb.TaskEndpoint]) -> bool:
+    """Whether any of the replicas is active, and so takes new requests."""
     return any(replica.state == pb.ENDPOINT_STATE_ACTIVE for replica in replicas)
 
 
 def _has_requests(addresses: Collection[str] | None, peers: Collection[str], silent_seconds: float) -> bool:
-    """Checks the thread's namespace, at `addresses` or else at all but loopback. Blocking."""
+    """Whether a client other than `peers` has a request in flight in this thread's network namespace.
+
+    Checks the local `addresses`, or all but loopback if that is None. Blocking.
+    """
     # Imported in the thread: a node without overlay networks has not loaded pyroute2.
     from swarmlet.network.netlink.sockets import server_connections
 

@@ -67,7 +67,7 @@ class OverlaySpec:
 
     network_id: str
     vni: int
-    """1 to 2^24 - 1. A change makes the network anew: its attachments are lost."""
+    """1 to 2^24 - 1. A change recreates the network: its attachments are lost."""
     gateways: frozenset[Interface] = frozenset()
     """The network's own addresses with prefix length, one per subnet. Every node has them on its bridge."""
     peers: frozenset[OverlayPeer] = frozenset()
@@ -80,7 +80,7 @@ class OverlaySpec:
     """The MAC addresses (as `mac_of`) of this node's containers. Other attachments are removed as leftovers,
     unless this process made them; those stay until they are detached."""
     port: int = VXLAN_PORT
-    """UDP, the same on all nodes; encrypted networks have their own. A change makes the network anew too."""
+    """UDP, the same on all nodes; encrypted networks have their own. A change recreates the network too."""
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,7 @@ class Repairs:
     """How many things were made, changed or removed as requested, leftovers included."""
     drift: Mapping[str, int] = field(default_factory=dict)
     """Kind -> how many things were repaired that other programs had changed, added or removed since the last
-    sync. A device that was made anew counts once, without what was on it. Kinds: `namespace`, `bridge`,
+    sync. A device that was recreated counts once, without what was on it. Kinds: `namespace`, `bridge`,
     `vxlan`, `port`, `setting`, `address`, `fdb`, `neighbour`, `bridge_fdb`, and for all encrypted networks
     together `xfrm_policy`, `xfrm_state` and `firewall`."""
     lost: frozenset[tuple[str, str]] = frozenset()
@@ -106,7 +106,7 @@ class Repairs:
 
 @dataclass(frozen=True)
 class Difference:
-    """One thing that is not as intended, as shown to users."""
+    """One difference between the kernel's state and the desired state, as shown to users."""
 
     kind: str
     """As in Repairs.drift, or `attachment`."""

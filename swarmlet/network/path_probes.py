@@ -1,7 +1,7 @@
 """Probes the paths to other nodes through the overlays, as requests take them.
 
 So no firewall needs another rule. Each node has an address of its own on the ingress network. On the other
-networks only containers have one, so there a container of this node asks tasks of the other node. Either way
+networks only containers have one, so there a container of this node pings tasks of the other node. Either way
 a kernel answers, and no program notices.
 
 A probe must come from an address in the endpoint table. The other node cannot answer any other, such as that
@@ -26,14 +26,14 @@ from swarmlet.network.diagnostics.probes import echo_socket, ping
 from swarmlet.network.table import EndpointTable, ServiceReader
 
 WAITS_SECONDS = (0.08,) * 15
-"""After each request to a node that has not answered yet.
+"""The wait after each echo request to a node that has not answered yet.
 
 Where a fifth of all packets are lost, one probe in five million goes unanswered. Counting requests, and not
 the time, also keeps a node that is slow itself from blaming the others.
 """
 SPARE_SECONDS = 2.0
 TASKS_MAX = 4
-"""How many tasks of a node are asked in turn, as one may be ending or have a firewall of its own."""
+"""How many tasks of a node are pinged in turn, as one may be ending or have a firewall of its own."""
 
 
 class Source(NamedTuple):
@@ -62,18 +62,22 @@ class PathProbes:
         `table`: the one that the kernel has. `sources`: by network id; the earlier ones are preferred.
         """
         targets: dict[str, dict[NodePath, Sequence[IPv4Address]]] = defaultdict(dict)
-        kinds = {of: networks.is_encrypted(table.networks[of]) for of in sources if of in table.networks}
+        encryption = {
+            network_id: networks.is_encrypted(table.networks[network_id])
+            for network_id in sources
+            if network_id in table.networks
+        }
         for path in paths:
-            for network_id, encrypted in kinds.items():
+            for network_id, encrypted in encryption.items():
                 if encrypted == path.encrypted and (found := self._targets(table, network_id, path.node_id)):
                     targets[network_id][path] = found
                     break
         for unused in self._spare.keys() - {sources[network_id] for network_id in targets}:
             self._spare.pop(unused).close()
-        pings = [self._ping_from(sources[of], some) for of, some in targets.items()]
+        pings = [self._ping_from(sources[network_id], by_path) for network_id, by_path in targets.items()]
         # Usually there is one, which needs no task of its own.
         answers = [await pings[0]] if len(pings) == 1 else await asyncio.gather(*pings)
-        return {path: has_answered for some in answers for path, has_answered in some.items()}
+        return {path: has_answered for by_path in answers for path, has_answered in by_path.items()}
 
     def covers(self, table: EndpointTable, network_id: str, paths: Sequence[NodePath]) -> bool:
         """Whether all these paths can be probed over this network, so that no other source is needed."""
@@ -92,6 +96,7 @@ class PathProbes:
     async def _ping_from(
         self, source: Source, targets: Mapping[NodePath, Sequence[IPv4Address]]
     ) -> Mapping[NodePath, bool]:
+        """Pings the targets, and returns whether each path responds; nothing if the source is gone."""
         try:
             sock = self._take_spare(source) or await source.run(partial(echo_socket, 4))
         except NotFound:
@@ -126,6 +131,7 @@ class PathProbes:
         return None
 
     def _targets(self, table: EndpointTable, network_id: str, node_id: str) -> Sequence[IPv4Address]:
+        """Returns the addresses to ping on a node: its ingress address, or those of a few of its tasks."""
         node = table.nodes.get(node_id)
         if node is None:
             return ()
@@ -145,11 +151,12 @@ def _ip_of(interface: str) -> IPv4Address:
 
 
 def _serving_tasks(service: pb.ServiceEndpoints) -> list[tuple[tuple[str, str], IPv4Address]]:
+    """Returns ((network id, node id), IPv4 address) for the service's tasks that may be probed."""
     return [
-        ((place.network_id, task.node_id), IPv4Address(text.partition("/")[0]))
+        ((attachment.network_id, task.node_id), IPv4Address(text.partition("/")[0]))
         for task in service.endpoints
         if is_probed(task)
-        for place in task.networks
-        for text in place.addresses
+        for attachment in task.networks
+        for text in attachment.addresses
         if ":" not in text
     ]

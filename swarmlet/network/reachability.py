@@ -29,9 +29,9 @@ from swarmlet.util.task_set import TaskSet
 ROUND_SECONDS: Final = 0.5
 """From the start of one round of probes to that of the next. A round with a silent path lasts longer."""
 ROUNDS_MAX: Final = 5
-"""At the same time."""
+"""How many rounds may run at the same time."""
 PROBES_MAX: Final = 48
-"""In one round, of paths with tasks behind them. Larger swarms are probed in turns."""
+"""How many paths with tasks behind them are probed in one round. Larger swarms are probed round-robin."""
 IDLE_PROBES_MAX: Final = 8
 """The same for nodes without tasks, so that a broken path is known before a task is placed there."""
 PROBATION_SECONDS: Final = (0.0, 8.0, 16.0, 32.0, 64.0, 120.0)
@@ -39,7 +39,7 @@ PROBATION_SECONDS: Final = (0.0, 8.0, 16.0, 32.0, 64.0, 120.0)
 FORGET_SECONDS: Final = 300.0
 """After this long without a failure, the next ejection of a path counts as its first."""
 REPORT_SECONDS: Final = 10.0
-"""How long a path must fail before the managers are told. One on probation must then answer for as long."""
+"""How long a path must fail before it is reported. One on probation must then answer for as long."""
 REPORTS_MAX: Final = 64
 STALL_SECONDS: Final = 3.0
 """If this process has stood still for so long, its whole host may have, unnoticed by its probes."""
@@ -84,7 +84,7 @@ class _Failures:
         """
         if self.answers_since is not None:
             if now < self.answers_since:
-                # A later probe has overtaken this one.
+                # A later probe has superseded this one.
                 return
             self.silent_from, self.silence = began_in, Silence.SHORT
         self.silence = self.silence.after((ended_in - self.silent_from) * ROUND_SECONDS)
@@ -95,6 +95,7 @@ class _Failures:
         self.is_reported |= now - self.failing_since >= REPORT_SECONDS
 
     def answer(self, now: float) -> None:
+        """Records a successful probe, and ends the ejection once the probation has passed."""
         if self.answers_since is None:
             self.answers_since = now
         if now - self.answers_since >= self.probation_seconds:
@@ -118,13 +119,15 @@ class Reachability:
         self._encrypted: Mapping[str, bool] = {}
         """By the id of each network in the table."""
         self._path_reader = ServiceReader(partial(_paths_to, self._encrypted))
-        self._to_tasks = _Turns(node_id, PROBES_MAX)
-        self._to_idle_nodes = _Turns(node_id, IDLE_PROBES_MAX)
+        self._to_tasks = _PathRotation(node_id, PROBES_MAX)
+        self._to_idle_nodes = _PathRotation(node_id, IDLE_PROBES_MAX)
         self._listed: EndpointTable | None = None
         """The table whose paths these two have."""
         self._down: set[str] = set()
         """The ids of its nodes that the leader has marked as Down."""
-        self._absence_reader = ServiceReader(lambda each: {t.node_id for t in each.endpoints if t.absence})
+        self._absence_reader = ServiceReader(
+            lambda service: {task.node_id for task in service.endpoints if task.absence}
+        )
         self._failures: dict[NodePath, _Failures] = {}
         self._round = 0
         self._ejected: Mapping[NodePath, Silence] = {}
@@ -144,12 +147,12 @@ class Reachability:
     def update(self, table: EndpointTable) -> EndpointTable:
         """Records the leader's table, and returns it with the unreachable tasks marked."""
         self._received = table
-        encrypted = {each.id: networks.is_encrypted(each) for each in table.networks.values()}
+        encrypted = {network.id: networks.is_encrypted(network) for network in table.networks.values()}
         if encrypted != self._encrypted:
             self._encrypted = encrypted
             self._path_reader = ServiceReader(partial(_paths_to, encrypted))
             self._marker = ServiceReader(partial(judge, encrypted, self._ejected))
-        self.table = self._mark()
+        self.table = self._marked_table()
         return self.table
 
     def note_own_return(self) -> None:
@@ -157,7 +160,7 @@ class Reachability:
         self._returns[self._node_id] += 1
 
     def restore(self, table: EndpointTable) -> EndpointTable:
-        """As `update`, for a table that an earlier daemon saved: its marks hold until the nodes answer."""
+        """Records and returns an earlier daemon's table. Its marked paths stay ejected until they respond."""
         self.update(table)
         now = asyncio.get_running_loop().time()
         for service in table.services:
@@ -165,7 +168,7 @@ class Reachability:
                 if task.state in (pb.ENDPOINT_STATE_UNREACHABLE, pb.ENDPOINT_STATE_LOST) and not task.absence:
                     for path in paths_of(self._encrypted, task):
                         self._failures[path] = _Failures(1, now, now, self._round)
-        self._follow_failures()
+        self._apply_ejections()
         return self.table or table
 
     async def run(
@@ -179,14 +182,15 @@ class Reachability:
         """Probes until cancelled. Calls `reroute` if `table` changes, and `report` if `broken_paths` do."""
 
         async def one_round(table: EndpointTable, paths: Sequence[NodePath]) -> None:
+            """Probes the paths once, records the results, and reports or reroutes if they change anything."""
             began, began_in = loop.time(), self._round
             try:
                 suspected = {path for path in paths if path in self._ejected or path.node_id in self._down}
                 answers = await probe(table, paths, suspected)
                 self._record(paths, answers, began, began_in, is_cut_off=is_cut_off())
-                if self._follow_reports():
+                if self._update_broken_paths():
                     report()
-                if self._follow_failures():
+                if self._apply_ejections():
                     await reroute(self.table or table)
             except OSError as error:
                 log.warning("cannot probe the other nodes", error=str(error))
@@ -205,14 +209,15 @@ class Reachability:
                 if self.table is None or len(rounds.tasks) >= ROUNDS_MAX:
                     continue
                 self._round += 1
-                self._list_paths()
+                self._refresh_paths()
                 paths = [*self._to_tasks.next(), *self._to_idle_nodes.next()]
                 if paths or self._failures:
                     rounds.spawn(one_round(self.table, paths))
         finally:
             await rounds.cancel()
 
-    def _list_paths(self) -> None:
+    def _refresh_paths(self) -> None:
+        """Recomputes the paths to probe and the Down nodes, if the table has changed."""
         table = self._received
         if table is self._listed:
             return
@@ -225,6 +230,7 @@ class Reachability:
         self._to_idle_nodes.use(to_nodes - to_tasks)
 
     def _is_listed(self, path: NodePath) -> bool:
+        """Whether the path is among those to probe."""
         return path in self._to_tasks.paths or path in self._to_idle_nodes.paths
 
     def _record(
@@ -236,6 +242,7 @@ class Reachability:
         *,
         is_cut_off: bool,
     ) -> None:
+        """Updates the failure records of all paths from one round of probes."""
         for path, has_answered in answers.items():
             if not self._is_listed(path):
                 # It has left the table while it was probed.
@@ -261,18 +268,18 @@ class Reachability:
             elif path.node_id in self._down:
                 failures.failing_since, failures.is_reported = now, False
             elif is_cut_off:
-                # This node may be the one that is away, which the managers know already.
+                # This node may be the one that is unreachable, which the managers know already.
                 failures.failing_since = now
 
-    def _follow_reports(self) -> bool:
+    def _update_broken_paths(self) -> bool:
         """Updates `broken_paths`. Returns whether they have changed."""
         reported = sorted(path for path, failures in self._failures.items() if failures.is_reported)
         before = self.broken_paths
         self.broken_paths = [pb.BrokenPath(**path._asdict()) for path in reported[:REPORTS_MAX]]
         return self.broken_paths != before
 
-    def _follow_failures(self) -> bool:
-        """Updates `table`. Returns whether its marks or verdicts have changed."""
+    def _apply_ejections(self) -> bool:
+        """Applies the current ejections to `table`. Returns whether its marks or verdicts have changed."""
         ejected = {
             path: failures.silence if failures.answers_since is None else Silence.PROBATION
             for path, failures in self._failures.items()
@@ -288,37 +295,40 @@ class Reachability:
             self._marker = ServiceReader(partial(judge, self._encrypted, ejected))
         elif self._returns == Counter(before.verdicts.returns):
             return False
-        self.table = self._mark()
+        self.table = self._marked_table()
         return (list(before.services), before.verdicts) != (self.table.services, self.table.verdicts)
 
-    def _mark(self) -> EndpointTable:
-        judged = self._marker.read(self._received.services)
+    def _marked_table(self) -> EndpointTable:
+        """Returns the leader's table with unreachable tasks marked, and with verdicts on connections."""
+        results = self._marker.read(self._received.services)
         final = (path for path, silence in self._ejected.items() if silence is Silence.FINAL)
         verdicts = Verdicts(
-            lost_servers=frozenset(task_id for each in judged for task_id in each.lost_servers),
-            lost_callers=frozenset(task_id for each in judged for task_id in each.lost_callers)
+            lost_servers=frozenset(task_id for result in results for task_id in result.lost_servers),
+            lost_callers=frozenset(task_id for result in results for task_id in result.lost_callers)
             | {path.node_id for path in final if not path.encrypted},
             returns=dict(self._returns),
         )
-        return replace(self._received, services=[each.service for each in judged], verdicts=verdicts)
+        return replace(self._received, services=[result.service for result in results], verdicts=verdicts)
 
 
-class _Turns:
-    """Hands out paths in turns, a limited number at a time."""
+class _PathRotation:
+    """Selects paths round-robin, a limited number at a time."""
 
     def __init__(self, own_id: str, count: int) -> None:
         self.paths: dict[NodePath, None] = {}
-        """In the order of their turns."""
+        """In the order in which they are due."""
         self._own_id = own_id
         self._count = count
         self._last = NodePath(own_id)
-        """Turns go on from here. So in a large swarm, nodes do not all probe the same ones at once."""
+        """The rotation continues here, so the nodes of a large swarm do not probe the same paths at once."""
 
     def use(self, paths: Collection[NodePath]) -> None:
+        """Replaces the paths, omitting those to this node, and keeps the position in the rotation."""
         others = (path for path in paths if path.node_id != self._own_id)
         self.paths = dict.fromkeys(sorted(others, key=lambda path: (path <= self._last, path)))
 
     def next(self) -> list[NodePath]:
+        """Returns the next batch of paths, and moves them to the end of the queue."""
         chosen = list(islice(self.paths, self._count))
         for path in chosen:
             self.paths[path] = self.paths.pop(path)
@@ -343,4 +353,5 @@ def _node_ids(paths: Collection[NodePath]) -> list[str]:
 
 
 def _paths_to(encrypted: Mapping[str, bool], service: pb.ServiceEndpoints) -> set[NodePath]:
+    """Returns the paths to the service's tasks that may be probed."""
     return {path for task in service.endpoints if is_probed(task) for path in paths_of(encrypted, task)}

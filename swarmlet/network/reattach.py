@@ -1,7 +1,7 @@
 """Gives containers a new interface if the one that they had on a network was deleted.
 
 Name, MAC and addresses are those that the engine had given to the old one, so the engine finds it when the
-container ends. Established connections go on.
+container ends. Established connections continue.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
 from swarmlet.network.overlay_spec import Interface, mac_of
 
-_WHAT = "to give a container its interface again"
+_ACTION = "to give a container its interface again"
 _OWN_NAMESPACE = Path("/proc/self/ns/net")
 _IPV6_SETTINGS = Path("/proc/sys/net/ipv6/conf")
 _NO_DUPLICATE_DETECTION = 2
@@ -44,7 +44,9 @@ async def plug_in_again(
     `host`. Skips containers that the engine has not connected yet, or has disconnected. Raises SwarmletError
     or OSError at the first failure.
     """
-    by_place = {(each.network_id, mac_of(each.ip)): each for each in joined if each.sandbox}
+    by_place = {
+        (endpoint.network_id, mac_of(endpoint.ip)): endpoint for endpoint in joined if endpoint.sandbox
+    }
     restored = 0
     for place in lost:
         found = by_place.get(place)
@@ -66,25 +68,26 @@ def _plug_in(host: Path, sandbox: Path, interface: str, addresses: Sequence[Inte
     """Moves the interface into the container's namespace, and configures it. Blocking."""
     with closing(Namespace(sandbox)) as inside, closing(Namespace(host)) as outside, sandbox.open() as file:
         name = inside.call(_free_name)
-        outside.call(lambda: _move(interface, file.fileno(), name))
+        outside.call(lambda: _move_to_namespace(interface, file.fileno(), name))
         inside.call(lambda: _set_up(name, addresses))
 
 
-def _move(interface: str, namespace: int, name: str) -> None:
-    with netlink(_WHAT) as kernel:
+def _move_to_namespace(interface: str, namespace: int, name: str) -> None:
+    with netlink(_ACTION) as kernel:
         (index,) = kernel.link_lookup(ifname=interface)
         kernel.link("set", index=index, net_ns_fd=namespace, ifname=name)
 
 
 def _free_name() -> str:
-    """The first free name: the engine numbers them like that."""
-    with netlink(_WHAT) as kernel:
+    """Returns the first unused interface name `ethN`, as the engine would choose it."""
+    with netlink(_ACTION) as kernel:
         taken = {link.get_attr("IFLA_IFNAME") for link in kernel.get_links()}
     return next(name for number in count() if (name := f"eth{number}") not in taken)
 
 
 def _set_up(name: str, addresses: Sequence[Interface]) -> None:
-    with netlink(_WHAT) as kernel:
+    """Adds the addresses to the interface and brings it up. Deletes the interface on failure."""
+    with netlink(_ACTION) as kernel:
         (index,) = kernel.link_lookup(ifname=name)
         try:
             for address in addresses:

@@ -53,7 +53,10 @@ _Failures = list[SwarmletError | OSError]
 
 
 class Reconciler:
-    """One event loop. Until the first table, everything stays as a predecessor left it."""
+    """Applies endpoint tables to the kernel, and repairs drift.
+
+    Use it from one event loop. Until the first table, everything stays as the previous daemon left it.
+    """
 
     def __init__(
         self,
@@ -88,7 +91,7 @@ class Reconciler:
         self._mtus: dict[Path, dict[str, int]] = {}
         """The MTUs that interfaces were given to match the data path, by namespace and MAC address."""
         self._reader = Reader(without_ipv6=not balances_ipv6)
-        self._taken_up: EndpointTable | None = None
+        self._applied: EndpointTable | None = None
         """The table that the kernel matches, as far as is known."""
         self.resets = Resets(node_id)
         self._table_synced = asyncio.Event()
@@ -101,7 +104,7 @@ class Reconciler:
         self._updates_at_poll = self._postponed_polls = 0
         self._specs: Sequence[OverlaySpec] = ()
         self.place: IngressNetwork | None = None
-        """The node's own on the ingress network."""
+        """This node's own attachment to the ingress network."""
         self._created: set[str] = set()
         """Ids of the wanted networks whose overlays are in the kernel, unless it has refused them."""
         self._named: set[str] = set()
@@ -120,9 +123,9 @@ class Reconciler:
         return self._address if self._data_path is None else self._data_path.address or NO_ADDRESS
 
     async def remember(self, table: EndpointTable) -> None:
-        """Answers names from a predecessor's last table until there is a newer one."""
+        """Serves DNS from the previous daemon's last table, until a newer one arrives."""
         self.resets.table = table
-        self._sandboxes.answer((await in_thread(self._read, table)).names)
+        self._sandboxes.answer((await in_thread(self._desired_state, table)).names)
 
     async def sync(self) -> None:
         """Applies the newest table. Tries everything before it raises the first failure.
@@ -132,7 +135,7 @@ class Reconciler:
         begun_before = self._updates_begun
         async with self._updating:
             table = self.table
-            if table is None or table is self._taken_up:
+            if table is None or table is self._applied:
                 return
             if self._last_ended <= begun_before:
                 self._updates_begun += 1
@@ -142,7 +145,7 @@ class Reconciler:
                 raise self._update_failures[0]
 
     async def repair_changed(self) -> None:
-        """Like `repair`, for the namespaces in which something has changed; for all after a failure."""
+        """Repairs the namespaces in which something has changed, or all of them after a failure."""
         if self.table is None:
             return
         watches = [sandbox.watch for sandbox in self._sandboxes.opened()]
@@ -188,32 +191,34 @@ class Reconciler:
             began = time.perf_counter()
             self._needs_full_check &= only is not None
             with self._collecting(failures):
-                if faults is not None and self._taken_up is self.table:
+                if faults is not None and self._applied is self.table:
                     async with self._changing_overlays:
                         faults.overlays = await self._overlays.compare(self._current_specs())
                 await self._sync_overlays(verify=True, only=only)
             checks_ports = only is None or any(watch in only for watch in self._ports.watches())
             ports = {"published_port": await self._repair_ports(failures) if checks_ports else 0}
-            checked = [each for each in self._sandboxes.opened() if only is None or each.watch in only]
+            checked = [
+                sandbox for sandbox in self._sandboxes.opened() if only is None or sandbox.watch in only
+            ]
             self._count([*await self._sandboxes.repair(checked), ({}, ports)], failures, faults)
             self.sync_seconds.observe(time.perf_counter() - began)
             if self._update_failures:
                 with self._collecting(failures):
                     await self.sync()
             if failures:
-                self._report(str(failures[0]))
+                self._set_error(str(failures[0]))
                 raise failures[0]
             if not self._needs_full_check:
-                self._report("")
+                self._set_error("")
 
-    async def until(self, is_so: Callable[[], bool], seconds_max: float) -> bool:
-        """Waits until `is_so`, checked whenever a table was applied; False if that takes too long."""
+    async def until(self, condition: Callable[[], bool], seconds_max: float) -> bool:
+        """Waits until the condition holds, checking after each applied table. Returns False on timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds_max):
-                while not is_so():
+                while not condition():
                     self._table_synced.clear()
                     await self._table_synced.wait()
-        return is_so()
+        return condition()
 
     def is_known(self, joined: Endpoint) -> bool:
         """Whether the managers know of the container."""
@@ -221,7 +226,7 @@ class Reconciler:
         return desired is not None and desired.has(joined.network_id, self._node_id, joined.ip)
 
     async def close(self) -> None:
-        """Ends the work in the background, after a change of overlays that is under way."""
+        """Cancels the background work, after waiting for a running change of the overlays."""
         async with self._changing_overlays:
             await self._background.cancel()
         await self.resets.close()
@@ -230,7 +235,7 @@ class Reconciler:
         """Takes everything out of the kernel."""
         async with self._repairing, self._updating:
             await self.close()
-            self.table = self.in_overlays = self._taken_up = self._sandboxes.intended = None
+            self.table = self.in_overlays = self._applied = self._sandboxes.intended = None
             self.resets.table = self.place = None
             self._specs, self._created, self._are_overlays_due = (), set(), False
             for joined in self._attachments.all():
@@ -240,11 +245,12 @@ class Reconciler:
             await self._overlays.sync(())
 
     async def _update(self, table: EndpointTable) -> _Failures:
+        """Applies the table to overlays, published ports and containers, and returns the failures."""
         began = time.perf_counter()
-        self._taken_up = None
+        self._applied = None
         failures: _Failures = []
         ending = await self.resets.find(table, self._holders(table))
-        desired = await in_thread(self._read, table)
+        desired = await in_thread(self._desired_state, table)
         specs = await in_thread(desired.overlay_specs, self._node_id, {})
         # If this kernel cannot encrypt, trying it would only hold up the other networks.
         self._specs = [spec for spec in specs if not (self.without_encryption and spec.encrypted)]
@@ -258,11 +264,11 @@ class Reconciler:
         await self.resets.end(ending)
         self.sync_seconds.observe(time.perf_counter() - began)
         if failures:
-            self._report(str(failures[0]))
+            self._set_error(str(failures[0]))
         else:
-            self._taken_up = table
+            self._applied = table
             if self.error in map(str, self._update_failures):
-                self._report("")
+                self._set_error("")
         return failures
 
     async def _update_overlays(self, desired: DesiredState) -> None:
@@ -295,13 +301,14 @@ class Reconciler:
         with self._collecting(failures):
             await self._sync_overlays(verify=False)
         if failures:
-            self._report(str(failures[0]))
+            self._set_error(str(failures[0]))
 
     async def _update_ports(self, table: EndpointTable, failures: _Failures) -> None:
         with self._collecting(failures):
             await self._ports.sync(table, verify=False)
 
     async def _repair_ports(self, failures: _Failures) -> int:
+        """Repairs the published ports, and returns the number of repairs. Adds errors to `failures`."""
         repaired = 0
         with self._collecting(failures):
             repaired += await self._ports.repair_host()
@@ -333,12 +340,14 @@ class Reconciler:
             failures.append(error)
 
     def _holders(self, table: EndpointTable) -> list[Holder]:
+        """Returns the namespaces that may hold connections: established containers, and ingress."""
         holders = [Holder(sandbox.run, list(sandbox.callers)) for sandbox in self._sandboxes.established()]
         if self._ports.namespace is not None:
             holders.append(Holder(self._ports.run, [table.ingress_id]))
         return holders
 
     async def _update_containers(self, names: NameTable, failures: _Failures) -> None:
+        """Syncs the containers' balancers, and then serves the new DNS names."""
         self._count(await self._sandboxes.sync(), failures)
         # Only now: conntrack would keep connections to an address that is not balanced yet as they are.
         self._sandboxes.answer(names)
@@ -346,7 +355,7 @@ class Reconciler:
         self._named = {spec.network_id for spec in self._specs}
         self._table_synced.set()
 
-    def _read(self, table: EndpointTable) -> DesiredState:
+    def _desired_state(self, table: EndpointTable) -> DesiredState:
         desired = self._reader.read(table)
         return (
             replace(desired, return_addresses=return_addresses(table)) if self._ports.uses_kernel else desired
@@ -363,6 +372,7 @@ class Reconciler:
         ]
 
     async def _sync_overlays(self, *, verify: bool, only: Collection[NamespaceWatch] | None = None) -> None:
+        """Makes all overlays match their specs, and restores interfaces that containers have lost."""
         async with self._changing_overlays:
             self._are_overlays_due = False
             assert self._sandboxes.intended is not None
@@ -385,24 +395,29 @@ class Reconciler:
             again = await plug_in_again(self._overlays.attach, repairs.lost, unchanged)
             self.repaired.update({"interface": again} if again else {})
             if self._data_path is not None and verify:
-                await self._follow_mtu(specs)
+                await self._update_mtus(specs)
 
-    async def _follow_mtu(self, specs: Sequence[OverlaySpec]) -> None:
+    async def _update_mtus(self, specs: Sequence[OverlaySpec]) -> None:
         """Updates the containers' MTUs: they may be older than the data path, or than its present MTU."""
         mtus = {spec.network_id: await self._overlays.mtu(spec) for spec in specs}
-        ends = [(Path(e.sandbox), e.network_id, e.ip) for e in self._attachments.all() if e.sandbox]
+        interfaces = [
+            (Path(endpoint.sandbox), endpoint.network_id, endpoint.ip)
+            for endpoint in self._attachments.all()
+            if endpoint.sandbox
+        ]
         if self.table is not None and (place := own_attachment(self.table, self._node_id)) is not None:
-            ends.append((Names.of(self._node_id).namespace, place.network_id, place.address.ip))
+            interfaces.append((Names.of(self._node_id).namespace, place.network_id, place.address.ip))
         desired: dict[Path, dict[str, int]] = {}
-        for sandbox, network_id, address in ends:
+        for sandbox, network_id, address in interfaces:
             if network_id in mtus and is_sandbox(sandbox):
                 desired.setdefault(sandbox, {})[mac_of(address)] = mtus[network_id]
-        for sandbox, of_sandbox in desired.items():
-            if self._mtus.get(sandbox) != of_sandbox:
-                await asyncio.to_thread(set_mtus, sandbox, of_sandbox)
+        for sandbox, mtu_by_mac in desired.items():
+            if self._mtus.get(sandbox) != mtu_by_mac:
+                await asyncio.to_thread(set_mtus, sandbox, mtu_by_mac)
         self._mtus = desired
 
-    def _report(self, error: str) -> None:
+    def _set_error(self, error: str) -> None:
+        """Sets `error`, and logs a new error or the recovery from one."""
         if error and error != self.error:
             log.error("cannot set up the cluster's networks in the kernel, trying again", error=error)
         elif self.error and not error:

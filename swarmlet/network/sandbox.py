@@ -1,7 +1,7 @@
 """One container's network namespace: service addresses and names work in it.
 
-What is in the kernel goes on working without this process. Names are answered by sockets of this process that
-were made in the namespace.
+The kernel's state keeps working without this process. DNS is served by sockets that this process creates in
+the namespace.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class SandboxSpec:
-    """What a container's namespace should have."""
+    """The desired state of a container's network namespace."""
 
     services: Sequence[VirtualService] = ()
     ingress_address: IPv4Interface | None = None
@@ -67,7 +67,7 @@ class SandboxSpec:
 
 
 class Sandbox:
-    """`open`, then `sync` at every change, then `close`."""
+    """Programs one container's network namespace. Call `open`, then `sync` at every change, then `close`."""
 
     def __init__(
         self,
@@ -79,8 +79,10 @@ class Sandbox:
         nameservers: Callable[[], Sequence[Nameserver]],
         takes_names: bool = False,
     ) -> None:
-        """`make_balancer`: None if service addresses are to stay as they are. The rest as for
-        `dns.container.ContainerNames`."""
+        """With `make_balancer` None, the sandbox only serves DNS, and leaves virtual IPs unchanged.
+
+        The other keyword arguments are those of `dns.container.ContainerNames`.
+        """
         self.path = path
         self.callers: dict[str, IPv4Address] = {}
         """Network id -> the container's own address there."""
@@ -125,7 +127,7 @@ class Sandbox:
 
     @property
     def is_beginning(self) -> bool:
-        """Whether `begin` is under way: it tries again at once when the kernel refuses."""
+        """Whether the first sync (`begin`), which retries its own failures, is in progress."""
         return self._beginnings > 0
 
     async def open(self) -> None:
@@ -165,10 +167,10 @@ class Sandbox:
                 self._interfaces.close()
 
     async def sync(self, desired: Callable[[], SandboxSpec], *, verify: bool) -> Mapping[str, int]:
-        """Calls `desired` in another thread. Raises BalancerFailed when the kernel refuses.
+        """Makes the namespace match the spec that `desired` returns when called in the namespace's thread.
 
-        Returns how much other programs had changed, by kind: `service`, `return_path`, `names`,
-        `isolation`.
+        Returns the number of repairs by kind: `service`, `return_path`, `names`, `isolation`. Raises
+        BalancerFailed if the kernel refuses.
         """
         namespace, balancer = self._namespace, self._balancer
         if namespace is None or balancer is None:
@@ -217,7 +219,7 @@ class Sandbox:
         return await namespace.run(work)
 
     async def repair_names(self) -> None:
-        """Leads DNS queries to this process again. Raises as `run`, and FailedPrecondition."""
+        """Redirects DNS queries to this process again. Raises as `run`, and FailedPrecondition."""
         await self.run(self._names.repair)
 
     async def called(self) -> Mapping[Address, Traffic]:
@@ -225,7 +227,7 @@ class Sandbox:
 
         Raises BalancerFailed when the counters cannot be read, NotFound when the sandbox is not open.
         """
-        return await self.run(self._called)
+        return await self.run(self._traffic_since_last_read)
 
     async def wait_for_connections(self, until: float) -> None:
         """Returns when no server here has had a client for a moment, or at `until`, in the loop's time."""
@@ -239,13 +241,13 @@ class Sandbox:
             await asyncio.sleep(_DRAIN_POLL_SECONDS)
 
     async def close(self) -> None:
-        """Lets go of the namespace. Its kernel tables stay for as long as it exists."""
+        """Releases the namespace. Its kernel tables stay for as long as it exists."""
         namespace, self._namespace = self._namespace, None
         if namespace is not None:
             await self._leave(namespace)
 
     async def clear(self) -> None:
-        """Removes everything from the kernel and closes: the container goes on without the cluster."""
+        """Removes everything from the kernel and closes: the container continues without the cluster."""
         try:
             await self.run(self._clear)
         except (SwarmletError, OSError) as error:
@@ -258,24 +260,25 @@ class Sandbox:
         await self.close()
 
     async def _begin_counting(self, namespace: Namespace) -> None:
-        """Makes sure that traffic from before this process is not reported again, if it can be read."""
+        """Reads the traffic counters as a baseline, so that earlier traffic is not reported again."""
         try:
-            await namespace.run(self._called)
+            await namespace.run(self._traffic_since_last_read)
         except BalancerFailed as error:
             path = str(self.path)
             log.warning("a container's earlier traffic will be counted again", sandbox=path, error=str(error))
 
     async def _leave(self, namespace: Namespace) -> None:
-        """Closes all sockets there, since one would keep the namespace alive, with all its interfaces."""
+        """Closes the namespace and all sockets in it: an open one would keep it and its interfaces alive."""
         if self._interfaces is not None:
             self._interfaces.close()
         await self._names.close()
         await namespace.run(self._release)
         await in_thread(namespace.close)
 
-    # ---- in the namespace's thread
+    # The remaining methods run in the namespace's thread.
 
     def _sync(self, balancer: Balancer, desired: SandboxSpec, *, verify: bool) -> Mapping[str, int]:
+        """Writes the ingress filter, virtual services and return paths. Returns the repairs by kind."""
         if self._balancer is not balancer:
             # The sandbox was closed after this was requested.
             return {}
@@ -284,16 +287,16 @@ class Sandbox:
         self._ignore_advertisements()
         names = int(verify and self._names.repair())
         services = balancer.sync(desired.services, verify=verify)
-        back = self._sync_return_paths(desired, verify=verify)
-        return {"service": services, "return_path": back, "names": names, "isolation": isolation}
+        return_paths = self._sync_return_paths(desired, verify=verify)
+        return {"service": services, "return_path": return_paths, "names": names, "isolation": isolation}
 
     def _ignore_advertisements(self) -> None:
-        """Makes the interfaces on cluster networks with IPv6, if they exist already, ignore routers.
+        """Turns off IPv6 router advertisements on the container's existing cluster interfaces.
 
-        There are none there. The managers assign the addresses, so an advertisement (RFC 4861) could only add
-        a route or an address that leads elsewhere. Failures are ignored.
+        Cluster networks have no routers, and the managers assign the addresses. An advertisement (RFC 4861)
+        could only add a route or an address that leads elsewhere. Failures are ignored.
         """
-        macs = {mac_of(own) for of, own in dict(self.callers).items() if of in self.callers6}
+        macs = {mac_of(own) for network_id, own in dict(self.callers).items() if network_id in self.callers6}
         if not macs:
             return
         with suppress(OSError):
@@ -310,13 +313,14 @@ class Sandbox:
             if len(names) >= len(macs):
                 self._without_routers = present
 
-    def _called(self) -> Mapping[Address, Traffic]:
+    def _traffic_since_last_read(self) -> Mapping[Address, Traffic]:
         if self._balancer is None:
             return {}
         before, self._counted = self._counted, self._balancer.traffic()
         return {vip: now.since(before.get(vip, Traffic())) for vip, now in self._counted.items()}
 
     def _release(self) -> None:
+        """Closes the watch, the balancer and the DNS redirect. The kernel's rules stay."""
         self.watch.close()
         if self._balancer is not None:
             self._balancer.close()
@@ -324,6 +328,7 @@ class Sandbox:
         self._names.release()
 
     def _isolate(self, desired: SandboxSpec, *, verify: bool) -> int:
+        """Blocks all but the target ports on the ingress network. Returns the number of repairs."""
         if desired.ingress_address is None:
             return 0
         if self._filter is None:
@@ -331,6 +336,7 @@ class Sandbox:
         return self._filter.write(desired.ingress_address, desired.target_ports, verify=verify)
 
     def _sync_return_paths(self, desired: SandboxSpec, *, verify: bool) -> int:
+        """Routes replies back through the node that the client connected to. Returns the repair count."""
         if desired.ingress_address is None or desired.return_addresses is None:
             # Earlier return paths stay: clients from that time may still be connected.
             return 0
@@ -344,6 +350,7 @@ class Sandbox:
         return repaired
 
     def _clear(self) -> None:
+        """Removes the balancer's and the DNS rules from the namespace."""
         if self._balancer is not None:
             self._balancer.remove()
         self._names.clear()

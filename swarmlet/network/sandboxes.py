@@ -46,7 +46,7 @@ log = structlog.get_logger(__name__)
 
 
 class Sandboxes:
-    """One event loop."""
+    """The sandboxes of all attached containers on this node. Use it from one event loop."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Sandboxes:
         standalone_changed: Callable[[], None],
     ) -> None:
         self.intended: DesiredState | None = None
-        """What the newest table means for this node. Service addresses follow with the next `sync`; names
+        """The desired state from the newest table. Service addresses follow with the next `sync`; names
         with `answer`, once the addresses work."""
         self._attachments = attachments
         self._node_id = node_id
@@ -73,7 +73,7 @@ class Sandboxes:
         """By sandbox that is not open yet: the deadline for its namespace, in the loop's time."""
         self._joined: dict[tuple[str, str], Endpoint] = {}
         """By sandbox and network id."""
-        self._of_new_tasks: set[str] = set()
+        self._new_task_paths: set[str] = set()
         """The sandboxes whose programs did not run before this process plugged them in."""
         self._catching_up: dict[Sandbox, asyncio.Task[None]] = {}
         self._traffic = VipTraffic()
@@ -106,11 +106,11 @@ class Sandboxes:
             self._by_path[joined.sandbox] = sandbox
             self._background.spawn(self._begin(sandbox))
             if not is_restored and not joined.is_guest:
-                self._of_new_tasks.add(joined.sandbox)
+                self._new_task_paths.add(joined.sandbox)
         self._joined[joined.sandbox, joined.network_id] = joined
         sandbox.admit(joined.network_id, joined.ip, joined.ip6)
         if sandbox.is_open:
-            self._background.spawn(sandbox.begin(partial(self._desired_in, sandbox)))
+            self._background.spawn(sandbox.begin(partial(self._spec_for, sandbox)))
         elif not is_restored:
             self._expected_until[joined.sandbox] = asyncio.get_running_loop().time() + APPEAR_TIMEOUT_SECONDS
 
@@ -122,10 +122,10 @@ class Sandboxes:
             return
         sandbox.forget_network(joined.network_id)
         if sandbox.callers:
-            self._background.spawn(sandbox.begin(partial(self._desired_in, sandbox)))
+            self._background.spawn(sandbox.begin(partial(self._spec_for, sandbox)))
             return
         del self._by_path[joined.sandbox]
-        self._of_new_tasks.discard(joined.sandbox)
+        self._new_task_paths.discard(joined.sandbox)
         self._expected_until.pop(joined.sandbox, None)
         if joined.is_guest:
             # The container may still be running, after "docker network disconnect".
@@ -146,10 +146,10 @@ class Sandboxes:
         return [sandbox for sandbox in self.opened() if not self._is_being_plugged(sandbox)]
 
     async def sync(self) -> list[Synced]:
-        """Makes service addresses in all containers as intended. Waits only for the `established` ones."""
+        """Updates the virtual IPs in all outdated containers. Waits only for the `established` ones."""
         opened = self.opened()
         outdated = await in_thread(
-            lambda: [each for each in opened if each.written != self._desired_in(each)]
+            lambda: [sandbox for sandbox in opened if sandbox.written != self._spec_for(sandbox)]
         )
         return await self._sync_all(outdated, self._update)
 
@@ -159,9 +159,11 @@ class Sandboxes:
         return [synced for sandbox in sandboxes for synced in await self._sync_all([sandbox], check)]
 
     def _is_being_plugged(self, sandbox: Sandbox) -> bool:
-        return sandbox.is_beginning and str(sandbox.path) in self._of_new_tasks
+        """Whether the sandbox belongs to a new task and is in the sync that follows a join or leave."""
+        return sandbox.is_beginning and str(sandbox.path) in self._new_task_paths
 
     async def _update(self, sandbox: Sandbox) -> Mapping[str, int]:
+        """Syncs the sandbox and returns its repairs. One that is being plugged syncs in the background."""
         if not self._is_being_plugged(sandbox):
             return await self._sync_one(sandbox, verify=False)
         if sandbox not in self._catching_up:
@@ -182,6 +184,7 @@ class Sandboxes:
     async def _sync_all(
         self, sandboxes: Sequence[Sandbox], sync_one: Callable[[Sandbox], Awaitable[Mapping[str, int]]]
     ) -> list[Synced]:
+        """Syncs the sandboxes concurrently. Returns the outcomes, except errors of ended containers."""
         outcomes = await asyncio.gather(*map(limited(sync_one), sandboxes), return_exceptions=True)
         return [
             (dict(sandbox.callers), outcome)
@@ -190,7 +193,7 @@ class Sandboxes:
         ]
 
     async def repair_names(self) -> None:
-        """Leads DNS queries to this process again. What fails is left to the next check for repairs."""
+        """Redirects the containers' DNS queries to this process again. Failures wait for the next repair."""
         await asyncio.gather(*map(limited(Sandbox.repair_names), self.opened()), return_exceptions=True)
 
     async def wait_for_connections(self) -> None:
@@ -205,14 +208,14 @@ class Sandboxes:
         self._drain_until = {address: self._drain_until.get(address, until) for address in draining}
         await asyncio.gather(
             *(
-                sandbox.wait_for_connections(max(self._drain_until[a] for a in addresses))
+                sandbox.wait_for_connections(max(self._drain_until[address] for address in addresses))
                 for sandbox in self._by_path.values()
                 if (addresses := draining.intersection(sandbox.callers.values()))
             )
         )
 
     async def traffic(self) -> Mapping[tuple[str, str], Traffic]:
-        """The traffic of virtual IPs, by `AtAddress`."""
+        """Returns the traffic totals of virtual IPs, by service and network name."""
         return {} if self.intended is None else await self._traffic.traffic(self.opened(), self.intended)
 
     async def close(self) -> None:
@@ -225,7 +228,7 @@ class Sandboxes:
         return deadline is not None and asyncio.get_running_loop().time() < deadline
 
     async def _open(self, sandbox: Sandbox) -> None:
-        """Returns when the sandbox is open, or its container has left the cluster's networks.
+        """Opens the sandbox once its namespace exists. Retries until the container leaves all networks.
 
         There is no timeout: as long as a container is attached, the engine can still start it.
         """
@@ -246,6 +249,7 @@ class Sandboxes:
             await asyncio.sleep(OPEN_AGAIN_SECONDS)
 
     async def _begin(self, sandbox: Sandbox) -> None:
+        """Opens a new sandbox and runs its first sync, or releases it if its container has left."""
         await self._open(sandbox)
         path = str(sandbox.path)
         if any(joined.is_guest and joined.sandbox == path for joined in self._attachments.all()):
@@ -263,18 +267,19 @@ class Sandboxes:
 
     async def _first_sync(self, sandbox: Sandbox) -> None:
         if self.intended is not None:
-            await sandbox.begin(partial(self._desired_in, sandbox))
+            await sandbox.begin(partial(self._spec_for, sandbox))
 
     async def _sync_one(self, sandbox: Sandbox, *, verify: bool) -> Mapping[str, int]:
+        """Syncs the sandbox and returns its repairs. Ignores failures while its first sync is running."""
         try:
-            return await sandbox.sync(partial(self._desired_in, sandbox), verify=verify)
+            return await sandbox.sync(partial(self._spec_for, sandbox), verify=verify)
         except (SwarmletError, OSError):
             if not sandbox.is_beginning:
                 raise
             # The task is still starting: the shutdown of other tasks must not wait for it.
             return {}
 
-    def _desired_in(self, sandbox: Sandbox) -> SandboxSpec:
+    def _spec_for(self, sandbox: Sandbox) -> SandboxSpec:
         desired = self.intended
         if desired is None:
             return SandboxSpec()
@@ -307,24 +312,28 @@ class VipTraffic:
     async def traffic(
         self, sandboxes: Iterable[Sandbox], desired: DesiredState
     ) -> Mapping[tuple[str, str], Traffic]:
-        """Totals by `AtAddress`, of existing services that had traffic."""
+        """Adds the containers' new traffic to the totals, and returns them by service and network name.
+
+        Only services that still exist and have had traffic are included.
+        """
         requested = [sandbox for sandbox in sandboxes if sandbox.is_open]
-        responses = await asyncio.gather(*map(limited(_called), requested))
+        responses = await asyncio.gather(*map(limited(_read_traffic), requested))
         if not self._totals and not any(responses):
             # Always so with a balancer that has no counters.
             return {}
-        whose = await asyncio.to_thread(desired.virtual_ips)
+        service_by_vip = await asyncio.to_thread(desired.virtual_ips)
         for sandbox, response in zip(requested, responses, strict=True):
             for network_id, (address, traffic) in product(sandbox.callers, response.items()):
-                of = whose.get((network_id, address))
-                if of is not None:
-                    self._totals[of] = self._totals.get(of, Traffic()).plus(traffic)
-        there = set(whose.values())
-        self._totals = {of: total for of, total in self._totals.items() if of in there}
+                key = service_by_vip.get((network_id, address))
+                if key is not None:
+                    self._totals[key] = self._totals.get(key, Traffic()).plus(traffic)
+        existing = set(service_by_vip.values())
+        self._totals = {key: total for key, total in self._totals.items() if key in existing}
         return self._totals
 
 
-async def _called(sandbox: Sandbox) -> Mapping[Address, Traffic]:
+async def _read_traffic(sandbox: Sandbox) -> Mapping[Address, Traffic]:
+    """Returns the container's traffic by virtual IP since the last read; nothing if that fails."""
     try:
         return await sandbox.called()
     except NotFound:

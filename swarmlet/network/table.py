@@ -49,7 +49,7 @@ class EndpointTable:
     """By id: those that the node has a task on, and the ingress network."""
     nodes: Mapping[str, pb.NodeAddress] = field(default_factory=dict)
     """By id: where nodes, this one included, receive VXLAN packets. Only nodes that have the networks in
-    their kernel are listed, and only they are told."""
+    their kernel are listed, and only they receive the list."""
     overlay_keys: pb.OverlayKeys | None = field(default=None, repr=False)
     """The keys of encrypted networks; None: not known (yet). Never stored on disk."""
     publish_ipv6: bool = False
@@ -69,7 +69,7 @@ class EndpointTable:
 
 
 class ServiceReader(Generic[T]):
-    """Reads the services of one table after the other.
+    """Applies a function to the services of successive tables, and caches the results.
 
     The result for a service is kept for as long as the table has the same object, so that only changed
     services are read again.
@@ -80,6 +80,7 @@ class ServiceReader(Generic[T]):
         self._known: dict[str, tuple[pb.ServiceEndpoints, T]] = {}
 
     def read(self, services: Iterable[pb.ServiceEndpoints]) -> list[T]:
+        """Returns the result of `read_one` for each service, cached for those that have not changed."""
         before, self._known = self._known, {}
         found = []
         for service in services:
@@ -116,7 +117,7 @@ class ServiceProxy(Protocol):
         """
 
     async def withdraw(self, task_id: str) -> None:
-        """Undoes `expose`. Call it when the task has ended."""
+        """Stops exposing the task, and unpublishes its host ports. Call it when the task has ended."""
 
     def errors(self) -> Sequence[str]:
         """What does not work at the moment, as messages for users."""

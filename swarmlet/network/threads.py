@@ -42,6 +42,7 @@ class CachedThreadPool(Executor):
         return future
 
     def _serve(self, inbox: _Inbox) -> None:
+        """Runs the jobs of one worker thread, until it has been idle for IDLE_SECONDS."""
         while True:
             try:
                 inbox.get(timeout=IDLE_SECONDS)()
@@ -60,19 +61,19 @@ POOL = CachedThreadPool()
 
 
 async def in_thread(work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
-    """Like `asyncio.to_thread`, in one of these threads."""
+    """Like `asyncio.to_thread`, in the data plane's own thread pool."""
     return await asyncio.get_running_loop().run_in_executor(POOL, partial(work, *args, **options))
 
 
 def limited(work: Callable[[S], Awaitable[T]]) -> Callable[[S], Awaitable[T]]:
     """Returns `work`, limited to AT_ONCE_MAX concurrent calls."""
-    turns = asyncio.Semaphore(AT_ONCE_MAX)
+    semaphore = asyncio.Semaphore(AT_ONCE_MAX)
 
-    async def in_turn(item: S) -> T:
-        async with turns:
+    async def call_with_semaphore(item: S) -> T:
+        async with semaphore:
             return await work(item)
 
-    return in_turn
+    return call_with_semaphore
 
 
 def resolve(future: Future[T], work: Callable[[], T]) -> None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 
 class Traffic(NamedTuple):
-    """Received is what came from clients. Bytes are those of whole IP packets."""
+    """Traffic counters. "Received" means from clients, and bytes are those of whole IP packets."""
 
     connections: int = 0
     received_packets: int = 0
@@ -21,7 +21,7 @@ class Traffic(NamedTuple):
     sent_bytes: int = 0
 
     def since(self, before: Traffic) -> Traffic:
-        """Returns the traffic since `before`. The kernel starts again at 0 when something is written anew."""
+        """Returns the traffic since `before`. A counter that has fallen was reset, and counts in full."""
         return Traffic(*(now - was if now >= was else now for now, was in zip(self, before, strict=True)))
 
     def plus(self, more: Traffic) -> Traffic:
@@ -45,7 +45,7 @@ class TrafficCount:
     def take(
         self, counted: Mapping[str, Traffic], services: Mapping[str, str]
     ) -> Mapping[tuple[str, str], Traffic]:
-        """Totals by service and port, of what is published now.
+        """Adds new counter readings, and returns the totals of the published ports by service and port.
 
         `counted`: the kernel's counters by port, such as "8080/tcp". `services`: port -> service.
         """

@@ -1,7 +1,7 @@
 """Virtual services, and the interface of the balancers that program them into the kernel.
 
 For every virtual IP, in the namespace where it works:
-  - connections to any port of it, over TCP, UDP and SCTP, go to its active backends in turns of its own,
+  - connections to any port of it, over TCP, UDP and SCTP, go to its active backends in its own round-robin,
     with port and source address unchanged;
   - a backend that drains keeps the connections it has and gets no new ones;
   - connections of a removed backend are reset when the caller next writes; its UDP flows end with it, so
@@ -35,7 +35,7 @@ class BalancerFailed(FailedPrecondition):
 
 @dataclass(frozen=True)
 class VirtualService:
-    """All its addresses are of one family. A service with virtual IPs of both families is two of these."""
+    """A virtual IP and its backends, all of one address family. A dual-stack service has two of these."""
 
     address: Address
     """The virtual IP, unique to the service."""
@@ -86,10 +86,14 @@ class DualStack:
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
         try:
-            four = self._ipv4.sync([s for s in services if s.address.version == 4], verify=verify)
+            repaired4 = self._ipv4.sync(
+                [service for service in services if service.address.version == 4], verify=verify
+            )
         finally:
-            six = self._ipv6.sync([s for s in services if s.address.version == 6], verify=verify)
-        return four + six
+            repaired6 = self._ipv6.sync(
+                [service for service in services if service.address.version == 6], verify=verify
+            )
+        return repaired4 + repaired6
 
     def traffic(self) -> Mapping[Address, Traffic]:
         return {**self._ipv4.traffic(), **self._ipv6.traffic()}

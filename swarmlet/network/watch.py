@@ -73,7 +73,7 @@ EVENTS_ONLY = Scope(has_rules=False)
 
 
 class NamespaceWatch:
-    """For the namespace that `path` holds. From its first poll until `close`, it keeps that alive."""
+    """Detects changes in the namespace at `path`, and keeps it alive from the first poll until `close`."""
 
     def __init__(self, path: Path, scope: Scope) -> None:
         self._path = path
@@ -118,6 +118,7 @@ class NamespaceWatch:
             return was_invalid or has_events or self._digest != before
 
     def _enter(self) -> None:
+        """Enters the namespace if the poll needs that, and subscribes to its events if it is new."""
         inode = self._path.stat().st_ino
         # A socket's events can be read from any namespace.
         if inode != self._inode or self._scope is not EVENTS_ONLY:
@@ -154,6 +155,7 @@ class NamespaceWatch:
         return True
 
     def _listings(self) -> Iterable[object]:
+        """Yields snapshots of the state that has no events: sysctls, firewall, ipset and IPVS."""
         yield self._inode, int(monotonic() / FULL_CHECK_SECONDS + self._phase)
         yield self._scope.extra()
         for setting in self._settings:
@@ -182,8 +184,8 @@ async def poll_watches(watches: Collection[NamespaceWatch]) -> set[NamespaceWatc
 
 
 def _netlink_socket(protocol: int) -> socket.socket:
-    made = socket.socket(
+    sock = socket.socket(
         fileno=renumber_high(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol).detach())
     )
-    made.setblocking(False)
-    return made
+    sock.setblocking(False)
+    return sock

@@ -61,9 +61,11 @@ def choose_balancer(wanted: str = AUTO) -> Choice:
         return ipv4 if why_not else DualStack(ipv4, NftablesOfFamily(IPV6))
 
     def ipvs_first() -> Balancer:
+        """Creates an IPVS balancer, or an nftables one if the namespace has its rules or lacks IPVS."""
         return ipvs() if has_settings() and not has_nftables_rules() else nftables()
 
     def nftables_first() -> Balancer:
+        """Creates an nftables balancer, or an IPVS one if the namespace has its rules already."""
         return ipvs() if has_ipvs_rules() else nftables()
 
     if wanted != "nftables":
@@ -77,6 +79,7 @@ def choose_balancer(wanted: str = AUTO) -> Choice:
 
 
 def _try_ipvs() -> Balancer:
+    """Loads the kernel module if needed, and returns an IPVS balancer. Raises if IPVS is unusable."""
     if not has_iptables():
         # Hosts whose engine uses nftables itself may lack it.
         raise FailedPrecondition("the program iptables is missing; install the package iptables")

@@ -67,6 +67,7 @@ class WithForwarded:
             self._forwarded.close()
 
     def _begin(self, services: Sequence[VirtualService]) -> None:
+        """Starts balancing forwarded packets with nftables. If the kernel refuses, warns and gives up."""
         try:
             forwarded = NftablesOfFamily(IPV4, only_forwarded=True)
             forwarded.sync(services)
@@ -75,20 +76,23 @@ class WithForwarded:
             log.warning("what a container forwards does not reach service addresses", reason=str(error))
             return
         self._forwarded = forwarded
-        # Clients that came before the rules would go on unbalanced.
-        conntrack.forget({each.address: [each.address] for each in services})
+        # Clients that came before the rules would stay unbalanced.
+        conntrack.forget({service.address: [service.address] for service in services})
 
 
 class InterfaceWatch:
     """Notices when a container makes an interface of its own, so that it need not wait for the next check."""
 
     def __init__(self) -> None:
-        """Runs in the namespace's thread; the methods run on the event loop. Raises OSError."""
+        """Subscribes to link events. Raises OSError.
+
+        Call it in the namespace's thread, and the other methods on the event loop.
+        """
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK)
         self._socket.bind((0, RTMGRP_LINK))
 
     def start(self, made: Callable[[], object]) -> None:
-        """Calls `made` once at most."""
+        """Starts watching, and calls `made` once, when the container creates an interface of its own."""
         asyncio.get_running_loop().add_reader(self._socket, self._read, made)
 
     def close(self) -> None:
@@ -98,6 +102,7 @@ class InterfaceWatch:
             self._socket.close()
 
     def _read(self, made: Callable[[], object]) -> None:
+        """Reads one link event. If the interface is the container's own, closes and calls `made`."""
         with suppress(OSError):
             name = attributes(self._socket.recv(1 << 14), _LINK_HEADERS_BYTES).get(_IFLA_IFNAME, b"lo")
             if not _USUAL_INTERFACES.fullmatch(name.rstrip(b"\0").decode(errors="replace")):

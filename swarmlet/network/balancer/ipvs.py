@@ -69,7 +69,7 @@ class IpvsBalancer:
     name = "ipvs"
 
     def __init__(self) -> None:
-        """Raises FailedPrecondition if the kernel has no IPVS, or no sets of addresses."""
+        """Checks that the kernel has IPVS and ipsets. Raises FailedPrecondition if not."""
         with IpvsSocket():
             pass
         self._marks = IpSet(CHAIN, ADDRESSES)
@@ -81,7 +81,7 @@ class IpvsBalancer:
         known = self._services or {}
         repaired = 0
         if verify and self._services is not None:
-            repaired = len(self._broken(known))
+            repaired = len(self._drifted(known))
             if repaired:
                 log.warning("repairing service addresses", balancer=self.name, services=repaired)
         if self._services is None or repaired:
@@ -105,17 +105,16 @@ class IpvsBalancer:
             ipvs.run(ipvs_netlink.delete_service(mark) for mark in _own_services(known, left))
 
     def close(self) -> None:
-        """Does nothing: every call has a socket of its own."""
-
-    # ---- writing
+        """Does nothing, since no socket stays open between calls."""
 
     def _write_all(self, desired: Mapping[Address, VirtualService]) -> None:
+        """Writes all settings, routes, services and rules, starting from what the kernel has now."""
         marked = self._marks.present()
         ours = _own_services(desired, self._services or {}, marked or {})
         self._services = None
         with IpvsSocket() as ipvs:
             ipvs.write_settings()
-        _write_routes(_own(desired))
+        _write_routes(_local_routes(desired))
         if marked is None:
             self._marks.make()
         self._write(ours, marked or {}, desired)
@@ -125,15 +124,16 @@ class IpvsBalancer:
     def _write_difference(
         self, known: Mapping[Address, VirtualService], desired: Mapping[Address, VirtualService]
     ) -> None:
+        """Writes only the services that have changed, or everything if that fails."""
         different = [vip for vip in known.keys() | desired.keys() if known.get(vip) != desired.get(vip)]
         if not different:
             return
         before = {vip: known[vip] for vip in different if vip in known}
         after = {vip: desired[vip] for vip in different if vip in desired}
         try:
-            if any(_in_routes(before.get(vip)) != _in_routes(after.get(vip)) for vip in different):
-                _write_routes(_own(desired))
-            self._write(_expected(before), _marked(before), after)
+            if any(_route_source(before.get(vip)) != _route_source(after.get(vip)) for vip in different):
+                _write_routes(_local_routes(desired))
+            self._write(_expected(before), _firewall_marks(before), after)
         except BalancerFailed:
             # The kernel no longer has what was last written: start over from what it has.
             self._write_all(desired)
@@ -147,7 +147,7 @@ class IpvsBalancer:
 
         `before`, `marked`: what the kernel has of these services, and of those to be removed.
         """
-        after, marks = _expected(services), _marked(services)
+        after, marks = _expected(services), _firewall_marks(services)
         new_marks = {vip: mark for vip, mark in marks.items() if marked.get(vip) != mark}
         with IpvsSocket() as ipvs:
             ipvs.run(command for mark in after for command in changes_of(mark, before.get(mark), after[mark]))
@@ -160,9 +160,7 @@ class IpvsBalancer:
                 gone[IPv4Address(mark)] = {address for address, _ in left}
         conntrack.forget(gone)
 
-    # ---- comparing with the kernel
-
-    def _broken(self, known: Mapping[Address, VirtualService]) -> set[Address]:
+    def _drifted(self, known: Mapping[Address, VirtualService]) -> set[Address]:
         """The services that are not in the kernel as they were written."""
         with IpvsSocket() as ipvs:
             settled = ipvs.has_expected_settings()
@@ -170,8 +168,8 @@ class IpvsBalancer:
             return set(known) or {IPv4Address(0)}
         named = set()
         for desired, found in (
-            (_marked(known), self._marks.present() or {}),
-            (_own(known), present_routes()),
+            (_firewall_marks(known), self._marks.present() or {}),
+            (_local_routes(known), present_routes()),
         ):
             named |= {vip for vip in desired.keys() | found.keys() if desired.get(vip) != found.get(vip)}
         expected, listed = _expected(known), ipvs_netlink.services()
@@ -179,7 +177,7 @@ class IpvsBalancer:
 
 
 def has_ipvs_rules() -> bool:
-    """Whether this balancer has worked in the calling thread's namespace."""
+    """Whether the IPVS balancer has been set up in the calling thread's namespace."""
     try:
         return ipvs_netlink.has_settings() and IpSet(CHAIN, ADDRESSES).present() is not None
     except FailedPrecondition:
@@ -188,7 +186,7 @@ def has_ipvs_rules() -> bool:
 
 def _own_services(*vips: Collection[Address]) -> Kernel:
     """The services that the kernel has for these virtual IPs."""
-    marks = {int(vip) for some in vips for vip in some}
+    marks = {int(vip) for group in vips for vip in group}
     found = ipvs_netlink.services()
     return {mark: found[mark] for mark in marks if mark in found}
 
@@ -205,18 +203,18 @@ def _expected(services: Mapping[Address, VirtualService]) -> dict[int, Listed]:
     }
 
 
-def _marked(services: Mapping[Address, VirtualService]) -> dict[Address, int]:
+def _firewall_marks(services: Mapping[Address, VirtualService]) -> dict[Address, int]:
     """The marks for packets to these services; packets to one without a backend are to be refused."""
     return {vip: int(vip) if service.active else 0 for vip, service in services.items()}
 
 
-def _own(services: Mapping[Address, VirtualService]) -> dict[Address, Address]:
-    """The virtual IPs of services that the caller itself is a backend of, and its address there."""
-    return {vip: service.caller for vip, service in services.items() if _in_routes(service) is not None}
+def _local_routes(services: Mapping[Address, VirtualService]) -> dict[Address, Address]:
+    """Maps the virtual IP of each service that the caller is a backend of to the caller's address."""
+    return {vip: service.caller for vip, service in services.items() if _route_source(service) is not None}
 
 
-def _in_routes(service: VirtualService | None) -> Address | None:
-    """The part of a service that the routes depend on."""
+def _route_source(service: VirtualService | None) -> Address | None:
+    """Returns the caller's address if it is a backend of the service, and so needs a local route."""
     if service is None or service.caller not in (*service.active, *service.draining):
         return None
     return service.caller
@@ -229,7 +227,7 @@ def present_routes() -> dict[Address, Address]:
 
 
 def _write_routes(desired: Mapping[Address, Address]) -> None:
-    """Makes these routes, and no others. Raises BalancerFailed."""
+    """Syncs the local routes of virtual IPs with `desired` (VIP -> source). Raises BalancerFailed."""
     with netlink("a container's route to its own service") as kernel:
         current = _routes(kernel)
         for vip in current.keys() - desired.keys():
@@ -240,6 +238,7 @@ def _write_routes(desired: Mapping[Address, Address]) -> None:
 
 
 def _routes(kernel: IPRoute) -> dict[Address, Address]:
+    """Reads this balancer's local routes, as virtual IP -> source address."""
     routes = kernel.get_routes(family=2, table=_TABLE_LOCAL, proto=_PROTOCOL)
     return {
         IPv4Address(route.get_attr("RTA_DST")): IPv4Address(route.get_attr("RTA_PREFSRC") or 0)
@@ -249,6 +248,7 @@ def _routes(kernel: IPRoute) -> dict[Address, Address]:
 
 
 def _route(vip: Address, source: Address) -> dict[str, object]:
+    """Returns pyroute2's arguments for the local route of a virtual IP."""
     return {
         "dst": f"{vip}/32",
         "type": "local",

@@ -1,7 +1,7 @@
 """The balancer on nftables: a few large maps, so that a change costs no more than what it changes.
 
-    services     virtual IP -> its chain, which counts the turns of its N backends
-    backends_N   virtual IP and turn (0..N-1) -> backend, for all services with N of them
+    services     virtual IP -> its chain, which counts round-robin over its N backends
+    backends_N   virtual IP and index (0..N-1) -> backend, for all services with N of them
     pings        virtual IP -> the caller's own address
     unserved     virtual IPs without a backend, refused in a filter chain
 
@@ -49,12 +49,13 @@ class Family:
 IPV4 = Family("ip", "ipv4_addr", "icmp type echo-request", "icmp")
 IPV6 = Family("ip6", "ipv6_addr", "icmpv6 type echo-request", "ipv6-icmp")
 
-_Place = tuple[str, str, str]
+_Hooks = tuple[str, str, str]
 """The hook that balances some packets, the chain that refuses them, and its hook."""
 _OWN, _FORWARDED = ("output", "refuse", "output"), ("prerouting", "refuse_forwarded", "forward")
 
 
-def _base(family: Family, name: str, places: Iterable[_Place]) -> str:
+def _base(family: Family, name: str, hooks: Iterable[_Hooks]) -> str:
+    """Returns the nft commands that create the table's fixed maps, chains and rules."""
     table, type_, to = f"{family.table} {name}", family.type, f"{family.table} daddr"
     maps = f"""
 add map {table} services {{ type {type_} : verdict; }}
@@ -69,7 +70,7 @@ add chain {table} {refuse} {{ type filter hook {filter_hook} priority 0; policy 
 add rule {table} {refuse} {to} @unserved meta l4proto tcp reject with tcp reset
 add rule {table} {refuse} {to} @unserved meta l4proto != {family.pings} reject
 """
-        for hook, refuse, filter_hook in places
+        for hook, refuse, filter_hook in hooks
     )
 
 
@@ -77,7 +78,7 @@ class NftablesBalancer(DualStack):
     """Implements `network.virtual_services.Balancer` for both families."""
 
     def __init__(self) -> None:
-        """Raises FailedPrecondition without the nftables library."""
+        """Creates a balancer for each family. Raises FailedPrecondition without the nftables library."""
         nft = Nft()
         super().__init__(NftablesOfFamily(IPV4, nft), NftablesOfFamily(IPV6, nft))
 
@@ -88,9 +89,9 @@ class NftablesOfFamily:
     name = "nftables"
 
     def __init__(self, family: Family, nft: Nft | None = None, *, only_forwarded: bool = False) -> None:
-        """`nft`: as for `RuleTable`. Raises FailedPrecondition without the library.
+        """Prepares the table without writing it. Raises FailedPrecondition without the nftables library.
 
-        `only_forwarded`: another balancer has the container's own packets.
+        `nft`: as for `RuleTable`. `only_forwarded`: another balancer handles the container's own packets.
         """
         name = FORWARDED_TABLE if only_forwarded else TABLE
         self._base = _base(family, name, [_FORWARDED] if only_forwarded else [_OWN, _FORWARDED])
@@ -102,7 +103,9 @@ class NftablesOfFamily:
         self._is_made = False
         """Whether the table exists: not before its first service."""
         self._chains = RoundRobinChains[int, VirtualService](
-            lambda service: len(service.active), partial(_map, family, name), partial(_chain, family, name)
+            lambda service: len(service.active),
+            partial(_map_command, family, name),
+            partial(_chain_commands, family, name),
         )
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
@@ -134,9 +137,9 @@ class NftablesOfFamily:
             desired[vip]
             for vip in different
             if vip in desired
-            and (takes_over or (vip in known and _backends(known[vip]) - _backends(desired[vip])))
+            and (takes_over or (vip in known and _all_backends(known[vip]) - _all_backends(desired[vip])))
         ]
-        conntrack.reset({service.address: _backends(service) for service in shrunk})
+        conntrack.reset({service.address: _all_backends(service) for service in shrunk})
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:
@@ -159,24 +162,27 @@ def has_nftables_rules() -> bool:
         return False
 
 
-def _backends(service: VirtualService) -> set[Address]:
+def _all_backends(service: VirtualService) -> set[Address]:
     return {*service.active, *service.draining}
 
 
-def _map(family: Family, name: str, size: int) -> str:
+def _map_command(family: Family, name: str, size: int) -> str:
+    """Returns the nft command that adds the map for services with `size` backends."""
     to = f"{family.table} daddr"
     return f"add map {family.table} {name} backends_{size} {{ typeof {to} . numgen inc mod {size} : {to}; }}"
 
 
-def _chain(family: Family, name: str, chain: Chain) -> str:
-    place, turns = (
+def _chain_commands(family: Family, name: str, chain: Chain) -> str:
+    """Returns the nft commands that add a round-robin DNAT chain."""
+    chain_path, key = (
         f"{family.table} {name} {chain.name}",
         f"{family.table} daddr . numgen inc mod {chain.size}",
     )
-    return f"add chain {place}\nadd rule {place} dnat to {turns} map @backends_{chain.size}"
+    return f"add chain {chain_path}\nadd rule {chain_path} dnat to {key} map @backends_{chain.size}"
 
 
 def _elements(services: Iterable[tuple[VirtualService, Chain]]) -> Elements:
+    """Returns the map and set elements that implement the services."""
     found: dict[ElementKey, tuple[Word, ...]] = {}
     for service, chain in services:
         vip = address(service.address)
@@ -186,8 +192,8 @@ def _elements(services: Iterable[tuple[VirtualService, Chain]]) -> Elements:
             continue
         found[ElementKey("services", (vip,))] = (goto(chain.name),)
         backends = f"backends_{chain.size}"
-        for turn, backend in enumerate(service.active):
-            found[ElementKey(backends, (vip, number(turn)))] = (address(backend),)
+        for index, backend in enumerate(service.active):
+            found[ElementKey(backends, (vip, number(index)))] = (address(backend),)
     return found
 
 

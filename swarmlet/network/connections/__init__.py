@@ -1,5 +1,5 @@
-"""The end of connections: one lives as long as it could still be used, and both of its ends learn when not.
+"""Keeps connections open while they may still be usable, and resets both ends when they are not.
 
 `rules` decides, from the endpoint table and this node's probes. Balancers, routers and the proxy follow the
-table that results. `resets` tells the programs that only wait, and would never find out by themselves.
+table that results. `resets` notifies idle programs, which would never notice the loss by themselves.
 """

@@ -1,4 +1,4 @@
-"""Compares two endpoint tables: with whom do connections have to end, or to be checked? Pure."""
+"""Compares two endpoint tables, to find the peers whose connections must be reset or checked. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ipaddress import ip_interface
 from swarmlet.api import pb
 from swarmlet.network.table import EndpointTable
 
-_Place = tuple[str, str]
+_NetworkAddress = tuple[str, str]
 """A network's id, and an address on it with its prefix length."""
 
 
@@ -38,11 +38,11 @@ def changed_peers(before: EndpointTable, after: EndpointTable, node_id: str) -> 
     if old == new:
         return found
     servers, callers = new.lost_servers - old.lost_servers, new.lost_callers - old.lost_callers
-    returned = {each for each, count in new.returns.items() if count != old.returns.get(each)}
-    for owner_id, its_node_id, place in _members(after):
+    returned = {peer_id for peer_id, count in new.returns.items() if count != old.returns.get(peer_id)}
+    for owner_id, its_node_id, network_address in _members(after):
         is_back = its_node_id != node_id and not returned.isdisjoint((its_node_id, node_id))
         if is_back or owner_id in servers or owner_id in callers:
-            ((network_id, address),) = _packed([place])
+            ((network_id, address),) = _packed([network_address])
             if owner_id in servers:
                 found[network_id].lost_servers.add(address)
             if owner_id in callers:
@@ -54,16 +54,16 @@ def changed_peers(before: EndpointTable, after: EndpointTable, node_id: str) -> 
 
 def on_networks(peers: Mapping[str, Peers], network_ids: Iterable[str]) -> Peers:
     """Returns the peers of a namespace that is on these networks."""
-    together = Peers()
-    for each in filter(None, map(peers.get, network_ids)):
-        together.lost_servers |= each.lost_servers
-        together.lost_callers |= each.lost_callers
-        together.returned |= each.returned
-    return together
+    merged = Peers()
+    for on_network in filter(None, map(peers.get, network_ids)):
+        merged.lost_servers |= on_network.lost_servers
+        merged.lost_callers |= on_network.lost_callers
+        merged.returned |= on_network.returned
+    return merged
 
 
-def _ended(before: EndpointTable, after: EndpointTable) -> Iterator[_Place]:
-    """Yields the places of the tasks and nodes that have left the table, even if others have them now."""
+def _ended(before: EndpointTable, after: EndpointTable) -> Iterator[_NetworkAddress]:
+    """Yields the addresses of the tasks and nodes that have left the table, even if they are reused."""
     now = {service.service_id: service for service in after.services}
     for service in before.services:
         present = now.get(service.service_id, pb.ServiceEndpoints())
@@ -71,27 +71,28 @@ def _ended(before: EndpointTable, after: EndpointTable) -> Iterator[_Place]:
             staying = {task.task_id for task in present.endpoints}
             for task in service.endpoints:
                 if task.task_id not in staying:
-                    yield from _places(task)
+                    yield from _network_addresses(task)
     for node in before.nodes.values():
         if node.node_id not in after.nodes and node.ingress_address:
             yield before.ingress_id, node.ingress_address
 
 
-def _members(table: EndpointTable) -> Iterator[tuple[str, str, _Place]]:
-    """Yields every place with the id of the task or node that has it, and the id of its node."""
+def _members(table: EndpointTable) -> Iterator[tuple[str, str, _NetworkAddress]]:
+    """Yields (id of the owning task or node, node id, address) for every address in the table."""
     for service in table.services:
         for task in service.endpoints:
-            for place in _places(task):
-                yield task.task_id, task.node_id, place
+            for network_address in _network_addresses(task):
+                yield task.task_id, task.node_id, network_address
     ingress_id = table.ingress_id
     for node in table.nodes.values():
         if node.ingress_address:
             yield node.node_id, node.node_id, (ingress_id, node.ingress_address)
 
 
-def _places(task: pb.TaskEndpoint) -> Iterator[_Place]:
+def _network_addresses(task: pb.TaskEndpoint) -> Iterator[_NetworkAddress]:
     return ((network.network_id, text) for network in task.networks for text in network.addresses)
 
 
-def _packed(places: Iterable[_Place]) -> Iterator[tuple[str, bytes]]:
-    return ((network_id, ip_interface(text).ip.packed) for network_id, text in places)
+def _packed(addresses: Iterable[_NetworkAddress]) -> Iterator[tuple[str, bytes]]:
+    """Converts the addresses to bytes, and keeps their network ids."""
+    return ((network_id, ip_interface(text).ip.packed) for network_id, text in addresses)

@@ -57,64 +57,72 @@ class Found:
 
 
 class Resets:
-    """One event loop. Failures are logged: new connections must follow the table whatever becomes of old."""
+    """Finds and resets the connections with lost peers. Use it from one event loop.
+
+    Failures are only logged: new connections must follow the table, whatever happens to old ones.
+    """
 
     def __init__(self, node_id: str) -> None:
         self.table: EndpointTable | None = None
         """The last table whose losses have been looked for."""
         self._node_id = node_id
         self._repeats = TaskSet()
-        self._given_up: deque[Found] = deque(maxlen=REMEMBERED_LOSSES_MAX)
+        self._abandoned: deque[Found] = deque(maxlen=REMEMBERED_LOSSES_MAX)
         """Clients of silent tasks. Conntrack has forgotten them, and their tickles may not have arrived."""
 
     async def find(self, table: EndpointTable, holders: Sequence[Holder]) -> list[Found]:
-        """Returns the connections that this table ends or puts in doubt, for `end`."""
+        """Returns the connections whose peers have ended, been lost or returned since the last table."""
         before, self.table = self.table, table
         if before is None or before is table:
             return []
         changed: Mapping[str, Peers] = await in_thread(changed_peers, before, table, self._node_id)
         found = [Found(holder, on_networks(changed, holder.network_ids)) for holder in holders]
-        await _in_each(_find, [each for each in found if each.peers.addresses])
+        await _run_in_namespaces(_find, [group for group in found if group.peers.addresses])
         again = self._take_returned(changed)
         if table.verdicts.lost_servers - before.verdicts.lost_servers:
-            self._given_up.extend(
-                Found(each.holder, each.peers, forwarded=each.forwarded) for each in found if each.forwarded
+            self._abandoned.extend(
+                Found(group.holder, group.peers, forwarded=group.forwarded)
+                for group in found
+                if group.forwarded
             )
-        return [each for each in (*found, *again) if each.lost or each.forwarded or each.doubtful]
+        return [group for group in (*found, *again) if group.lost or group.forwarded or group.doubtful]
 
     async def end(self, found: Sequence[Found]) -> None:
-        """Ends or checks what `find` has returned. Call it when the balancers follow the same table."""
-        await _in_each(_end, found)
+        """Resets or tickles the connections from `find`. Call it once the balancers have the same table."""
+        await _run_in_namespaces(_end, found)
         if found:
             log.info(
                 "reset or checked connections whose other end has been silent, or has ended",
-                reset=sum(len(each.lost) for each in found),
-                checked=sum(len(each.forwarded) + len(each.doubtful) for each in found),
+                reset=sum(len(group.lost) for group in found),
+                checked=sum(len(group.forwarded) + len(group.doubtful) for group in found),
             )
-        if tickled := [each for each in found if each.forwarded or each.doubtful]:
-            self._repeats.spawn(self._repeat(tickled))
+        if tickled := [group for group in found if group.forwarded or group.doubtful]:
+            self._repeats.spawn(self._repeat_tickles(tickled))
 
     async def close(self) -> None:
         await self._repeats.cancel()
 
     def _take_returned(self, changed: Mapping[str, Peers]) -> list[Found]:
+        """Removes and returns the remembered client connections whose lost server is reachable again."""
         taken = []
-        for each in list(self._given_up):
-            if each.peers.lost_servers & on_networks(changed, each.holder.network_ids).returned:
-                self._given_up.remove(each)
-                taken.append(each)
+        for group in list(self._abandoned):
+            if group.peers.lost_servers & on_networks(changed, group.holder.network_ids).returned:
+                self._abandoned.remove(group)
+                taken.append(group)
         return taken
 
-    async def _repeat(self, found: Sequence[Found]) -> None:
+    async def _repeat_tickles(self, found: Sequence[Found]) -> None:
         for seconds in REPEAT_SECONDS:
             await asyncio.sleep(seconds)
-            await _in_each(_tickle_again, found)
+            await _run_in_namespaces(_tickle_again, found)
 
 
-async def _in_each(step: Callable[[Found], None], found: Sequence[Found]) -> None:
-    async def run(each: Found) -> None:
+async def _run_in_namespaces(step: Callable[[Found], None], found: Sequence[Found]) -> None:
+    """Runs `step` on each group of connections, in the group's namespace. Only logs an OSError."""
+
+    async def run(group: Found) -> None:
         try:
-            await each.holder.run(partial(step, each))
+            await group.holder.run(partial(step, group))
         except NotFound:
             # The container has ended, and its connections with it.
             return
@@ -124,36 +132,38 @@ async def _in_each(step: Callable[[Found], None], found: Sequence[Found]) -> Non
     await asyncio.gather(*map(limited(run), found))
 
 
-# ---- in the namespace's thread
+# `_find`, `_end` and `_tickle_again` run in the namespace's thread.
 
 
 def _find(found: Found) -> None:
+    """Fills `found` with the namespace's lost, forwarded and doubtful connections to its peers."""
     peers = found.peers
     connections = conntrack.connections_with(peers.addresses)
     # A caller sees a virtual IP. A server that sees its client's own address has the node in the mark.
-    servers = {each.at_client: each.at_server.own for each in connections}
-    callers = {each.at_server: each.mark for each in connections if each.mark}
+    servers = {flow.at_client: flow.at_server.own for flow in connections}
+    callers = {flow.at_server: flow.mark for flow in connections if flow.mark}
     sockets = waiting_sockets()
-    for each in sockets:
-        peer = (callers if each.is_server else servers).get(each.ends, each.ends.peer)
-        if peer in (peers.lost_callers if each.is_server else peers.lost_servers):
+    for sock in sockets:
+        peer = (callers if sock.is_server else servers).get(sock.ends, sock.ends.peer)
+        if peer in (peers.lost_callers if sock.is_server else peers.lost_servers):
             # An attempt at a virtual IP goes to another task when it is repeated.
-            if not each.is_connecting or peer == each.ends.peer:
-                found.lost.append(each)
-        elif peer in peers.returned and not each.is_connecting:
-            found.doubtful.append(each.ends)
-    own, in_question = {each.ends for each in sockets}, peers.lost_servers | peers.returned
+            if not sock.is_connecting or peer == sock.ends.peer:
+                found.lost.append(sock)
+        elif peer in peers.returned and not sock.is_connecting:
+            found.doubtful.append(sock.ends)
+    own, in_question = {sock.ends for sock in sockets}, peers.lost_servers | peers.returned
     found.forwarded = [
-        each.at_client
-        for each in connections
-        if each.is_established and each.at_server.own in in_question and each.at_client not in own
+        flow.at_client
+        for flow in connections
+        if flow.is_established and flow.at_server.own in in_question and flow.at_client not in own
     ]
 
 
 def _end(found: Found) -> None:
+    """Destroys the lost sockets, and tickles the forwarded and doubtful connections."""
     if found.lost and not destroy(found.lost):
-        _warn_of_kernel()
-        found.doubtful += [each.ends for each in found.lost]
+        _warn_once_cannot_destroy_sockets()
+        found.doubtful += [sock.ends for sock in found.lost]
     tickle_clients(found.forwarded)
     tickle_sockets(found.doubtful)
 
@@ -161,11 +171,11 @@ def _end(found: Found) -> None:
 def _tickle_again(found: Found) -> None:
     tickle_clients(found.forwarded)
     if found.doubtful:
-        tickle_sockets({each.ends for each in waiting_sockets()}.intersection(found.doubtful))
+        tickle_sockets({sock.ends for sock in waiting_sockets()}.intersection(found.doubtful))
 
 
 @cache
-def _warn_of_kernel() -> None:
+def _warn_once_cannot_destroy_sockets() -> None:
     log.warning(
         "this kernel lacks CONFIG_INET_DIAG_DESTROY: only callers of service addresses and published ports "
         "learn at once that a task is gone"

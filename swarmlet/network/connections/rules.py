@@ -25,14 +25,14 @@ from swarmlet.network.table import SERVING
 
 
 class NodePath(NamedTuple):
-    """The way to another node. Encrypted networks have their own, since firewalls treat ESP separately."""
+    """The path to another node. Encrypted networks have their own, since firewalls treat ESP separately."""
 
     node_id: str
     encrypted: bool = False
 
 
 class Silence(IntEnum):
-    """How a path stands, from good to bad."""
+    """The stage of a path's failure, from healthy to worst."""
 
     NONE = 0
     PROBATION = 1
@@ -64,7 +64,10 @@ class Judged(NamedTuple):
 def judge(
     encrypted: Mapping[str, bool], ejected: Mapping[NodePath, Silence], service: pb.ServiceEndpoints
 ) -> Judged:
-    """Decides about the tasks of one service. `encrypted`: by network id. `ejected`: all but good paths."""
+    """Sets the states of a service's tasks by reachability and readiness, and lists the lost tasks.
+
+    `encrypted`: by network id. `ejected`: the paths that are not healthy. `service` is not modified.
+    """
     tasks = service.endpoints
     if not ejected and not any(task.absence or task.readiness or task.state in _MARKS for task in tasks):
         return Judged(service)
@@ -98,7 +101,7 @@ def paths_of(encrypted: Mapping[str, bool], task: pb.TaskEndpoint) -> set[NodePa
 
 
 def is_probed(task: pb.TaskEndpoint) -> bool:
-    """Whether the task's silence means something. One that is starting or stopping may have no container."""
+    """Whether the task is a valid target for probes. One that starts or stops may have no container."""
     return task.state in SERVING or bool(task.absence)
 
 
@@ -134,12 +137,13 @@ def _most_reachable(
         # Silent tasks are no worse than none, and the probes may be wrong. They leave only for the one stage
         # in which their connections are reset.
         or {index for index in serving if silences[index] is not Silence.EXPIRED}
-        # Here the leader agrees with the probes. After a short gap, a refusal is better than a wait.
+        # Here the leader agrees with the probes. After a short partition, a refusal is better than a wait.
         or {index for index in absent if silences[index] is Silence.SHORT}
     )
 
 
 def _unused_state(task: pb.TaskEndpoint, *, is_lost: bool) -> pb.EndpointState.ValueType:
+    """Returns the endpoint state for a task that gets no new connections from this node."""
     if _is_serving(task):
         return pb.ENDPOINT_STATE_LOST if is_lost else pb.ENDPOINT_STATE_UNREACHABLE
     if is_lost:
@@ -154,5 +158,5 @@ def _is_serving(task: pb.TaskEndpoint) -> bool:
 
 
 def _has_taken_its_slot(task: pb.TaskEndpoint) -> bool:
-    """Whether its program runs. It may need what its predecessor holds, such as a lock, to become healthy."""
+    """Whether the task's program runs, healthy or not: it may be waiting for its predecessor's lock."""
     return _is_serving(task) or task.has_begun

@@ -38,11 +38,12 @@ def tickle_clients(connections: Collection[Ends]) -> None:
 
 
 def _send(connections: Collection[Ends], flags: int) -> None:
+    """Sends each connection's own end an empty TCP segment with these flags, as if from its peer."""
     for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-        if some := [ends for ends in connections if len(ends.own) == size]:
+        if in_family := [ends for ends in connections if len(ends.own) == size]:
             with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
-                for ends in some:
-                    # One client without a route must not cost the others their turn.
+                for ends in in_family:
+                    # One client without a route must not stop the others' tickles.
                     with suppress(OSError):
                         raw.sendto(_packet(ends, flags), (socket.inet_ntop(family, ends.own), 0))
 

@@ -47,7 +47,7 @@ class _Family(NamedTuple):
     header_bytes: int
     request: int
     reply: int
-    never_cut: tuple[int, int, int]
+    dont_fragment: tuple[int, int, int]
     """Level, option and value: IP_MTU_DISCOVER and IPV6_MTU_DISCOVER, from linux/in.h and in6.h."""
 
 
@@ -65,29 +65,29 @@ class ProbeResponses(Generic[K]):
 
 
 def echo_socket(version: int = 4) -> socket.socket:
-    """A socket in the calling thread's namespace that never fragments. Raises OSError without root."""
+    """Opens an ICMP socket that never fragments, in the thread's namespace. Raises OSError without root."""
     family = _FAMILIES[version]
-    made = socket.socket(family.family, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family.protocol)
-    made.setblocking(False)
-    made.setsockopt(*family.never_cut)
-    made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
-    return made
+    sock = socket.socket(family.family, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family.protocol)
+    sock.setblocking(False)
+    sock.setsockopt(*family.dont_fragment)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    return sock
 
 
 def dns_socket() -> socket.socket:
     """A UDP socket in the calling thread's namespace."""
-    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
-    made.setblocking(False)
-    return made
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
+    sock.setblocking(False)
+    return sock
 
 
 def tcp_socket() -> socket.socket:
-    """A socket in the calling thread's namespace."""
+    """Opens a non-blocking TCP socket in the calling thread's namespace."""
     return socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
 
 
 async def answers_tcp(sock: socket.socket, address: Address, port: int) -> bool | None:
-    """Whether a connection is accepted or refused, or else nothing comes back. None: another error."""
+    """Connects, and returns True if accepted or refused, False on timeout, None on another error."""
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
             await asyncio.get_running_loop().sock_connect(sock, (str(address), port))
@@ -105,11 +105,12 @@ async def echo(
     token = rng.randbytes(_TOKEN_BYTES)
     identity = rng.randrange(1 << 16)
     packets = {
-        each: [(_echo_request(each, identity, number & 0xFFFF, token), (str(each[0]), 0))]
-        for number, each in enumerate(requested)
+        target: [(_echo_request(target, identity, number & 0xFFFF, token), (str(target[0]), 0))]
+        for number, target in enumerate(requested)
     }
 
     def key_of(packet: bytes, sender: str) -> tuple[Address, int] | None:
+        """Returns the sender and size of a reply to these echo requests; None for other packets."""
         address = ip_address(sender)
         family = _FAMILIES[address.version]
         # An IPv6 socket does not deliver the header.
@@ -134,11 +135,14 @@ async def ping(
     request asks for a timestamp, which a container answers even with `net.ipv4.icmp_echo_ignore_all`.
     """
     requests = _ping_requests()
-    addresses = {key: list(map(str, some)) for key, some in targets.items()}
-    keys = {address: key for key, some in addresses.items() for address in some}
-    packets = {key: [(each, (to, 0)) for to in some for each in requests] for key, some in addresses.items()}
+    addresses = {key: list(map(str, ips)) for key, ips in targets.items()}
+    keys = {address: key for key, ips in addresses.items() for address in ips}
+    packets = {
+        key: [(request, (to, 0)) for to in ips for request in requests] for key, ips in addresses.items()
+    }
 
     def key_of(packet: bytes, sender: str) -> K | None:
+        """Returns the target that sent this echo or timestamp reply; None for other packets."""
         start = (packet[0] & 0xF) * 4
         is_reply = len(packet) > start and packet[start] in (_FAMILIES[4].reply, _TIMESTAMP_REPLY)
         return keys.get(sender) if is_reply else None
@@ -160,6 +164,7 @@ async def resolve(
         queries[number] = [(query.pack(), (server, _DNS_PORT))]
 
     def key_of(packet: bytes, _: str) -> int | None:
+        """Returns the id of a DNS response."""
         return int.from_bytes(packet[:2], "big") if len(packet) > 2 else None
 
     responses = await _exchange(sock, queries, key_of, ROUNDS_SECONDS)
@@ -171,6 +176,7 @@ async def resolve(
 
 
 def _addresses(packet: bytes) -> Sequence[str] | str:
+    """Returns the IPv4 addresses in a DNS response, or an error message."""
     try:
         response = DNSRecord.parse(packet)
     except DNSError:
@@ -182,7 +188,10 @@ def _addresses(packet: bytes) -> Sequence[str] | str:
 
 @cache
 def _ping_requests() -> tuple[bytes, bytes]:
-    return _icmp(_FAMILIES[4].request, 0, 0, b""), _icmp(_TIMESTAMP_REQUEST, 0, 0, bytes(_TIMESTAMPS_BYTES))
+    """Returns an ICMP echo request and a timestamp request."""
+    return _icmp_message(_FAMILIES[4].request, 0, 0, b""), _icmp_message(
+        _TIMESTAMP_REQUEST, 0, 0, bytes(_TIMESTAMPS_BYTES)
+    )
 
 
 def _echo_request(requested: tuple[Address, int], identity: int, number: int, token: bytes) -> bytes:
@@ -193,10 +202,10 @@ def _echo_request(requested: tuple[Address, int], identity: int, number: int, to
     address, packet_bytes = requested
     family = _FAMILIES[address.version]
     payload = token.ljust(packet_bytes - family.header_bytes - _ICMP_HEADER_BYTES, b"\0")
-    return _icmp(family.request, identity, number, payload)
+    return _icmp_message(family.request, identity, number, payload)
 
 
-def _icmp(kind: int, identity: int, number: int, payload: bytes) -> bytes:
+def _icmp_message(kind: int, identity: int, number: int, payload: bytes) -> bytes:
     blank = _ICMP.pack(kind, 0, 0, identity, number) + payload
     return _ICMP.pack(kind, 0, internet_checksum(blank), identity, number) + payload
 
@@ -218,9 +227,9 @@ async def _exchange(
 ) -> ProbeResponses[K]:
     """Sends the packets of each key in turn, one before each wait, until one is answered."""
     found = ProbeResponses[K]()
-    everything = asyncio.Event()
+    all_answered = asyncio.Event()
 
-    def take() -> None:
+    def read_responses() -> None:
         while True:
             try:
                 packet, sender = sock.recvfrom(_RECEIVED_BYTES_MAX)
@@ -234,25 +243,25 @@ async def _exchange(
                 found.answered[key] = packet
                 found.refused.pop(key, None)
                 if len(found.answered) == len(packets):
-                    everything.set()
+                    all_answered.set()
 
     if not packets:
         return found
     loop = asyncio.get_running_loop()
-    loop.add_reader(sock, take)
+    loop.add_reader(sock, read_responses)
     try:
         for attempt, seconds in enumerate(waits_seconds):
-            for key, some in packets.items():
+            for key, requests in packets.items():
                 if key not in found.answered:
-                    _send(sock, key, *some[attempt % len(some)], found)
+                    _send(sock, key, *requests[attempt % len(requests)], found)
             try:
                 async with asyncio.timeout(seconds):
-                    await everything.wait()
+                    await all_answered.wait()
             except TimeoutError:
                 continue
             break
         # A busy loop may not have read yet what arrived in time.
-        take()
+        read_responses()
     finally:
         loop.remove_reader(sock)
     return found
@@ -261,6 +270,7 @@ async def _exchange(
 def _send(
     sock: socket.socket, key: K, packet: bytes, address: tuple[str, int], found: ProbeResponses[K]
 ) -> None:
+    """Sends the packet, and records in `found` whether the local kernel refused it."""
     try:
         sock.sendto(packet, address)
     except OSError as error:

@@ -49,7 +49,7 @@ _DISCARD_PORT = 9
 """Hardly any container listens there, and a refusal is an answer too."""
 _LOST_INTERFACE = "attachment"
 
-_WHAT_WAS_WRONG = {
+_DRIFT_MESSAGES = {
     "service": "service addresses that were missing or wrong in the load balancer: {}",
     "isolation": "rules for the ingress network that were changed or missing: {}",
     "return_path": "return routes to clients that were changed or missing: {}",
@@ -112,32 +112,36 @@ async def diagnose(
     report = pb.NetworkReport(underlay_mtu=(await asyncio.to_thread(_mtus, [address]))[address])
     report.underlay_interface = await asyncio.to_thread(_interface_name, address)
     async with _ingress_probe_sources(node_id, table) as own:
-        vantages = [*containers, *own]
+        probe_sources = [*containers, *own]
         attached: dict[str, set[IPv4Address]] = defaultdict(set)
-        for source in vantages:
+        for source in probe_sources:
             for network_id, from_address in source.addresses.items():
                 attached[network_id].add(from_address)
         report.networks.extend(
-            pb.ExaminedNetwork(network_id=of, addresses=sorted(map(str, attached[of])))
-            for of in table.networks
-            if of in desired
+            pb.ExaminedNetwork(network_id=network_id, addresses=sorted(map(str, attached[network_id])))
+            for network_id in table.networks
+            if network_id in desired
         )
         report.faults.extend(_faults(faults, desired, attached)[:FAULTS_MAX])
         # All nodes are on the ingress network: over it they reach each other, whatever else they have.
-        sources = {of: attached[of] for of in (*desired, table.ingress_id) if of in table.networks}
+        sources = {
+            network_id: attached[network_id]
+            for network_id in (*desired, table.ingress_id)
+            if network_id in table.networks
+        }
         targets = _targets(table)
         if table.ingress_id:
             # Other nodes cannot answer a starting task there; see `network.path_probes`.
             serving = targets[table.ingress_id][node_id]
             sources[table.ingress_id] = attached[table.ingress_id].intersection(serving)
         pairs, report.probes_left_out = choose_pairs(sources, targets, rng)
-        pairs += _in_ipv6(pairs, table, vantages)
+        pairs += _in_ipv6(pairs, table, probe_sources)
         reached, nodes, names = await asyncio.gather(
-            _reach(pairs, vantages, rng),
+            _ping_pairs(pairs, probe_sources, rng),
             _probe_nodes(node_id, table, rng),
-            _query_names(examination, desired, table, vantages, rng),
+            _query_names(examination, desired, table, probe_sources, rng),
         )
-        await asyncio.gather(*(_connect(each, reached, table) for each in vantages))
+        await asyncio.gather(*(_probe_tcp(source, reached, table) for source in probe_sources))
     report.probes.extend(reached)
     report.nodes.extend(nodes)
     report.names.extend(names)
@@ -170,13 +174,15 @@ def choose_pairs(
     groups: list[list[Pair]] = []
     total = 0
     for network_id, own in sources.items():
-        asking = sorted(own)
-        for node_id, there in sorted(targets.get(network_id, {}).items()):
-            size = len(asking) * len(there)
-            total += size - len(frozenset(own).intersection(there))
+        local = sorted(own)
+        for node_id, remote in sorted(targets.get(network_id, {}).items()):
+            size = len(local) * len(remote)
+            total += size - len(frozenset(own).intersection(remote))
             chosen = rng.sample(range(size), min(size, PAIRS_MAX))
-            combined = ((asking[n // len(there)], there[n % len(there)]) for n in chosen)
-            groups.append([Pair(network_id, a, b, node_id) for a, b in combined if a != b])
+            combined = ((local[index // len(remote)], remote[index % len(remote)]) for index in chosen)
+            groups.append(
+                [Pair(network_id, source, target, node_id) for source, target in combined if source != target]
+            )
     pairs: list[Pair] = []
     while groups and len(pairs) < PAIRS_MAX:
         groups = [group for group in groups if group]
@@ -184,22 +190,22 @@ def choose_pairs(
     return pairs, total - len(pairs)
 
 
-def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, vantages: Sequence[ProbeSource]) -> list[Pair]:
+def _in_ipv6(pairs: Sequence[Pair], table: EndpointTable, probe_sources: Sequence[ProbeSource]) -> list[Pair]:
     """The same pairs of containers by their IPv6 addresses, if both have one."""
-    twins: dict[tuple[str, Address], Address] = {}
-    for probe_source in vantages:
+    ipv6_of: dict[tuple[str, Address], Address] = {}
+    for probe_source in probe_sources:
         for network_id, address6 in probe_source.addresses6.items():
-            twins[network_id, probe_source.addresses[network_id]] = address6
+            ipv6_of[network_id, probe_source.addresses[network_id]] = address6
     for service in table.services:
         for endpoint in service.endpoints:
             for place in endpoint.networks:
                 own = {(found := ip_interface(text).ip).version: found for text in place.addresses}
                 if len(own) > 1:
-                    twins[place.network_id, own[4]] = own[6]
+                    ipv6_of[place.network_id, own[4]] = own[6]
     return [
-        Pair(of, twins[of, source], twins[of, target], node_id)
-        for of, source, target, node_id in pairs
-        if (of, source) in twins and (of, target) in twins
+        Pair(network_id, ipv6_of[network_id, source], ipv6_of[network_id, target], node_id)
+        for network_id, source, target, node_id in pairs
+        if (network_id, source) in ipv6_of and (network_id, target) in ipv6_of
     ]
 
 
@@ -223,6 +229,7 @@ def _targets(table: EndpointTable) -> dict[str, dict[str, list[IPv4Address]]]:
 def _faults(
     faults: Drift, desired: Collection[str], attached: Mapping[str, Collection[IPv4Address]]
 ) -> list[pb.KernelFault]:
+    """Converts the drift into faults for the report, for the node and the `desired` networks."""
     found = []
     for network_id, differences in faults.overlays.items():
         by_mac = {mac_of(address): address for address in attached.get(network_id, ())}
@@ -238,34 +245,32 @@ def _faults(
                 fault.address = str(by_mac[mac])
             found.append(fault)
     for callers, drift in faults.drift:
-        place = next(((of, str(own)) for of, own in callers.items() if of in desired), ("", ""))
+        place = next(
+            ((network_id, str(own)) for network_id, own in callers.items() if network_id in desired), ("", "")
+        )
         for kind, count in drift.items():
             if count and (not callers or place[0]):
-                text = _WHAT_WAS_WRONG.get(kind, kind + ": {}").format(count)
+                text = _DRIFT_MESSAGES.get(kind, kind + ": {}").format(count)
                 found.append(pb.KernelFault(network_id=place[0], address=place[1], kind=kind, text=text))
     return found
 
 
-# ---- containers of one network
-
-
-async def _reach(
-    pairs: Sequence[Pair], vantages: Sequence[ProbeSource], rng: random.Random
+async def _ping_pairs(
+    pairs: Sequence[Pair], probe_sources: Sequence[ProbeSource], rng: random.Random
 ) -> list[pb.NetworkProbe]:
-    asking = []
-    for source in vantages:
+    """Pings each pair's target from the namespace that has its source address, and returns the results."""
+    pings = []
+    for source in probe_sources:
         for own in (source.addresses, source.addresses6):
-            some = [pair for pair in pairs if own.get(pair.network_id) == pair.source]
-            if some:
-                asking.append(_reach_from(source, some, rng))
-    return [probe for found in await asyncio.gather(*asking) for probe in found]
+            own_pairs = [pair for pair in pairs if own.get(pair.network_id) == pair.source]
+            if own_pairs:
+                pings.append(_ping_from(source, own_pairs, rng))
+    return [probe for found in await asyncio.gather(*pings) for probe in found]
 
 
-async def _reach_from(
-    source: ProbeSource, pairs: Sequence[Pair], rng: random.Random
-) -> list[pb.NetworkProbe]:
+async def _ping_from(source: ProbeSource, pairs: Sequence[Pair], rng: random.Random) -> list[pb.NetworkProbe]:
     """Pings the pairs' targets from the source. All addresses of the pairs are of one family."""
-    made = {
+    results = {
         pair: pb.NetworkProbe(
             network_id=pair.network_id,
             from_address=str(pair.source),
@@ -279,12 +284,12 @@ async def _reach_from(
         sock = await source.run(lambda: probes.echo_socket(pairs[0].source.version))
     except (SwarmletError, OSError) as error:
         # The container may just have ended, which the managers know.
-        for probe in made.values():
+        for probe in results.values():
             probe.error = getattr(error, "strerror", None) or str(error)
     else:
         with sock:
-            await _echo(sock, made, mtus, rng)
-    return list(made.values())
+            await _echo(sock, results, mtus, rng)
+    return list(results.values())
 
 
 def _mtus(own: Iterable[Address]) -> dict[Address, int]:
@@ -299,8 +304,11 @@ def _interface_name(address: Address) -> str:
     return link.name if link else ""
 
 
-async def _connect(source: ProbeSource, reached: Iterable[pb.NetworkProbe], table: EndpointTable) -> None:
-    """Tries TCP where echo requests pass: some network cards damage only packets whose checksum they add."""
+async def _probe_tcp(source: ProbeSource, reached: Iterable[pb.NetworkProbe], table: EndpointTable) -> None:
+    """Tries TCP wherever the source's ping succeeded, and records the result in the probe.
+
+    Some network cards damage only the packets whose checksum they compute.
+    """
     # On the ingress network, tasks are isolated; only the nodes answer each other.
     nodes = {node.ingress_address.partition("/")[0] for node in table.nodes.values()}
     ingress_id = table.ingress_id
@@ -313,6 +321,7 @@ async def _connect(source: ProbeSource, reached: Iterable[pb.NetworkProbe], tabl
     ]
 
     async def connect(sock: socket.socket, probe: pb.NetworkProbe) -> None:
+        """Connects to the probe's target, and records whether TCP gets a response."""
         answered = await probes.answers_tcp(sock, ip_address(probe.to_address), _DISCARD_PORT)
         if answered is not None:
             probe.tcp_answered = answered
@@ -324,12 +333,16 @@ async def _connect(source: ProbeSource, reached: Iterable[pb.NetworkProbe], tabl
 
 
 async def _echo(
-    sock: socket.socket, made: Mapping[Pair, pb.NetworkProbe], mtus: Mapping[Address, int], rng: random.Random
+    sock: socket.socket,
+    results: Mapping[Pair, pb.NetworkProbe],
+    mtus: Mapping[Address, int],
+    rng: random.Random,
 ) -> None:
+    """Pings the targets with small and then MTU-sized packets, and fills in `results`."""
     small = probes.ECHO_BYTES_MIN
-    found = await probes.echo(sock, [(pair.target, small) for pair in made], rng)
+    found = await probes.echo(sock, [(pair.target, small) for pair in results], rng)
     large: dict[tuple[Address, int], pb.NetworkProbe] = {}
-    for pair, probe in made.items():
+    for pair, probe in results.items():
         probe.answered = (pair.target, small) in found.answered
         probe.error = found.refused.get((pair.target, small), "")[:TEXT_LENGTH_MAX]
         mtu = mtus[pair.source]
@@ -339,27 +352,29 @@ async def _echo(
     found = await probes.echo(sock, list(large), rng)
     for requested in found.answered:
         large[requested].bytes_answered = requested[1]
-    await _narrow(sock, [probe for requested, probe in large.items() if requested not in found.answered], rng)
+    await _estimate_path_mtus(
+        sock, [probe for requested, probe in large.items() if requested not in found.answered], rng
+    )
 
 
-async def _narrow(sock: socket.socket, lossy: Sequence[pb.NetworkProbe], rng: random.Random) -> None:
-    """Finds out, roughly, how large packets to each node may be."""
-    of_nodes = {probe.to_node_id: probe for probe in lossy}
-    of = {ip_address(probe.to_address): probe for probe in list(of_nodes.values())[:NARROWED_MAX]}
+async def _estimate_path_mtus(
+    sock: socket.socket, lossy: Sequence[pb.NetworkProbe], rng: random.Random
+) -> None:
+    """Estimates the path MTU to a few nodes that lose large packets, and records it in their probes."""
+    by_node = {probe.to_node_id: probe for probe in lossy}
+    by_address = {ip_address(probe.to_address): probe for probe in list(by_node.values())[:NARROWED_MAX]}
     sizes = [
         (address, size)
-        for address, probe in of.items()
+        for address, probe in by_address.items()
         for size in range(NARROW_BYTES_MIN, probe.bytes_tried, NARROW_STEP_BYTES)
     ]
     found = await probes.echo(sock, sizes, rng)
     for address, size in found.answered:
-        of[address].bytes_answered = max(of[address].bytes_answered, size)
-
-
-# ---- nodes
+        by_address[address].bytes_answered = max(by_address[address].bytes_answered, size)
 
 
 async def _probe_nodes(node_id: str, table: EndpointTable, rng: random.Random) -> list[pb.NodeProbe]:
+    """Probes up to NODES_MAX other nodes on the underlay, with a ping and a TCP connection."""
     others = [node for node in table.nodes.values() if node.node_id != node_id and vtep_of(node)]
     chosen = others if len(others) <= NODES_MAX else rng.sample(others, NODES_MAX)
     if not chosen:
@@ -376,10 +391,10 @@ async def _probe_nodes(node_id: str, table: EndpointTable, rng: random.Random) -
         pb.NodeProbe(
             node_id=node.node_id,
             address=node.address,
-            answered=each in found.answered or responses,
+            answered=request in found.answered or answers_tcp,
             interface=interface,
         )
-        for node, each, responses, interface in zip(chosen, requested, listens, interfaces, strict=True)
+        for node, request, answers_tcp, interface in zip(chosen, requested, listens, interfaces, strict=True)
     ]
 
 
@@ -389,34 +404,32 @@ def _interfaces_towards(addresses: Iterable[IPv4Address]) -> list[str]:
     return [link.name if link else "" for link in found]
 
 
-# ---- names
-
-
 async def _query_names(
     examination: pb.NetworkExamination,
     desired: Collection[str],
     table: EndpointTable,
-    vantages: Sequence[ProbeSource],
+    probe_sources: Sequence[ProbeSource],
     rng: random.Random,
 ) -> list[pb.NameProbe]:
-    named = _named(table, examination.service_id)
-    asking = []
+    """Resolves service names from inside the containers on the `desired` networks."""
+    named = _service_names(table, examination.service_id)
+    lookups = []
     left = NAMES_MAX
-    for source in vantages:
-        questions = [
-            pb.NameProbe(network_id=of, from_address=str(own), service_id=service_id, name=name)
-            for of, own in source.addresses.items()
-            if source.is_container and of in desired
-            for service_id, name in named.get(of, ())
+    for source in probe_sources:
+        queries = [
+            pb.NameProbe(network_id=network_id, from_address=str(own), service_id=service_id, name=name)
+            for network_id, own in source.addresses.items()
+            if source.is_container and network_id in desired
+            for service_id, name in named.get(network_id, ())
         ][:left]
-        left -= len(questions)
-        if questions:
-            asking.append(_query_in(source, questions, rng))
-    return [probe for found in await asyncio.gather(*asking) for probe in found]
+        left -= len(queries)
+        if queries:
+            lookups.append(_query_in(source, queries, rng))
+    return [probe for found in await asyncio.gather(*lookups) for probe in found]
 
 
-def _named(table: EndpointTable, service_id: str) -> dict[str, list[tuple[str, str]]]:
-    """Maps each network id to the services there, each by its id and a name."""
+def _service_names(table: EndpointTable, service_id: str) -> dict[str, list[tuple[str, str]]]:
+    """Maps network ids to (service id, DNS name) pairs, for one service, or all if the id is empty."""
     ingress_id = table.ingress_id
     found: dict[str, list[tuple[str, str]]] = defaultdict(list)
     for service in table.services:
@@ -429,9 +442,10 @@ def _named(table: EndpointTable, service_id: str) -> dict[str, list[tuple[str, s
 
 
 async def _query_in(
-    source: ProbeSource, questions: Sequence[pb.NameProbe], rng: random.Random
+    source: ProbeSource, queries: Sequence[pb.NameProbe], rng: random.Random
 ) -> list[pb.NameProbe]:
-    names = list(dict.fromkeys(question.name for question in questions))
+    """Resolves the names in the source's namespace, and fills in each query's addresses or error."""
+    names = list(dict.fromkeys(query.name for query in queries))
     try:
         sock = await source.run(probes.dns_socket)
     except (SwarmletError, OSError) as error:
@@ -441,13 +455,13 @@ async def _query_in(
         reported = await probes.resolve(sock, ENGINES_RESOLVER, names, rng)
         if all(isinstance(response, str) for response in reported.values()):
             behind = await probes.resolve(sock, networks.RESOLVER_ADDRESS, names[:1], rng)
-            responses = not isinstance(behind[names[0]], str)
-            also = "but the node's works" if responses else "and so does the node's"
+            node_resolver_works = not isinstance(behind[names[0]], str)
+            also = "but the node's works" if node_resolver_works else "and so does the node's"
             reported = {name: f"the engine's resolver fails ({reported[name]}), {also}" for name in names}
-    for question in questions:
-        response = reported[question.name]
+    for query in queries:
+        response = reported[query.name]
         if isinstance(response, str):
-            question.error = response[:TEXT_LENGTH_MAX]
+            query.error = response[:TEXT_LENGTH_MAX]
         else:
-            question.addresses.extend(response)
-    return list(questions)
+            query.addresses.extend(response)
+    return list(queries)

@@ -1,4 +1,4 @@
-"""Names in one container's network namespace: a resolver's sockets, and the rules that lead queries there."""
+"""DNS in one container's network namespace: a resolver's sockets, and the rules that redirect to them."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ log = structlog.get_logger(__name__)
 
 
 class ContainerNames:
-    """`open`, then `repair` now and then, then `close` and `release`.
+    """Serves DNS in one container. Call `open`, then `repair` periodically, then `close` and `release`.
 
     A container's programs ask the engine's resolver. This one answers cluster names in its place, because the
     engine does not forward every name that it does not know, such as those without a dot if `ndots` is set.
@@ -47,9 +47,9 @@ class ContainerNames:
         nameservers: Callable[[], Sequence[Nameserver]],
         takes_names: bool = False,
     ) -> None:
-        """`addresses`: the container's own, by the ids of its networks.
+        """Prepares the listeners. `addresses` returns the container's own addresses by network id.
 
-        `takes_names`: for a container that no task made, where the engine does not ask this resolver.
+        `takes_names` is for a standalone container, where the engine does not forward to this resolver.
         """
         self._addresses = addresses
         self._responder = responder
@@ -57,13 +57,21 @@ class ContainerNames:
         self._routes = -1
         """The descriptor of the namespace's routing table, while it is open."""
         # The engine sends its queries to our address, programs send theirs to the engine's.
-        ways = {"swarmlet_names": RESOLVER_ADDRESS, "swarmlet_asked": ENGINE_RESOLVER}
+        address_by_table = {"swarmlet_names": RESOLVER_ADDRESS, "swarmlet_asked": ENGINE_RESOLVER}
         if takes_names:
             # Replaces the table of this name that earlier versions left in such containers.
-            ways = {"swarmlet_names": ENGINE_RESOLVER}
+            address_by_table = {"swarmlet_names": ENGINE_RESOLVER}
         self._listeners = [
-            _Listener(table, requested, addresses, responder, upstream, self._outside, is_only=takes_names)
-            for table, requested in ways.items()
+            _Listener(
+                table,
+                requested,
+                addresses,
+                responder,
+                upstream,
+                self._external_nameservers,
+                is_only=takes_names,
+            )
+            for table, requested in address_by_table.items()
         ]
 
     async def open(self, namespace: Namespace) -> None:
@@ -77,8 +85,8 @@ class ContainerNames:
         for listener in self._listeners:
             await listener.close()
 
-    def _outside(self) -> Sequence[Nameserver]:
-        """The servers for names outside of the cluster; none for a container that has no way out itself.
+    def _external_nameservers(self) -> Sequence[Nameserver]:
+        """The servers for names outside of the cluster; none for a container without external access.
 
         The runtime says so when it starts a task. This is for the tasks that earlier versions started. The
         default route tells whether one is also on a network of its engine that is not internal.
@@ -87,12 +95,14 @@ class ContainerNames:
             return ()
         return self._nameservers()
 
-    # ---- in the namespace's thread
+    # The remaining methods run in the namespace's thread.
 
     def _open_routes(self) -> None:
+        """Opens the namespace's routing table in /proc, so that other threads can read it."""
         self._routes = renumber_high(os.open("/proc/thread-self/net/route", os.O_RDONLY))
 
     def release(self) -> None:
+        """Closes the routing table, and drops the nftables handles. The rules stay."""
         routes, self._routes = self._routes, -1
         if routes >= 0:
             os.close(routes)
@@ -149,26 +159,30 @@ class _Listener:
         await self._server.close()
 
     async def _query_socket(self, kind: socket.SocketKind) -> socket.socket:
+        """Opens a socket in the container's namespace, for a query to the engine's resolver."""
         if self._namespace is None:
             raise NotFound("the container no longer exists")
         return await self._namespace.run(lambda: _socket(kind))
 
-    # ---- in the namespace's thread
+    # The remaining methods run in the namespace's thread.
 
     def release(self) -> None:
+        """Drops the nftables handle. The rules stay."""
         self._nft = None
 
     def clear(self) -> None:
+        """Deletes the nftables table with the redirect rules."""
         if self._nft is not None:
             self._nft.run(f"add table {self._table}\ndelete table {self._table}")
 
     def _sockets(self, sandbox: Path) -> tuple[socket.socket, socket.socket] | None:
-        """Sockets on a free port. nftables redirects port 53 to them, which programs can still listen on.
+        """Binds UDP and TCP sockets to a free port, and redirects port 53 to them.
 
-        Without nftables, sockets on port 53 itself; None if the other listener has these.
+        The container's programs can then still listen on port 53. Without nftables, binds port 53 itself, or
+        returns None if the other listener does that.
         """
         try:
-            udp, tcp = _bound(0)
+            udp, tcp = _bind_udp_and_tcp(0)
             self._port = udp.getsockname()[1]
             self._nft, self._intact_at = Nft(), None
             self.repair()
@@ -186,10 +200,11 @@ class _Listener:
                 sandbox=str(sandbox),
                 reason=str(error),
             )
-            udp, tcp = _bound(_PORT)
+            udp, tcp = _bind_udp_and_tcp(_PORT)
         return udp, tcp
 
     def repair(self) -> bool:
+        """Rewrites the redirect rules if they are missing or changed, and returns whether it did."""
         if self._nft is None or (seen := generation()) == self._intact_at:
             return False
         table = self._table
@@ -197,13 +212,13 @@ class _Listener:
         rules = [entry for entry in listed or () if "rule" in entry]
         # This resolver's own queries to the engine must reach it instead of coming back here.
         others = f"ip saddr != {RESOLVER_ADDRESS} " if self._is_from_programs else ""
-        leads = [
+        expected = [
             f"add rule {table} output {others}ip daddr {self._requested} {protocol} dport {_PORT} "
             f"dnat to {RESOLVER_ADDRESS}:{self._port}"
             for protocol in ("udp", "tcp")
         ]
         redirects = [rule for rule in rules if f"'port': {self._port}" in str(rule)]
-        if (len(redirects), len(rules)) == (len(leads), len(leads) + 1):
+        if (len(redirects), len(rules)) == (len(expected), len(expected) + 1):
             self._intact_at = seen
             return False
         self._nft.run(
@@ -214,7 +229,7 @@ class _Listener:
             # got no answer, but give up at a refusal.
             f"add chain {table} refusals {{ type filter hook output priority 0; policy accept; }}\n"
             f"add rule {table} refusals ip saddr {RESOLVER_ADDRESS} icmp type destination-unreachable drop\n"
-            + "\n".join(leads)
+            + "\n".join(expected)
         )
         self._flush_conntrack()
         return True
@@ -237,7 +252,7 @@ def _has_default_route(routes: int) -> bool:
         return False
 
 
-def _bound(port: int) -> tuple[socket.socket, socket.socket]:
+def _bind_udp_and_tcp(port: int) -> tuple[socket.socket, socket.socket]:
     """Returns a UDP and a TCP socket, bound to one port of the resolver's address."""
     tcp = _socket(socket.SOCK_STREAM, port)
     try:
@@ -250,14 +265,15 @@ def _bound(port: int) -> tuple[socket.socket, socket.socket]:
 
 
 def _socket(kind: socket.SocketKind, port: int = 0) -> socket.socket:
-    made = socket.socket(socket.AF_INET, kind | socket.SOCK_NONBLOCK)
+    """Opens a non-blocking socket that is bound to the resolver's address."""
+    sock = socket.socket(socket.AF_INET, kind | socket.SOCK_NONBLOCK)
     try:
         # The loopback interface may not be up yet.
-        made.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         if kind is socket.SOCK_STREAM and port:
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.bind((RESOLVER_ADDRESS, port))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind((RESOLVER_ADDRESS, port))
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock

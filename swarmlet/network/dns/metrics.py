@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass
 class Counts:
-    """Since the start. Every query counts once."""
+    """The DNS queries since the start, by outcome. Every query counts once."""
 
     answered: int = 0
     forwarded: int = 0

@@ -1,4 +1,4 @@
-"""Looks up names on cluster networks. Pure: a table is made anew from the endpoint table at every change.
+"""Looks up names on cluster networks. Pure: a table is rebuilt from the endpoint table at every change.
 
 As in Docker, a name stands for a service's virtual IP (or all of its tasks' addresses if it has none),
 `tasks.NAME` always for the tasks, an alias for either, and a task's own names for itself. `NAME.NETWORK` asks
@@ -83,10 +83,10 @@ class _Zone:
 
 
 class NameTable:
-    """Immutable."""
+    """The DNS names of the cluster's networks, with one zone per network. Immutable."""
 
     def __init__(self, networks: Iterable[NamedNetwork], previous: NameTable | None = None) -> None:
-        """Takes the zones of unchanged networks over from `previous`."""
+        """Builds a zone for each network, and reuses those of unchanged networks from `previous`."""
         self._networks: Mapping[str, NamedNetwork] = {network.network_id: network for network in networks}
         self._zones: dict[str, _Zone] = {}
         for network_id, network in self._networks.items():
@@ -96,7 +96,7 @@ class NameTable:
                 self._zones[network_id] = _zone(network)
 
     def dns_client(self, addresses: Mapping[str, Address]) -> DnsClient:
-        """The client with these addresses, by the ids of its networks.
+        """Returns the stack and the network search order of the client with these addresses, by network id.
 
         The search order does not depend on when it joined each network: as in Docker, first those that its
         stack made, then by name.
@@ -105,15 +105,15 @@ class NameTable:
         found = (zone.stacks.get(addresses[network_id], "") for network_id, zone in zones.items())
         stack = next(filter(None, found), "")
 
-        def place(network_id: str) -> tuple[bool, str, str]:
+        def search_order_key(network_id: str) -> tuple[bool, str, str]:
             zone = zones[network_id]
             return not stack or zone.stack != stack, zone.name, network_id
 
-        return DnsClient(tuple(sorted(zones, key=place)), stack)
+        return DnsClient(tuple(sorted(zones, key=search_order_key)), stack)
 
     def are_internal(self, network_ids: Iterable[str]) -> bool:
         """Whether none of these networks leads outside."""
-        return all(each in self._zones and self._zones[each].is_internal for each in network_ids)
+        return all(zone_id in self._zones and self._zones[zone_id].is_internal for zone_id in network_ids)
 
     def lookup(self, dns_client: DnsClient, name: str) -> Addresses | None:
         """Returns the addresses of a name.
@@ -128,14 +128,14 @@ class NameTable:
             for zone in zones
             if desired.endswith(f".{zone.name}")
         ]
-        for of_each in (here, with_network):
+        for per_zone in (here, with_network):
             own = [
-                [each for each in found if dns_client.stack and each[0] == dns_client.stack]
-                for found in of_each
+                [entry for entry in found if dns_client.stack and entry[0] == dns_client.stack]
+                for found in per_zone
             ]
-            for found in (*own, *of_each):
+            for found in (*own, *per_zone):
                 if found:
-                    return _together([addresses for _, addresses in found])
+                    return _merge([addresses for _, addresses in found])
         return None
 
     def reverse(self, dns_client: DnsClient, address: Address) -> str | None:
@@ -147,15 +147,16 @@ class NameTable:
 
 
 def _zone(network: NamedNetwork) -> _Zone:
+    """Builds a network's forward and reverse DNS records."""
     zone = _Zone(network.name.lower(), network.stack, network.is_internal)
     for service in network.services:
-        everybody = (*service.tasks, *service.starting)
+        all_tasks = (*service.tasks, *service.starting)
         # Tasks that are not healthy yet count only if no others are: they may be waiting for each other.
         serving = service.tasks or service.starting
-        leads_to = Addresses(service.virtual_ips) if service.virtual_ips else _of_tasks(serving)
+        addresses = Addresses(service.virtual_ips) if service.virtual_ips else _task_addresses(serving)
         for name in dict.fromkeys((service.name, *service.aliases)):
-            _name(zone, service.stack, name, leads_to)
-            _name(zone, service.stack, TASKS_PREFIX + name, _of_tasks(everybody))
+            _add_name(zone, service.stack, name, addresses)
+            _add_name(zone, service.stack, TASKS_PREFIX + name, _task_addresses(all_tasks))
         for address in service.virtual_ips:
             zone.reverse.setdefault(address, service.name)
         zone.stacks.update(dict.fromkeys(service.members, service.stack))
@@ -165,22 +166,22 @@ def _zone(network: NamedNetwork) -> _Zone:
         for task in (*service.tasks, *service.starting, *service.unreachable):
             for name in dict.fromkeys(task.names):
                 if (service.stack, name.lower()) not in taken:
-                    _name(zone, service.stack, name, Addresses(task.addresses))
+                    _add_name(zone, service.stack, name, Addresses(task.addresses))
             for address in task.addresses:
                 zone.reverse.setdefault(address, task.names[0])
     return zone
 
 
-def _of_tasks(tasks: Iterable[NamedTask]) -> Addresses:
+def _task_addresses(tasks: Iterable[NamedTask]) -> Addresses:
     return Addresses(tuple(address for task in tasks for address in task.addresses), rotates=True)
 
 
-def _name(zone: _Zone, stack: str, name: str, leads_to: Addresses) -> None:
-    zone.forward.setdefault(name.lower(), []).append((stack, leads_to))
+def _add_name(zone: _Zone, stack: str, name: str, addresses: Addresses) -> None:
+    zone.forward.setdefault(name.lower(), []).append((stack, addresses))
 
 
-def _together(found: Sequence[Addresses]) -> Addresses:
+def _merge(found: Sequence[Addresses]) -> Addresses:
     """Merges the addresses: an alias that several services share leads to all of them."""
     if len(found) == 1:
         return found[0]
-    return Addresses(tuple(dict.fromkeys(a for each in found for a in each.addresses)), rotates=True)
+    return Addresses(tuple(dict.fromkeys(ip for entry in found for ip in entry.addresses)), rotates=True)

@@ -35,25 +35,25 @@ _NIBBLES_V6 = 32
 
 @dataclass(frozen=True)
 class ForwardQuery:
-    """The name is not on a cluster network: ask upstream, and pass on the answer."""
+    """A query for a name outside the cluster's networks, to be forwarded upstream."""
 
     query: Any
     bytes_max: int
     """How much the client takes in one answer."""
 
     def failed(self) -> bytes:
-        """The answer if there is none from upstream."""
-        return _plain(self.query, RCODE.SERVFAIL)
+        """Returns a SERVFAIL response, for when no upstream server responds."""
+        return _error_response(self.query, RCODE.SERVFAIL)
 
     def truncated(self) -> bytes:
-        """Tells the client to ask again over TCP."""
+        """Returns an empty, truncated response, which makes the client retry over TCP."""
         return _reply(self.query, [], is_whole=False)
 
 
 class Responder:
-    """Answers packets from a table. One event loop; `table` may be replaced at any time.
+    """Answers DNS queries from a name table, which `use` may replace at any time. For one event loop.
 
-    Until there is a table, every question is answered with SERVFAIL: a resolver that has just started must
+    Until there is a table, every query is answered with SERVFAIL: a resolver that has just started must
     not deny names that it does not know yet.
     """
 
@@ -65,6 +65,7 @@ class Responder:
         self._cache: OrderedDict[tuple[DnsClient, bool, bytes], list[bytes]] = OrderedDict()
 
     def use(self, table: NameTable) -> None:
+        """Switches to this name table, and clears the cache if the table is new."""
         if table is not self._table:
             self._table = table
             self._cache.clear()
@@ -76,7 +77,10 @@ class Responder:
     def respond(
         self, packet: bytes, addresses: Mapping[str, Address], *, over_tcp: bool
     ) -> bytes | ForwardQuery | None:
-        """The answer to a packet; None if it is no query. `addresses`: the client's, by network id."""
+        """Returns the response, a ForwardQuery for an external name, or None if the packet is no query.
+
+        `addresses`: the client's, by network id.
+        """
         dns_client = self._table.dns_client(addresses) if self._table is not None else DnsClient(())
         key = (dns_client, over_tcp, packet[2:])
         variants = self._cache.get(key)
@@ -91,11 +95,11 @@ class Responder:
         except (DNSError, ValueError, IndexError, KeyError):
             return _malformed(packet)
         if query.header.opcode != 0:
-            return _plain(query, RCODE.NOTIMP)
+            return _error_response(query, RCODE.NOTIMP)
         if len(query.questions) != 1:
-            return _plain(query, RCODE.FORMERR)
+            return _error_response(query, RCODE.FORMERR)
         if self._table is None:
-            return _plain(query, RCODE.SERVFAIL)
+            return _error_response(query, RCODE.SERVFAIL)
         size = TCP_BYTES_MAX if over_tcp else _udp_bytes(query)
         found = _local_records(query, self._table, dns_client)
         if found is None:
@@ -116,22 +120,25 @@ class Responder:
 
 
 def _malformed(packet: bytes) -> bytes:
+    """Returns a FORMERR response to a packet that cannot be parsed."""
     header = DNSHeader(id=int.from_bytes(packet[:2], "big"), qr=1, aa=0, rcode=RCODE.FORMERR)
     return bytes(DNSRecord(header).pack())
 
 
-def _plain(query: Any, rcode: int) -> bytes:
+def _error_response(query: Any, rcode: int) -> bytes:
     reply = query.reply(ra=1, aa=0)
     reply.header.rcode = rcode
     return bytes(reply.pack())
 
 
 def _udp_bytes(query: Any) -> int:
+    """Returns the largest UDP response that the client accepts, by its EDNS option."""
     sizes = [record.edns_len for record in query.ar if record.rtype == QTYPE.OPT]
     return min(max(sizes[0], UDP_BYTES_DEFAULT), UDP_BYTES_MAX) if sizes else UDP_BYTES_DEFAULT
 
 
 def _packed(query: Any, records: list[Any], size: int) -> bytes:
+    """Builds a response of at most `size` bytes, truncated if not all records fit."""
     packet = _reply(query, records)
     if len(packet) <= size:
         return packet
@@ -167,10 +174,10 @@ def _local_records(query: Any, table: NameTable, dns_client: DnsClient) -> tuple
     if found is None:
         return None
     versions = {QTYPE.A: (4,), QTYPE.AAAA: (6,), QTYPE.ANY: (4, 6)}.get(kind, ())
-    return [_record(name, a) for a in found.addresses if a.version in versions], found.rotates
+    return [_address_record(name, ip) for ip in found.addresses if ip.version in versions], found.rotates
 
 
-def _record(name: Any, address: Address) -> Any:
+def _address_record(name: Any, address: Address) -> Any:
     if address.version == 4:
         return RR(name, QTYPE.A, rdata=A(str(address)), ttl=TTL_SECONDS)
     return RR(name, QTYPE.AAAA, rdata=AAAA(str(address)), ttl=TTL_SECONDS)

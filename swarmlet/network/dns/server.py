@@ -24,7 +24,7 @@ log = structlog.get_logger(__name__)
 
 
 class DnsServer:
-    """`serve`, then `close`."""
+    """One container's DNS server, over UDP and TCP. Call `serve`, then `close`."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class DnsServer:
         addresses: Callable[[], Mapping[str, Address]],
         nameservers: Callable[[], Sequence[Nameserver]],
     ) -> None:
-        """`addresses`: the container's, by the ids of its networks.
+        """Prepares the server. `addresses` returns the container's own addresses by network id.
 
         `nameservers`: for all other names. Without any, these are answered with SERVFAIL.
         """
@@ -44,7 +44,7 @@ class DnsServer:
         self._counts = responder.counts
         self._udp: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
-        self._requesting = TaskSet()
+        self._requests = TaskSet()
         self._tcp_clients = 0
 
     async def serve(self, udp: socket.socket, tcp: socket.socket) -> None:
@@ -62,9 +62,10 @@ class DnsServer:
             self._udp = None
         if self._tcp is not None:
             self._tcp.close()
-        await self._requesting.cancel()
+        await self._requests.cancel()
 
     def _respond(self, packet: bytes, *, over_tcp: bool) -> bytes | ForwardQuery | None:
+        """Returns the responder's result for the packet, and counts answered and dropped queries."""
         response = self._responder.respond(packet, self._addresses(), over_tcp=over_tcp)
         if response is None:
             self._counts.dropped += 1
@@ -72,30 +73,31 @@ class DnsServer:
             self._counts.answered += 1
         return response
 
-    async def _forward(self, packet: bytes, send_request: ForwardQuery, *, over_tcp: bool) -> bytes:
+    async def _forward(self, packet: bytes, query: ForwardQuery, *, over_tcp: bool) -> bytes:
+        """Forwards the query upstream. Returns the response, truncated if too large, or else SERVFAIL."""
         response = await self._upstream.send_request(packet, self._nameservers(), over_tcp=over_tcp)
         if response is None:
             self._counts.failed += 1
-            return send_request.failed()
+            return query.failed()
         self._counts.forwarded += 1
-        return response if len(response) <= send_request.bytes_max else send_request.truncated()
+        return response if len(response) <= query.bytes_max else query.truncated()
 
     def _on_datagram(self, udp: socket.socket) -> None:
-        """Answers at once, or later if another resolver has to be asked."""
+        """Reads one UDP query, and responds at once or forwards it in the background."""
         try:
             packet, address = udp.recvfrom(TCP_BYTES_MAX)
         except OSError:
             return
         response = self._respond(packet, over_tcp=False)
         if isinstance(response, ForwardQuery):
-            self._requesting.spawn(self._forward_datagram(udp, packet, address, response))
+            self._requests.spawn(self._forward_datagram(udp, packet, address, response))
         elif response is not None:
             _send(udp, response, address)
 
     async def _forward_datagram(
-        self, udp: socket.socket, packet: bytes, address: tuple[str, int], send_request: ForwardQuery
+        self, udp: socket.socket, packet: bytes, address: tuple[str, int], query: ForwardQuery
     ) -> None:
-        _send(udp, await self._forward(packet, send_request, over_tcp=False), address)
+        _send(udp, await self._forward(packet, query, over_tcp=False), address)
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._tcp_clients >= TCP_CLIENTS_MAX:
@@ -104,7 +106,7 @@ class DnsServer:
             return
         task = asyncio.current_task()
         assert task is not None
-        self._requesting.tasks.add(task)
+        self._requests.tasks.add(task)
         self._tcp_clients += 1
         try:
             await self._serve(reader, writer)
@@ -112,7 +114,7 @@ class DnsServer:
             log.debug("a resolver's connection ended", error=repr(error))
         finally:
             self._tcp_clients -= 1
-            self._requesting.tasks.discard(task)
+            self._requests.tasks.discard(task)
             writer.close()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -53,30 +53,32 @@ class Upstream:
     def __init__(
         self, *, rng: random.Random, try_seconds: float = TRY_SECONDS, open_socket: Opener | None = None
     ) -> None:
-        """`rng`: for the ids that answers must carry; random.SystemRandom() outside of simulations.
+        """Configures the forwarder.
+
+        `rng`: for the ids that answers must carry; random.SystemRandom() outside of simulations.
 
         `open_socket`: to ask IPv4 servers from another namespace than this process's own.
         """
         self._open_socket = open_socket
         self._rng = rng
         self._try_seconds = try_seconds
-        self._under_way = 0
+        self._in_flight = 0
 
     def elsewhere(self, open_socket: Opener, *, try_seconds: float) -> Upstream:
-        """A copy that asks from other sockets, and waits longer."""
+        """Returns a new forwarder that gets its sockets from `open_socket`, and has another timeout."""
         return Upstream(rng=self._rng, try_seconds=try_seconds, open_socket=open_socket)
 
     async def send_request(
         self, query: bytes, servers: Sequence[Nameserver], *, over_tcp: bool
     ) -> bytes | None:
-        """The first answer from any server; None if there is none, or too many queries are open.
+        """Queries the servers in order. Returns the first response; None without one, or if overloaded.
 
         As in the C library, the next server is asked after a refusal or failure, which is returned only if no
         server has a better answer.
         """
-        if self._under_way >= QUERIES_MAX:
+        if self._in_flight >= QUERIES_MAX:
             return None
-        self._under_way += 1
+        self._in_flight += 1
         refusal = None
         try:
             for server in servers:
@@ -93,29 +95,30 @@ class Upstream:
                 refusal = refusal or response
             return refusal
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
 
     async def _exchange(self, query: bytes, server: Nameserver, *, over_tcp: bool) -> bytes:
+        """Sends the query to one server, and returns the matching response."""
         loop = asyncio.get_running_loop()
         kind = socket.SOCK_STREAM if over_tcp else socket.SOCK_DGRAM
         if self._open_socket is not None:
-            asking = await self._open_socket(kind)
+            sock = await self._open_socket(kind)
         else:
             family = socket.AF_INET6 if ":" in server.host else socket.AF_INET
-            asking = socket.socket(family, kind | socket.SOCK_NONBLOCK)
-        with asking:
-            await loop.sock_connect(asking, (server.host, server.port))
+            sock = socket.socket(family, kind | socket.SOCK_NONBLOCK)
+        with sock:
+            await loop.sock_connect(sock, (server.host, server.port))
             if over_tcp:
-                return await _over_tcp(query, asking)
-            asking.send(query)
+                return await _exchange_over_tcp(query, sock)
+            sock.send(query)
             while True:
-                response = await loop.sock_recv(asking, _UDP_BYTES_MAX)
+                response = await loop.sock_recv(sock, _UDP_BYTES_MAX)
                 # It is from the asked address, but may belong to another query.
                 if response[:2] == query[:2] and len(response) > 2 and response[2] & 0x80:
                     return response
 
 
-async def _over_tcp(query: bytes, connected: socket.socket) -> bytes:
+async def _exchange_over_tcp(query: bytes, connected: socket.socket) -> bytes:
     reader, writer = await asyncio.open_connection(sock=connected)
     try:
         writer.write(len(query).to_bytes(2, "big") + query)
@@ -140,5 +143,7 @@ def nameservers_of(path: Path) -> list[Nameserver]:
         lines = path.read_text(errors="replace").splitlines()
     except OSError:
         return []
-    words = (line.split() for line in lines)
-    return [Nameserver(w[1]) for w in words if len(w) > 1 and w[0] == "nameserver"][:NAMESERVERS_MAX]
+    entries = (line.split() for line in lines)
+    return [Nameserver(words[1]) for words in entries if len(words) > 1 and words[0] == "nameserver"][
+        :NAMESERVERS_MAX
+    ]

@@ -1,4 +1,4 @@
-"""The interface of the two back ends for published ports, nftables and IPVS, that `ingress` uses.
+"""The interface of the two back ends for published ports, nftables and IPVS, that `routing_mesh` uses.
 
 Rules are in two places: on the host, which sends packets for published ports over the link to the ingress
 namespace, and in that namespace, which balances them. Everything blocks, and runs in a thread of the
@@ -74,7 +74,7 @@ class InnerRules(Protocol):
     def write(
         self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
     ) -> int:
-        """Writes the rules for these ports, like `HostRules.write`.
+        """Balances exactly these ports. Returns the number of repairs, like `HostRules.write`.
 
         `own`: the node's address on the ingress network, if it has one. `segment_bytes_max`: the limit for
         TCP segments on the ingress network. Without it, only ICMP, which many networks drop, could tell a
@@ -104,7 +104,7 @@ class PortBackend:
     """Whether a predecessor may have used this back end on this host."""
 
     def self_test(self) -> None:
-        """Tries everything once in the calling thread's namespace. Raises FailedPrecondition."""
+        """Writes sample rules in the thread's namespace. Raises FailedPrecondition if they are refused."""
         with netlink("an interface to be up") as kernel:
             # IPVS refuses a backend without a route, so some interface has to be up.
             kernel.link("set", index=1, state="up")
@@ -112,13 +112,13 @@ class PortBackend:
             Forward("tcp", 80, ((INNER_END.ip, 80),), host_address=INNER_END.ip),
             Forward("udp", 53, ((INNER_END.ip, 53),), preserves_source=True),
         ]
-        ports = {str(each): each for each in forwards}
+        ports = {str(forward): forward for forward in forwards}
         self.on_host(LINK_INSIDE).write(ports)
         self.inside().write(INNER_END.ip, ETHERNET_MTU, ports)
         self.try_returns()
 
     def leave(self, link: str, *, inside: bool) -> None:
-        """Removes what a predecessor with this back end may have left, on the host or inside."""
+        """Removes this back end's leftover rules from the host or, with `inside`, the ingress namespace."""
         # A back end that is not installed has left nothing.
         with suppress(FailedPrecondition):
             if self.may_have_been_used():

@@ -27,7 +27,10 @@ log = structlog.get_logger(__name__)
 
 
 class DockersAddress:
-    """Blocking: every method runs in a thread in the host's namespace."""
+    """Rules that show Docker's ingress address to the host's firewall, in place of ours.
+
+    Blocking: every method runs in a thread in the host's namespace.
+    """
 
     def __init__(self, link: str, namespace: IPv4Address) -> None:
         """`link`: leads to the ingress namespace, which has the address `namespace`."""
@@ -37,13 +40,13 @@ class DockersAddress:
         self._refusal = ""
 
     def settle(self, kernel: IPRoute) -> int:
-        """Writes the rules. Returns how much other programs had changed.
+        """Writes the rules that show Docker's ingress address to the firewall. Returns the repair count.
 
         A host without nftables publishes ports all the same, with a warning.
         """
         rules = _rules(self._link, self._namespace, _docker_ingress_address(kernel))
         try:
-            repaired = self._opened().write(rules, {}, verify=True)
+            repaired = self._rule_table().write(rules, {}, verify=True)
         except FailedPrecondition as error:
             if str(error) != self._refusal:
                 log.warning(
@@ -59,11 +62,11 @@ class DockersAddress:
     def remove(self) -> None:
         """Removes the rules. Idempotent."""
         try:
-            self._opened().remove()
+            self._rule_table().remove()
         except FailedPrecondition as error:
             log.debug("no rules for the host's firewall to remove", reason=str(error))
 
-    def _opened(self) -> RuleTable[str, str]:
+    def _rule_table(self) -> RuleTable[str, str]:
         if self._table is None:
             self._table = RuleTable(TABLE, lambda _: {})
         return self._table
@@ -71,18 +74,19 @@ class DockersAddress:
 
 def _docker_ingress_address(kernel: IPRoute) -> IPv4Address:
     """Returns the address that Docker gives to its ingress namespace: the one after the bridge's own."""
-    for each in kernel.get_addr(family=2, label=GATEWAY_BRIDGE):
-        return IPv4Address(each.get_attr("IFA_LOCAL")) + 1
+    for message in kernel.get_addr(family=2, label=GATEWAY_BRIDGE):
+        return IPv4Address(message.get_attr("IFA_LOCAL")) + 1
     return _USUAL_BRIDGE.ip + 1
 
 
-def _rules(link: str, namespace: IPv4Address, dockers: IPv4Address) -> str:
+def _rules(link: str, namespace: IPv4Address, docker_address: IPv4Address) -> str:
+    """Returns the nft commands that replace `namespace` by Docker's address while the filters run."""
     request, response = f'oifname "{link}" ct status dnat', f'iifname "{link}" ct status dnat'
     commands = [
         # iptables filters at priority 0, firewalld at 10.
         f"add chain ip {TABLE} before {{ type filter hook forward priority -140; }}",
-        f"add rule ip {TABLE} before {request} ip daddr set {dockers} accept",
-        f"add rule ip {TABLE} before {response} ip saddr set {dockers}",
+        f"add rule ip {TABLE} before {request} ip daddr set {docker_address} accept",
+        f"add rule ip {TABLE} before {response} ip saddr set {docker_address}",
         # A response needs no rule here: NAT replaces its source next, whatever it is.
         f"add chain ip {TABLE} after {{ type filter hook forward priority 140; }}",
         f"add rule ip {TABLE} after {request} ip daddr set {namespace}",

@@ -43,16 +43,19 @@ class ContainerDialer:
         self._is_closed = False
 
     async def prepare(self) -> None:
+        """Sets up the container's namespace for IPv6 clients, on the first call only."""
         if self._entering is None:
             self._entering = asyncio.create_task(self._enter())
         await asyncio.shield(self._entering)
 
     def masquerading(self, kind: socket.SocketKind) -> socket.socket:
+        """Returns an ordinary IPv4 socket, with which the container sees the node as its client."""
         return socket.socket(socket.AF_INET, kind | socket.SOCK_NONBLOCK)
 
     def preserving(
         self, kind: socket.SocketKind, backend: Backend, client: tuple[Any, ...]
     ) -> tuple[socket.socket, str] | None:
+        """Returns a TCP socket with the client's address, and the host to dial; None if impossible."""
         if self._namespace is None or kind != socket.SOCK_STREAM or not can_be_preserved(client[0]):
             return None
         return self._namespace.transparent_socket(kind, client), str(_ADDRESS)
@@ -67,8 +70,9 @@ class ContainerDialer:
             namespace.close()
 
     async def _enter(self) -> None:
+        """Opens and sets up the container's namespace. Only logs a failure."""
         try:
-            self._namespace = await asyncio.to_thread(_entered, self._path, self._ports)
+            self._namespace = await asyncio.to_thread(_open_namespace, self._path, self._ports)
         except (SwarmletError, OSError) as error:
             path = str(self._path)
             log.warning("a container sees its node instead of IPv6 clients", sandbox=path, reason=str(error))
@@ -76,7 +80,8 @@ class ContainerDialer:
             self.close()
 
 
-def _entered(path: Path, ports: Collection[int]) -> SocketNamespace:
+def _open_namespace(path: Path, ports: Collection[int]) -> SocketNamespace:
+    """Opens a container's namespace, and adds the loopback address for IPv6 clients of these ports."""
     namespace = SocketNamespace(path)
     try:
         namespace.call(lambda: _add_address(ports))
@@ -87,14 +92,15 @@ def _entered(path: Path, ports: Collection[int]) -> SocketNamespace:
 
 
 def _add_address(ports: Collection[int]) -> None:
+    """Adds the IPv6 address to loopback, and routes its replies from these ports back to loopback."""
     write_setting(Path("/proc/sys/net/ipv6/conf/lo/disable_ipv6"), "0")
     table, bits = {"family": socket.AF_INET6, "table": _TABLE}, _ADDRESS.max_prefixlen
     with netlink("an IPv6 address in a container") as kernel:
         kernel.addr("replace", index=_LOOPBACK, address=str(_ADDRESS), prefixlen=bits, flags=IFA_F_NODAD)
         kernel.route("replace", dst="::/0", type="local", oif=_LOOPBACK, proto=PROTOCOL, **table)
         # A predecessor may have made them. Without the port, the container's own connections would match.
-        rules = [each for each in kernel.get_rules(socket.AF_INET6) if each.get_attr("FRA_TABLE") == _TABLE]
-        found = {each.get_attr("FRA_SPORT_RANGE") for each in rules}
+        rules = [rule for rule in kernel.get_rules(socket.AF_INET6) if rule.get_attr("FRA_TABLE") == _TABLE]
+        found = {rule.get_attr("FRA_SPORT_RANGE") for rule in rules}
         for numbers in {f"{port}:{port}" for port in ports} - found:
-            answers = {"src": str(_ADDRESS), "src_len": bits, "FRA_SPORT_RANGE": numbers}
-            kernel.rule("add", priority=_PRIORITY, **answers, **table)
+            replies = {"src": str(_ADDRESS), "src_len": bits, "FRA_SPORT_RANGE": numbers}
+            kernel.rule("add", priority=_PRIORITY, **replies, **table)

@@ -71,8 +71,8 @@ class Ipv6Ports:
             self._routes = ServiceReader(lambda service: _routes_of(service, ingress_id))
         routes = {
             Place(published, address): route if network is not None else Route()
-            for each in self._routes.read(table.services)
-            for published, route in each.items()
+            for service_routes in self._routes.read(table.services)
+            for published, route in service_routes.items()
             if (address := ipv6_address(route.host_address, publish_ipv6=table.publish_ipv6))
             and not (withheld and str(published) in withheld)
         }
@@ -87,7 +87,10 @@ class Ipv6Ports:
         return self._listeners.errors()
 
     async def probe(self, port: pb.PortConfig, probe: pb.PortProbe) -> None:
-        """Adds what clients over IPv6 find to the probe of a port that answers over IPv4, or is not there."""
+        """Checks the port for IPv6 clients, and updates `probe` with the result.
+
+        For a port that answers over IPv4, or is not published there on this node.
+        """
         place = self._places.get(PublishedPort(port.protocol, port.published_port))
         if place is None:
             return
@@ -104,7 +107,7 @@ class Ipv6Ports:
                 note_refusal(probe, refused[0])
             elif not backends:
                 probe.error = NOBODY
-        if probe.answered and pool.preserves_source and _has_clients():
+        if probe.answered and pool.preserves_source and _has_global_ipv6():
             await self._probe_source(port, backends, probe)
 
     async def close(self) -> None:
@@ -115,7 +118,8 @@ class Ipv6Ports:
     async def _probe_source(
         self, port: pb.PortConfig, backends: Sequence[Backend], probe: pb.PortProbe
     ) -> None:
-        with_ipv6 = [each for each in backends if self._dialer.has_ipv6(each)]
+        """Checks that the tasks accept IPv6, and notes in `probe` why they cannot see clients' addresses."""
+        with_ipv6 = [backend for backend in backends if self._dialer.has_ipv6(backend)]
         if len(with_ipv6) < len(backends):
             probe.ipv6_masqueraded = (
                 "a task has no IPv6, because of its node's kernel or version, or an MTU below 1280"
@@ -129,10 +133,12 @@ class Ipv6Ports:
     async def _refusals(
         self, port: pb.PortConfig, backends: Sequence[Backend], family: socket.AddressFamily
     ) -> list[OSError]:
+        """Connects to each backend, and returns the errors. Only TCP ports are checked."""
         if port.protocol != pb.PORT_PROTOCOL_TCP:
             return []
 
         async def refusal(backend: Backend) -> OSError | None:
+            """Connects to the backend, and returns the error, or None on success."""
             host = backend.host if family == socket.AF_INET else str(ipv6_of(IPv4Address(backend.host)))
             try:
                 return await refusal_of(
@@ -179,31 +185,34 @@ class IngressDialer:
         """Does nothing: `settle` has prepared the namespace."""
 
     def masquerading(self, kind: socket.SocketKind) -> socket.socket:
+        """Returns an IPv4 socket in the ingress namespace, with which the task sees the node."""
         return self.socket_of(socket.AF_INET, kind)
 
     def preserving(
         self, kind: socket.SocketKind, backend: Backend, client: tuple[Any, ...]
     ) -> tuple[socket.socket, str] | None:
+        """Returns a socket with the client's address, and the task's IPv6 address; None if impossible."""
         is_datagram = kind == socket.SOCK_DGRAM
         if not self.has_ipv6(backend) or not can_be_preserved(client[0]):
             return None
         if is_datagram and self._refused_until.get(backend.host, 0) > time.monotonic():
             return None
-        return self._inside().transparent_socket(kind, client), self._ipv6[backend.host]
+        return self._require_namespace().transparent_socket(kind, client), self._ipv6[backend.host]
 
     def refused_datagram(self, backend: Backend) -> None:
+        """Stops sending datagrams to this task over IPv6 for a moment, since it has refused one."""
         self._refused_until[backend.host] = time.monotonic() + _REFUSED_SECONDS
 
     def socket_of(self, family: socket.AddressFamily, kind: socket.SocketKind) -> socket.socket:
         """A non-blocking socket in the namespace. Raises OSError."""
-        return self._inside().new_socket(family, kind)
+        return self._require_namespace().new_socket(family, kind)
 
     async def close(self) -> None:
         namespace, self._namespace, self._settled = self._namespace, None, None
         if namespace is not None:
             await asyncio.to_thread(namespace.close)
 
-    def _inside(self) -> SocketNamespace:
+    def _require_namespace(self) -> SocketNamespace:
         if self._namespace is None:
             raise ConnectionRefusedError("the ingress namespace does not exist")
         return self._namespace
@@ -212,7 +221,7 @@ class IngressDialer:
 def _routes_of(service: pb.ServiceEndpoints, network_id: str) -> dict[PublishedPort, Route]:
     """The service's TCP and UDP ports, with its tasks' addresses on the ingress network."""
     forwards = ingress_ports([service], network_id, with_ipv6_only=True)
-    task_ids = {address_on(each, network_id): each.task_id for each in service.endpoints}
+    task_ids = {address_on(task, network_id): task.task_id for task in service.endpoints}
 
     def backends(targets: Sequence[tuple[IPv4Address, int]]) -> tuple[Backend, ...]:
         return tuple(Backend(task_ids[address], str(address), number) for address, number in targets)
@@ -259,7 +268,7 @@ def _settle_namespace(own: IPv4Address, tasks: frozenset[IPv4Address]) -> bool:
     return True
 
 
-def _has_clients() -> bool:
+def _has_global_ipv6() -> bool:
     """Whether this host has an IPv6 address beyond loopback and its own links."""
     with suppress(OSError):
         return any(line.split()[3] == _GLOBAL_SCOPE for line in _ADDRESSES.read_text().splitlines())

@@ -68,37 +68,42 @@ def settle_interface(kernel: RouteSocket, link: Link, own: IPv4Address, peers: I
     Returns how much was missing. Raises BalancerFailed, OSError.
     """
     settings = {"accept_ra": "0", "addr_gen_mode": "1", "disable_ipv6": "0"}
-    missing = sum(write_setting(_SETTINGS / "conf" / link.name / k, v) for k, v in settings.items())
+    missing = sum(
+        write_setting(_SETTINGS / "conf" / link.name / name, value) for name, value in settings.items()
+    )
     address = IPv6Interface((ipv6_of(own), SUBNET.prefixlen))
     changes: list[NetlinkRequest | Call] = []
     if address not in fdb.list_addresses(kernel, link.index):
         changes.append(fdb.add_address(link.index, address))
     desired = {ipv6_of(peer).packed: peer for peer in peers}
     entries = fdb.list_neighbours(kernel, link.index)
-    found = {each.address for each in entries if each.state == fdb.PERMANENT and len(each.address) > 4}
-    changes += [fdb.remove_neighbour(link.index, each) for each in found - desired.keys()]
-    for each in desired.keys() - found:
-        mac = bytes.fromhex(mac_of(desired[each]).replace(":", ""))
-        changes.append(fdb.add_neighbour(link.index, each, mac))
+    found = {entry.address for entry in entries if entry.state == fdb.PERMANENT and len(entry.address) > 4}
+    changes += [fdb.remove_neighbour(link.index, ip) for ip in found - desired.keys()]
+    for ip in desired.keys() - found:
+        mac = bytes.fromhex(mac_of(desired[ip]).replace(":", ""))
+        changes.append(fdb.add_neighbour(link.index, ip, mac))
     if refusals := kernel.apply(changes):
         raise BalancerFailed(f"the kernel refused IPv6 on the ingress network: {refusals[0].text}")
     return missing + len(changes)
 
 
 class Ipv6ReturnPaths:
-    """For one task, until its namespace ends."""
+    """One task's IPv6 address, filter and return routes. They stay until its namespace ends."""
 
     def __init__(self, address: IPv4Address) -> None:
         """`address`: the task's own on the ingress network."""
         self._address = address
         self._table = RuleTable[object, IPv4Address | TargetPort](RETURNS_TABLE, _elements, family="ip6")
         self._known: tuple[frozenset[IPv4Address], frozenset[TargetPort]] | None = None
-        self._stood: frozenset[bytes] = frozenset()
+        self._verified_dump: frozenset[bytes] = frozenset()
         """The kernel's rules and routes when they were last found complete."""
         self._default_source = ""
 
     def sync(self, nodes: Iterable[IPv4Address], ports: Iterable[TargetPort], *, verify: bool = False) -> int:
-        """Lets these nodes connect to these ports, and makes the ways back. As `ReturnPaths.sync`."""
+        """Opens these ports over IPv6, and routes replies back through these nodes.
+
+        Returns the number of repairs. Raises BalancerFailed.
+        """
         known, desired = self._known, (frozenset(nodes), frozenset(ports))
         if desired == known and not verify:
             return 0
@@ -119,32 +124,34 @@ class Ipv6ReturnPaths:
         *,
         is_changed: bool,
     ) -> int:
+        """Writes the task's IPv6 filter, address, neighbours and routes. Returns the number of changes."""
         mac = mac_of(self._address)
-        link = next((each for each in list_links(kernel).values() if each.mac.hex(":") == mac), None)
+        link = next((link for link in list_links(kernel).values() if link.mac.hex(":") == mac), None)
         # The engine turns IPv6 off before it sets the interface up.
         if link is None or not link.up:
             raise BalancerFailed(f"the task has no interface with the address {self._address}")
         if link.mtu < IPV6_MTU_MIN:
             return 0
         own = ipv6_of(self._address)
-        elements: dict[object, IPv4Address | TargetPort] = {each: each for each in nodes | ports}
-        # The filter stands before the interface has an address.
+        elements: dict[object, IPv4Address | TargetPort] = {value: value for value in nodes | ports}
+        # The filter must exist before the interface has an address.
         repaired = self._table.write(_rules(link.name, own, self._default_source), elements, verify=True)
         # Nodes learn from a refusal that a UDP server listens on IPv4 only.
         repaired += write_setting(_SETTINGS / "icmp/ratelimit", "0")
         repaired += settle_interface(kernel, link, self._address, nodes)
-        seen = _seen(kernel)
-        if is_changed or seen != self._stood:
+        seen = _dump_rules_and_routes(kernel)
+        if is_changed or seen != self._verified_dump:
             with netlink("a return route to IPv6 clients") as routes:
                 repaired += write_routes(routes, link.index, nodes, nodes, AF_INET6, ipv6_of)
                 repaired += _write_first_routes(routes, link.index, own, ports)
                 self._default_source = _default_source(routes)
             self._table.write(_rules(link.name, own, self._default_source), elements)
-            self._stood = seen
+            self._verified_dump = seen
         return repaired
 
 
 def _rules(interface: str, own: IPv6Address, default_source: str) -> str:
+    """Returns the nft commands that mark IPv6 connections for their return path, and isolate the task."""
     arriving, opening = f'iifname "{interface}"', 'oifname != "lo" ct direction original'
     commands = [
         *(command.replace(" ip TABLE ", " ip6 TABLE ") for command in marking_rules(interface, "")),
@@ -167,17 +174,18 @@ def _rules(interface: str, own: IPv6Address, default_source: str) -> str:
 
 
 def _elements(values: Iterable[IPv4Address | TargetPort]) -> Elements:
+    """Returns the nftables elements for the nodes' return paths and for the target ports."""
     listed = list(values)
     return {
-        **return_elements(each for each in listed if isinstance(each, IPv4Address)),
-        **target_elements(each for each in listed if isinstance(each, TargetPort)),
+        **return_elements(value for value in listed if isinstance(value, IPv4Address)),
+        **target_elements(value for value in listed if isinstance(value, TargetPort)),
     }
 
 
 def _write_first_routes(kernel: IPRoute, index: int, own: IPv6Address, ports: Collection[TargetPort]) -> int:
     """Writes the route that an answer needs before its mark can choose the right one.
 
-    Returns the number of changes. Answers are told by their source port. A rule for the source address would
+    Returns the number of changes. Answers are matched by source port. A rule for the source address would
     also match the task's own connections, since the kernel gives them that address if it finds no other.
     """
     table = {"family": AF_INET6, "table": _ANSWERS_TABLE}
@@ -205,5 +213,5 @@ def _default_source(kernel: IPRoute) -> str:
     return str(kernel.route("get", dst="2001:db8::1", family=AF_INET6)[0].get_attr("RTA_PREFSRC") or "")
 
 
-def _seen(kernel: RouteSocket) -> frozenset[bytes]:
-    return frozenset(each for kind, request in _DUMPS.items() for each in kernel.dump(kind, request))
+def _dump_rules_and_routes(kernel: RouteSocket) -> frozenset[bytes]:
+    return frozenset(message for kind, request in _DUMPS.items() for message in kernel.dump(kind, request))

@@ -18,7 +18,7 @@ _SOCKETS_AT_ONCE = 16
 
 
 class SocketNamespace(Namespace):
-    """Its sockets are non-blocking, and for the event loop. Methods raise OSError."""
+    """A namespace that creates non-blocking sockets for the event loop. Methods raise OSError."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -33,29 +33,29 @@ class SocketNamespace(Namespace):
 
     def transparent_socket(self, kind: socket.SocketKind, client: tuple[Any, ...]) -> socket.socket:
         """Returns a socket that sends from the client's address."""
-        made = self.new_socket(socket.AF_INET6, kind)
+        sock = self.new_socket(socket.AF_INET6, kind)
         try:
-            made.setsockopt(socket.IPPROTO_IPV6, _IPV6_TRANSPARENT, 1)
-            made.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
+            sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_TRANSPARENT, 1)
+            sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
             try:
                 # Protocols over UDP often tell the client's port to others.
-                made.bind((client[0], client[1] if kind == socket.SOCK_DGRAM else 0))
+                sock.bind((client[0], client[1] if kind == socket.SOCK_DGRAM else 0))
             except OSError:
-                made.bind((client[0], 0))
+                sock.bind((client[0], 0))
         except OSError:
-            made.close()
+            sock.close()
             raise
-        return made
+        return sock
 
     def close(self) -> None:
         while self._spare:
-            for each in self._spare.popitem()[1]:
-                each.close()
+            for sock in self._spare.popitem()[1]:
+                sock.close()
         super().close()
 
 
 def can_be_preserved(client: str) -> bool:
-    """Whether a task can be shown this address, and answer to it."""
+    """Whether a client's IPv6 address can be kept as the source, so that a task can reply to it."""
     address = IPv6Address(client)
     is_local = address.is_loopback or address.is_link_local or address.is_unspecified
     return not (is_local or address.ipv4_mapped or address in OWN_ADDRESSES)

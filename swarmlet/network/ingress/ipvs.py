@@ -57,8 +57,8 @@ _INNER_TABLES = (
 _ANYWHERE = (IPv4Network("0.0.0.0/1"), IPv4Network("128.0.0.0/1"))
 _PRESERVED = 1
 LINGER_SECONDS = 60.0
-"""How long connections go on after their port was unpublished: the tasks of a removed service finish them."""
-_REFUSALS_HELD_BACK = Path("/proc/sys/net/ipv4/icmp_ratelimit")
+"""How long connections last after their port was unpublished: the tasks of a removed service finish them."""
+_ICMP_RATE_LIMIT = Path("/proc/sys/net/ipv4/icmp_ratelimit")
 
 Services = Mapping[PortService, Listed]
 
@@ -72,7 +72,7 @@ class _Rules:
         self._ports: Mapping[Port, int] | None = None
 
     def write(self, rules: dict[str, Rules], ports: Mapping[Port, int], *, verify: bool) -> int:
-        """Writes the rules, and the ports with their marks, like `HostRules.write`."""
+        """Writes the iptables rules, and the ipset of ports and marks. Returns the number of repairs."""
         known, self._ports = self._ports, None
         broken = 0
         if known is None or verify:
@@ -99,6 +99,7 @@ class _HostRules:
         self._rules = _Rules()
 
     def write(self, ports: Forwards, *, verify: bool = False) -> int:
+        """Sends exactly these ports to the ingress namespace. Returns the number of repairs."""
         return self._rules.write(_host_rules(self._link), _published(ports.values()), verify=verify)
 
     def remove(self) -> None:
@@ -115,6 +116,7 @@ class _InnerRules:
     def write(
         self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
     ) -> int:
+        """Syncs the IPVS services and iptables rules with these ports. Returns the number of repairs."""
         known, desired = self._services, _services(ports.values())
         desired |= self._linger(known or {}, ports)
         self._services = None
@@ -123,28 +125,30 @@ class _InnerRules:
             _write_settings()
             known = _present()
         with IpvsSocket() as ipvs:
-            different = [each for each in desired if known.get(each) != desired[each]]
+            different = [service for service in desired if known.get(service) != desired[service]]
             ipvs.run(
-                command for each in different for command in changes_of(each, known.get(each), desired[each])
+                command
+                for service in different
+                for command in changes_of(service, known.get(service), desired[service])
             )
-            ipvs.run(ipvs_netlink.delete_service(each) for each in known.keys() - desired.keys())
+            ipvs.run(ipvs_netlink.delete_service(service) for service in known.keys() - desired.keys())
         rules = _inner_rules(own, segment_bytes_max)
         broken += self._rules.write(rules, _preserved(ports.values()), verify=verify)
         self._services = desired
         return broken
 
     def _linger(self, known: Services, ports: Forwards) -> Services:
-        """The services that only keep their open connections."""
+        """Returns the services of recently unpublished ports, with weight 0, to keep their connections."""
         now = time.monotonic()
-        published = {(each.protocol_number, each.number) for each in ports.values()}
+        published = {(port.protocol_number, port.number) for port in ports.values()}
         self._lingering = {
-            each: self._lingering.get(each, now + LINGER_SECONDS)
-            for each in known
-            if (each.protocol, each.port) not in published and each.protocol != socket.IPPROTO_UDP
+            service: self._lingering.get(service, now + LINGER_SECONDS)
+            for service in known
+            if (service.protocol, service.port) not in published and service.protocol != socket.IPPROTO_UDP
         }
         return {
-            each: Listed(SCHEDULER, dict.fromkeys(known[each].backends, (MASQUERADE, 0)))
-            for each, until in self._lingering.items()
+            service: Listed(SCHEDULER, dict.fromkeys(known[service].backends, (MASQUERADE, 0)))
+            for service, until in self._lingering.items()
             if now < until
         }
 
@@ -156,10 +160,11 @@ class _InnerRules:
         self._services = None
         self._rules.remove(_INNER_TABLES)
         with IpvsSocket() as ipvs:
-            ipvs.run(ipvs_netlink.delete_service(each) for each in _present())
+            ipvs.run(ipvs_netlink.delete_service(service) for service in _present())
 
 
 def _guard(link: str) -> Sequence[str]:
+    """Returns the iptables rule that rejects packets to the link unless they were for a published port."""
     return (f"-o {link} -m conntrack ! --ctstate DNAT -j REJECT --reject-with icmp-port-unreachable",)
 
 
@@ -206,7 +211,7 @@ def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, R
             [
                 # What the rules of `nftables` balance while one back end takes over from the other.
                 f"-i {LINK_INSIDE} -m conntrack --ctstate DNAT -j ACCEPT",
-                # Tells a server that sees its client's own address that this node has given them up.
+                # Tells a server that sees its client's own address that this node has dropped the client.
                 f"-i {INGRESS_INSIDE} -p tcp -m tcp ! --tcp-flags SYN SYN -m conntrack --ctstate NEW "
                 "-j REJECT --reject-with tcp-reset",
                 "-j DROP",
@@ -219,9 +224,9 @@ def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, R
 def _published(ports: Iterable[Forward]) -> dict[Port, int]:
     """The ports that a host passes on to the ingress namespace."""
     return {
-        Port(network, each.protocol_number, each.number): 0
-        for each in ports
-        for network in (_ANYWHERE if each.host_address is None else (IPv4Network(each.host_address),))
+        Port(network, port.protocol_number, port.number): 0
+        for port in ports
+        for network in (_ANYWHERE if port.host_address is None else (IPv4Network(port.host_address),))
     }
 
 
@@ -229,19 +234,19 @@ def _preserved(ports: Iterable[Forward]) -> dict[Port, int]:
     """The ports whose tasks see the client's own address, at the ingress namespace's address."""
     here = IPv4Network(INNER_END.ip)
     return {
-        Port(here, each.protocol_number, each.number): _PRESERVED for each in ports if each.preserves_source
+        Port(here, port.protocol_number, port.number): _PRESERVED for port in ports if port.preserves_source
     }
 
 
 def _services(ports: Iterable[Forward]) -> dict[PortService, Listed]:
     """What IPVS should have for these ports."""
     found = {}
-    for each in ports:
-        draining = () if each.protocol == "udp" else each.draining
+    for port in ports:
+        draining = () if port.protocol == "udp" else port.draining
         backends = dict.fromkeys(draining, (MASQUERADE, 0))
-        backends |= dict.fromkeys(each.targets, (MASQUERADE, 1))
+        backends |= dict.fromkeys(port.targets, (MASQUERADE, 1))
         if backends:
-            service = PortService(each.protocol_number, INNER_END.ip, each.number)
+            service = PortService(port.protocol_number, INNER_END.ip, port.number)
             found[service] = Listed(SCHEDULER, backends)
     return found
 
@@ -249,21 +254,23 @@ def _services(ports: Iterable[Forward]) -> dict[PortService, Listed]:
 def _present() -> dict[PortService, Listed]:
     """The services that IPVS has. No other program uses it in this namespace."""
     found = ipvs_netlink.services()
-    return {each: listed for each, listed in found.items() if isinstance(each, PortService)}
+    return {service: listed for service, listed in found.items() if isinstance(service, PortService)}
 
 
 def _differing_services(known: Services) -> int:
+    """Counts the IPVS services that differ from `known`, plus one if a setting has changed."""
     found = _present()
-    differing = sum(found.get(each) != known.get(each) for each in found.keys() | known.keys())
+    differing = sum(found.get(service) != known.get(service) for service in found.keys() | known.keys())
     with IpvsSocket() as ipvs:
         settled = ipvs.has_expected_settings()
-    return differing + (not settled or _REFUSALS_HELD_BACK.read_text().strip() != "0")
+    return differing + (not settled or _ICMP_RATE_LIMIT.read_text().strip() != "0")
 
 
 def _write_settings() -> None:
+    """Writes the IPVS settings, and turns off ICMP rate limiting in this namespace."""
     with IpvsSocket() as ipvs:
         ipvs.write_settings()
     try:
-        _REFUSALS_HELD_BACK.write_text("0")
+        _ICMP_RATE_LIMIT.write_text("0")
     except OSError as error:
         raise BalancerFailed(f"cannot change a setting of the ingress namespace: {error}") from error

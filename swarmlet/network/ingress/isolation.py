@@ -45,7 +45,7 @@ def ingress_filter() -> NftablesFilter | IptablesFilter:
 
 class NftablesFilter:
     def __init__(self) -> None:
-        """Raises FailedPrecondition if the nftables library is not installed."""
+        """Prepares the table. Raises FailedPrecondition if the nftables library is not installed."""
         self._table = RuleTable[TargetPort, TargetPort](TABLE, target_elements)
 
     def write(self, own: IPv4Interface, ports: Collection[TargetPort], *, verify: bool = False) -> int:
@@ -53,17 +53,18 @@ class NftablesFilter:
 
         Returns how much other programs had changed. Raises BalancerFailed.
         """
-        return self._table.write(_rules(own), {each: each for each in ports}, verify=verify)
+        return self._table.write(_rules(own), {target: target for target in ports}, verify=verify)
 
 
 class IptablesFilter:
-    """The same in iptables, with one rule per port."""
+    """Like `NftablesFilter`, in iptables, with one rule per port."""
 
     def __init__(self) -> None:
         self._iptables = Iptables(_CHAIN)
 
     def write(self, own: IPv4Interface, ports: Collection[TargetPort], *, verify: bool = False) -> int:
-        admitted = [f"-p {each.protocol} --dport {each.number} -j RETURN" for each in sorted(ports)]
+        """Opens only these ports at the task's ingress address. Returns the number of repairs."""
+        admitted = [f"-p {target.protocol} --dport {target.number} -j RETURN" for target in sorted(ports)]
         rules = {
             "mangle PREROUTING": Rules(
                 f"! -i lo -d {own.ip} ! -p icmp",
@@ -77,6 +78,7 @@ class IptablesFilter:
 
 
 def _rules(own: IPv4Interface) -> str:
+    """Returns the nft commands that admit only target ports at `own`, and block outgoing connections."""
     opening = 'oifname != "lo" meta l4proto != icmp ct direction original'
     commands = [
         "add set ip TABLE targets { type inet_proto . inet_service; }",

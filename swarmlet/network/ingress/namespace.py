@@ -35,7 +35,7 @@ HOST_END = IPv4Interface("169.254.74.1/30")
 INNER_END = IPv4Interface("169.254.74.2/30")
 LINK_INSIDE, INGRESS_INSIDE = "host0", "ingress0"
 ETHERNET_MTU = 1500
-_WHAT = "a change of the ingress"
+_ACTION = "a change of the ingress"
 _CHAIN = "SWARMLET-INGRESS"
 _USERS_CHAIN = "DOCKER-USER"
 """Made by the engine. Users put their own rules for forwarded packets there."""
@@ -77,12 +77,13 @@ class Names:
 
     @staticmethod
     def of(owner: str) -> Names:
+        """Returns the link name and namespace path for the node with the id `owner`."""
         short = hashlib.sha256(owner.encode()).hexdigest()[:_NAME_BYTES]
         return Names(f"swi-{short}", _NAMESPACES / f"swl-{owner}-ingress")
 
 
 def owners_here() -> list[str]:
-    """The owners whose ingress is linked to the calling thread's namespace. Blocking."""
+    """Returns the ids of the nodes whose ingress is linked to the calling thread's namespace. Blocking."""
     named = (
         path.name.removeprefix("swl-").removesuffix("-ingress") for path in _NAMESPACES.glob("swl-*-ingress")
     )
@@ -90,13 +91,15 @@ def owners_here() -> list[str]:
 
 
 class HostSide:
+    """The host's end of the link to the ingress namespace, with its sysctls and firewall rules."""
+
     def __init__(self, names: Names, guard: Sequence[str] = ()) -> None:
         """`guard`: as for `backend.PortBackend`."""
         self._names = names
         self._guard = guard
         self._iptables = Iptables(_CHAIN, "FORWARD", ahead_of=_ISOLATING_CHAINS)
         self._dockers_address = DockersAddress(names.link, INNER_END.ip)
-        self._without_users: RuleState | None = None
+        self._without_users_chain: RuleState | None = None
         """The state of all rules when DOCKER-USER was last found missing."""
         self._forwarding_was_off = False
 
@@ -105,15 +108,15 @@ class HostSide:
         return namespaces.is_sandbox(self._names.namespace) and _index(self._names.link) is not None
 
     def make(self) -> None:
-        """Makes namespace and link anew; connections through the old ones are lost. Raises BalancerFailed."""
-        with netlink(_WHAT) as kernel:
-            _delete(kernel, self._names.link)
+        """Recreates the ingress namespace and its link, losing their connections. Raises BalancerFailed."""
+        with netlink(_ACTION) as kernel:
+            _delete_link(kernel, self._names.link)
             try:
                 namespaces.release(self._names.namespace)
                 namespaces.make(self._names.namespace)
             except OSError as error:
                 raise BalancerFailed(f"the ingress namespace cannot be made: {error}") from error
-            with _opened(self._names.namespace) as namespace:
+            with _namespace_fd(self._names.namespace) as namespace:
                 peer = {"ifname": LINK_INSIDE, "net_ns_fd": namespace}
                 kernel.link("add", ifname=self._names.link, kind="veth", peer=peer)
 
@@ -122,13 +125,13 @@ class HostSide:
         link = _link(self._names.link)
         if link is None:
             raise BalancerFailed(f"{self._names.link} was removed meanwhile")
-        says_so = link.alias == _FORWARDING_WAS_OFF
-        self._forwarding_was_off |= says_so or (_SYSCTL / "ip_forward").read_text().strip() != "1"
-        with netlink(_WHAT) as kernel:
-            if self._forwarding_was_off and not says_so:
+        has_alias = link.alias == _FORWARDING_WAS_OFF
+        self._forwarding_was_off |= has_alias or (_SYSCTL / "ip_forward").read_text().strip() != "1"
+        with netlink(_ACTION) as kernel:
+            if self._forwarding_was_off and not has_alias:
                 kernel.link("set", index=link.index, IFLA_IFALIAS=_FORWARDING_WAS_OFF)
-            missing = _addressed(kernel, link.index, HOST_END) + self._dockers_address.settle(kernel)
-        missing += _set(
+            missing = _ensure_address(kernel, link.index, HOST_END) + self._dockers_address.settle(kernel)
+        missing += _write_sysctls(
             {
                 "ip_forward": "1",
                 f"conf/{self._names.link}/route_localnet": "1",
@@ -139,7 +142,7 @@ class HostSide:
 
     def plug(self, interface: str) -> None:
         """Moves an interface into the ingress namespace, in place of the present one."""
-        with netlink(_WHAT) as kernel, _opened(self._names.namespace) as namespace:
+        with netlink(_ACTION) as kernel, _namespace_fd(self._names.namespace) as namespace:
             index = _index(interface)
             if index is None:
                 raise BalancerFailed(
@@ -149,14 +152,15 @@ class HostSide:
             kernel.link("set", index=index, ifname=INGRESS_INSIDE, net_ns_fd=namespace)
 
     def remove(self) -> None:
+        """Removes the rules, link and namespace. Turns IP forwarding off again if only they needed it."""
         if has_iptables():
             self._iptables.remove(["filter", "filter OUTPUT"])
         self._dockers_address.remove()
-        self._without_users = None
+        self._without_users_chain = None
         link = _link(self._names.link)
         self._forwarding_was_off |= link is not None and link.alias == _FORWARDING_WAS_OFF
-        with netlink(_WHAT) as kernel:
-            _delete(kernel, self._names.link)
+        with netlink(_ACTION) as kernel:
+            _delete_link(kernel, self._names.link)
             # If there is a bridge, other programs need forwarding by now.
             forwards = not self._forwarding_was_off or bool(kernel.link_lookup(kind="bridge"))
         try:
@@ -164,13 +168,18 @@ class HostSide:
         except OSError as error:
             raise BalancerFailed(f"the ingress namespace cannot be removed: {error}") from error
         if not forwards:
-            _set({"ip_forward": "0"})
+            _write_sysctls({"ip_forward": "0"})
         self._forwarding_was_off = False
 
     def _allow_forwarding(self) -> int:
-        """Accepts the link's packets, since the engine makes FORWARD drop all that it does not know."""
+        """Writes iptables rules that accept the link's packets. Returns 1 if they were damaged, else 0.
+
+        The engine makes FORWARD drop all packets that it does not know.
+        """
         # DOCKER-USER may appear later, with an engine that starts after the daemon.
-        if not has_iptables() or (self._without_users is not None and self._without_users == rule_state()):
+        if not has_iptables() or (
+            self._without_users_chain is not None and self._without_users_chain == rule_state()
+        ):
             return 0
         broken = self._iptables.differing()
         link = self._names.link
@@ -181,10 +190,10 @@ class HostSide:
         try:
             # Packets that users refuse in DOCKER-USER must not reach published ports either.
             self._iptables.settle({"filter": Rules("", [*self._guard, f"-j {_USERS_CHAIN}", *accept]), **own})
-            self._without_users = None
+            self._without_users_chain = None
         except BalancerFailed:
             self._iptables.write({"filter": Rules("", [*self._guard, *accept]), **own})
-            self._without_users = rule_state()
+            self._without_users_chain = rule_state()
         return int(broken > 0)
 
 
@@ -196,27 +205,28 @@ class NamespaceSide:
 
     def settle(self) -> int:
         """Sets up this end of the link, its default route, and settings. Returns how much was missing."""
-        with netlink(_WHAT) as kernel:
+        with netlink(_ACTION) as kernel:
             index = _index(LINK_INSIDE)
             if index is None:
                 raise BalancerFailed(f"{LINK_INSIDE} was removed from the ingress namespace meanwhile")
-            missing = _addressed(kernel, 1, None) + _addressed(kernel, index, INNER_END)
+            missing = _ensure_address(kernel, 1, None) + _ensure_address(kernel, index, INNER_END)
             default = kernel.get_default_routes(family=2)
             if [route.get_attr("RTA_GATEWAY") for route in default] != [str(HOST_END.ip)]:
                 kernel.route("replace", dst="0.0.0.0/0", gateway=str(HOST_END.ip), oif=index)
                 missing += 1
         if (_SYSCTL / _TIME_WAIT).exists():
-            missing += _set({_TIME_WAIT: str(_TIME_WAIT_SECONDS)})
+            missing += _write_sysctls({_TIME_WAIT: str(_TIME_WAIT_SECONDS)})
         # With a default route every sender is reachable, so rp_filter would only cost a lookup per packet.
-        unfiltered = {f"conf/{each}/rp_filter": "0" for each in (LINK_INSIDE, "default", "all")}
-        return missing + _set({"ip_forward": "1", **unfiltered, "conf/all/send_redirects": "0"})
+        unfiltered = {f"conf/{name}/rp_filter": "0" for name in (LINK_INSIDE, "default", "all")}
+        return missing + _write_sysctls({"ip_forward": "1", **unfiltered, "conf/all/send_redirects": "0"})
 
     def has_link(self) -> bool:
+        """Whether the veth link to the host exists in the namespace."""
         return _index(LINK_INSIDE) is not None
 
     def hold(self) -> int:
-        """Makes sure that the namespace's file holds it. Returns 1 if it did not."""
-        with _opened(_OWN_NAMESPACE) as namespace:
+        """Bind-mounts the namespace on its file again if needed. Returns 1 if it was needed, else 0."""
+        with _namespace_fd(_OWN_NAMESPACE) as namespace:
             if namespaces.holds(self._names.namespace, namespace):
                 return 0
         namespaces.hold(_OWN_NAMESPACE, self._names.namespace)
@@ -231,18 +241,19 @@ class NamespaceSide:
         return link is not None and (link.alias, link.mac.hex(":")) == (network_id, mac)
 
     def unplug(self) -> None:
-        with netlink(_WHAT) as kernel:
-            _delete(kernel, INGRESS_INSIDE)
+        """Deletes the namespace's interface on the ingress network, if it has one."""
+        with netlink(_ACTION) as kernel:
+            _delete_link(kernel, INGRESS_INSIDE)
 
     def settle_network(self, network_id: str, own: IPv4Interface) -> int:
         """Gives the plugged-in interface its address and sets it up. Returns how much was missing."""
         link = _link(INGRESS_INSIDE)
         if link is None:
             raise BalancerFailed(f"{INGRESS_INSIDE} was removed from the ingress namespace meanwhile")
-        with netlink(_WHAT) as kernel:
+        with netlink(_ACTION) as kernel:
             if link.alias != network_id:
                 kernel.link("set", index=link.index, IFLA_IFALIAS=network_id)
-            return _addressed(kernel, link.index, own)
+            return _ensure_address(kernel, link.index, own)
 
     def mtu(self) -> int:
         """The smaller MTU of the ingress network and of the link to the host, which has Ethernet's."""
@@ -264,7 +275,7 @@ def _host_mode_rules() -> list[str]:
 
 
 @contextmanager
-def _opened(namespace: Path) -> Iterator[int]:
+def _namespace_fd(namespace: Path) -> Iterator[int]:
     fd = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
     try:
         yield fd
@@ -278,26 +289,29 @@ def _link(name: str) -> Link | None:
 
 
 def _index(name: str) -> int | None:
-    """Looks in the thread's namespace, without a netlink socket, which would take milliseconds to make."""
+    """Returns the index of an interface in the thread's namespace, or None.
+
+    Uses no netlink socket, which would take milliseconds to open.
+    """
     try:
         return socket.if_nametoindex(name)
     except OSError:
         return None
 
 
-def _delete(kernel: IPRoute, name: str) -> None:
+def _delete_link(kernel: IPRoute, name: str) -> None:
     index = _index(name)
     if index is not None:
         kernel.link("del", index=index)
 
 
-def _addressed(kernel: IPRoute, index: int, desired: IPv4Interface | None) -> int:
+def _ensure_address(kernel: IPRoute, index: int, desired: IPv4Interface | None) -> int:
     """Gives an interface this address only, and sets it up. Returns how much of that was missing."""
     missing = 0
     if desired is not None:
         found = [
-            f"{each.get_attr('IFA_LOCAL')}/{each['prefixlen']}"
-            for each in kernel.get_addr(family=2, index=index)
+            f"{message.get_attr('IFA_LOCAL')}/{message['prefixlen']}"
+            for message in kernel.get_addr(family=2, index=index)
         ]
         for other in found:
             if other != str(desired):
@@ -313,7 +327,7 @@ def _addressed(kernel: IPRoute, index: int, desired: IPv4Interface | None) -> in
     return missing
 
 
-def _set(values: dict[str, str]) -> int:
+def _write_sysctls(values: dict[str, str]) -> int:
     """Writes settings under net.ipv4 of the thread's namespace. Returns how many were different."""
     different = 0
     try:

@@ -1,8 +1,8 @@
 """Published ports by nftables, for hosts without IPVS.
 
     host table     anywhere, bound   published ports (and addresses) -> the ingress namespace
-    ingress table  ports             published port -> its chain, which counts the turns of its N backends
-                   backends_N        published port and turn (0..N-1) -> task and target port
+    ingress table  ports             published port -> its chain, which counts round-robin over its N backends
+                   backends_N        published port and index (0..N-1) -> task and target port
                    preserved         ports whose server sees the client's own address
                    connections, received, sent    traffic of each port
 
@@ -41,11 +41,8 @@ COUNTED = ("connections", "received", "sent")
 """Sets with a counting element for each port."""
 
 
-# ---- on the host
-
-
 def host_rules(link: str, namespace: IPv4Address) -> str:
-    """Sends packets for published ports over the link to the ingress namespace."""
+    """Returns the nft commands that send packets for published ports to the ingress namespace."""
     port_of = "meta l4proto . th dport"
     local = "fib daddr type local goto publish"
     return _in_table(
@@ -72,27 +69,24 @@ def host_rules(link: str, namespace: IPv4Address) -> str:
 
 def host_elements(forwards: Iterable[Forward]) -> Elements:
     elements: dict[ElementKey, tuple[Word, ...]] = {}
-    for each in forwards:
-        key = _key(each)
-        if each.host_address is None:
+    for forward in forwards:
+        key = _port_key(forward)
+        if forward.host_address is None:
             elements[ElementKey("anywhere", key)] = ()
         else:
-            elements[ElementKey("bound", (address(each.host_address), *key))] = ()
+            elements[ElementKey("bound", (address(forward.host_address), *key))] = ()
     return elements
 
 
-# ---- in the ingress namespace
-
-
 def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_bytes_max: int) -> str:
-    """Balances what the host sent. For `own` and `segment_bytes_max` see `backend`."""
+    """Returns the ingress namespace's fixed nft commands. `InnerRules.write` describes the arguments."""
     commands = [
         "add map ip TABLE ports { type inet_proto . inet_service : verdict; }",
         "add set ip TABLE preserved { type inet_proto . inet_service; }",
         *(f"add set ip TABLE {name} {{ type inet_proto . inet_service; counter; }}" for name in COUNTED),
         "add chain ip TABLE arriving { type nat hook prerouting priority -100; }",
         # Conntrack takes a connection that it has forgotten for a new one. Balanced again, it would live on
-        # if its turn led to the same task. This leaves it to `refuse`.
+        # if round-robin chose the same task. This leaves it to `refuse`.
         "add rule ip TABLE arriving tcp flags & syn == 0 accept",
         f'add rule ip TABLE arriving iifname "{link}" meta l4proto . th dport @preserved '
         f"ct mark set {_PRESERVED}",
@@ -106,7 +100,7 @@ def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_by
         f'add rule ip TABLE outgoing oifname "{link}" meta l4proto . th sport @sent',
         # No packets are meant for this namespace itself: those that still arrive have no backend.
         "add chain ip TABLE refuse { type filter hook input priority 0; }",
-        # But for the answers to the daemon's own sockets here, which serve IPv6 clients.
+        # Except the answers to the daemon's own sockets here, which serve IPv6 clients.
         f'add rule ip TABLE refuse iifname "{interface}" ct direction reply accept',
         # Other nodes answer the probes of a diagnosis with these.
         "add rule ip TABLE refuse tcp flags & rst == rst accept",
@@ -117,7 +111,7 @@ def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_by
         f"add rule ip TABLE pass tcp flags syn tcp option maxseg size set {segment_bytes_max}",
         "add rule ip TABLE pass ct state established,related accept",
         f'add rule ip TABLE pass iifname "{link}" ct status dnat accept',
-        # Tells a server that sees its client's own address that this node has given them up.
+        # Tells a server that sees its client's own address that this node has dropped the client.
         f'add rule ip TABLE pass iifname "{interface}" ct state new tcp flags & syn == 0 '
         "reject with tcp reset",
     ]
@@ -130,50 +124,52 @@ def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_by
 
 
 def ingress_chains() -> RoundRobinChains[str, Forward]:
-    """Returns the chains whose commands follow `ingress_rules`."""
-    return RoundRobinChains(lambda forward: len(forward.targets), _map, _chain)
+    """Returns a new allocator of round-robin chains. Append its commands to `ingress_rules`."""
+    return RoundRobinChains(lambda forward: len(forward.targets), _map_command, _chain_commands)
 
 
 def ingress_elements(forwards: Iterable[tuple[Forward, Chain]]) -> Elements:
     elements: dict[ElementKey, tuple[Word, ...]] = {}
-    for each, chain in forwards:
-        key = _key(each)
+    for forward, chain in forwards:
+        key = _port_key(forward)
         elements |= {ElementKey(name, key): () for name in COUNTED}
-        if each.preserves_source:
+        if forward.preserves_source:
             elements[ElementKey("preserved", key)] = ()
         if not chain.size:
             continue
         elements[ElementKey("ports", key)] = (goto(chain.name),)
-        for turn, (target, target_port) in enumerate(each.targets):
-            element = ElementKey(f"backends_{chain.size}", (*key, number(turn)))
+        for index, (target, target_port) in enumerate(forward.targets):
+            element = ElementKey(f"backends_{chain.size}", (*key, number(index)))
             elements[element] = (address(target), port(target_port))
     return elements
 
 
-def _map(size: int) -> str:
-    return _in_table(f"add map ip TABLE backends_{size} {{ typeof {_turns(size)} : ip daddr . th dport; }}")
-
-
-def _chain(chain: Chain) -> str:
+def _map_command(size: int) -> str:
+    """Returns the nft command that adds the map for ports with `size` backends."""
     return _in_table(
-        f"add chain ip TABLE {chain.name}",
-        f"add rule ip TABLE {chain.name} dnat ip to {_turns(chain.size)} map @backends_{chain.size}",
+        f"add map ip TABLE backends_{size} {{ typeof {_backend_key(size)} : ip daddr . th dport; }}"
     )
 
 
-def _turns(size: int) -> str:
+def _chain_commands(chain: Chain) -> str:
+    """Returns the nft commands that add a round-robin DNAT chain."""
+    return _in_table(
+        f"add chain ip TABLE {chain.name}",
+        f"add rule ip TABLE {chain.name} dnat ip to {_backend_key(chain.size)} map @backends_{chain.size}",
+    )
+
+
+def _backend_key(size: int) -> str:
     return f"meta l4proto . th dport . numgen inc mod {size}"
 
 
-def _key(forward: Forward) -> tuple[Word, Word]:
+def _port_key(forward: Forward) -> tuple[Word, Word]:
     return protocol(forward.protocol, forward.protocol_number), port(forward.number)
 
 
 def _in_table(*commands: str) -> str:
+    """Joins nft commands into a script, and replaces the placeholder TABLE with the table's name."""
     return "\n".join(commands).replace(" ip TABLE ", f" ip {TABLE} ")
-
-
-# ---- kept in the kernel
 
 
 class _HostRules:
@@ -182,6 +178,7 @@ class _HostRules:
         self._table = RuleTable[str, Forward](TABLE, host_elements)
 
     def write(self, ports: Forwards, *, verify: bool = False) -> int:
+        """Sends exactly these ports to the ingress namespace. Returns the number of repairs."""
         return self._table.write(self._rules, ports, verify=verify)
 
     def remove(self) -> None:
@@ -196,6 +193,7 @@ class _InnerRules:
     def write(
         self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
     ) -> int:
+        """Syncs the ingress namespace's table with these ports. Returns the number of repairs."""
         balanced = self._chains.assign(ports)
         rules = ingress_rules(LINK_INSIDE, INGRESS_INSIDE, own, segment_bytes_max) + self._chains.commands
         return self._table.write(rules, balanced, verify=verify)

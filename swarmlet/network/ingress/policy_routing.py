@@ -47,9 +47,9 @@ _ZONE_SEED = 0x53574D4C
 _PRIORITY = 1083
 PROTOCOL = 83
 """Marks our rules and routes; no routing daemon has this number (linux/rtnetlink.h)."""
-_WHAT = "a return route to clients"
+_ACTION = "a return route to clients"
 _LAST_METRIC = 4_000_000
-_SOMEWHERE = "192.0.2.1"
+_EXTERNAL_ADDRESS = "192.0.2.1"
 """From a network for documentation (RFC 5737): packets there take the default route."""
 _MAIN_TABLE = 254
 _SETTINGS = Path("/proc/sys/net/ipv4/conf")
@@ -81,40 +81,44 @@ class TaskEnd(NamedTuple):
 
 
 class ReturnPaths:
-    """For one task, until its namespace ends. Blocking: every method runs in a thread in that namespace."""
+    """One task's return routes to clients. They stay until its namespace ends.
+
+    Blocking: every method runs in a thread in that namespace.
+    """
 
     def __init__(self, address: IPv4Address) -> None:
         """`address`: the task's own on the ingress network."""
         self._address = address
         self._rules = NftablesReturns() if _nftables_works() else IptablesReturns()
         self._nodes: frozenset[IPv4Address] | None = None
-        self._stood: frozenset[bytes] = frozenset()
+        self._verified_dump: frozenset[bytes] = frozenset()
         """The kernel's state when it was last found complete, and did not change during the check."""
         self._end = TaskEnd("", IPv4Interface(address))
 
     def sync(self, nodes: Sequence[IPv4Address], *, verify: bool = False) -> int:
-        """Makes ways back to these nodes' addresses on the ingress network, and no others.
+        """Syncs the return routes through these nodes' ingress addresses. Returns the number of repairs.
 
-        As `Balancer.sync`. Raises BalancerFailed, also when the task has no interface with its address (yet).
+        `verify`: as for `Balancer.sync`. Raises BalancerFailed, also if the task has no interface with its
+        address yet.
         """
         known, desired = self._nodes, frozenset(nodes)
         if desired == known and not verify:
             return 0
         self._nodes = None
         repaired = 0
-        seen = _seen()
-        if desired != known or seen != self._stood:
-            self._stood = frozenset()
-            with netlink(_WHAT) as kernel:
+        seen = _dump_routing_state()
+        if desired != known or seen != self._verified_dump:
+            self._verified_dump = frozenset()
+            with netlink(_ACTION) as kernel:
                 index, name, address = self._find_interface(kernel)
                 repaired = write_setting(_SETTINGS / name / "rp_filter", _LOOSE) + write_setting(
                     _EARLY_DEMUX, "0"
                 )
-                own, added = self._answers_from(kernel, index, nodes)
+                own, added = self._reply_source(kernel, index, nodes)
                 self._end = TaskEnd(name, address, own)
                 repaired += added + write_routes(kernel, index, desired, known)
-            if not repaired and _seen() == seen:
-                self._stood = seen
+            if not repaired and _dump_routing_state() == seen:
+                self._verified_dump = seen
         repaired += self._rules.write(self._end, desired, verify=verify)
         self._nodes = desired
         if known is None:
@@ -124,22 +128,23 @@ class ReturnPaths:
         return repaired
 
     def _find_interface(self, kernel: IPRoute) -> tuple[int, str, IPv4Interface]:
-        for each in kernel.get_addr(family=2):
-            if each.get_attr("IFA_LOCAL") == str(self._address):
-                name = kernel.get_links(each["index"])[0].get_attr("IFLA_IFNAME")
-                return each["index"], name, IPv4Interface(f"{self._address}/{each['prefixlen']}")
+        """Returns the index, name and address of the task's ingress interface. Raises BalancerFailed."""
+        for message in kernel.get_addr(family=2):
+            if message.get_attr("IFA_LOCAL") == str(self._address):
+                name = kernel.get_links(message["index"])[0].get_attr("IFLA_IFNAME")
+                return message["index"], name, IPv4Interface(f"{self._address}/{message['prefixlen']}")
         raise BalancerFailed(f"the task has no interface with the address {self._address}")
 
-    def _answers_from(
+    def _reply_source(
         self, kernel: IPRoute, index: int, nodes: Sequence[IPv4Address]
     ) -> tuple[IPv4Address | None, int]:
-        """The source address of answers, if it is not the task's on this network.
+        """Returns the default source address of replies, and 1 if a default route had to be added.
 
-        Without any route nothing can be answered at all, so this adds one to some node. The second result is
-        whether it was missing.
+        The address is None if replies leave by the ingress interface. A task without a default route could
+        not reply at all, so it gets one through one of the nodes.
         """
         try:
-            route = kernel.route("get", dst=_SOMEWHERE)[0]
+            route = kernel.route("get", dst=_EXTERNAL_ADDRESS)[0]
         except NetlinkError:
             if nodes:
                 gateway = {"gateway": str(min(nodes)), "oif": index, "prefsrc": str(self._address)}
@@ -152,7 +157,7 @@ class ReturnPaths:
 
 
 def marking_rules(interface: str, from_clients: str) -> list[str]:
-    """Sends answers back to the node that their connection came through, by its mark.
+    """Returns the nft commands that mark a connection, and its replies, with the node it came through.
 
     `from_clients`: matches the packets whose source is preserved.
 
@@ -178,6 +183,7 @@ def marking_rules(interface: str, from_clients: str) -> list[str]:
 
 
 def return_rules(end: TaskEnd) -> str:
+    """Returns the nft script that sends a task's replies back through the node they are for."""
     arriving = f'iifname "{end.interface}"'
     commands = marking_rules(end.interface, f"ip saddr != {end.address.network}")
     if end.own is not None:
@@ -190,6 +196,7 @@ def return_rules(end: TaskEnd) -> str:
 
 
 def return_elements(nodes: Iterable[IPv4Address]) -> Elements:
+    """Returns the map elements from each node's MAC address to its connection mark."""
     return {ElementKey("nodes", (mac(mac_of(node)),)): (number(int(node)),) for node in nodes}
 
 
@@ -197,19 +204,19 @@ class NftablesReturns:
     """The rules that send answers back to the node that their connection came through."""
 
     def __init__(self) -> None:
-        """Raises FailedPrecondition if the nftables library is not installed."""
+        """Prepares the table. Raises FailedPrecondition if the nftables library is not installed."""
         self._table = RuleTable[IPv4Address, IPv4Address](RETURNS_TABLE, return_elements)
 
     def write(self, end: TaskEnd, nodes: Collection[IPv4Address], *, verify: bool = False) -> int:
-        """Writes the rules. Returns how much other programs had changed. Raises BalancerFailed."""
+        """Writes the rules that mark replies by node. Returns the repair count. Raises BalancerFailed."""
         return self._table.write(return_rules(end), {node: node for node in nodes}, verify=verify)
 
 
 def self_test(make: Callable[[], NftablesReturns | IptablesReturns]) -> None:
-    """Writes such rules in the calling thread's namespace. Raises FailedPrecondition."""
+    """Writes sample return rules in the thread's namespace. Raises FailedPrecondition if refused."""
     rules = make()
-    anybody = IPv4Interface("192.0.2.1/24")
-    rules.write(TaskEnd("lo", anybody, anybody.ip), [anybody.ip])
+    sample = IPv4Interface("192.0.2.1/24")
+    rules.write(TaskEnd("lo", sample, sample.ip), [sample.ip])
 
 
 @functools.cache
@@ -223,7 +230,7 @@ def _nftables_works() -> bool:
 
 
 class IptablesReturns:
-    """The same in iptables, with one rule per node, for connections that have no mark yet.
+    """Like `NftablesReturns`, in iptables, with one rule per node, for connections that have no mark yet.
 
     It has no conntrack zones, which not every kernel's iptables supports; `marking_rules` says what they are
     for.
@@ -233,6 +240,7 @@ class IptablesReturns:
         self._iptables = Iptables(_CHAIN)
 
     def write(self, end: TaskEnd, nodes: Collection[IPv4Address], *, verify: bool = False) -> int:
+        """Writes the rules that mark replies by node. Returns the repair count."""
         to_nodes = [
             f"-m mac --mac-source {mac_of(node)} -j CONNMARK --set-xmark {int(node):#x}/0xffffffff"
             for node in sorted(nodes)
@@ -262,7 +270,7 @@ def write_routes(
     family: int = AF_INET,
     gateway_of: Callable[[IPv4Address], object] = lambda node: node,
 ) -> int:
-    """Writes the rules and their tables. Returns how many nodes of `known` had lost theirs.
+    """Syncs one policy rule and routing table per node. Returns how many of `known` had lost theirs.
 
     `gateway_of`: a node's address of that family.
     """
@@ -299,6 +307,7 @@ def write_routes(
 
 
 def _rule(node: IPv4Address, family: int) -> dict[str, object]:
+    """Returns pyroute2's arguments for the policy rule from a node's mark to its routing table."""
     return {
         "family": family,
         "priority": _PRIORITY,
@@ -309,12 +318,12 @@ def _rule(node: IPv4Address, family: int) -> dict[str, object]:
     }
 
 
-def _seen() -> frozenset[bytes]:
+def _dump_routing_state() -> frozenset[bytes]:
     """Rules, routes, addresses and rp_filter as the kernel shows them: quick to read and to compare."""
     try:
         with RouteSocket() as kernel:
-            dumped = [each for kind, request in _DUMPS.items() for each in kernel.dump(kind, request)]
-        dumped += [f"{each}{each.read_text()}".encode() for each in _SETTINGS.glob("*/rp_filter")]
+            dumped = [message for kind, request in _DUMPS.items() for message in kernel.dump(kind, request)]
+        dumped += [f"{path}{path.read_text()}".encode() for path in _SETTINGS.glob("*/rp_filter")]
     except OSError as error:
         raise BalancerFailed(f"cannot read the return routes to clients: {error}") from error
     return frozenset(dumped)

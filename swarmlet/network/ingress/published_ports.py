@@ -56,10 +56,13 @@ T = TypeVar("T")
 
 
 class PublishedPorts:
-    """Only one `sync` at a time; `apply` and `repair_host` at any time."""
+    """Publishes this node's ports, in the kernel where possible, and otherwise through the proxy.
+
+    Run only one `sync` at a time. `apply` and `repair_host` may run at any time.
+    """
 
     def __init__(self, node_id: str, attach: Attach, embedded: PortProxy, reservation: Reservation) -> None:
-        """`attach`: as for `Ingress`."""
+        """`attach`: as for `Ingress`. `embedded`: the proxy for ports that the kernel does not publish."""
         self.embedded = embedded
         self.ipv6 = Ipv6Ports(Names.of(node_id).namespace)
         self._node_id = node_id
@@ -89,7 +92,7 @@ class PublishedPorts:
         return [] if self._ingress is None else [self._ingress.host_watch, self._ingress.inner_watch]
 
     async def repair_host(self) -> int:
-        """Checks and repairs what `sync` leaves out; see `Ingress.repair_host`."""
+        """Repairs the host's side of the ingress, which `sync` does not check. Returns the repair count."""
         return 0 if self._ingress is None else await self._ingress.repair_host()
 
     async def run(self, work: Callable[[], T]) -> T:
@@ -99,7 +102,7 @@ class PublishedPorts:
         return await self.namespace.run(work)
 
     async def start(self, balancer: str = AUTO) -> None:
-        """Finds out what the kernel can do, as `choose_backend`. Raises PermissionError without root."""
+        """Chooses the kernel's back end, or the proxy if none works. Raises PermissionError without root."""
         backend, reason = await choose_backend(balancer)
         if backend is None:
             log.warning("the kernel cannot publish ports; the daemon does", reason=reason)
@@ -108,19 +111,19 @@ class PublishedPorts:
         log.info("the kernel publishes ports", backend=backend.name, reason=reason)
 
     async def resume(self, table: EndpointTable | None) -> None:
-        """Takes over from a predecessor. `table`: its last one, if it has run since the host was booted.
+        """Restores the previous daemon's port reservations, and serves IPv6 clients until the first `sync`.
 
-        Serves IPv6 clients by that table, as the kernel does the others, until `sync`.
+        `table` is that daemon's last table, if it has run since the host was booted.
         """
         if self._ingress is None:
             return
-        await self.reservation.resume(_ports_of(in_kernel(table or EndpointTable())))
+        await self.reservation.resume(_mesh_ports_of(in_kernel(table or EndpointTable())))
         if table is not None:
             with suppress(SwarmletError, OSError):
                 await self._sync_ipv6(table, in_kernel(table), verify=False)
 
     async def sync(self, table: EndpointTable, *, verify: bool) -> int:
-        """Updates what the kernel publishes. Returns as `Ingress.sync`.
+        """Updates what the kernel publishes. Returns the number of repairs.
 
         Raises SwarmletError or OSError if the kernel refuses.
         """
@@ -133,7 +136,9 @@ class PublishedPorts:
         services = in_kernel(table)
         await self.reservation.check(verify=verify)
         forwards = self._forwards.read(services)
-        ports = {key: port for each in forwards for key, port in each.items() if self._may_publish(port)}
+        ports = {
+            key: port for by_port in forwards for key, port in by_port.items() if self._may_publish(port)
+        }
         try:
             return await self._ingress.sync(
                 own_attachment(table, self._node_id), ports, verify=verify, trusts_host=True
@@ -142,6 +147,7 @@ class PublishedPorts:
             await self._sync_ipv6(table, services, verify=verify)
 
     def _may_publish(self, port: Forward) -> bool:
+        """Whether the reservation of host ports lets the kernel publish this port."""
         # SCTP cannot be reserved on most hosts: their kernels have no sockets for it.
         reserved = HostPort(port.protocol, port.number, str(port.host_address or ANYWHERE))
         return port.protocol == "sctp" or reserved in self.reservation.published
@@ -159,12 +165,12 @@ class PublishedPorts:
 
     async def apply(self, table: EndpointTable) -> None:
         """Updates the ports that this process publishes. Returns as `ServiceProxy.apply`."""
-        kernel = {s.service_id: s for s in in_kernel(table)} if self.uses_kernel else {}
+        kernel = {service.service_id: service for service in in_kernel(table)} if self.uses_kernel else {}
         rest = [service for service in table.services if service.service_id not in kernel]
         # The table with which a node boots is empty, and must not end what is known of the host's programs.
         if table.services or table.nodes or self.reservation.desired:
             # First, since this process may have to listen on a port that the kernel published until now.
-            self.reservation.replace(_ports_of(kernel.values()))
+            self.reservation.replace(_mesh_ports_of(kernel.values()))
         await self.embedded.apply(replace(table, services=rest))
 
     async def traffic(self, table: EndpointTable) -> Mapping[tuple[str, str], Traffic]:
@@ -212,18 +218,18 @@ async def probe_published(
     service_id = examination.service_id
     if not service_id and table.ingress_id not in ("", *examination.network_ids):
         return pb.NetworkReport()
-    services = [each for each in in_kernel(table) if service_id in ("", each.service_id)]
+    services = [service for service in in_kernel(table) if service_id in ("", service.service_id)]
     has_place = own_attachment(table, node_id) is not None
     forwards = ingress_ports(services, table.ingress_id) if has_place else {}
     anywhere = from_here(str(address))
     withheld = ports.reservation.withheld()
 
-    async def send_request(port: pb.PortConfig, probe: pb.PortProbe) -> None:
-        await send_over_ipv4(port, probe)
+    async def probe_port(port: pb.PortConfig, probe: pb.PortProbe) -> None:
+        await probe_over_ipv4(port, probe)
         if probe.answered or probe.is_elsewhere:
             await ports.ipv6.probe(port, probe)
 
-    async def send_over_ipv4(port: pb.PortConfig, probe: pb.PortProbe) -> None:
+    async def probe_over_ipv4(port: pb.PortConfig, probe: pb.PortProbe) -> None:
         requested = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
         probe.is_elsewhere = is_ipv6_only(port) or not is_here(requested)
         if probe.is_elsewhere:
@@ -236,8 +242,8 @@ async def probe_published(
         forward = forwards.get(str(PublishedPort(port.protocol, port.published_port)))
         count = len(forward.targets) if forward is not None else 0
         # The kernel balances round robin: this reaches each task once.
-        turns = min(count or 1, PROBES_MAX)
-        refused = await refusals(port.protocol, [(requested, port.published_port)] * turns)
+        attempts = min(count or 1, PROBES_MAX)
+        refused = await refusals(port.protocol, [(requested, port.published_port)] * attempts)
         probe.answered = not refused and (count > 0 or port.protocol != pb.PORT_PROTOCOL_UDP)
         if refused and count:
             note_refusal(probe, refused[0])
@@ -245,7 +251,7 @@ async def probe_published(
             probe.error = NOBODY if has_place else NO_PLACE
 
     by_daemon = await ports.embedded.diagnose(pb.NetworkExamination(service_id=service_id))
-    by_kernel = await probe_ports(services if ports.uses_kernel else [], service_id, send_request)
+    by_kernel = await probe_ports(services if ports.uses_kernel else [], service_id, probe_port)
     return pb.NetworkReport(
         asked_ports=True,
         ports=[*by_daemon.ports, *by_kernel.ports],
@@ -254,7 +260,7 @@ async def probe_published(
 
 
 def own_attachment(table: EndpointTable, node_id: str) -> IngressNetwork | None:
-    """The node's own place on the ingress network."""
+    """Returns the node's own address on the ingress network, or None if it has none."""
     own = table.nodes.get(node_id)
     addresses = _ingress_addresses(table, [] if own is None else [own])
     return IngressNetwork(table.ingress_id, addresses[0]) if addresses else None
@@ -275,7 +281,7 @@ def in_kernel(table: EndpointTable) -> list[pb.ServiceEndpoints]:
 def return_addresses(table: EndpointTable) -> list[IPv4Address] | None:
     """The nodes' own addresses on the ingress network; None if no service preserves its clients' addresses.
 
-    If one service does, all tasks get the ways back: this node may learn which tasks serve that service only
+    If one service does, all tasks get return routes: this node may learn which tasks serve that service only
     when other nodes already send them clients.
     """
     ports = (port for service in table.services for port in service.ports)
@@ -297,10 +303,11 @@ def _ingress_addresses(table: EndpointTable, nodes: Iterable[pb.NodeAddress]) ->
     return [address for address in addresses if any(address.ip in subnet for subnet in subnets)]
 
 
-def _ports_of(services: Iterable[pb.ServiceEndpoints]) -> list[pb.PortConfig]:
+def _mesh_ports_of(services: Iterable[pb.ServiceEndpoints]) -> list[pb.PortConfig]:
     return [port for service in services for port in mesh_ports(service.ports)]
 
 
 def _is_on(endpoint: pb.TaskEndpoint, network_id: str, table: EndpointTable) -> bool:
-    has_address = any(n.network_id == network_id and n.addresses for n in endpoint.networks)
+    """Whether the task has an address on the network, and its node has overlays."""
+    has_address = any(network.network_id == network_id and network.addresses for network in endpoint.networks)
     return has_address and endpoint.node_id in table.nodes

@@ -59,7 +59,10 @@ class _Conflict:
 
 
 class Reservation:
-    """One event loop, and one `check` at a time."""
+    """Reserves published ports on the host, and tracks conflicts with the host's programs.
+
+    Use it from one event loop, and run one `check` at a time.
+    """
 
     def __init__(
         self,
@@ -82,7 +85,7 @@ class Reservation:
         """The conflicts, as messages for users."""
 
     async def resume(self, before: Iterable[pb.PortConfig]) -> None:
-        """Takes over from a predecessor. `before`: the ports of its last table since the host's boot."""
+        """Restores the saved conflicts. `before`: the previous daemon's ports, since the host's boot."""
         self.published |= host_ports(before)
         self._saved = await asyncio.to_thread(self._load)
         for port, program, is_published in self._saved:
@@ -96,7 +99,9 @@ class Reservation:
         """Reserves these ports, and no others. `check` decides on those that are not free."""
         self.desired = host_ports(ports)
         self.published &= self.desired
-        self._conflicts = {port: each for port, each in self._conflicts.items() if port in self.desired}
+        self._conflicts = {
+            port: conflict for port, conflict in self._conflicts.items() if port in self.desired
+        }
         for port in self._sockets.keys() - self.desired:
             self._sockets.pop(port).close()
         for port in self.desired - self._sockets.keys() - self._conflicts.keys():
@@ -113,7 +118,7 @@ class Reservation:
         if not verify:
             doubtful -= self.published | self._conflicts.keys()
         if doubtful:
-            own, found = await asyncio.to_thread(_look_at, doubtful)
+            own, found = await asyncio.to_thread(_list_sockets, doubtful)
             for number, port in enumerate(doubtful, 1):
                 # All ports on an address of another node are doubtful, and may be thousands.
                 if number % _CHECKED_AT_ONCE_MAX == 0:
@@ -122,7 +127,7 @@ class Reservation:
         await self._report()
 
     def stop_waiting(self, ports: Iterable[pb.PortConfig]) -> None:
-        """Has the next `check` take these ports if they have become free: a user is waiting for them."""
+        """Ends the grace period of these ports' conflicts, so the next `check` takes them if free."""
         for port in host_ports(ports) & self._conflicts.keys():
             self._conflicts[port].seen_at -= RESTART_SECONDS
 
@@ -131,10 +136,10 @@ class Reservation:
         return {str(port) for port in (self.desired | self._conflicts.keys()) - self.published}
 
     def program_with(self, port: pb.PortConfig) -> str:
-        """The program to which the port is left; empty if there is none."""
-        for each in host_ports([port]) - self.published:
-            if each in self._conflicts:
-                return self._conflicts[each].program
+        """Returns the name of the host's program that keeps the port from being published, or ""."""
+        for host_port in host_ports([port]) - self.published:
+            if host_port in self._conflicts:
+                return self._conflicts[host_port].program
         return ""
 
     def close(self) -> None:
@@ -142,12 +147,13 @@ class Reservation:
             self._sockets.popitem()[1].close()
 
     async def _decide(self, port: HostPort, own: Collection[int], found: list[PortSocket]) -> None:
+        """Publishes an unreserved port, or records a conflict with the program that holds it."""
         if port not in self.desired or port in self._sockets:
             return
         known = self._conflicts.get(port)
-        overlapping = [each for each in found if each.overlaps(port.address)]
-        listener = next((each for each in overlapping if each.is_listener and each.inode not in own), None)
-        of_tasks = {(each.protocol, each.number) for each in host_ports(self._of_tasks())}
+        overlapping = [sock for sock in found if sock.overlaps(port.address)]
+        listener = next((sock for sock in overlapping if sock.is_listener and sock.inode not in own), None)
+        of_tasks = {(used.protocol, used.number) for used in host_ports(self._of_tasks())}
         if (port.protocol, port.number) in of_tasks:
             # An update has taken the port out of host mode, and the engine still has it for an old task.
             self._publish(port)
@@ -180,15 +186,17 @@ class Reservation:
         return None
 
     def _publish(self, port: HostPort) -> None:
+        """Allows the kernel to publish the port, and forgets its conflict."""
         self.published.add(port)
         self._conflicts.pop(port, None)
 
     async def _report(self) -> None:
+        """Updates `problems` from the conflicts, logs new ones, and saves the conflicts."""
         current = [(port, self._conflicts[port].program, port in self.published) for port in self._conflicts]
         current.sort()
         # A port on an address of another node is no problem of this one.
-        here = [each for each in current if is_here(each[0].address)]
-        problems = [_described(*each) for each in here[:_REPORTED_MAX]]
+        here = [conflict for conflict in current if is_here(conflict[0].address)]
+        problems = [_conflict_message(*conflict) for conflict in here[:_REPORTED_MAX]]
         if problems != self.problems:
             for problem in set(problems).difference(self.problems):
                 log.warning(problem)
@@ -202,6 +210,7 @@ class Reservation:
                 log.error("cannot save which ports belong to programs of the host", error=str(error))
 
     def _load(self) -> list[tuple[HostPort, str, bool]]:
+        """Reads the saved conflicts as (port, program, is published); none if that fails."""
         if self._path is None or not self._path.exists():
             return []
         try:
@@ -221,17 +230,17 @@ def host_ports(ports: Iterable[pb.PortConfig]) -> set[HostPort]:
     }
 
 
-def _look_at(ports: Iterable[HostPort]) -> tuple[set[int], dict[tuple[str, int], list[PortSocket]]]:
+def _list_sockets(ports: Iterable[HostPort]) -> tuple[set[int], dict[tuple[str, int], list[PortSocket]]]:
     """Returns this process's sockets, and all sockets at the ports by protocol and number. Blocking."""
     # Before and after: the event loop opens and closes listeners meanwhile.
     own = own_inodes()
     found: dict[tuple[str, int], list[PortSocket]] = {}
-    for each in sockets_at({(port.protocol, port.number) for port in ports}):
-        found.setdefault((each.protocol, each.number), []).append(each)
+    for sock in sockets_at({(port.protocol, port.number) for port in ports}):
+        found.setdefault((sock.protocol, sock.number), []).append(sock)
     return own | own_inodes(), found
 
 
-def _described(port: HostPort, program: str, is_published: bool) -> str:
+def _conflict_message(port: HostPort, program: str, is_published: bool) -> str:
     if is_published:
         return f"published port {port} takes the clients of {program}, which listens there too"
     return f"published port {port} is not served: it is {in_use_by(program)}"

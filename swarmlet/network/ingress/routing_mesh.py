@@ -4,12 +4,12 @@
     published port -> a task and its target port -> the ingress network -> the task
 
 One of two back ends, IPVS and nftables, makes the rules (`network.ingress.backend`). Where a predecessor used
-the other one, its rules are removed only when ours stand, so that no new connection is lost. Open ones
+the other one, its rules are removed only when ours exist, so that no new connection is lost. Open ones
 survive a change to IPVS, because conntrack has them; a change to nftables resets them.
 
 Called with everything that is published, at every change and for repairs; compares it with what the
-kernel has, and repairs that. Tasks whose service keeps the client's address (source=preserve) need the way
-back that `policy_routing` makes in their own namespace. The ingress network itself is an overlay, and ports
+kernel has, and repairs that. Tasks whose service keeps the client's address (source=preserve) need the return
+routes that `policy_routing` makes in their own namespace. The ingress network itself is an overlay, and ports
 published in host mode are the engine's. Clients that come over IPv6 are served by `ipv6_ports`.
 """
 
@@ -53,7 +53,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True)
 class IngressNetwork:
-    """The node's own place on the ingress network."""
+    """The node's own attachment to the ingress network."""
 
     network_id: str
     address: IPv4Interface
@@ -109,7 +109,7 @@ async def choose_backend(wanted: str = AUTO) -> tuple[PortBackend | None, str]:
     Each is tried in a temporary namespace; if one is `wanted` by its name, only that one.
     """
     reasons = []
-    for backend in (each for each in BACKENDS if wanted in (AUTO, each.name)):
+    for backend in (candidate for candidate in BACKENDS if wanted in (AUTO, candidate.name)):
         try:
             await asyncio.to_thread(scratch, backend.self_test)
         except (FailedPrecondition, OSError) as error:
@@ -141,13 +141,16 @@ class Ingress:
         self._link = names.link
         self._host = Namespace(host)
         self._backend = backend
-        self._outside, self._within = HostSide(names, backend.guard(names.link)), NamespaceSide(names)
+        self._host_side, self._namespace_side = (
+            HostSide(names, backend.guard(names.link)),
+            NamespaceSide(names),
+        )
         self._inside: Namespace | None = None
         self._host_rules: HostRules | None = None
         self._inner_rules: InnerRules | None = None
         self._ports: Forwards = {}
         self._network: IngressNetwork | None = None
-        self._is_alone = False
+        self._other_backends_removed = False
         """Whether the rules of other back ends are known to be gone."""
         self._traffic = TrafficCount()
         self._on_host: Forwards | None = None
@@ -197,10 +200,10 @@ class Ingress:
             repaired += await self._host.run(partial(self._write_host, desired, verify=checks_host))
             self._host_addresses = addresses
             self.host_watch.invalidate()
-        if not self._is_alone:
+        if not self._other_backends_removed:
             await self._namespace().run(partial(self._remove_other_backends, inside=True))
             await self._host.run(partial(self._remove_other_backends, inside=False))
-            self._is_alone = True
+            self._other_backends_removed = True
         changed = [(known.get(key), desired.get(key)) for key in known.keys() | desired.keys()]
         changed = [(before, now) for before, now in changed if before is not now]
         await self._forget_flows(changed)
@@ -214,14 +217,17 @@ class Ingress:
         return repaired
 
     async def repair_host(self) -> int:
-        """Checks and repairs the host's side, also during a `sync`. Returns and raises as that does."""
+        """Repairs the host's link and rules, and returns the repair count. May run during a `sync`.
+
+        Raises as `sync`.
+        """
         repaired = await self._host.run(self._repair_host)
         if repaired:
             self.host_watch.invalidate()
         return repaired
 
     async def traffic(self, services: Mapping[str, str]) -> Mapping[tuple[str, str], Traffic]:
-        """Returns totals like `TrafficCount.take`; empty before the first `sync`.
+        """Returns the traffic totals by service and port; empty before the first `sync`.
 
         Works at any time. Raises BalancerFailed.
         """
@@ -249,25 +255,23 @@ class Ingress:
         self.host_watch.close()
         self._host.close()
 
-    # ---- the place
-
     async def _settle(self, *, trusts_host: bool) -> int:
         """Makes the namespace and the link if missing. Returns how much was missing, 0 the first time."""
         first = self._inside is None
         missing = 0
         if self._inside is not None:
-            missing += await self._inside.run(self._within.hold)
-        stands = await self._host.run(self._outside.exists)
-        if stands and first:
+            missing += await self._inside.run(self._namespace_side.hold)
+        exists = await self._host.run(self._host_side.exists)
+        if exists and first:
             self._inside = await asyncio.to_thread(Namespace, self._path)
-        if not stands or not await self._namespace().run(self._within.has_link):
+        if not exists or not await self._namespace().run(self._namespace_side.has_link):
             missing += 1
             await asyncio.to_thread(self._leave)
-            await self._host.run(self._outside.make)
+            await self._host.run(self._host_side.make)
             self._inside = await asyncio.to_thread(Namespace, self._path)
         if first or missing or not trusts_host:
-            missing += await self._host.run(self._outside.settle)
-        missing += await self._namespace().run(self._within.settle)
+            missing += await self._host.run(self._host_side.settle)
+        missing += await self._namespace().run(self._namespace_side.settle)
         if missing and not first:
             log.warning("repaired the rules for published ports", link=self._link, repairs=missing)
         return 0 if first else missing
@@ -275,7 +279,7 @@ class Ingress:
     def _repair_host(self) -> int:
         missing = 0
         # Only `sync` makes a missing link, since it needs a new namespace too.
-        if self._inside is not None and self._outside.exists() and (missing := self._outside.settle()):
+        if self._inside is not None and self._host_side.exists() and (missing := self._host_side.settle()):
             log.warning("repaired the rules for published ports", link=self._link, repairs=missing)
         return missing + (0 if self._on_host is None else self._write_host(self._on_host, verify=True))
 
@@ -290,20 +294,20 @@ class Ingress:
         inside = self._namespace()
         if network is None:
             self._network = None
-            await inside.run(self._within.unplug)
+            await inside.run(self._namespace_side.unplug)
             return 0
         missing = 0
         mac = mac_of(network.address.ip)
-        is_plugged = await inside.run(partial(self._within.is_plugged_into, network.network_id, mac))
+        is_plugged = await inside.run(partial(self._namespace_side.is_plugged_into, network.network_id, mac))
         if not was_there or not is_plugged:
             # Not during a mere check, since paths are probed from `namespace` at any time.
             self._network = None
         if not is_plugged:
             missing += 1
-            await inside.run(self._within.unplug)
+            await inside.run(self._namespace_side.unplug)
             interface = await self._attach(network.network_id, mac)
-            await self._host.run(lambda: self._outside.plug(interface))
-        settle = partial(self._within.settle_network, network.network_id, network.address)
+            await self._host.run(lambda: self._host_side.plug(interface))
+        settle = partial(self._namespace_side.settle_network, network.network_id, network.address)
         missing += await inside.run(settle)
         self._network = network
         return missing if was_there else 0
@@ -322,17 +326,17 @@ class Ingress:
         self.inner_watch.close()
         self.inner_watch = NamespaceWatch(self._path, self._inner_scope)
 
-    # ---- rules
-
     def _write_inner(self, network: IngressNetwork | None, ports: Forwards, *, verify: bool) -> int:
+        """Writes the ports' rules in the ingress namespace. Returns the number of repairs."""
         if self._inner_rules is None:
             self._inner_rules = self._backend.inside()
         own = None if network is None else network.address.ip
-        segment_bytes_max = self._within.mtu() - _HEADERS_BYTES
+        segment_bytes_max = self._namespace_side.mtu() - _HEADERS_BYTES
         with priority():
             return self._inner_rules.write(own, segment_bytes_max, ports, verify=verify)
 
     def _write_host(self, ports: Forwards, *, verify: bool) -> int:
+        """Writes the ports' rules on the host. Returns the number of repairs."""
         if self._host_rules is None:
             self._host_rules = self._backend.on_host(self._link)
         self._on_host = ports
@@ -344,7 +348,7 @@ class Ingress:
         self._on_host = None
         (host_rules or self._backend.on_host(self._link)).remove()
         self._remove_other_backends(inside=False)
-        self._outside.remove()
+        self._host_side.remove()
 
     async def _forget_flows(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
         """Ends UDP flows that the rules would now send elsewhere, since those in use never end by themselves.
@@ -362,7 +366,7 @@ class Ingress:
             await self._namespace().run(lambda: conntrack.forget_ports(to_tasks, INNER_END.ip))
 
     async def _forget_attempts(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
-        """Lets connection attempts that a task has not answered go to another one, once it takes none.
+        """Deletes the conntrack entries of unanswered attempts to tasks that are no longer active.
 
         Otherwise, for two minutes, each client that happens to reuse the port would be sent there again.
         """
@@ -397,12 +401,17 @@ def _is_published(port: Forward | None, requested: IPv4Address) -> bool:
 
 
 def _staying(before: Forward | None, now: Forward | None) -> Collection[tuple[IPv4Address, int]]:
-    """The tasks, with their ports, whose flows go on as they are."""
+    """Returns the targets whose UDP flows survive this change of the port."""
     if now is None or (before is not None and before.preserves_source != now.preserves_source):
         return ()
     return now.targets
 
 
 def address_on(endpoint: pb.TaskEndpoint, network_id: str) -> IPv4Address | None:
-    texts = (text for each in endpoint.networks if each.network_id == network_id for text in each.addresses)
+    texts = (
+        text
+        for network in endpoint.networks
+        if network.network_id == network_id
+        for text in network.addresses
+    )
     return next((IPv4Interface(text).ip for text in texts if ":" not in text), None)

@@ -79,8 +79,10 @@ class Iptables:
         return 0 if self._tables is None else len(self.read() ^ self._written)
 
     def settle(self, tables: Mapping[str, Rules], *, verify: bool = True) -> int:
-        """Writes these rules if they differ from the last ones or, with `verify`, if another program has
-        changed them. Returns how many it has changed. Raises as `write`."""
+        """Writes these rules if they are new or, with `verify`, if another program has changed them.
+
+        Returns how many rules other programs had changed. Raises as `write`.
+        """
         broken = self.differing() if verify else 0
         if broken or self._is_behind or tables != self._tables:
             self.write(tables)
@@ -117,15 +119,16 @@ class Iptables:
             if not current:
                 continue
             text = []
-            for each in tables:
-                table, _, chain = self._place(each)
-                text += [f"*{table}", f":{chain} - [0:0]", *self._without_jumps(each, current)]
+            for name in tables:
+                table, _, chain = self._locate_chain(name)
+                text += [f"*{table}", f":{chain} - [0:0]", *self._jump_deletions(name, current)]
                 text += [f"-X {chain}", "COMMIT"]
             self._restore(variant, "\n".join(text) + "\n")
         self._present = None
         return there
 
     def _listed(self) -> dict[str, frozenset[str]]:
+        """Reads our rules by iptables variant: the chosen one, or all of them before the first write."""
         if self._variant is not None:
             return {self._variant: self._saved(self._variant)}
         current = {}
@@ -135,27 +138,29 @@ class Iptables:
         return current
 
     def _replacement(self, tables: Mapping[str, Rules], current: Iterable[str]) -> str:
+        """Returns the input for iptables-restore that replaces our `current` rules with `tables`."""
         lines = []
-        for each, desired in tables.items():
-            table, hook, chain = self._place(each)
+        for name, desired in tables.items():
+            table, hook, chain = self._locate_chain(name)
             # This line creates our chain, or empties an existing one.
-            lines += [f"*{table}", f":{chain} - [0:0]", *self._without_jumps(each, current)]
+            lines += [f"*{table}", f":{chain} - [0:0]", *self._jump_deletions(name, current)]
             lines += [f"-A {chain} {rule}" for rule in desired.rules]
             lines += [f"-I {hook} {desired.condition} -j {chain}", "COMMIT"]
         return "\n".join(lines) + "\n"
 
-    def _place(self, name: str) -> tuple[str, str, str]:
+    def _locate_chain(self, name: str) -> tuple[str, str, str]:
         """Returns the table, the hook, and our chain that it jumps to."""
         table, _, hook = name.partition(" ")
         return table, hook or self._hook, f"{self._chain}-{hook}" if hook else self._chain
 
-    def _without_jumps(self, name: str, current: Iterable[str]) -> list[str]:
+    def _jump_deletions(self, name: str, current: Iterable[str]) -> list[str]:
         """The commands that remove our jumps from a built-in chain."""
-        table, hook, _ = self._place(name)
+        table, hook, _ = self._locate_chain(name)
         before = f"{table} -A {hook} "
         return [f"-D {hook} {rule[len(before) :]}" for rule in current if rule.startswith(before)]
 
     def _saved(self, variant: str) -> frozenset[str]:
+        """Returns our rules from iptables-save, and notes whether our jump has fallen behind another."""
         found = set()
         table, has_later_jump, self._is_behind = "", False, False
         for line in _run([f"{variant}-save"], "").splitlines():
@@ -169,6 +174,7 @@ class Iptables:
         return frozenset(found)
 
     def _restore(self, variant: str, text: str) -> None:
+        """Applies `text` with the variant's iptables-restore, without flushing other rules."""
         _run([f"{variant}-restore", "--noflush", "--wait", str(_LOCK_TIMEOUT_SECONDS)], text)
 
 
@@ -181,6 +187,7 @@ def has_iptables() -> bool:
 
 
 def _run(command: Sequence[str], text: str) -> str:
+    """Runs a command with `text` as input, and returns its output. Raises FailedPrecondition on failure."""
     try:
         done = subprocess.run(
             command,

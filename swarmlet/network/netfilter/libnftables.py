@@ -33,7 +33,7 @@ _FREE_DESCRIPTORS_MIN = 256
 """The library calls select(), which aborts the process if its socket's number is 1,024 or more. The margin is
 for what other threads open meanwhile."""
 _PROGRAM_TIMEOUT_SECONDS = 30.0
-_TRIED = "ip6 swarmlet_tried"
+_PROBE_TABLE = "ip6 swarmlet_tried"
 GET_GENERATION = NetlinkRequest(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN, 0, bytes(4), "reading it")
 _NFTA_GEN_ID = 1
 _LIBRARY_LOCK = threading.Lock()
@@ -91,23 +91,23 @@ class Generations:
         self._known.pop(table, None)
 
     def transact(self, table: str, change: Callable[[], int | None]) -> None:
-        """Runs `change`. Tables still stand afterwards unless another program had a transaction meanwhile.
+        """Runs `change`. Intact tables still count as intact, unless another program wrote meanwhile.
 
         `change` returns the number of its own transactions, None for one.
         """
         before = generation()
-        standing = [each for each, number in self._known.items() if number == before]
+        intact = [name for name, number in self._known.items() if number == before]
         self._known.pop(table, None)
         after = before + (change() or 1)
         if generation() == after:
-            self._known.update(dict.fromkeys(standing, after))
+            self._known.update(dict.fromkeys(intact, after))
 
 
 class Nft:
     """Runs commands of the library in the calling thread's namespace; one thread at a time."""
 
     def __init__(self) -> None:
-        """Raises FailedPrecondition if the library is not installed."""
+        """Loads libnftables. Raises FailedPrecondition if it is not installed."""
         self.generations = Generations()
         self._library = _load()
 
@@ -124,9 +124,9 @@ class Nft:
         old nor the new rules, so a copy of the new ones stands in. Returns the number of transactions. Raises
         BalancerFailed.
         """
-        copy = _copy_of(table)
+        copy = _name_of_copy(table)
         # A killed process may have left the copy, whose rules would stay in force.
-        if all(self.listed(f"list table {each}", elements=False) is None for each in (table, copy)):
+        if all(self.listed(f"list table {name}", elements=False) is None for name in (table, copy)):
             self.run(f"add table {table}\n{commands}")
             return 1
         self.run(_in_place(copy, commands.replace(f" {table} ", f" {copy} ")))
@@ -141,7 +141,9 @@ class Nft:
 
         Idempotent. Raises BalancerFailed.
         """
-        self.run("\n".join(f"add table {each}\ndelete table {each}" for each in (table, _copy_of(table))))
+        self.run(
+            "\n".join(f"add table {name}\ndelete table {name}" for name in (table, _name_of_copy(table)))
+        )
 
     def listed(self, command: str, *, elements: bool = True) -> list[dict[str, Any]] | None:
         """The output of a `list ...` command; None if its object does not exist.
@@ -197,6 +199,7 @@ def _has_low_descriptors() -> bool:
 
 @functools.cache
 def _low_descriptors() -> select.poll:
+    """Returns a poll object for all descriptor numbers below FD_SETSIZE, to count the free ones."""
     descriptors = select.poll()
     for number in range(FD_SETSIZE):
         descriptors.register(number, 0)
@@ -221,11 +224,12 @@ def _in_program(commands: str, flags: int) -> tuple[bytes, bytes | None]:
     return done.stdout, done.stderr if done.returncode else None
 
 
-def _copy_of(table: str) -> str:
+def _name_of_copy(table: str) -> str:
     return f"{table}_copy"
 
 
 def _in_place(table: str, commands: str) -> str:
+    """Returns an nft script that recreates the table empty, and then runs `commands`."""
     return f"add table {table}\ndelete table {table}\nadd table {table}\n{commands}"
 
 
@@ -233,9 +237,9 @@ def why_no_ipv6() -> str:
     """Why nftables does not take a table for IPv6 services; empty if it does. Leaves nothing behind."""
     try:
         Nft().run(
-            f"add table {_TRIED}\n"
-            f"add chain {_TRIED} output {{ type nat hook output priority -100; policy accept; }}\n"
-            f"delete table {_TRIED}"
+            f"add table {_PROBE_TABLE}\n"
+            f"add chain {_PROBE_TABLE} output {{ type nat hook output priority -100; policy accept; }}\n"
+            f"delete table {_PROBE_TABLE}"
         )
     except FailedPrecondition as error:
         return str(error)

@@ -46,7 +46,7 @@ def exchange(
     """
     changes = []
     for command, flags, elements in ((NFT_MSG_DELSETELEM, 0, out), (NFT_MSG_NEWSETELEM, NLM_F_CREATE, into)):
-        for name, part in _parts(elements):
+        for name, part in _batches(elements):
             payload = _payload(family, table, name, part)
             changes.append(
                 NetlinkRequest(NFNL_SUBSYS_NFTABLES << 8 | command, flags, payload, f"changing {name}")
@@ -60,13 +60,14 @@ def exchange(
         raise BalancerFailed(f"nftables refused a change of its maps: {refusals[0].text}")
 
 
-def _parts(elements: Sequence[Element]) -> Iterable[tuple[str, tuple[Element, ...]]]:
+def _batches(elements: Sequence[Element]) -> Iterable[tuple[str, tuple[Element, ...]]]:
+    """Groups the elements by map or set, in batches that fit one netlink message."""
     by_name: dict[str, list[Element]] = {}
     for element in elements:
         by_name.setdefault(element[0], []).append(element)
-    for name, all_of_it in by_name.items():
-        for start in range(0, len(all_of_it), _ELEMENTS_PER_MESSAGE_MAX):
-            yield name, tuple(all_of_it[start : start + _ELEMENTS_PER_MESSAGE_MAX])
+    for name, group in by_name.items():
+        for start in range(0, len(group), _ELEMENTS_PER_MESSAGE_MAX):
+            yield name, tuple(group[start : start + _ELEMENTS_PER_MESSAGE_MAX])
 
 
 @lru_cache(16)
@@ -81,6 +82,7 @@ def _payload(family: int, table: str, name: str, elements: tuple[Element, ...]) 
 
 
 def _element(key: bytes, data: bytes | str) -> object:
+    """Builds the netlink attribute of one element. A string as `data` is a chain to go to."""
     attrs = {"NFTA_SET_ELEM_KEY": nested({"NFTA_DATA_VALUE": key})}
     if isinstance(data, str):
         verdict = nested({"NFTA_VERDICT_CODE": _GOTO, "NFTA_VERDICT_CHAIN": data})

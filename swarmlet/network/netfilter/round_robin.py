@@ -1,6 +1,6 @@
 """The chains that choose a service's next backend, each with a counter that no other service advances.
 
-nftables counts turns in the rule that has `numgen inc`. Were a rule shared, two services that are called
+nftables has the counter in the rule that has `numgen inc`. Were a rule shared, two services that are called
 alternately would each get the same backend every time. Chains are made in batches and used again, so that a
 change of backends rarely needs a new rule, and never removes one.
 """
@@ -26,7 +26,7 @@ class Chain(NamedTuple):
 
 
 class RoundRobinChains(Generic[K, V]):
-    """Those of one table, for services of the type V."""
+    """Allocates the round-robin chains of one table to services of the type V."""
 
     def __init__(
         self, size_of: Callable[[V], int], add_map: Callable[[int], str], add_chain: Callable[[Chain], str]
@@ -42,7 +42,7 @@ class RoundRobinChains(Generic[K, V]):
         self._assigned: dict[K, tuple[V, Chain]] = {}
 
     def assign(self, services: Mapping[K, V]) -> Mapping[K, tuple[V, Chain]]:
-        """Returns all services, each with its chain. One that keeps its number of backends keeps that too."""
+        """Returns each service with its chain. A service keeps its chain while its backend count stays."""
         before, assigned, resized = self._assigned, {}, {}
         for key, service in services.items():
             known = before.get(key)
@@ -58,7 +58,7 @@ class RoundRobinChains(Generic[K, V]):
                 self._free[chain.size].append(chain)
         self._make_room_for(Counter(size for size in resized.values() if size))
         for key, size in resized.items():
-            # With a single backend there are no turns, so such services share a chain.
+            # With a single backend there is nothing to count, so such services share a chain.
             assigned[key] = services[key], self._free[size].pop() if size > 1 else Chain(size)
         self._assigned = assigned
         return assigned
@@ -77,8 +77,9 @@ class RoundRobinChains(Generic[K, V]):
                 self._make(size, 1)
 
     def _make(self, size: int, count: int) -> None:
+        """Appends the commands for `count` new chains of `size` backends, and lists these as free."""
         chains = [Chain(size, self._made[size] + number) for number in range(1, count + 1)]
         commands = [] if self._made[size] else [self._add_map(size)]
-        self.commands += "".join(f"\n{each}" for each in (*commands, *map(self._add_chain, chains)))
+        self.commands += "".join(f"\n{line}" for line in (*commands, *map(self._add_chain, chains)))
         self._made[size] += count
         self._free[size][:0] = reversed(chains)

@@ -33,13 +33,13 @@ _INFO_BYTES, _SIZE_AT, _ENTRIES_AT = 84, 80, 40
 _NEXT_AT, _COUNTERS_AT, _COUNTERS_END = 90, 92, 112
 _GET_CHAINS = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETCHAIN
 _TRIES = 10
-"""If a table is written between the question for its size and that for its rules, both are repeated."""
+"""If a table is written between the request for its size and that for its rules, both are repeated."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class RuleState(NamedTuple):
-    """If two are equal, no rule has changed."""
+    """A fingerprint of all firewall rules. If two are equal, no rule has changed."""
 
     generation: int
     """Of nf_tables; 0 if the kernel has none."""
@@ -47,7 +47,7 @@ class RuleState(NamedTuple):
     """Of ip_tables, without their counters."""
 
     def may_have(self, chain: str) -> bool:
-        """Whether some chain's name may contain this one. Raises BalancerFailed."""
+        """Whether the kernel may have a chain whose name contains `chain`. Raises BalancerFailed."""
         name = chain.encode()
         return any(name in table for table in self.tables) or (self.generation > 0 and _is_in_nftables(name))
 
@@ -71,15 +71,14 @@ def legacy_tables() -> tuple[bytes, ...]:
     if not names:
         return ()
     try:
-        with socket.socket(
-            socket.AF_INET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.IPPROTO_RAW
-        ) as asking:
-            return tuple(_rules(asking.fileno(), name) for name in names)
+        with socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.IPPROTO_RAW) as sock:
+            return tuple(_rules(sock.fileno(), name) for name in names)
     except OSError as error:
         raise BalancerFailed(f"iptables' rules cannot be read: {error}") from error
 
 
 def _rules(descriptor: int, table: bytes) -> bytes:
+    """Returns a legacy table's name and raw rules, without their counters."""
     entries = _entries(descriptor, table)
     parts, start = [table], 0
     while start < len(entries):
@@ -90,16 +89,17 @@ def _rules(descriptor: int, table: bytes) -> bytes:
 
 
 def _entries(descriptor: int, table: bytes) -> bytes:
+    """Reads a legacy table's raw entries, and retries if the table changes meanwhile."""
     for _ in range(_TRIES):
-        info = _option(descriptor, _GET_INFO, table.ljust(_INFO_BYTES, b"\0"))
+        info = _getsockopt(descriptor, _GET_INFO, table.ljust(_INFO_BYTES, b"\0"))
         (size,) = struct.unpack_from("I", info, _SIZE_AT)
         requested = struct.pack("32sI", table, size).ljust(_ENTRIES_AT + size, b"\0")
         with suppress(BlockingIOError):
-            return _option(descriptor, _GET_ENTRIES, requested)[_ENTRIES_AT:]
+            return _getsockopt(descriptor, _GET_ENTRIES, requested)[_ENTRIES_AT:]
     raise OSError(errno.EAGAIN, f"the table {table.decode()} kept changing while it was read")
 
 
-def _option(descriptor: int, option: int, requested: bytes) -> bytes:
+def _getsockopt(descriptor: int, option: int, requested: bytes) -> bytes:
     """Calls getsockopt through libc: Python's cannot pass data to the kernel, which these options need."""
     buffer = ctypes.create_string_buffer(requested, len(requested))
     length = ctypes.c_uint(len(requested))
@@ -110,6 +110,7 @@ def _option(descriptor: int, option: int, requested: bytes) -> bytes:
 
 
 def _is_in_nftables(name: bytes) -> bool:
+    """Whether `name` occurs in the kernel's dump of IPv4 nftables chains."""
     try:
         with RouteSocket(NETLINK_NETFILTER) as kernel:
             chains = kernel.dump(_GET_CHAINS, encode(nfgen_msg, nfgen_family=socket.AF_INET))

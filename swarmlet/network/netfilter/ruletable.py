@@ -1,7 +1,7 @@
 """An nftables table of our own: rules as text, and elements of maps and sets that change one by one.
 
 Only what differs from the last time is written. When rules change, other than by new ones at the end, the
-whole table is written anew. Conntrack keeps established connections as they are, and new ones find complete
+whole table is rewritten. Conntrack keeps established connections as they are, and new ones find complete
 rules at any moment.
 """
 
@@ -88,8 +88,10 @@ class RuleTable(Generic[K, V]):
         family: str = "ip",
         nft: Nft | None = None,
     ) -> None:
-        """`nft`: for tables of one namespace that share it. Raises FailedPrecondition if the library is not
-        installed."""
+        """Prepares the table without writing it. Raises FailedPrecondition without the nftables library.
+
+        `elements_of` converts the values of `write` to elements. Tables of one namespace may share `nft`.
+        """
         self.name = name
         self._table = f"{family} {name}"
         self._family = _FAMILIES[family]
@@ -98,8 +100,8 @@ class RuleTable(Generic[K, V]):
         self._generations = self._nft.generations
         self._commands = ""
         self._known: dict[K, V] | None = None
-        self._left: Elements = {}
-        """Old elements that stay in the kernel until the next change, see `elements.is_chained_map`."""
+        self._retained: Elements = {}
+        """Old elements that stay in the kernel until the next change, see `nft_elements.is_chained_map`."""
         self._listed: frozenset[str] = frozenset()
 
     def write(self, commands: str, desired: Mapping[K, V], *, verify: bool = False) -> int:
@@ -110,7 +112,7 @@ class RuleTable(Generic[K, V]):
         """
         repaired = 0
         if verify and self._known is not None:
-            repaired = self._broken(self._known)
+            repaired = self._count_drift(self._known)
             if repaired:
                 log.warning("repairing rules", table=self._table, repairs=repaired)
                 self._known = None
@@ -150,9 +152,10 @@ class RuleTable(Generic[K, V]):
         return self._generations.is_intact(self._table)
 
     def _exchange(self, before: Elements, after: Elements) -> None:
+        """Changes the kernel's elements from `before` to `after`, in one transaction."""
         if before == after:
             return
-        held = {**self._left, **before}
+        held = {**self._retained, **before}
         left = {
             element: value
             for element, value in before.items()
@@ -164,7 +167,7 @@ class RuleTable(Generic[K, V]):
         self._generations.transact(
             self._table, lambda: nft_elements.exchange(self.name, out, into, family=self._family)
         )
-        self._left = left
+        self._retained = left
 
     def present(self) -> list[tuple[str, str, str]] | None:
         """The elements that the kernel has, as text: map or set, key, value; None if there is no table.
@@ -177,10 +180,10 @@ class RuleTable(Generic[K, V]):
     def counted(self, name: str) -> dict[tuple[Any, ...], tuple[int, int]]:
         """Returns packets and bytes by key, of a set with counters, in one read. Raises BalancerFailed."""
         objects = self._nft.listed(f"list set {self._table} {name}") or []
-        elements = [each["elem"] for entry in objects for each in entry.get("set", {}).get("elem", [])]
+        elements = [item["elem"] for entry in objects for item in entry.get("set", {}).get("elem", [])]
         return {
-            tuple(each["val"]["concat"]): (each["counter"]["packets"], each["counter"]["bytes"])
-            for each in elements
+            tuple(element["val"]["concat"]): (element["counter"]["packets"], element["counter"]["bytes"])
+            for element in elements
         }
 
     def remove(self) -> None:
@@ -190,24 +193,25 @@ class RuleTable(Generic[K, V]):
         self._nft.remove(self._table)
 
     def _write_all(self, commands: str, desired: Mapping[K, V]) -> None:
+        """Replaces the whole table with these rules and elements."""
         self._known = None
         text = [commands]
         by_name: dict[str, list[str]] = defaultdict(list)
         for element, value in self._elements_of(desired.values()).items():
             by_name[element.name].append(_text(element.key) + (f" : {_text(value)}" if value else ""))
-        for name, each in by_name.items():
-            text.append(f"add element {self._table} {name} {{ {', '.join(each)} }}")
+        for name, entries in by_name.items():
+            text.append(f"add element {self._table} {name} {{ {', '.join(entries)} }}")
         self._generations.assume(self._table)
         self._generations.transact(self._table, lambda: self._nft.rewrite(self._table, "\n".join(text)))
         self._learn_rules(commands)
-        self._known, self._left = dict(desired), {}
+        self._known, self._retained = dict(desired), {}
 
     def _learn_rules(self, commands: str) -> None:
         """Notes how nftables lists the rules just written, which differs from version to version."""
         self._listed = _rules(self._nft.listed(f"list table {self._table}", elements=False) or [])
         self._commands = commands
 
-    def _broken(self, known: Mapping[K, V]) -> int:
+    def _count_drift(self, known: Mapping[K, V]) -> int:
         """How many keys' elements in the kernel differ from what was written."""
         if self._generations.is_intact(self._table):
             return 0
@@ -217,7 +221,7 @@ class RuleTable(Generic[K, V]):
             self._generations.forget(self._table)
             return max(len(known), 1)
         expected = _as_listed(self._elements_of(known.values()))
-        differing = expected ^ (set(_listed_elements(objects)) - _as_listed(self._left))
+        differing = expected ^ (set(_listed_elements(objects)) - _as_listed(self._retained))
         if not differing:
             return 0
         self._generations.forget(self._table)
@@ -234,14 +238,17 @@ def _differ(before: V | None, after: V | None) -> bool:
 
 
 def _text(words: Iterable[Word]) -> str:
+    """Joins words into a concatenation in nft syntax, such as `tcp . 80`."""
     return " . ".join([word.text for word in words])
 
 
 def _as_listed(elements: Elements) -> set[tuple[str, str, str]]:
+    """Returns each element as text, as nftables lists it: map or set, key, value."""
     return {(element.name, _text(element.key), _text(value)) for element, value in elements.items()}
 
 
 def _packed(element: ElementKey, value: tuple[Word, ...]) -> nft_elements.Element:
+    """Converts an element to its binary form for netlink."""
     key = b"".join(word.packed for word in element.key)
     if not value:
         return element.name, key, b""
@@ -251,16 +258,16 @@ def _packed(element: ElementKey, value: tuple[Word, ...]) -> nft_elements.Elemen
 
 
 def _rules(objects: Iterable[Mapping[str, Any]]) -> frozenset[str]:
-    """Chains, rules with their positions, and the definitions of maps and sets; no handles, no elements."""
+    """Returns a listing's chains, rules, maps and sets in comparable form, without handles or elements."""
     found = set()
-    places: dict[str, int] = defaultdict(int)
+    positions: dict[str, int] = defaultdict(int)
     for entry in objects:
         for kind in entry.keys() & {"chain", "rule", "map", "set"}:
-            shown = {name: value for name, value in entry[kind].items() if name not in ("handle", "elem")}
+            fields = {name: value for name, value in entry[kind].items() if name not in ("handle", "elem")}
             if kind == "rule":
-                places[shown["chain"]] += 1
-                shown["place"] = places[shown["chain"]]
-            found.add(json.dumps({kind: shown}, sort_keys=True))
+                positions[fields["chain"]] += 1
+                fields["place"] = positions[fields["chain"]]
+            found.add(json.dumps({kind: fields}, sort_keys=True))
     return frozenset(found)
 
 
@@ -273,12 +280,13 @@ def _listed_elements(objects: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str
             yield holder["name"], _listed_text(key), "" if value is None else _listed_text(value)
 
 
-def _listed_text(shown: Any) -> str:
-    if isinstance(shown, dict) and "elem" in shown:
+def _listed_text(value: Any) -> str:
+    """Converts a key or value of a JSON listing to nft syntax."""
+    if isinstance(value, dict) and "elem" in value:
         # An element with a counter.
-        shown = shown["elem"]["val"]
-    if isinstance(shown, dict) and "concat" in shown:
-        return " . ".join(map(str, shown["concat"]))
-    if isinstance(shown, dict) and "goto" in shown:
-        return f"goto {shown['goto']['target']}"
-    return str(shown)
+        value = value["elem"]["val"]
+    if isinstance(value, dict) and "concat" in value:
+        return " . ".join(map(str, value["concat"]))
+    if isinstance(value, dict) and "goto" in value:
+        return f"goto {value['goto']['target']}"
+    return str(value)

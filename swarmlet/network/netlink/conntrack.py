@@ -113,7 +113,7 @@ def connections_with(addresses: Collection[bytes]) -> list[Connection]:
 
 
 def destinations(own: Collection[bytes]) -> set[tuple[bytes, int]]:
-    """Returns the packed addresses and ports of TCP connections, as their clients named them, but for `own`.
+    """Returns the packed destinations, before NAT, of tracked TCP connections, except those in `own`.
 
     Unlike the socket table, conntrack remembers closed connections. Of a large table, a sample is read.
     """
@@ -144,7 +144,7 @@ def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
 
 def reset(stay: Mapping[Address, Collection[Address]]) -> None:
     """Removes connections to these virtual IPs, except those to one of the backends given for each."""
-    desired = {vip.packed: {each.packed for each in backends} for vip, backends in stay.items()}
+    desired = {vip.packed: {backend.packed for backend in backends} for vip, backends in stay.items()}
 
     def is_orphaned(flow: _Flow) -> bool:
         vip, backend = flow.ends
@@ -155,73 +155,79 @@ def reset(stay: Mapping[Address, Collection[Address]]) -> None:
 
 
 def reset_ports(
-    stay: Mapping[tuple[int, int], Collection[tuple[IPv4Address, int]]], place: IPv4Address
+    stay: Mapping[tuple[int, int], Collection[tuple[IPv4Address, int]]], ingress_ip: IPv4Address
 ) -> None:
-    """As `reset`, for the published ports at the address `place`, by protocol and number."""
-    desired = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
+    """Removes connections to published ports of `ingress_ip`, except those to the backends in `stay`.
+
+    `stay` is keyed by protocol and port number. Other ports are not touched.
+    """
+    desired = {port: {(address.packed, to) for address, to in targets} for port, targets in stay.items()}
 
     def is_orphaned(flow: _Flow) -> bool:
-        port, leads_to = (flow.protocol, flow.port), (flow.ends[1], flow.answering_port)
-        is_to_port = flow.ends[0] == place.packed and port in desired
-        return flow.is_connection and is_to_port and leads_to not in desired[port]
+        port, backend = (flow.protocol, flow.port), (flow.ends[1], flow.answering_port)
+        is_to_port = flow.ends[0] == ingress_ip.packed and port in desired
+        return flow.is_connection and is_to_port and backend not in desired[port]
 
     _forget(is_orphaned, _OPEN, socket.AF_INET, _ASSURED)
 
 
-def forget_ports(stay: Mapping[int, Collection[tuple[IPv4Address, int]]], place: IPv4Address) -> None:
-    """Removes UDP flows to these ports of `place`, except those to one of the backends given for the port."""
-    desired = {port: {(address.packed, to) for address, to in each} for port, each in stay.items()}
+def forget_ports(stay: Mapping[int, Collection[tuple[IPv4Address, int]]], ingress_ip: IPv4Address) -> None:
+    """Removes UDP flows to these ports of `ingress_ip`, except those to the backends in `stay`."""
+    desired = {port: {(address.packed, to) for address, to in targets} for port, targets in stay.items()}
 
-    def is_elsewhere(flow: _Flow) -> bool:
-        is_of_udp = flow.protocol == socket.IPPROTO_UDP and flow.ends[0] == place.packed
-        leads_to = flow.ends[1], flow.answering_port
-        return is_of_udp and flow.port in desired and leads_to not in desired[flow.port]
+    def is_stale(flow: _Flow) -> bool:
+        is_of_udp = flow.protocol == socket.IPPROTO_UDP and flow.ends[0] == ingress_ip.packed
+        backend = flow.ends[1], flow.answering_port
+        return is_of_udp and flow.port in desired and backend not in desired[flow.port]
 
     numbers = {port.to_bytes(2, "big") for port in desired}
-    _forget(is_elsewhere, numbers, socket.AF_INET, _OF_UDP)
+    _forget(is_stale, numbers, socket.AF_INET, _OF_UDP)
 
 
-def forget_attempts(inactive: Collection[tuple[IPv4Address, int]], place: IPv4Address) -> None:
-    """Removes unanswered connection attempts from the published ports of `place` to these backends."""
+def forget_attempts(inactive: Collection[tuple[IPv4Address, int]], ingress_ip: IPv4Address) -> None:
+    """Removes unanswered connection attempts from the published ports of `ingress_ip` to these backends."""
     backends = {(address.packed, port) for address, port in inactive}
 
     def is_stuck(flow: _Flow) -> bool:
-        leads_to = flow.ends[1], flow.answering_port
+        backend = flow.ends[1], flow.answering_port
         is_attempt = flow.protocol != socket.IPPROTO_UDP and not flow.is_connection
-        return is_attempt and flow.ends[0] == place.packed and leads_to in backends
+        return is_attempt and flow.ends[0] == ingress_ip.packed and backend in backends
 
     _forget(is_stuck, {address for address, _ in backends}, socket.AF_INET, _UNANSWERED)
 
 
-def forget_published(is_published: Mapping[int, Callable[[IPv4Address], bool]], place: IPv4Address) -> None:
-    """Removes UDP flows that should lead to `place` but do not, and those that do but no longer should.
+def forget_published(
+    is_published: Mapping[int, Callable[[IPv4Address], bool]], ingress_ip: IPv4Address
+) -> None:
+    """Removes UDP flows that should lead to `ingress_ip` but do not, or that do but no longer should.
 
     `is_published`: for each port, whether datagrams to a given address should lead there. Flows to the same
     port of other addresses, such as containers' DNS queries, must stay, or they would lose their answers.
     """
 
-    def is_elsewhere(flow: _Flow) -> bool:
+    def is_stale(flow: _Flow) -> bool:
         if flow.protocol != socket.IPPROTO_UDP or flow.port not in is_published:
             return False
         requested, answering = flow.ends
-        return is_published[flow.port](IPv4Address(requested)) != (answering == place.packed)
+        return is_published[flow.port](IPv4Address(requested)) != (answering == ingress_ip.packed)
 
     numbers = {port.to_bytes(2, "big") for port in is_published}
-    _forget(is_elsewhere, numbers, socket.AF_INET, _OF_UDP)
+    _forget(is_stale, numbers, socket.AF_INET, _OF_UDP)
 
 
 def forget_sockets(requested: IPv4Address, answering: IPv4Address, port: int) -> None:
     """Removes UDP flows to `requested` that lead to another socket of `answering` than the one at `port`."""
 
-    def is_elsewhere(flow: _Flow) -> bool:
+    def is_stale(flow: _Flow) -> bool:
         is_of_udp = flow.protocol == socket.IPPROTO_UDP
         leads_there = flow.ends == (requested.packed, answering.packed)
         return is_of_udp and leads_there and flow.answering_port != port
 
-    _forget(is_elsewhere, {answering.packed}, socket.AF_INET, _OF_UDP)
+    _forget(is_stale, {answering.packed}, socket.AF_INET, _OF_UDP)
 
 
 def _matches_flow(ends: Collection[tuple[bytes, bytes]], flow: _Flow) -> bool:
+    """Whether the flow is UDP or unanswered, and has one of these (virtual IP, backend) pairs."""
     return not flow.is_connection and flow.ends in ends
 
 
@@ -244,8 +250,8 @@ def _forget(
         )
         refusals = kernel.apply(
             [
-                NetlinkRequest(_DELETE, 0, each, "deleting a conntrack entry", errno.ENOENT)
-                for each in deletions
+                NetlinkRequest(_DELETE, 0, payload, "deleting a conntrack entry", errno.ENOENT)
+                for payload in deletions
             ]
         )
     if refusals:
@@ -255,7 +261,7 @@ def _forget(
 
 
 def read_flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
-    """The flows of conntrack's entries.
+    """Parses raw conntrack entries into flows.
 
     Reads without pyroute2, which takes 0.3 s for 1,000 flows instead of 0.05 s. Removing a backend, which
     may take 20 ms, includes this.
@@ -270,8 +276,8 @@ def read_flows(entries: Iterable[bytes]) -> Iterator[_Flow]:
         reply = attributes(values[_REPLY])
         ends = _address(original[_ADDRESSES], _TO), _address(reply[_ADDRESSES], _FROM)
         port, answering_port = (
-            int.from_bytes(of.get(name, b""), "big")
-            for of, name in ((protocol, _DESTINATION_PORT), (attributes(reply[_PROTOCOL]), _SOURCE_PORT))
+            int.from_bytes(fields.get(name, b""), "big")
+            for fields, name in ((protocol, _DESTINATION_PORT), (attributes(reply[_PROTOCOL]), _SOURCE_PORT))
         )
         yield _Flow(values[_ORIGINAL], number, port, ends, answering_port, is_connection)
 
@@ -289,6 +295,6 @@ def _tcp_ends(data: bytes) -> Ends | None:
 
 
 def _address(data: bytes, number: int) -> bytes:
-    """The attribute for IPv4, or its counterpart for IPv6."""
+    """Returns the packed source or destination address of a conntrack tuple, of either family."""
     values = attributes(data)
     return values.get(number) or values.get(number + _IN_IPV6, b"")

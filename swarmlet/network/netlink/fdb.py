@@ -51,7 +51,7 @@ class Entry(NamedTuple):
 def list_forwarding(kernel: RouteSocket) -> tuple[list[Entry], list[Entry]]:
     """The entries of the VXLAN devices themselves, and those of the bridge. Raises OSError."""
     found = _entries(kernel, AF_BRIDGE)
-    return [each for each in found if not each.of_bridge], [each for each in found if each.of_bridge]
+    return [entry for entry in found if not entry.of_bridge], [entry for entry in found if entry.of_bridge]
 
 
 def list_neighbours(kernel: RouteSocket, index: int) -> list[Entry]:
@@ -64,20 +64,21 @@ def list_addresses(kernel: RouteSocket, index: int = 0) -> dict[Interface, int]:
     """Maps addresses to links, for one link or all, without IPv6's link-local ones. Raises OSError."""
     found: dict[Interface, int] = {}
     for data in kernel.dump(RTM_GETADDR, encode(ifaddrmsg)):
-        each = decode(ifaddrmsg, data)
-        if index not in (0, each["index"]) or each["family"] not in (AF_INET, AF_INET6):
+        message = decode(ifaddrmsg, data)
+        if index not in (0, message["index"]) or message["family"] not in (AF_INET, AF_INET6):
             continue
         address = ip_interface(
-            (each.get_attr("IFA_LOCAL") or each.get_attr("IFA_ADDRESS"), each["prefixlen"])
+            (message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS"), message["prefixlen"])
         )
         if not (address.version == 6 and address.is_link_local):
-            found[address] = each["index"]
+            found[address] = message["index"]
     return found
 
 
 def read_entry(data: bytes) -> Entry:
-    """Reads without pyroute2, which takes 1.4 s for the entries of 5,000 containers instead of 0.1 s.
+    """Parses an FDB or neighbour entry from its netlink message.
 
+    Avoids pyroute2, which takes 1.4 s for the entries of 5,000 containers instead of 0.1 s.
     They are read every few seconds, and changes, which may take 20 ms, wait meanwhile.
     """
     index, state, flags = _NEIGHBOUR.unpack_from(data)
@@ -88,34 +89,42 @@ def read_entry(data: bytes) -> Entry:
 
 
 def forward_to_vtep(index: int, mac: bytes, vtep: bytes) -> NetlinkRequest:
-    """Replaces the entry of that MAC, if there is one."""
-    return NetlinkRequest(RTM_NEWNEIGH, _REPLACE, _to_vtep(index, mac, vtep), "writing an FDB entry")
+    """Returns the request that adds or replaces the FDB entry from a MAC address to a VTEP."""
+    return NetlinkRequest(RTM_NEWNEIGH, _REPLACE, _encode_fdb_entry(index, mac, vtep), "writing an FDB entry")
 
 
 def stop_forwarding(index: int, mac: bytes, vtep: bytes) -> NetlinkRequest:
-    return NetlinkRequest(RTM_DELNEIGH, 0, _to_vtep(index, mac, vtep), "removing an FDB entry", errno.ENOENT)
+    """Returns the request that removes the FDB entry from a MAC address to a VTEP."""
+    return NetlinkRequest(
+        RTM_DELNEIGH, 0, _encode_fdb_entry(index, mac, vtep), "removing an FDB entry", errno.ENOENT
+    )
 
 
 def forward_to_port(index: int, mac: bytes) -> NetlinkRequest:
-    """A static entry of the bridge. With PERMANENT, packets would end at the bridge itself."""
+    """Returns the request for a static bridge entry. A PERMANENT one would deliver to the bridge itself."""
     attrs = {"NDA_LLADDR": mac_text(mac)}
     payload = encode(ndmsg, attrs, family=AF_BRIDGE, ifindex=index, state=NOARP, flags=NTF_MASTER)
     return NetlinkRequest(RTM_NEWNEIGH, _REPLACE, payload, "writing the bridge's entry of a port")
 
 
 def add_neighbour(index: int, address: bytes, mac: bytes) -> NetlinkRequest:
-    """Replaces the address's earlier entry."""
+    """Returns the request that adds or replaces a permanent neighbour entry."""
     return NetlinkRequest(
-        RTM_NEWNEIGH, _REPLACE, _neighbour(index, address, NDA_LLADDR=mac_text(mac)), "writing a neighbour"
+        RTM_NEWNEIGH,
+        _REPLACE,
+        _encode_neighbour(index, address, NDA_LLADDR=mac_text(mac)),
+        "writing a neighbour",
     )
 
 
 def remove_neighbour(index: int, address: bytes) -> NetlinkRequest:
-    return NetlinkRequest(RTM_DELNEIGH, 0, _neighbour(index, address), "removing a neighbour", errno.ENOENT)
+    return NetlinkRequest(
+        RTM_DELNEIGH, 0, _encode_neighbour(index, address), "removing a neighbour", errno.ENOENT
+    )
 
 
 def remove_entry(entry: Entry) -> NetlinkRequest:
-    """Removes exactly the entry that was read, whichever program made it."""
+    """Returns the request that removes exactly this entry, whichever program made it."""
     found = decode(ndmsg, entry.raw)
     attrs = {f"NDA_{name}": value for name in _IDENTITY if (value := found.get_attr(name)) not in (None, "")}
     flags = NTF_MASTER if entry.of_bridge else found["flags"]
@@ -125,12 +134,12 @@ def remove_entry(entry: Entry) -> NetlinkRequest:
 
 def add_address(index: int, address: Interface) -> Call:
     flags = IFA_F_NODAD if address.version == 6 else 0
-    method = methodcaller("addr", "replace", flags=flags, **_address(index, address))
+    method = methodcaller("addr", "replace", flags=flags, **_address_arguments(index, address))
     return Call(method, f"giving the bridge {address}")
 
 
 def remove_address(index: int, address: Interface) -> Call:
-    method = methodcaller("addr", "del", **_address(index, address))
+    method = methodcaller("addr", "del", **_address_arguments(index, address))
     return Call(method, f"taking {address} from the bridge", errno.EADDRNOTAVAIL)
 
 
@@ -145,21 +154,22 @@ def address_text(address: bytes) -> str:
 
 
 def _entries(kernel: RouteSocket, family: int) -> list[Entry]:
+    """Dumps the neighbours of an address family, or the FDB entries for AF_BRIDGE."""
     return [read_entry(data) for data in kernel.dump(RTM_GETNEIGH, encode(ndmsg, family=family))]
 
 
-def _to_vtep(index: int, mac: bytes, vtep: bytes) -> bytes:
+def _encode_fdb_entry(index: int, mac: bytes, vtep: bytes) -> bytes:
     attrs = {"NDA_LLADDR": mac_text(mac), "NDA_DST": inet_ntop(_family(vtep), vtep)}
     return encode(ndmsg, attrs, family=AF_BRIDGE, ifindex=index, state=NOARP | PERMANENT, flags=NTF_SELF)
 
 
-def _neighbour(index: int, address: bytes, **attrs: str) -> bytes:
+def _encode_neighbour(index: int, address: bytes, **attrs: str) -> bytes:
     family = _family(address)
     attrs["NDA_DST"] = inet_ntop(family, address)
     return encode(ndmsg, attrs, family=family, ifindex=index, state=PERMANENT)
 
 
-def _address(index: int, address: Interface) -> dict[str, object]:
+def _address_arguments(index: int, address: Interface) -> dict[str, object]:
     return {"index": index, "address": str(address.ip), "prefixlen": address.network.prefixlen}
 
 

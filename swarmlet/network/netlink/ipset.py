@@ -63,7 +63,7 @@ class IpSet(Generic[K]):
     """
 
     def __init__(self, name: str, kind: Kind[K]) -> None:
-        """Raises FailedPrecondition if the kernel has no such sets. Changes nothing."""
+        """Checks that the kernel supports this type of set, or raises FailedPrecondition. Creates nothing."""
         self._name = name
         self._kind = kind
         self._listed: tuple[list[bytes], dict[K, int]] = [], {}
@@ -102,8 +102,8 @@ class IpSet(Generic[K]):
 
     def change(self, gone: Collection[K], marks: Mapping[K, int]) -> None:
         """Removes entries, and adds others or changes their marks. Mark 0 leaves packets as they are."""
-        out = [_entry_change(self._name, self._kind, each, None) for each in gone]
-        self._apply(out + [_entry_change(self._name, self._kind, *each) for each in marks.items()])
+        out = [_entry_change(self._name, self._kind, key, None) for key in gone]
+        self._apply(out + [_entry_change(self._name, self._kind, *entry) for entry in marks.items()])
 
     def remove(self) -> None:
         """Removes the set, which no rule may refer to any more. Idempotent."""
@@ -112,6 +112,7 @@ class IpSet(Generic[K]):
         )
 
     def _entries(self, part: bytes) -> Iterator[tuple[K, int]]:
+        """Yields the keys and marks in one message of the set's listing."""
         message = _decoded(_LIST, part)
         for entries in message.get_attrs("IPSET_ATTR_ADT"):
             for entry in entries.get_attrs("IPSET_ATTR_DATA"):
@@ -135,6 +136,7 @@ def list_request(name: str) -> NetlinkRequest:
 
 
 def _message(command: int, **attrs: object) -> bytes:
+    """Encodes an ipset netlink message with these attributes."""
     named = {f"IPSET_ATTR_{name}": value for name, value in {"PROTOCOL": _PROTOCOL_VERSION, **attrs}.items()}
     return encode(ipset.ipset_msg, named, nfgen_family=socket.AF_INET, header={"type": command})
 
@@ -156,7 +158,7 @@ def _entry_change(name: str, kind: Kind[K], key: K, mark: int | None) -> Netlink
     return NetlinkRequest(_ADD, 0, _message(_ADD, SETNAME=name, DATA=nested(entry)), f"putting {key} in")
 
 
-def _describe_address(address: Address) -> dict[str, object]:
+def _address_attributes(address: Address) -> dict[str, object]:
     return {"IPSET_ATTR_IP_FROM": nested({"IPSET_ATTR_IPADDR_IPV4": str(address)})}
 
 
@@ -164,8 +166,8 @@ def _read_address(entry: Message) -> IPv4Address:
     return IPv4Address(entry.get_nested("IPSET_ATTR_IP_FROM", "IPSET_ATTR_IPADDR_IPV4"))
 
 
-def _describe_port(port: Port) -> dict[str, object]:
-    return _describe_address(port.network.network_address) | {
+def _port_attributes(port: Port) -> dict[str, object]:
+    return _address_attributes(port.network.network_address) | {
         "IPSET_ATTR_CIDR": port.network.prefixlen,
         "IPSET_ATTR_PORT_FROM": port.number,
         "IPSET_ATTR_PROTO": port.protocol,
@@ -177,5 +179,5 @@ def _read_port(entry: Message) -> Port:
     return Port(network, entry.get_attr("IPSET_ATTR_PROTO"), entry.get_attr("IPSET_ATTR_PORT_FROM"))
 
 
-ADDRESSES = Kind[Address]("hash:ip", 4, _describe_address, _read_address)
-PORTS = Kind[Port]("hash:net,port", 7, _describe_port, _read_port)
+ADDRESSES = Kind[Address]("hash:ip", 4, _address_attributes, _read_address)
+PORTS = Kind[Port]("hash:net,port", 7, _port_attributes, _read_port)

@@ -39,7 +39,7 @@ MASQUERADE = "Masq"
 
 LISTING = Path("/proc/thread-self/net/ip_vs")
 _IDLE_TCP = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established")
-_SETTINGS_PLACE = Path("/proc/sys/net/ipv4/vs")
+_SETTINGS_DIRECTORY = Path("/proc/sys/net/ipv4/vs")
 _KERNEL_VERSION = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 _SETTINGS = {
     # Conntrack follows what IPVS rewrites, so that rules recognize established connections.
@@ -50,14 +50,14 @@ _SETTINGS = {
     # A client that reuses a port is balanced anew. Before Linux 5.9, that delays its connection by a second.
     "conn_reuse_mode": int(_KERNEL_VERSION >= (5, 9)),
 }
-SETTING_PATHS = (*(str(_SETTINGS_PLACE / name) for name in _SETTINGS), str(_IDLE_TCP))
+SETTING_PATHS = (*(str(_SETTINGS_DIRECTORY / name) for name in _SETTINGS), str(_IDLE_TCP))
 _MASQUERADING = 0
 _DEST, _DEST_ADDR = 2, 1
 _CACHED_MAX = 1 << 14
 """All containers on a network get the same commands."""
 _GET_FAMILY = encode(ctrlmsg, {"CTRL_ATTR_FAMILY_NAME": ipvs.GENL_NAME}, cmd=CTRL_CMD_GETFAMILY, version=1)
 _HEADER_BYTES = 4
-# For `_counting`, from linux/ip_vs.h: attributes of a command, of a service, and of its counters.
+# For `_dump_services`, from linux/ip_vs.h: attributes of a command, of a service, and of its counters.
 _SERVICE = 1
 _PROTOCOL, _PORT, _MARK, _COUNTERS = 2, 4, 5, 12
 _COUNTED = (1, 2, 4, 3, 5)
@@ -106,7 +106,7 @@ def add_service(service: Service) -> Command:
 
 
 def reset_service(service: Service) -> Command:
-    """Sets the scheduler and flags of a new service; the backends stay."""
+    """Returns the command that resets a service's scheduler and flags. Its backends stay."""
     return _command(ipvs.IPVS_CMD_SET_SERVICE, service)
 
 
@@ -184,14 +184,14 @@ def has_settings() -> bool:
 
     False if the namespace belongs to another user namespace than the host's, as with `userns-remap`.
     """
-    return _SETTINGS_PLACE.exists()
+    return _SETTINGS_DIRECTORY.exists()
 
 
 class IpvsSocket:
-    """Works on the namespace of the thread that makes it; one thread at a time."""
+    """A netlink socket to IPVS, in the namespace of the thread that creates it. One thread at a time."""
 
     def __init__(self) -> None:
-        """Raises FailedPrecondition if the kernel has no IPVS, OSError."""
+        """Opens the socket. Raises FailedPrecondition if the kernel has no IPVS, and OSError."""
         self._kernel = RouteSocket(NETLINK_GENERIC)
         try:
             found = self._kernel.get(GENL_ID_CTRL, _GET_FAMILY)
@@ -223,7 +223,7 @@ class IpvsSocket:
         """Makes IPVS work with conntrack, and keep idle connections as long. Raises BalancerFailed."""
         try:
             for name, value in _SETTINGS.items():
-                (_SETTINGS_PLACE / name).write_text(str(value))
+                (_SETTINGS_DIRECTORY / name).write_text(str(value))
             self.set_tcp_timeout(idle_tcp_seconds())
         except OSError as error:
             raise BalancerFailed(f"IPVS cannot be set up: {error}") from error
@@ -231,10 +231,10 @@ class IpvsSocket:
     def has_expected_settings(self) -> bool:
         """Whether the settings are as `write_settings` writes them. Raises BalancerFailed."""
         try:
-            set_so = all(
-                int((_SETTINGS_PLACE / name).read_text()) == value for name, value in _SETTINGS.items()
+            sysctls_match = all(
+                int((_SETTINGS_DIRECTORY / name).read_text()) == value for name, value in _SETTINGS.items()
             )
-            return set_so and self.tcp_timeout_seconds() == idle_tcp_seconds()
+            return sysctls_match and self.tcp_timeout_seconds() == idle_tcp_seconds()
         except OSError as error:
             raise BalancerFailed(f"IPVS's settings cannot be read: {error}") from error
 
@@ -256,7 +256,7 @@ class IpvsSocket:
         """The traffic of services that are found by port, such as "8080/tcp", since each was made. Raises
         BalancerFailed."""
         found = {}
-        for service in self._counting():
+        for service in self._dump_services():
             if _MARK not in service:
                 protocol = _PROTOCOL_WORDS[number_of(service[_PROTOCOL])]
                 found[f"{int.from_bytes(service[_PORT])}/{protocol}"] = _traffic(service[_COUNTERS])
@@ -266,11 +266,11 @@ class IpvsSocket:
         """The traffic by firewall mark, without services that had no connections."""
         return {
             number_of(service[_MARK]): traffic
-            for service in self._counting()
+            for service in self._dump_services()
             if _MARK in service and (traffic := _traffic(service[_COUNTERS])).connections
         }
 
-    def _counting(self) -> Iterator[Mapping[int, bytes]]:
+    def _dump_services(self) -> Iterator[Mapping[int, bytes]]:
         """All services with their counters.
 
         Reads them without pyroute2, which takes 1.4 s for 500 services instead of 0.02 s. Every container of
@@ -284,11 +284,13 @@ class IpvsSocket:
 
 
 def _message(message_class: type, command: int, **attrs: object) -> Command:
+    """Encodes a generic netlink message for IPVS."""
     return encode(message_class, attrs, cmd=command, version=ipvs.GENL_VERSION)
 
 
 @lru_cache(_CACHED_MAX)
 def _command(command: int, service: Service) -> Command:
+    """Encodes an IPVS command with the attribute that describes its service."""
     attrs: dict[str, object] = {"AF": socket.AF_INET}
     if isinstance(service, PortService):
         attrs |= {"PROTOCOL": service.protocol, "ADDR": str(service.address), "PORT": service.port}
@@ -303,14 +305,14 @@ def _command(command: int, service: Service) -> Command:
 
 @lru_cache(_CACHED_MAX)
 def _backend(backend: Backend, weight: int) -> bytes:
-    """The attribute that follows a command's service. In parts, since only the address is new each time."""
+    """Encodes a backend's netlink attribute. Its settings are cached separately from its address."""
     address, port = backend
     return encode_attribute(_DEST, encode_attribute(_DEST_ADDR, address.packed) + _settings(port, weight))
 
 
 @lru_cache
 def _settings(port: int, weight: int) -> bytes:
-    """The other attributes of a backend."""
+    """Encodes a backend's netlink attributes other than its address."""
     attrs = {"ADDR_FAMILY": socket.AF_INET, "PORT": port, "WEIGHT": weight, "FWD_METHOD": _MASQUERADING}
     attrs |= {"U_THRESH": 0, "L_THRESH": 0}
     described = nested({f"IPVS_DEST_ATTR_{name}": value for name, value in attrs.items()})
@@ -319,6 +321,7 @@ def _settings(port: int, weight: int) -> bytes:
 
 @lru_cache(1)
 def _family_id(description: bytes) -> int:
+    """Extracts IPVS's generic netlink family id from the kernel's response."""
     return int(decode(ctrlmsg, description).get_attr("CTRL_ATTR_FAMILY_ID"))
 
 

@@ -65,13 +65,13 @@ class Link:
 def list_links(kernel: RouteSocket) -> dict[str, Link]:
     """All links of the socket's namespace, by name. Raises OSError."""
     request = encode(ifinfmsg, {"IFLA_EXT_MASK": _SKIP_STATISTICS})
-    links = (_link(decode(ifinfmsg, each)) for each in kernel.dump(RTM_GETLINK, request))
+    links = (_parse_link(decode(ifinfmsg, data)) for data in kernel.dump(RTM_GETLINK, request))
     return {link.name: link for link in links}
 
 
 def find_link(kernel: RouteSocket, *, name: str = "", index: int = 0) -> Link | None:
     found = kernel.get(RTM_GETLINK, encode(ifinfmsg, {"IFLA_IFNAME": name} if name else {}, index=index))
-    return None if found is None else _link(decode(ifinfmsg, found))
+    return None if found is None else _parse_link(decode(ifinfmsg, found))
 
 
 def namespace_number(kernel: RouteSocket, namespace_fd: int) -> int:
@@ -141,7 +141,7 @@ def set_master(link: Link, bridge: int) -> Call:
 
 
 def set_port(link: Link, *, flooding: bool) -> Call:
-    """Turns off learning. `flooding`: as `Link.flooding`."""
+    """Returns the call that turns off a bridge port's MAC learning, and sets its unicast flooding."""
     method = methodcaller("brport", "set", index=link.index, learning=0, unicast_flood=int(flooding))
     return Call(method, f"setting the port {link.name}")
 
@@ -151,14 +151,16 @@ def set_snooping_off(link: Link) -> Call:
 
 
 def _make(what: str, **settings: object) -> Call:
+    """Returns the call that creates a link. `what` names it in errors."""
     return Call(methodcaller("link", "add", **settings), f"making {what}")
 
 
 def _set(link: Link, what: str, **settings: object) -> Call:
+    """Returns the call that changes a link's settings. `what` describes it in errors."""
     return Call(methodcaller("link", "set", index=link.index, **settings), what)
 
 
-def _link(message: Message) -> Link:
+def _parse_link(message: Message) -> Link:
     absent = nlmsg()
     info = message.get_attr("IFLA_LINKINFO", absent)
     kind = info.get_attr("IFLA_INFO_KIND", "")
@@ -179,11 +181,11 @@ def _link(message: Message) -> Link:
         flooding=bool(port.get_attr("IFLA_BRPORT_UNICAST_FLOOD")),
         snooping=bool(own.get_attr("IFLA_BR_MCAST_SNOOPING")),
         alias=str(message.get_attr("IFLA_IFALIAS", "")),
-        vxlan=_vxlan(own) if kind == "vxlan" else None,
+        vxlan=_parse_vxlan(own) if kind == "vxlan" else None,
     )
 
 
-def _vxlan(own: Message) -> VxlanSettings:
+def _parse_vxlan(own: Message) -> VxlanSettings:
     group, local = own.get_attr("IFLA_VXLAN_GROUP"), own.get_attr("IFLA_VXLAN_LOCAL")
     return VxlanSettings(
         vni=own.get_attr("IFLA_VXLAN_ID", 0),

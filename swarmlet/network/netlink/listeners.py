@@ -58,7 +58,7 @@ class SocketTable:
     def lookup(self, server: Address, client: Address = ("0.0.0.0", 0)) -> SocketEntry | None:
         """Returns the server's end of an IPv4 connection, or else the listener that would get it."""
         self._kernel.send(_request(socket.AF_INET, 0, server, client))
-        return _looked_up(self._kernel.recv(_REPLY.size))
+        return _parse_lookup(self._kernel.recv(_REPLY.size))
 
     def listeners(self) -> list[SocketEntry]:
         return list(self._dump(1 << SS_LISTEN, 0))
@@ -72,11 +72,13 @@ class SocketTable:
         }
 
     def _dump(self, states: int, port: int) -> Iterator[SocketEntry]:
+        """Yields the TCP sockets of both families in the bit mask `states`, at `port` (0: any)."""
         for family in (socket.AF_INET, socket.AF_INET6):
             self._kernel.send(_request(family, states, ("0.0.0.0", port), ("0.0.0.0", 0)))
             yield from self._replies()
 
     def _replies(self) -> Iterator[SocketEntry]:
+        """Yields the sockets of the dump that was just requested, until its end."""
         while True:
             data, offset = self._kernel.recv(_DATAGRAM_BYTES_MAX), 0
             while offset < len(data):
@@ -85,12 +87,13 @@ class SocketTable:
                     if error:
                         raise OSError(-error, os.strerror(-error))
                     return
-                yield _entry(data, offset)
+                yield _parse_entry(data, offset)
                 offset += length
 
 
 @lru_cache(_CACHED_MAX)
 def _request(family: int, dumped_states: int, server: Address, client: Address) -> bytes:
+    """Packs a sock_diag request: a dump of `dumped_states`, or a lookup if that is 0."""
     header = _REQUEST.size, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST | (NLM_F_DUMP if dumped_states else 0)
     ports = server[1].to_bytes(2), client[1].to_bytes(2)
     hosts = socket.inet_aton(server[0]), socket.inet_aton(client[0])
@@ -98,16 +101,17 @@ def _request(family: int, dumped_states: int, server: Address, client: Address) 
 
 
 @lru_cache(_CACHED_MAX)
-def _looked_up(reply: bytes) -> SocketEntry | None:
+def _parse_lookup(reply: bytes) -> SocketEntry | None:
+    """Parses the reply to a socket lookup; None if there is no such socket."""
     _, kind, error = _HEADER.unpack_from(reply)
     if kind != NLMSG_ERROR:
-        return _entry(reply, 0)
+        return _parse_entry(reply, 0)
     if error != -errno.ENOENT:
         raise OSError(-error, os.strerror(-error))
     return None
 
 
-def _entry(data: bytes, offset: int) -> SocketEntry:
+def _parse_entry(data: bytes, offset: int) -> SocketEntry:
     family, state, port, packed, cookie, queue_length, inode = _REPLY.unpack_from(data, offset)
     host = socket.inet_ntop(family, packed[:4] if family == socket.AF_INET else packed)
     # A connection gets its inode from accept().

@@ -42,7 +42,7 @@ class Namespace:
     """
 
     def __init__(self, path: Path) -> None:
-        """`path`: /run/netns/NAME, /proc/PID/ns/net or what an engine calls SandboxKey.
+        """Opens the namespace at `path`: /run/netns/NAME, /proc/PID/ns/net or an engine's SandboxKey.
 
         Raises NotFound when there is none, PermissionError without CAP_SYS_ADMIN.
         """
@@ -75,7 +75,9 @@ class Namespace:
         self._release()
 
     def _submit(self, work: Callable[[], T]) -> Future[T]:
-        def inside() -> T:
+        """Queues `work` to run in the namespace. Raises NotFound after `close`."""
+
+        def run_in_namespace() -> T:
             _setns(self._descriptor, self.path)
             try:
                 return work()
@@ -88,10 +90,11 @@ class Namespace:
                 raise NotFound(f"the network namespace {self.path} is closed")
             if not self._calls:
                 POOL.submit(self._run_calls)
-            self._calls.append(partial(resolve, future, inside))
+            self._calls.append(partial(resolve, future, run_in_namespace))
         return future
 
     def _run_calls(self) -> None:
+        """Runs the queued calls in order, until the queue is empty."""
         with self._calls_changed:
             call = self._calls[0]
         while True:
@@ -125,13 +128,13 @@ def leave() -> None:
 def scratch(work: Callable[[], None]) -> None:
     """Runs `work` in a temporary namespace. Blocking. Raises what it raises, and OSError."""
 
-    def enter_new() -> None:
+    def run_in_new_namespace() -> None:
         if _libc.unshare(_CLONE_NEWNET) != 0:
-            raise _error("making a network namespace")
+            raise _error_from_errno("making a network namespace")
         work()
 
     with ThreadPoolExecutor(max_workers=1, thread_name_prefix="netns-new") as executor:
-        executor.submit(enter_new).result()
+        executor.submit(run_in_new_namespace).result()
 
 
 def make(path: Path) -> None:
@@ -141,18 +144,18 @@ def make(path: Path) -> None:
 
 
 def hold(namespace: Path, path: Path) -> None:
-    """Makes the file hold a namespace, in place of any that it held. Raises OSError."""
+    """Bind-mounts a namespace on `path` to keep it alive, replacing any earlier mount. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
     release(path)
     path.touch(mode=0o444)
     if _libc.mount(bytes(namespace), bytes(path), b"none", _MS_BIND, None) != 0:
-        error = _error(f"holding a network namespace at {path}")
+        error = _error_from_errno(f"holding a network namespace at {path}")
         path.unlink(missing_ok=True)
         raise error
 
 
 def release(path: Path) -> None:
-    """Removes the file, and with it its hold on the namespace. Nothing if there is none. Raises OSError."""
+    """Unmounts and deletes a namespace's file, if it exists. Raises OSError."""
     while _libc.umount2(bytes(path), _MNT_DETACH) == 0:
         continue
     path.unlink(missing_ok=True)
@@ -194,7 +197,10 @@ def _setns(descriptor: int, path: Path) -> None:
 
 @cache
 def _own_descriptor() -> int:
-    """Opened before a thread enters another namespace, so that its return needs no free descriptor."""
+    """Returns a cached descriptor of the process's own network namespace.
+
+    It is opened before a thread enters another namespace, so that its return needs no free descriptor.
+    """
     return _open(_OWN)
 
 
@@ -210,13 +216,13 @@ def _share(directory: Path) -> None:
     if _libc.mount(b"", target, b"none", _MS_SHARED | _MS_REC, None) == 0:
         return
     if ctypes.get_errno() != _EINVAL:
-        raise _error(f"sharing the mounts of {directory}")
+        raise _error_from_errno(f"sharing the mounts of {directory}")
     if _libc.mount(target, target, b"none", _MS_BIND | _MS_REC, None) != 0:
-        raise _error(f"mounting {directory}")
+        raise _error_from_errno(f"mounting {directory}")
     if _libc.mount(b"", target, b"none", _MS_SHARED | _MS_REC, None) != 0:
-        raise _error(f"sharing the mounts of {directory}")
+        raise _error_from_errno(f"sharing the mounts of {directory}")
 
 
-def _error(what: str) -> OSError:
+def _error_from_errno(what: str) -> OSError:
     number = ctypes.get_errno()
     return OSError(number, f"{what}: {os.strerror(number)}")

@@ -23,7 +23,7 @@ _TRIAL_TIMEOUT_SECONDS = 0.2
 
 
 def inodes_outside_pingpong_mode() -> set[int]:
-    """Returns the sockets that are not in the mode; none where that says nothing about who sent last."""
+    """Returns the inodes of TCP sockets outside pingpong mode; none if the mode is unreliable here."""
     if not any(_is_entered_by_one_response() for _ in range(_TRIALS)):
         return set()
     lines = []
@@ -36,8 +36,9 @@ def inodes_outside_pingpong_mode() -> set[int]:
 
 
 def _is_entered_by_one_response() -> bool:
-    """Tries it on a socket that is connected to itself, so that nothing listens in a task's namespace.
+    """Whether one response puts a TCP socket into pingpong mode here.
 
+    Tests a socket that is connected to itself, so that nothing listens in a task's namespace.
     Some kernels of the 5.x series need three responses, and `net.ipv4.tcp_pingpong_thresh` can ask for more.
     """
     with suppress(OSError), socket.socket() as trial:

@@ -91,7 +91,7 @@ class Refusal(NamedTuple):
 
 
 class RouteSocket:
-    """Works on the namespace of the thread that makes it, also from other threads; one at a time.
+    """A netlink socket in the namespace of the thread that creates it. Any thread may use it, one at a time.
 
     Every method raises OSError when the kernel does not reply. None waits for it: the kernel handles a
     request before `send` returns.
@@ -117,13 +117,13 @@ class RouteSocket:
     def apply(self, changes: Iterable[NetlinkRequest | Call]) -> list[Refusal]:
         """Makes all changes in this order, also those after a refused one. Returns the refusals."""
         refusals: list[Refusal] = []
-        for kind, alike in groupby(changes, key=type):
-            some: list[Any] = list(alike)
+        for kind, group in groupby(changes, key=type):
+            run: list[Any] = list(group)
             if kind is Call:
-                refusals += self._call(some)
+                refusals += self._call(run)
             else:
-                for start in range(0, len(some), _BATCH_MAX):
-                    refusals += self._batch(some[start : start + _BATCH_MAX])
+                for start in range(0, len(run), _BATCH_MAX):
+                    refusals += self._batch(run[start : start + _BATCH_MAX])
         return refusals
 
     def apply_together(self, changes: Sequence[NetlinkRequest]) -> list[Refusal]:
@@ -157,6 +157,7 @@ class RouteSocket:
         raise OSError(number, text)
 
     def _call(self, calls: Sequence[Call]) -> list[Refusal]:
+        """Runs the IPRoute calls on this socket, and returns the refusals."""
         refusals: list[Refusal] = []
         with IPRoute(fileno=os.dup(self._netlink.fileno())) as iproute:
             for call in calls:
@@ -167,6 +168,7 @@ class RouteSocket:
         return refusals
 
     def _batch(self, changes: Sequence[NetlinkRequest]) -> list[Refusal]:
+        """Sends the changes in one datagram, and returns the refusals."""
         sent = self._send(changes)
         refusals: list[Refusal] = []
         with suppress(BlockingIOError):
@@ -199,7 +201,7 @@ class RouteSocket:
         return sent
 
     def _replies(self, sent: Mapping[int, NetlinkRequest]) -> Iterator[tuple[Mapping[str, int], bytes]]:
-        """Headers and payloads. Raises BlockingIOError after the last."""
+        """Yields the header and payload of each reply to `sent`. Raises BlockingIOError after the last."""
         while True:
             for reply in self._marshal.parse(self._netlink.recv(_DATAGRAM_BYTES_MAX)):
                 if reply["header"]["sequence_number"] in sent:
@@ -267,6 +269,7 @@ class _Undecoded(Marshal):  # type: ignore[misc]
     """Splits a datagram into messages. Most are only compared with earlier ones, or skipped."""
 
     def get_parser(self, key: int, flags: int, sequence_number: int) -> Callable[..., Message]:
+        """Returns a parser that only separates a message's header from its raw payload."""
         return partial(self._split, {"type": key, "flags": flags, "sequence_number": sequence_number})
 
     @staticmethod
@@ -275,6 +278,7 @@ class _Undecoded(Marshal):  # type: ignore[misc]
 
 
 def _request(change: NetlinkRequest, sequence: int) -> bytearray:
+    """Encodes a request with its netlink header."""
     message = _Request()
     message["header"].update(type=change.kind, flags=NLM_F_REQUEST | change.flags, sequence_number=sequence)
     message["payload"] = change.payload
@@ -297,4 +301,5 @@ def _reason(number: int, explanation: str | None) -> str:
 
 
 def _refusal(change: NetlinkRequest | Call, number: int, text: str) -> list[Refusal]:
+    """Returns a list with the change's refusal; empty on success or a tolerated error."""
     return [] if number in (0, change.tolerated) else [Refusal(change, number, text)]

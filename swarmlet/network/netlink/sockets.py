@@ -137,8 +137,8 @@ def destroy(sockets: Iterable[TcpSocket]) -> bool:
     Returns False if the kernel cannot do that. Raises OSError.
     """
     requests = [
-        NetlinkRequest(_SOCK_DESTROY, 0, _request(each.family, each.kernel_id), "destroying a socket")
-        for each in sockets
+        NetlinkRequest(_SOCK_DESTROY, 0, _request(sock.family, sock.kernel_id), "destroying a socket")
+        for sock in sockets
     ]
     with RouteSocket(NETLINK_SOCK_DIAG) as kernel:
         # Any other refusal is about a socket that has been closed meanwhile.
@@ -146,18 +146,21 @@ def destroy(sockets: Iterable[TcpSocket]) -> bool:
 
 
 def _dump(extensions: int = 0) -> list[bytes]:
+    """Returns the raw sock_diag entries of listening and waiting TCP sockets, of both families."""
     with RouteSocket(NETLINK_SOCK_DIAG) as kernel:
         requests = (_request(family, extensions=extensions) for family in (socket.AF_INET, socket.AF_INET6))
         return [entry for request in requests for entry in kernel.dump(SOCK_DIAG_BY_FAMILY, request)]
 
 
 def _request(family: int, kernel_id: bytes = bytes(_ID_BYTES), extensions: int = 0) -> bytes:
+    """Encodes a sock_diag request for TCP sockets."""
     return encode(
         _Request, family=family, protocol=socket.IPPROTO_TCP, ext=extensions, states=_STATES, id=kernel_id
     )
 
 
 def _ends(entry: bytes) -> Ends:
+    """Parses the addresses and ports of a sock_diag entry. IPv4-mapped addresses become IPv4."""
     own, peer = entry[8:24], entry[24:40]
     if entry[0] == socket.AF_INET:
         own, peer = own[:4], peer[:4]

@@ -35,7 +35,7 @@ def path_mtus(kernel: RouteSocket, vteps: Iterable[IPv4Address]) -> dict[IPv4Add
 
 
 def link_towards(kernel: RouteSocket, vtep: IPv4Address) -> Link | None:
-    """The interface by which the route to it leaves; None as for `path_mtus`. Raises OSError."""
+    """Returns the outgoing interface for a VTEP; None if it is unroutable or local. Raises OSError."""
     route = _route_to(kernel, vtep)
     return None if route is None else find_link(kernel, index=route.get_attr("RTA_OIF", 0))
 
@@ -53,7 +53,7 @@ def own_link(kernel: RouteSocket, address: Address) -> Link | None:
 
 
 def own_mtu(kernel: RouteSocket, address: Address) -> int | None:
-    """The MTU of `own_link`."""
+    """Returns the MTU of the interface that has this address, or None."""
     device = own_link(kernel, address)
     return device.mtu if device else None
 

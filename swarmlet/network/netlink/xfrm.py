@@ -212,6 +212,7 @@ def read_state(data: bytes) -> State | None:
 
 
 def _policy(found: Message) -> tuple[Policy, bool] | None:
+    """Parses a policy, and returns it with whether its settings are right; None if it is not ours."""
     template = found.get_attr("XFRMA_TMPL")
     if template is None or template.length != _TEMPLATE_BYTES or template["reqid"] != REQUEST_ID:
         return None
@@ -223,6 +224,7 @@ def _policy(found: Message) -> tuple[Policy, bool] | None:
 
 
 def _id(state: State) -> dict[str, object]:
+    """Returns the message fields that identify a state."""
     return {"daddr": state.destination.packed, "spi": state.spi, "family": AF_INET, "proto": IPPROTO_ESP}
 
 

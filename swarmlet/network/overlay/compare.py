@@ -86,13 +86,15 @@ def diff_peers(before: Set[OverlayPeer], after: Set[OverlayPeer], entries: Entri
     concerned = entries_of(
         peer for peer in after if peer.mac in macs or (addresses and peer.address in addresses)
     )
-    of = entries_of(differing)
+    changed = entries_of(differing)
     return EntryDiff(
         Entries(
-            _restricted(entries.forwarding, of.forwarding), _restricted(entries.neighbours, of.neighbours)
+            _restricted(entries.forwarding, changed.forwarding),
+            _restricted(entries.neighbours, changed.neighbours),
         ),
         Entries(
-            _restricted(concerned.forwarding, of.forwarding), _restricted(concerned.neighbours, of.neighbours)
+            _restricted(concerned.forwarding, changed.forwarding),
+            _restricted(concerned.neighbours, changed.neighbours),
         ),
     )
 
@@ -104,8 +106,8 @@ def _contested_addresses(
     if len(entries.neighbours) != len(before):
         return {peer.address for peer in differing}
     free = {peer.address for peer in differing & before}
-    come = {peer.address for peer in differing} - free
-    return {address for address in come if address.packed in entries.neighbours}
+    added = {peer.address for peer in differing} - free
+    return {address for address in added if address.packed in entries.neighbours}
 
 
 def _restricted(values: Mapping[bytes, bytes], keys: Iterable[bytes]) -> dict[bytes, bytes]:
@@ -125,8 +127,10 @@ class Devices(NamedTuple):
 
 
 def device_steps(desired: Devices, found: Mapping[str, Link]) -> list[Step]:
-    """The repairs, in the order in which they are to be made. Those that depend on a missing device follow
-    only once it exists."""
+    """Returns the steps that correct the bridge, the VXLAN device and the ports, in order.
+
+    Steps that depend on a missing device are returned only once it exists.
+    """
     steps: list[Step] = []
     bridge, vxlan = found.get(BRIDGE), found.get(VXLAN)
     if bridge is not None and bridge.kind != "bridge":
@@ -150,7 +154,7 @@ def device_steps(desired: Devices, found: Mapping[str, Link]) -> list[Step]:
         steps += _port_steps("vxlan", vxlan, bridge, flooding=True)
     for name, mac in desired.ports.items():
         if name in found:
-            steps += _port_steps("port", found[name], bridge, flooding=False, of=mac)
+            steps += _port_steps("port", found[name], bridge, flooding=False, mac=mac)
     for name in sorted(found.keys() - desired.ports.keys()):
         if name.startswith(PORT_PREFIX):
             text = f"{name} is attached and belongs to no container"
@@ -159,11 +163,14 @@ def device_steps(desired: Devices, found: Mapping[str, Link]) -> list[Step]:
 
 
 def _wrong_vxlan(desired: Devices, found: Link) -> str:
+    """Describes what is wrong with the VXLAN device; empty if nothing is."""
     if found.vxlan is None:
         return f"{VXLAN} is not a VXLAN device"
     if found.vxlan != desired.vxlan:
         names = (
-            n for n, a, b in zip(desired.vxlan._fields, desired.vxlan, found.vxlan, strict=True) if a != b
+            name
+            for name, expected, actual in zip(desired.vxlan._fields, desired.vxlan, found.vxlan, strict=True)
+            if expected != actual
         )
         return f"the VXLAN device has another {', '.join(names)}"
     if found.other_namespace != desired.underlay:
@@ -172,9 +179,10 @@ def _wrong_vxlan(desired: Devices, found: Link) -> str:
 
 
 def _port_steps(
-    kind: str, port: Link, bridge: Link | None, *, flooding: bool, of: str = ""
+    kind: str, port: Link, bridge: Link | None, *, flooding: bool, mac: str = ""
 ) -> Iterator[Step]:
-    name = f"the port of {of}" if of else "the VXLAN device"
+    """Yields the steps that correct a bridge port's MTU, master, learning, flooding and state."""
+    name = f"the port of {mac}" if mac else "the VXLAN device"
     if port.mtu != DEVICE_MTU:
         yield Step(kind, f"{name} has MTU {port.mtu}", links.set_mtu(port, DEVICE_MTU), True)
     if bridge is not None and port.master != bridge.index:
@@ -191,34 +199,38 @@ def _port_steps(
 def forwarding_steps(
     link: int, desired: Mapping[bytes, bytes], found: Iterable[Entry], *, drift: bool
 ) -> list[Step]:
-    """Repairs the VXLAN device's own entries. `drift`: whether other programs made the differences."""
+    """Returns the steps that correct the VXLAN device's FDB. `drift`: whether they count as drift."""
     current: dict[bytes, list[Entry]] = {}
     for entry in found:
         if entry.link == link:
             current.setdefault(entry.mac, []).append(entry)
     steps: list[Step] = []
-    for mac, several in current.items():
-        if len(several) == 1 and several[0].address == desired.get(mac) and _stays(several[0]):
+    for mac, entries in current.items():
+        if (
+            len(entries) == 1
+            and entries[0].address == desired.get(mac)
+            and _is_permanent_and_exact(entries[0])
+        ):
             continue
-        replaced = len(several) == 1 and mac in desired and _stays(several[0])
-        for entry in several:
-            if replaced or (entry.address == desired.get(mac) and _stays(entry)):
+        replaced = len(entries) == 1 and mac in desired and _is_permanent_and_exact(entries[0])
+        for entry in entries:
+            if replaced or (entry.address == desired.get(mac) and _is_permanent_and_exact(entry)):
                 continue
             text = f"unexpected FDB entry for {mac_text(mac)} to {address_text(entry.address)}"
             # An entry that is written again below counts only there.
             counts = drift and entry.address != desired.get(mac)
             steps.append(Step("fdb", text, fdb.remove_entry(entry), counts))
     for mac, vtep in desired.items():
-        there = [entry.address for entry in current.get(mac, ()) if _stays(entry)]
-        if vtep in there:
+        vteps = [entry.address for entry in current.get(mac, ()) if _is_permanent_and_exact(entry)]
+        if vtep in vteps:
             continue
-        instead = f"; it goes to {address_text(there[0])}" if there else ""
+        instead = f"; it goes to {address_text(vteps[0])}" if vteps else ""
         text = f"no FDB entry for {mac_text(mac)} to {address_text(vtep)}{instead}"
         steps.append(Step("fdb", text, fdb.forward_to_vtep(link, mac, vtep), drift))
     return steps
 
 
-def _stays(entry: Entry) -> bool:
+def _is_permanent_and_exact(entry: Entry) -> bool:
     return entry.exact and bool(entry.state & PERMANENT)
 
 
@@ -233,10 +245,10 @@ def neighbour_steps(
             text = f"unexpected neighbour {address_text(address)}"
             steps.append(Step("neighbour", text, fdb.remove_entry(entry), drift))
     for address, mac in desired.items():
-        there = current.get(address)
-        if there is not None and there.mac == mac and there.state == PERMANENT:
+        existing = current.get(address)
+        if existing is not None and existing.mac == mac and existing.state == PERMANENT:
             continue
-        instead = f"; it has {mac_text(there.mac)}" if there is not None and there.mac else ""
+        instead = f"; it has {mac_text(existing.mac)}" if existing is not None and existing.mac else ""
         text = f"no neighbour {address_text(address)} with {mac_text(mac)}{instead}"
         steps.append(Step("neighbour", text, fdb.add_neighbour(link, address, mac), drift))
     return steps
@@ -245,21 +257,23 @@ def neighbour_steps(
 def port_entry_steps(
     ports: Mapping[int, bytes], ours: Sequence[Link], found: Iterable[Entry], new: Set[int]
 ) -> list[Step]:
-    """The bridge's entries: each container's MAC is behind its own port, and no others exist. `ports`: index
-    -> MAC of the container. `new`: indexes of ports that were not there before."""
+    """Returns the steps that leave the bridge's FDB with only each container's MAC behind its port.
+
+    `ports`: index -> MAC of the container. `new`: indexes of ports that were not there before.
+    """
     devices = {link.index for link in ours}
     own = {link.mac for link in ours}
     desired = set(ports.items())
-    there: set[tuple[int, bytes]] = set()
+    existing: set[tuple[int, bytes]] = set()
     steps: list[Step] = []
     for entry in found:
-        leads = entry.state & NOARP and not entry.state & PERMANENT and entry.exact
-        if (entry.link, entry.mac) in desired and leads:
-            there.add((entry.link, entry.mac))
+        is_static = entry.state & NOARP and not entry.state & PERMANENT and entry.exact
+        if (entry.link, entry.mac) in desired and is_static:
+            existing.add((entry.link, entry.mac))
         elif entry.link in devices and not (entry.state & PERMANENT and entry.mac in own):
             text = f"the bridge has an unexpected entry for {mac_text(entry.mac)}"
             steps.append(Step("bridge_fdb", text, fdb.remove_entry(entry), entry.link not in new))
-    for link, mac in sorted(desired - there):
+    for link, mac in sorted(desired - existing):
         text = f"the bridge does not know that {mac_text(mac)} is behind its port"
         steps.append(Step("bridge_fdb", text, fdb.forward_to_port(link, mac), link not in new))
     return steps
@@ -286,9 +300,9 @@ def address_steps(
     return extra + missing
 
 
-def changes_of(link: int, turn: EntryDiff) -> list[NetlinkRequest]:
-    """The changes from the last sync to this one, without reading the kernel."""
-    (forwarding, neighbours), (new_forwarding, new_neighbours) = turn
+def changes_of(link: int, diff: EntryDiff) -> list[NetlinkRequest]:
+    """Returns the netlink requests that apply a diff of FDB and neighbour entries to the link."""
+    (forwarding, neighbours), (new_forwarding, new_neighbours) = diff
     return [
         *(fdb.stop_forwarding(link, mac, forwarding[mac]) for mac in forwarding.keys() - new_forwarding),
         *(fdb.remove_neighbour(link, address) for address in neighbours.keys() - new_neighbours),

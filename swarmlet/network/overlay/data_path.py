@@ -33,7 +33,7 @@ class _Seen:
 
 
 class DataPath:
-    """Call `refresh` first, and then now and again."""
+    """Tracks the address and MTU of the data path. Call `refresh` first, and then periodically."""
 
     def __init__(self, configured: str, state: Path) -> None:
         """`configured`: an IPv4 address, or an interface's name. `state`: a file of its own."""
@@ -68,6 +68,7 @@ class DataPath:
         return 0 if self._seen is None else self._seen.mtu
 
     def described(self) -> pb.DataPath:
+        """Returns the data path's address and interface, for the node's description."""
         return pb.DataPath(addr=str(self.address or ""), interface="" if self._given else self._configured)
 
     def refresh(self) -> bool:
@@ -87,17 +88,19 @@ class DataPath:
         return (self._seen, self.error) != before
 
     def _find(self) -> tuple[links.Link | None, IPv4Address | None]:
+        """Looks up the data path's interface and IPv4 address, preferring the address in use."""
         with RouteSocket() as kernel:
             if self._given is not None:
                 return underlay.own_link(kernel, self._given), self._given
             link = links.find_link(kernel, name=self._configured)
             if link is None:
                 return None, None
-            own = [each.ip for each in fdb.list_addresses(kernel, link.index)]
-        found = [each for each in own if isinstance(each, IPv4Address)]
+            own = [interface.ip for interface in fdb.list_addresses(kernel, link.index)]
+        found = [ip for ip in own if isinstance(ip, IPv4Address)]
         return link, self.address if self.address in found else next(iter(found), None)
 
     def _problem(self, link: links.Link | None, address: IPv4Address | None) -> str:
+        """Returns why the data path cannot carry packets, or an empty string."""
         if link is None and self._given is not None:
             return "" if self._seen is None else f"no interface has the data path address {self._given}"
         if link is None:
@@ -107,6 +110,7 @@ class DataPath:
         return "" if link.up else f"the data path interface {link.name} is down"
 
     def _load(self) -> _Seen | None:
+        """Reads the saved address and MTU; None if they are unreadable, or for another setting."""
         try:
             saved = json.loads(self._state.read_text())
             seen = _Seen(saved["configured"], str(IPv4Address(saved["address"])), int(saved["mtu"]))
@@ -115,6 +119,7 @@ class DataPath:
         return seen if seen.configured == self._configured else None
 
     def _remember(self, seen: _Seen) -> None:
+        """Records the address and MTU, and saves them if they have changed."""
         if seen == self._seen:
             return
         self._seen = seen

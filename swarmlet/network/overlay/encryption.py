@@ -82,7 +82,7 @@ class Step(NamedTuple):
 
 
 def spi_of(source: IPv4Address, clock: int) -> int:
-    """Tells a receiver which node encrypted a packet, and with which key.
+    """Returns the SPI, which tells a receiver which node encrypted a packet, and with which key.
 
     At one receiver, senders whose addresses begin with the same three bits never collide, whichever of eight
     successive keys they use. Hashes would collide now and then.
@@ -121,25 +121,25 @@ def state_steps(
     `before`: what the last call wanted; None: not known. Without `settle`, replaced states for sending stay
     until the next call, for packets that are still on their way through them.
     """
-    current = {_place(state): state for state in found}
-    known = {_place(state): state for state in (*before.reading, *before.sending)} if before else {}
+    current = {_identity(state): state for state in found}
+    known = {_identity(state): state for state in (*before.reading, *before.sending)} if before else {}
     steps: list[Step] = []
     fresh: set[tuple[IPv4Address, IPv4Address]] = set()
     for state in (*desired.reading, *desired.sending):
-        there = current.pop(_place(state), None)
-        if there is not None and _same_key(there, state):
+        existing = current.pop(_identity(state), None)
+        if existing is not None and _same_key(existing, state):
             continue
-        removal = [xfrm.remove_state(there)] if there is not None else []
-        text = f"another key for {state}" if there is not None else f"no key for {state}"
-        drift = known.get(_place(state)) == state
+        removal = [xfrm.remove_state(existing)] if existing is not None else []
+        text = f"another key for {state}" if existing is not None else f"no key for {state}"
+        drift = known.get(_identity(state)) == state
         steps.append(Step("xfrm_state", text, [*removal, xfrm.add_state(state)], drift))
         fresh.add((state.source, state.destination))
     replaced = {(state.source, state.destination) for state in desired.sending}
-    for place, state in current.items():
+    for identity, state in current.items():
         direction = (state.source, state.destination)
         if direction in replaced and (direction in fresh or not settle):
             continue
-        drift = before is not None and place not in known and direction not in replaced
+        drift = before is not None and identity not in known and direction not in replaced
         steps.append(Step("xfrm_state", f"an unexpected key for {state}", [xfrm.remove_state(state)], drift))
     return steps
 
@@ -155,33 +155,33 @@ def use_of(keys: EncryptionKeys, desired: DesiredStates, found: Iterable[State])
 
 
 def policy_steps(found: Iterable[tuple[Policy, bool]], *, drift: bool) -> list[Step]:
+    """Returns the steps that add or correct our IPsec policies, and remove unexpected ones."""
     current = dict(found)
     missing = [
-        Step("xfrm_policy", f"encryption is not required for {each}", [xfrm.set_policy(each)], drift)
-        for each in _POLICIES
-        if not current.get(each)
+        Step("xfrm_policy", f"encryption is not required for {policy}", [xfrm.set_policy(policy)], drift)
+        for policy in _POLICIES
+        if not current.get(policy)
     ]
     extra = [
         Step(
             "xfrm_policy",
-            f"encryption is required for {each}, unexpectedly",
-            [xfrm.remove_policy(each)],
+            f"encryption is required for {policy}, unexpectedly",
+            [xfrm.remove_policy(policy)],
             drift,
         )
-        for each in current
-        if each not in _POLICIES
+        for policy in current
+        if policy not in _POLICIES
     ]
     return missing + extra
 
 
 class Encryption:
-    """For all encrypted networks of this node.
+    """The IPsec policies, states and firewall rules for all encrypted networks of this node.
 
     Blocking: every method runs in the thread of the underlay's namespace. All raise OverlayFailed.
     """
 
     def __init__(self) -> None:
-        """Touches nothing yet."""
         self._guard = Iptables(_GUARD_CHAIN)
         self.is_required = False
         """Whether `require` has succeeded, and `remove` was not called since."""
@@ -189,7 +189,7 @@ class Encryption:
         """What the kernel has, as far as is known."""
         self._wanted: DesiredStates | None = None
         """What the last call wanted, whether it succeeded or not."""
-        self._may_be_there = True
+        self._may_have_leftovers = True
         self.use = KeyUse()
         """As of the last `sync` that verified, or changed the keys."""
 
@@ -199,10 +199,10 @@ class Encryption:
         If it raises, there must be no encrypted network.
         """
         with _ipsec_socket("requiring encryption") as kernel:
-            self._may_be_there = True
+            self._may_have_leftovers = True
             repaired = self._guard.settle(_GUARD_RULES)
             steps = policy_steps(xfrm.list_policies(kernel), drift=self.is_required)
-            done = _do(kernel, steps) + Repairs(drift={"firewall": 1} if repaired else {})
+            done = _apply_steps(kernel, steps) + Repairs(drift={"firewall": 1} if repaired else {})
         self.is_required = True
         return done
 
@@ -222,14 +222,17 @@ class Encryption:
             self._wanted = desired_states(peering)
         with _ipsec_socket("setting the keys") as kernel:
             found = xfrm.list_states(kernel)
-            done = _do(kernel, state_steps(self._wanted, before, found, settle=verify))
+            done = _apply_steps(kernel, state_steps(self._wanted, before, found, settle=verify))
         self._peering = peering
         self.use = use_of(peering.keys, self._wanted, found)
         return done
 
     def remove(self) -> int:
-        """Removes everything, once no encrypted network is left. Returns how much."""
-        if not self._may_be_there:
+        """Removes all our IPsec states, policies and rules, and returns their number.
+
+        Call it only when no encrypted network is left.
+        """
+        if not self._may_have_leftovers:
             return 0
         count = 0
         # If the kernel has no IPsec, there is nothing to remove.
@@ -240,14 +243,14 @@ class Encryption:
             if count or self.is_required:
                 count += len(self._guard.remove(_GUARD_RULES))
             # Policies go last: they tell a successor that something is left to remove.
-            _do(kernel, [Step("", "", [each], drift=False) for each in (*states, *policies)])
-        self.is_required = self._may_be_there = False
+            _apply_steps(kernel, [Step("", "", [change], drift=False) for change in (*states, *policies)])
+        self.is_required = self._may_have_leftovers = False
         self._peering = self._wanted = None
         self.use = KeyUse()
         return count
 
     def differences(self) -> list[Difference]:
-        """What `require` and `sync` would repair."""
+        """Returns how the kernel's IPsec policies, states and firewall rules differ from the desired ones."""
         with _ipsec_socket("reading what the kernel has") as kernel:
             steps = policy_steps(xfrm.list_policies(kernel), drift=True)
             if self._wanted is not None:
@@ -279,13 +282,14 @@ async def can_encrypt() -> str:
     """Returns why this kernel cannot encrypt, "" if it can. Tries it in a temporary namespace."""
     try:
         with failing_as("", WITHOUT_ENCRYPTION):
-            await asyncio.to_thread(namespaces.scratch, _try)
+            await asyncio.to_thread(namespaces.scratch, _self_test)
     except OverlayFailed as error:
         return str(error)
     return ""
 
 
-def _try() -> None:
+def _self_test() -> None:
+    """Writes sample rules, an IPsec state and a policy. Raises OverlayUnsupported if one is refused."""
     address = IPv4Address("192.0.2.1")
     tries = {
         "ESP with AES-GCM (modules esp4 and gcm)": xfrm.add_state(state_of(address, address, 1, bytes(32))),
@@ -306,7 +310,7 @@ def _try() -> None:
 
 
 def _open() -> RouteSocket:
-    """A socket in the thread's namespace. Raises OverlayUnsupported, OSError."""
+    """Opens an XFRM netlink socket in the thread's namespace. Raises OverlayUnsupported, OSError."""
     try:
         return RouteSocket(NETLINK_XFRM)
     except OSError as error:
@@ -317,7 +321,8 @@ def _open() -> RouteSocket:
         raise
 
 
-def _do(kernel: RouteSocket, steps: Sequence[Step]) -> Repairs:
+def _apply_steps(kernel: RouteSocket, steps: Sequence[Step]) -> Repairs:
+    """Applies the steps, and returns their counts. Raises OverlayFailed if the kernel refuses one."""
     changes = [change for step in steps for change in step.changes]
     refusals = kernel.apply(changes)
     if refusals:
@@ -327,7 +332,7 @@ def _do(kernel: RouteSocket, steps: Sequence[Step]) -> Repairs:
     return Repairs(sum(not step.drift for step in steps), dict(drift))
 
 
-def _place(state: State) -> tuple[IPv4Address, IPv4Address, int]:
+def _identity(state: State) -> tuple[IPv4Address, IPv4Address, int]:
     return state.source, state.destination, state.spi
 
 

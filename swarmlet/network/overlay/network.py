@@ -40,7 +40,7 @@ _IPV6_SETTINGS = Path("/proc/sys/net/ipv6/conf")
 
 
 class Synced(NamedTuple):
-    """What one sync was told, and the entries that follow from it."""
+    """The spec of one sync, and the entries that follow from it."""
 
     spec: OverlaySpec
     entries: Entries
@@ -50,7 +50,7 @@ class LinkNamespace(Namespace):
     """A namespace with a socket for its links, addresses and neighbours."""
 
     def __init__(self, path: Path) -> None:
-        """Raises NotFound, OSError."""
+        """Opens the namespace, and a netlink socket in it. Raises NotFound, OSError."""
         super().__init__(path)
         self.fd = self.call(lambda: os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC))
         self.kernel = self.call(RouteSocket)
@@ -62,15 +62,15 @@ class LinkNamespace(Namespace):
 
 
 class OverlayNetwork(LinkNamespace):
-    """Its own methods block, and must run in the namespace's thread: see `run`.
+    """One overlay's namespace and devices.
 
-    All raise OverlayFailed.
+    Its own methods block, must run in the namespace's thread (see `run`), and raise OverlayFailed.
     """
 
     def __init__(
         self, owner: str, network_id: str, vxlan: VxlanSettings, path: Path, host: LinkNamespace
     ) -> None:
-        """`path` holds the namespace, which is made if missing. Runs in any thread."""
+        """Opens the namespace at `path`, and creates it if it is missing. Runs in any thread."""
         self.vxlan = vxlan
         self.spec: OverlaySpec
         """The newest spec that the network was to match."""
@@ -129,7 +129,7 @@ class OverlayNetwork(LinkNamespace):
         """What a full sync would repair."""
         with failing_as(spec.network_id, "reading what the kernel has"):
             found = links.list_links(self.kernel)
-            devices = self._devices(spec)
+            devices = self._desired_devices(spec)
             desired = compare.entries_of(spec.peers)
             steps = compare.device_steps(devices, found)
             if BRIDGE in found and VXLAN in found:
@@ -149,7 +149,7 @@ class OverlayNetwork(LinkNamespace):
         with failing_as(self._id, f"attaching {mac}"):
             port = links.find_link(self.kernel, name=name)
             if port is not None and not self._has_other_end(port):
-                self._do([links.delete_link(port)])
+                self._apply([links.delete_link(port)])
                 port = None
             if port is None:
                 port = self._make_port(name, mac, mtu)
@@ -160,10 +160,10 @@ class OverlayNetwork(LinkNamespace):
                 links.set_port(port, flooding=False),
                 fdb.forward_to_port(port.index, _packed(mac)),
             ]
-            self._do(settings)
+            self._apply(settings)
             other = self._other_end(name)
             if other is not None and other.mtu != mtu:
-                self._do_on_host([links.set_mtu(other, mtu)])
+                self._apply_on_host([links.set_mtu(other, mtu)])
         self._attached.add(mac)
         return name
 
@@ -172,7 +172,7 @@ class OverlayNetwork(LinkNamespace):
         with failing_as(self._id, f"detaching {mac}"):
             port = links.find_link(self.kernel, name=self._port_name(mac))
             if port is not None:
-                self._do([links.delete_link(port)])
+                self._apply([links.delete_link(port)])
         self._attached.discard(mac)
 
     def silence(self) -> None:
@@ -180,7 +180,7 @@ class OverlayNetwork(LinkNamespace):
         with failing_as(self._id, "stopping its traffic"):
             vxlan = links.find_link(self.kernel, name=VXLAN)
             if vxlan is not None:
-                self._do([links.set_down(vxlan)])
+                self._apply([links.set_down(vxlan)])
         self._last = None
 
     def teardown(self) -> None:
@@ -189,7 +189,7 @@ class OverlayNetwork(LinkNamespace):
             # Other processes may keep the namespace alive, but the VNI has to become free.
             found = links.list_links(self.kernel)
             ours = [name for name in found if name in (BRIDGE, VXLAN) or name.startswith(PORT_PREFIX)]
-            self._do([links.delete_link(found[name]) for name in ours])
+            self._apply([links.delete_link(found[name]) for name in ours])
             release(self.path)
 
     def _change(self, spec: OverlaySpec, last: Synced) -> tuple[Repairs, Entries] | None:
@@ -197,11 +197,11 @@ class OverlayNetwork(LinkNamespace):
         vxlan = links.find_link(self.kernel, name=VXLAN)
         if vxlan is None or spec.gateways != last.spec.gateways:
             return None
-        turn = compare.diff_peers(last.spec.peers, spec.peers, last.entries)
-        changes = compare.changes_of(vxlan.index, turn)
+        diff = compare.diff_peers(last.spec.peers, spec.peers, last.entries)
+        changes = compare.changes_of(vxlan.index, diff)
         if self.kernel.apply(changes):
             return None
-        return Repairs(changed=len(changes)), turn.applied_to(last.entries)
+        return Repairs(changed=len(changes)), diff.applied_to(last.entries)
 
     def _repair(self, spec: OverlaySpec, desired: Entries, *, is_first: bool, drift: bool) -> Repairs:
         """Compares the whole network with the spec, and repairs it.
@@ -213,10 +213,10 @@ class OverlayNetwork(LinkNamespace):
             hold(Path(f"/proc/self/fd/{self.fd}"), self.path)
             repaired["namespace"] += 1
         for path, value in _wrong_settings(spec):
-            repaired["setting"] += _write(path, value)
+            repaired["setting"] += _write_sysctl(path, value)
         found, devices, done, touched = self._repair_devices(spec)
         steps = self._entry_steps(found, devices, Synced(spec, desired), touched, drift=drift)
-        self._do([step.change for step in steps])
+        self._apply([step.change for step in steps])
         done += steps
         repaired.update(step.kind for step in done if step.drift)
         lost = frozenset((spec.network_id, mac) for mac in self._lost(devices, found))
@@ -227,17 +227,20 @@ class OverlayNetwork(LinkNamespace):
     def _repair_devices(
         self, spec: OverlaySpec
     ) -> tuple[dict[str, Link], compare.Devices, list[Step], set[str]]:
-        """The resulting links, the intended ones, what was done, and which links are new."""
+        """Repairs the bridge, VXLAN device and ports, in several rounds if needed.
+
+        Returns the resulting links, the desired ones, the steps taken, and the names of new or moved links.
+        """
         done: list[Step] = []
         touched: set[str] = set()
         for attempt in range(_ROUNDS_MAX):
             found = links.list_links(self.kernel)
-            desired = self._devices(spec)
+            desired = self._desired_devices(spec)
             steps = compare.device_steps(desired, found)
             if not steps:
                 return found, desired, done, touched
-            for on_host, some in groupby(steps, key=lambda step: step.on_host):
-                (self._do_on_host if on_host else self._do)([step.change for step in some])
+            for on_host, group in groupby(steps, key=lambda step: step.on_host):
+                (self._apply_on_host if on_host else self._apply)([step.change for step in group])
             touched |= {step.touched for step in steps if step.touched}
             # Each step may reveal the next: a new device has to be set up.
             done += steps if attempt == 0 else [step._replace(drift=False) for step in steps]
@@ -255,6 +258,7 @@ class OverlayNetwork(LinkNamespace):
         *,
         drift: bool,
     ) -> list[Step]:
+        """Reads the kernel's addresses, FDB and neighbours, and returns the steps that correct them."""
         bridge, vxlan = found[BRIDGE], found[VXLAN]
         own, of_bridge = fdb.list_forwarding(self.kernel)
         neighbours = fdb.list_neighbours(self.kernel, vxlan.index)
@@ -271,7 +275,7 @@ class OverlayNetwork(LinkNamespace):
             *compare.neighbour_steps(vxlan.index, desired.entries.neighbours, neighbours, drift=on_vxlan),
         ]
 
-    def _devices(self, spec: OverlaySpec) -> compare.Devices:
+    def _desired_devices(self, spec: OverlaySpec) -> compare.Devices:
         return compare.Devices(
             self.vxlan,
             # The underlay has a number here only once a VXLAN device leads there.
@@ -281,16 +285,18 @@ class OverlayNetwork(LinkNamespace):
         )
 
     def _lost(self, devices: compare.Devices, found: dict[str, Link]) -> list[str]:
+        """Returns the MAC addresses of the attachments whose ports are missing."""
         return sorted(mac for name, mac in devices.ports.items() if name not in found)
 
     def _make_port(self, name: str, mac: str, mtu: int) -> Link:
+        """Creates a container's veth pair, and returns its bridge end. Repairs a missing bridge first."""
         bridge = links.find_link(self.kernel, name=BRIDGE)
         if bridge is None and self._last is not None:
             self.sync(self._last.spec, verify=True)
             bridge = links.find_link(self.kernel, name=BRIDGE)
         if bridge is None:
             raise OverlayFailed(f"network {self._id}: it has no bridge to attach {mac} to")
-        self._do([links.make_veth(name, DEVICE_MTU, name, _packed(mac), mtu, self._host.fd, bridge.index)])
+        self._apply([links.make_veth(name, DEVICE_MTU, name, _packed(mac), mtu, self._host.fd, bridge.index)])
         port = links.find_link(self.kernel, name=name)
         if port is None:
             raise OverlayFailed(f"network {self._id}: the port of {mac} was removed again")
@@ -307,19 +313,20 @@ class OverlayNetwork(LinkNamespace):
 
     def _port_name(self, mac: str) -> str:
         """The name of both ends, unique because the host's namespace may have ports of several daemons."""
-        of = f"{self._owner} {self._id} {mac}"
-        return PORT_PREFIX + hashlib.sha256(of.encode()).hexdigest()[:12]
+        identity = f"{self._owner} {self._id} {mac}"
+        return PORT_PREFIX + hashlib.sha256(identity.encode()).hexdigest()[:12]
 
     def _other_end(self, name: str) -> Link | None:
+        """Returns the container's end of a veth pair, if it is still in the host's namespace."""
         return self._host.call(lambda: links.find_link(self._host.kernel, name=name))
 
-    def _do(self, changes: Sequence[NetlinkRequest | Call]) -> None:
-        self._check(self.kernel.apply(changes))
+    def _apply(self, changes: Sequence[NetlinkRequest | Call]) -> None:
+        self._raise_if_refused(self.kernel.apply(changes))
 
-    def _do_on_host(self, changes: Sequence[NetlinkRequest | Call]) -> None:
-        self._check(self._host.call(lambda: self._host.kernel.apply(changes)))
+    def _apply_on_host(self, changes: Sequence[NetlinkRequest | Call]) -> None:
+        self._raise_if_refused(self._host.call(lambda: self._host.kernel.apply(changes)))
 
-    def _check(self, refusals: Sequence[Refusal]) -> None:
+    def _raise_if_refused(self, refusals: Sequence[Refusal]) -> None:
         if not refusals:
             return
         first = refusals[0]
@@ -360,21 +367,21 @@ def _wrong_settings(spec: OverlaySpec) -> Iterable[tuple[Path, str]]:
     """Settings of the calling thread's namespace that the kernel has and that are not as intended."""
     # Frames between containers must not go through firewall rules.
     desired = {
-        _BRIDGE_SETTINGS / f"bridge-nf-call-{of}": "0" for of in ("iptables", "ip6tables", "arptables")
+        _BRIDGE_SETTINGS / f"bridge-nf-call-{name}": "0" for name in ("iptables", "ip6tables", "arptables")
     }
     without_ipv6 = "0" if any(gateway.version == 6 for gateway in spec.gateways) else "1"
-    desired |= {_IPV6_SETTINGS / of / "disable_ipv6": without_ipv6 for of in ("all", "default")}
-    return [(path, value) for path, value in desired.items() if _read(path) not in (None, value)]
+    desired |= {_IPV6_SETTINGS / name / "disable_ipv6": without_ipv6 for name in ("all", "default")}
+    return [(path, value) for path, value in desired.items() if _read_sysctl(path) not in (None, value)]
 
 
-def _read(path: Path) -> str | None:
+def _read_sysctl(path: Path) -> str | None:
     try:
         return path.read_text().strip()
     except FileNotFoundError:
         return None
 
 
-def _write(path: Path, value: str) -> bool:
+def _write_sysctl(path: Path, value: str) -> bool:
     """Writes a sysctl. Returns False if the system's settings are read-only."""
     try:
         path.write_text(value)

@@ -58,9 +58,12 @@ class Overlays:
         host: Path = Path("/proc/self/ns/net"),
         directory: Path = Path("/run/netns"),
     ) -> None:
-        """`owner`: tells this daemon from others on the machine (its node id), also after a restart. `host`:
-        the namespace of the underlay, which is also the engine's. `directory`: where the overlays' namespaces
-        are kept. Touches nothing yet."""
+        """Stores the settings, without changing the kernel.
+
+        `owner`: the node id, which tells this daemon from others on the machine, also after a restart.
+        `host`: the underlay's namespace, which is also the engine's. `directory`: where the overlays'
+        namespaces are kept.
+        """
         self._owner = owner
         self._prefix = f"swl-{hashlib.sha256(owner.encode()).hexdigest()[:8]}-"
         self._host_path = host
@@ -71,8 +74,8 @@ class Overlays:
         self._underlay: IPv4Address | None = None
         self._source: IPv4Address | None = None
         self._mtu_max = 0
-        self._paths: dict[IPv4Address, int | None] = {}
-        self._all = asyncio.Lock()
+        self._path_mtus: dict[IPv4Address, int | None] = {}
+        self._sync_lock = asyncio.Lock()
         self._newest: dict[str, OverlaySpec] = {}
         """By network id. `update_peers` may overtake a sync, which must not restore older peers or keys."""
         self._keys: EncryptionKeys | None = None
@@ -81,8 +84,8 @@ class Overlays:
         return [network.watch for network in self._networks.values()]
 
     def forget_mtus(self) -> None:
-        """Has the underlay's MTUs read again when they are next needed."""
-        self._paths = {}
+        """Clears the cache of the underlay's MTUs."""
+        self._path_mtus = {}
 
     def use_data_path(self, source: IPv4Address | None, mtu: int) -> None:
         """Sets the source address of all packets, and their MTU unless it is 0, from the next sync on."""
@@ -101,7 +104,7 @@ class Overlays:
 
         With `verify` it compares everything with what the kernel has, and repairs it; with `only` too, the
         encryption and the networks of these watches. Otherwise it touches only what has changed.
-        `netlink.underlay`: this node's own address for VXLAN packets. Its interface bounds the MTU while
+        `underlay`: this node's own address for VXLAN packets. Its interface bounds the MTU while
         there are no peers; encrypted networks need it. `keys`: of encrypted networks; until they are known,
         only what a predecessor set up works.
 
@@ -110,8 +113,8 @@ class Overlays:
         kernel or the permissions do not suffice.
         """
         self._newest, self._keys = {spec.network_id: spec for spec in specs}, keys
-        async with self._all:
-            host = await self._opened()
+        async with self._sync_lock:
+            host = await self._host_namespace()
             self._underlay = underlay
             failures: list[OverlayFailed] = []
             repairs = Repairs(changed=await self._remove_unwanted(specs, failures))
@@ -123,7 +126,7 @@ class Overlays:
                 if spec.encrypted and encrypted is None:
                     continue
                 with _collecting(failures):
-                    network = await self._network(host, spec)
+                    network = await self._get_or_create_network(host, spec)
                     is_checked = verify and (only is None or network.watch in only)
                     repairs += await self._sync_network(network, spec, verify=is_checked)
             if repairs.drift:
@@ -164,7 +167,7 @@ class Overlays:
             return await network.run(partial(network.attach, mac, mtu))
 
     async def detach(self, network_id: str, mac: str) -> None:
-        """Removes the pair, wherever its other end is. Nothing if there is none. Raises OverlayFailed."""
+        """Removes a container's veth pair, if any, wherever its other end is. Raises OverlayFailed."""
         async with self._held(network_id) as network:
             if network is not None:
                 await network.run(partial(network.detach, mac))
@@ -180,7 +183,7 @@ class Overlays:
                 else:
                     found[spec.network_id] = await network.run(partial(network.differences, spec))
                     if spec.encrypted:
-                        host = await self._opened()
+                        host = await self._host_namespace()
                         found[spec.network_id] += await host.run(self._encryption.differences)
         return found
 
@@ -189,16 +192,16 @@ class Overlays:
         if spec.mtu:
             return spec.mtu
         vteps = {peer.vtep for peer in spec.peers}
-        own, host, paths = self._underlay, await self._opened(), self._paths
+        own, host, paths = self._underlay, await self._host_namespace(), self._path_mtus
 
-        def send_request() -> None:
+        def read_missing_mtus() -> None:
             paths.update(underlay.path_mtus(host.kernel, vteps - paths.keys()))
             if own is not None and own not in paths:
                 paths[own] = underlay.own_mtu(host.kernel, own)
 
         with failing_as(spec.network_id, "finding out the MTU of the underlay"):
-            await host.run(send_request)
-        limits = (paths[of] for of in (*vteps, *([own] if own is not None else [])))
+            await host.run(read_missing_mtus)
+        limits = (paths[address] for address in (*vteps, *([own] if own is not None else [])))
         return underlay.inner_mtu([*limits, self._mtu_max], encrypted=spec.encrypted)
 
     def key_use(self) -> KeyUse:
@@ -211,7 +214,7 @@ class Overlays:
 
     async def close(self) -> None:
         """Ends the threads after the calls under way. The overlays stay, unless `sync(())` comes before."""
-        async with self._all:
+        async with self._sync_lock:
             networks = list(self._networks.values())
             self._networks.clear()
             for network in networks:
@@ -223,7 +226,7 @@ class Overlays:
 
     @asynccontextmanager
     async def _held(self, network_id: str) -> AsyncIterator[OverlayNetwork | None]:
-        """The network, which is not removed in the meantime; None if there is none."""
+        """Yields the network with its lock held, so that it is not removed; None if there is none."""
         network = self._networks.get(network_id)
         if network is None:
             yield None
@@ -231,7 +234,8 @@ class Overlays:
         async with network.lock:
             yield network if self._networks.get(network_id) is network else None
 
-    async def _opened(self) -> LinkNamespace:
+    async def _host_namespace(self) -> LinkNamespace:
+        """Returns the host's namespace. The first call opens it, and raises the neighbour table limits."""
         if self._host is None:
             with failing_as("", "entering the host's namespace"):
                 self._host = await asyncio.to_thread(LinkNamespace, self._host_path)
@@ -270,12 +274,14 @@ class Overlays:
         return repairs
 
     async def _sync_keys(self, host: LinkNamespace, own: IPv4Address, *, verify: bool) -> Repairs:
+        """Syncs the IPsec states for all nodes that have peers on encrypted networks."""
         others = frozenset(
             peer.vtep for spec in self._newest.values() if spec.encrypted for peer in spec.peers
         )
         return await host.run(partial(self._encryption.sync, Peering(own, others, self._keys), verify=verify))
 
     async def _update_peers_of(self, spec: OverlaySpec) -> bool:
+        """Writes one network's changed peers. Returns False if the network needs a full sync."""
         network = self._networks.get(spec.network_id)
         if network is None or network.vxlan != self._vxlan(spec):
             return False
@@ -294,17 +300,18 @@ class Overlays:
             return await network.run(lambda: network.sync(network.spec, verify=verify))
 
     async def _silence(self, failures: list[OverlayFailed]) -> None:
+        """Sets the VXLAN devices of encrypted networks down, so that nothing is sent in clear text."""
         for network in self._networks.values():
             if _is_encrypted(network):
                 with _collecting(failures):
                     async with network.lock:
                         await network.run(network.silence)
 
-    async def _network(self, host: LinkNamespace, spec: OverlaySpec) -> OverlayNetwork:
+    async def _get_or_create_network(self, host: LinkNamespace, spec: OverlaySpec) -> OverlayNetwork:
         network = self._networks.get(spec.network_id)
         if network is None:
             name = self.namespace_name(spec.vni)
-            holders = [of for of, each in self._networks.items() if each.vxlan.vni == spec.vni]
+            holders = [other_id for other_id, other in self._networks.items() if other.vxlan.vni == spec.vni]
             if holders:
                 raise OverlayFailed(
                     f"network {spec.network_id}: network {holders[0]} has VNI {spec.vni}; remove one of them"
@@ -340,7 +347,7 @@ class Overlays:
                         del self._networks[network_id]
                         await asyncio.to_thread(network.close)
                     gone += 1
-        held = {self.namespace_name(each.vxlan.vni) for each in self._networks.values()}
+        held = {self.namespace_name(kept.vxlan.vni) for kept in self._networks.values()}
         held |= {self.namespace_name(spec.vni) for spec in desired.values()}
         for path in await asyncio.to_thread(self._left_over, held):
             with _collecting(failures):

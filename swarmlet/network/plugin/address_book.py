@@ -27,20 +27,24 @@ IDLE_SECONDS = 30.0
 OFFER_SECONDS = 30.0
 """How long the engine may take to bring a container to the address that it was given."""
 
-Place = tuple[str, str]
+NetworkAddress = tuple[str, str]
 """A network's id, and an address with prefix length."""
 
 log = structlog.get_logger(__name__)
 
 
 class AddressBook:
-    """One event loop. `load` first. Methods that wait raise OSError if the file cannot be written."""
+    """Allocates addresses to standalone containers, from this node's shares and leases.
+
+    Use it from one event loop, and call `load` first. Async methods raise OSError if the file cannot be
+    written.
+    """
 
     def __init__(
         self,
         path: Path,
         *,
-        in_use: Callable[[], Set[Place]],
+        in_use: Callable[[], Set[NetworkAddress]],
         may_shrink: Callable[[str], bool],
         cut_off_seconds: Callable[[], float],
         changed: Callable[[], None],
@@ -56,9 +60,9 @@ class AddressBook:
         self._leases: dict[str, pb.AddressLease] = {}
         """Those that were granted, by id."""
         self._requests: dict[str, pb.AddressLease] = {}
-        self._answers: dict[str, pb.AddressLease] = {}
-        self._answered = asyncio.Condition()
-        self._offered_until: dict[Place, float] = {}
+        self._responses: dict[str, pb.AddressLease] = {}
+        self._responded = asyncio.Condition()
+        self._offered_until: dict[NetworkAddress, float] = {}
         self._idle_since: dict[str, float] = {}
         self._saved = pb.AddressBook()
         self._writing = asyncio.Lock()
@@ -74,15 +78,16 @@ class AddressBook:
             return
         except (OSError, DecodeError) as error:
             log.error("cannot read the addresses of containers", path=str(self._path), error=str(error))
-        self._networks = {each.id: deepcopy(each) for each in self._saved.networks}
-        self._leases = {each.id: deepcopy(each) for each in self._saved.leases}
+        self._networks = {network.id: deepcopy(network) for network in self._saved.networks}
+        self._leases = {lease.id: deepcopy(lease) for lease in self._saved.leases}
 
     def saved_networks(self) -> dict[str, pb.Network]:
         """The attachable networks as the managers last described them. Any thread."""
-        return {each.id: each for each in self._saved.networks}
+        return {network.id: network for network in self._saved.networks}
 
     def describe(self, description: pb.NodeDescription) -> None:
-        wanted = {**{each.id: each for each in self._saved.leases}, **self._leases, **self._requests}
+        """Writes the held and requested leases, and the released addresses, into the node's description."""
+        wanted = {**{lease.id: lease for lease in self._saved.leases}, **self._leases, **self._requests}
         del description.lease_requests[:], description.released_addresses[:]
         description.lease_requests.extend(wanted.values())
         description.released_addresses.extend(
@@ -93,18 +98,18 @@ class AddressBook:
 
     async def update(self, known: Mapping[str, pb.Network]) -> None:
         """Applies the networks of a new endpoint table, which have the leader's answers."""
-        attachable = [each for each in known.values() if networks.takes_standalone_containers(each)]
-        self._networks = {each.id: self._merged(each) for each in attachable}
-        self._answers = {lease.id: lease for each in attachable for lease in each.leases}
-        async with self._answered:
-            self._answered.notify_all()
+        attachable = [network for network in known.values() if networks.takes_standalone_containers(network)]
+        self._networks = {network.id: self._merged(network) for network in attachable}
+        self._responses = {lease.id: lease for network in attachable for lease in network.leases}
+        async with self._responded:
+            self._responded.notify_all()
         await self.release_unused()
 
     async def choose(self, network_id: str, *, ipv6: bool) -> str:
-        """A free address for a new container. Raises SwarmletErrors with texts for its user."""
+        """Reserves a free address for a new container, and leases one if needed. Raises SwarmletError."""
         busy = self._busy()
-        free = (a for a in self._held(network_id, fixed=False) if (network_id, a) not in busy)
-        address = next((each for each in free if (":" in each) == ipv6), None)
+        free = (ip for ip in self._held(network_id, fixed=False) if (network_id, ip) not in busy)
+        address = next((ip for ip in free if (":" in ip) == ipv6), None)
         if address is None:
             return await self._lease(pb.AddressLease(network_id=network_id, is_ipv6=ipv6))
         self._offer(network_id, address)
@@ -120,41 +125,47 @@ class AddressBook:
     def forget_offer(self, network_id: str, ip: str) -> None:
         """Drops the offer of an address at which the engine has no container (any more)."""
         offers = self._offered_until.items()
-        self._offered_until = {p: t for p, t in offers if (p[0], p[1].partition("/")[0]) != (network_id, ip)}
+        self._offered_until = {
+            offer: until
+            for offer, until in offers
+            if (offer[0], offer[1].partition("/")[0]) != (network_id, ip)
+        }
 
     async def release_unused(self) -> None:
-        """Gives up what is unused, and was recalled or has been unused for long. Call it now and then."""
+        """Releases unused addresses that the leader has recalled, and idle leases. Call it periodically."""
         if self._cut_off_seconds():
             # Nobody would get it, and the node could not get it again.
             self._idle_since.clear()
-        elif self._leases or any(each.share.recalled for each in self._networks.values()):
+        elif self._leases or any(network.share.recalled for network in self._networks.values()):
             busy = self._busy()
             self._drop_idle_leases(busy)
             for network in self._networks.values():
                 share = network.share
-                idle = [a for a in share.recalled if a not in share.released and (network.id, a) not in busy]
+                idle = [
+                    ip for ip in share.recalled if ip not in share.released and (network.id, ip) not in busy
+                ]
                 if idle and self._may_shrink(network.id):
                     share.released.extend(idle)
         await self._save()
 
-    def _drop_idle_leases(self, busy: Set[Place]) -> None:
+    def _drop_idle_leases(self, busy: Set[NetworkAddress]) -> None:
         now = asyncio.get_running_loop().time()
-        idle = (each.id for each in self._leases.values() if (each.network_id, each.address) not in busy)
+        idle = (lease.id for lease in self._leases.values() if (lease.network_id, lease.address) not in busy)
         self._idle_since = {lease_id: self._idle_since.get(lease_id, now) for lease_id in idle}
         for lease_id, since in self._idle_since.items():
             # A leader that was restored from a backup may refuse what was granted before.
-            answer = self._answers.get(lease_id, pb.AddressLease())
-            if answer.is_recalled or answer.error or now - since >= IDLE_SECONDS:
+            response = self._responses.get(lease_id, pb.AddressLease())
+            if response.is_recalled or response.error or now - since >= IDLE_SECONDS:
                 del self._leases[lease_id]
 
-    def _merged(self, told: pb.Network) -> pb.Network:
+    def _merged(self, received: pb.Network) -> pb.Network:
         """Returns the network with this node's released addresses, which the leader may not know yet."""
-        network = deepcopy(told)
+        network = deepcopy(received)
         network.ClearField("leases")
-        before = self._networks.get(told.id)
-        if before is not None and before.share.released and before.share.ip_range == told.share.ip_range:
+        before = self._networks.get(received.id)
+        if before is not None and before.share.released and before.share.ip_range == received.share.ip_range:
             del network.share.released[:]
-            network.share.released.extend(sorted({*before.share.released, *told.share.released}))
+            network.share.released.extend(sorted({*before.share.released, *received.share.released}))
         return network
 
     def _held(self, network_id: str, *, fixed: bool) -> Iterator[str]:
@@ -172,15 +183,18 @@ class AddressBook:
             if lease.network_id == network_id and (fixed or not lease.is_fixed):
                 yield lease.address
 
-    def _busy(self) -> Set[Place]:
+    def _busy(self) -> Set[NetworkAddress]:
+        """Returns the addresses that are in use or offered, and drops expired offers."""
         now = asyncio.get_running_loop().time()
         self._offered_until = {place: until for place, until in self._offered_until.items() if until > now}
         return self._offered_until.keys() | self._in_use()
 
     def _offer(self, network_id: str, address: str) -> None:
+        """Reserves the address for OFFER_SECONDS, while the engine attaches its container."""
         self._offered_until[network_id, address] = asyncio.get_running_loop().time() + OFFER_SECONDS
 
     async def _lease(self, request: pb.AddressLease) -> str:
+        """Requests a lease from the leader, waits for it, saves it, and returns its address."""
         name = self._networks[request.network_id].spec.name
         if len(self._leases) + len(self._requests) >= networks.LEASES_MAX:
             raise FailedPrecondition(
@@ -191,8 +205,8 @@ class AddressBook:
         self._requests[request.id] = request
         self._changed()
         try:
-            answer = await self._answer_to(request.id)
-            if answer is None:
+            response = await self._wait_for_response(request.id)
+            if response is None:
                 what = (
                     f"address {request.address.partition('/')[0]}" if request.address else "another address"
                 )
@@ -200,9 +214,9 @@ class AddressBook:
                     f"this node needs a manager to get {what} on network {name}, and none answers; managers "
                     "of an older version cannot give any"
                 )
-            if answer.error:
-                raise FailedPrecondition(answer.error)
-            request.address = answer.address
+            if response.error:
+                raise FailedPrecondition(response.error)
+            request.address = response.address
             self._leases[request.id] = request
             self._offer(request.network_id, request.address)
         finally:
@@ -211,20 +225,21 @@ class AddressBook:
         await self._save()
         return request.address
 
-    async def _answer_to(self, request_id: str) -> pb.AddressLease | None:
+    async def _wait_for_response(self, request_id: str) -> pb.AddressLease | None:
         """Waits for the leader's final response to a lease request; on timeout returns the latest, if any."""
 
         def is_final() -> bool:
-            return request_id in self._answers and not self._answers[request_id].is_waiting
+            return request_id in self._responses and not self._responses[request_id].is_waiting
 
         try:
-            async with asyncio.timeout(LEASE_TIMEOUT_SECONDS - self._cut_off_seconds()), self._answered:
-                await self._answered.wait_for(is_final)
+            async with asyncio.timeout(LEASE_TIMEOUT_SECONDS - self._cut_off_seconds()), self._responded:
+                await self._responded.wait_for(is_final)
         except TimeoutError:
             log.info("no lease for a container in time", request=request_id)
-        return self._answers.get(request_id)
+        return self._responses.get(request_id)
 
     async def _save(self) -> None:
+        """Writes the networks and leases to the file if they have changed, and then calls `changed`."""
         async with self._writing:
             book = pb.AddressBook(networks=self._networks.values(), leases=self._leases.values())
             if book != self._saved:

@@ -1,4 +1,4 @@
-"""The cluster's network driver for the node's engine: containers get their ends on overlay networks.
+"""The cluster's network driver for the node's engine: containers get their endpoints on overlay networks.
 
 `plugin.server` translates the engine's calls into those of `OverlayDriver`. Containers that do not belong to
 a task are called standalone containers.
@@ -27,12 +27,12 @@ from swarmlet.api.errors import (
 from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.overlay.overlays import Overlays
 from swarmlet.network.overlay_spec import mac_of
-from swarmlet.network.plugin.address_book import AddressBook, Place
+from swarmlet.network.plugin.address_book import AddressBook, NetworkAddress
 from swarmlet.network.reconciler import Reconciler
 from swarmlet.network.sandboxes import Sandboxes
 
 TABLE_TIMEOUT_SECONDS = 15.0
-"""How long a container that is plugged in waits until the node is told of its network."""
+"""How long a container that is plugged in waits until the node has received its network."""
 KNOWN_TIMEOUT_SECONDS = 3.0
 """How long a container that no task made waits until the managers know of it."""
 UNPLACED_TIMEOUT_SECONDS = 120.0
@@ -43,7 +43,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(eq=False)
 class OverlayDriver:
-    """One event loop. Raises SwarmletError or OSError.
+    """Attaches the engine's containers to overlays. For one event loop; raises SwarmletError or OSError.
 
     Every call may be repeated: the engine does so when it got no answer.
     """
@@ -57,7 +57,7 @@ class OverlayDriver:
     _cut_off_seconds: Callable[[], float]
     _unplaced_since: dict[str, float] = field(default_factory=dict)
     _created: set[str] = field(default_factory=set)
-    """The endpoints that this process was told of."""
+    """The endpoints that the engine has created through this process."""
 
     async def network_created(self, engine_network: str, options: Mapping[str, str]) -> None:
         """Records a new network of the engine. `options`: those that the network was created with."""
@@ -79,10 +79,16 @@ class OverlayDriver:
         return await self._addresses.choose(network_id, ipv6=ipv6)
 
     async def address_released(self, network_id: str, ip: str) -> None:
+        """Cancels the reservation of an address that the engine has released."""
         self._addresses.forget_offer(network_id, ip)
 
-    def addresses_in_use(self) -> set[Place]:
-        return {(each.network_id, a) for each in self._present() for a in (each.address, each.address6) if a}
+    def addresses_in_use(self) -> set[NetworkAddress]:
+        return {
+            (endpoint.network_id, address)
+            for endpoint in self._live_endpoints()
+            for address in (endpoint.address, endpoint.address6)
+            if address
+        }
 
     async def attach(
         self,
@@ -102,7 +108,7 @@ class OverlayDriver:
             raise FailedPrecondition(self._reconciler.without_encryption)
         is_guest = not options.get(networks.ENGINE_TASK_OPTION)
         if is_guest:
-            await self._admit(network_id, endpoint, [str(each) for each in (address, address6) if each])
+            await self._admit(network_id, endpoint, [str(ip) for ip in (address, address6) if ip])
         # An engine that was killed assigns an address again without ever having released it.
         for other in self._attachments.all():
             if other.endpoint != endpoint and (other.network_id, other.ip) == (network_id, address.ip):
@@ -119,7 +125,7 @@ class OverlayDriver:
         return mac_of(address.ip)
 
     async def join(self, endpoint: str, sandbox: Path) -> str:
-        """Returns the name of an interface that the engine moves into the container's namespace."""
+        """Connects the endpoint to its overlay. Returns the interface to move into the container."""
         joined = self._attachments.get(endpoint)
         if joined is None:
             raise NotFound(f"endpoint {endpoint} was not created")
@@ -146,6 +152,7 @@ class OverlayDriver:
         return interface
 
     async def leave(self, endpoint: str) -> None:
+        """Takes the endpoint out of its container's sandbox. Its address and port stay until `detach`."""
         joined = self._attachments.get(endpoint)
         if joined is None or not joined.sandbox:
             return
@@ -156,7 +163,7 @@ class OverlayDriver:
             await self._sandboxes.exit(joined)
 
     async def detach(self, endpoint: str) -> None:
-        """Frees the address. Unknown endpoints are no error."""
+        """Deletes the endpoint and its veth pair, which frees its address. Ignores unknown endpoints."""
         joined = self._attachments.get(endpoint)
         if joined is None:
             return
@@ -172,7 +179,7 @@ class OverlayDriver:
         """Detaches the containers whose end the engine could not report."""
         now = asyncio.get_running_loop().time()
         unplaced = {joined.endpoint for joined in self._attachments.all() if not joined.sandbox}
-        self._unplaced_since = {e: self._unplaced_since.get(e, now) for e in unplaced}
+        self._unplaced_since = {endpoint: self._unplaced_since.get(endpoint, now) for endpoint in unplaced}
         for joined in [joined for joined in self._attachments.all() if self._is_gone(joined, now)]:
             log.info(
                 "detaching a container that no longer exists",
@@ -183,18 +190,20 @@ class OverlayDriver:
                 await self.detach(joined.endpoint)
 
     def _is_gone(self, joined: Endpoint, now: float) -> bool:
+        """Whether the endpoint's container has ended, or the endpoint has had no sandbox for too long."""
         if joined.sandbox:
             return self._sandboxes.is_gone(joined.sandbox)
         return now - self._unplaced_since[joined.endpoint] > UNPLACED_TIMEOUT_SECONDS
 
     async def _until_synced(self, network_id: str) -> None:
+        """Waits until containers can join the network. Raises Unavailable on timeout."""
         if not await self._reconciler.until(
             lambda: network_id in self._reconciler.networks, TABLE_TIMEOUT_SECONDS
         ):
             raise Unavailable(f"no manager has told this node of network {network_id} yet; try again")
 
     async def _admit(self, network_id: str, endpoint: str, addresses: Sequence[str]) -> None:
-        """Returns when the node holds a standalone container's addresses, so that no other one has the same.
+        """Checks that a standalone container may join the network, and claims its addresses for this node.
 
         Raises NotFound when the managers do not know the network (any more), PermissionDenied, in Docker's
         words, when it takes no standalone containers, and as `AddressBook.claim`.
@@ -213,16 +222,20 @@ class OverlayDriver:
         for address in addresses:
             await self._addresses.claim(network_id, address)
         # An engine with its own IPAM has checked this, and knows better which containers it still has.
-        for other in self._present() if self._attachments.has_ipam(network_id) else ():
-            taken = [each for each in addresses if each in (other.address, other.address6)]
+        for other in self._live_endpoints() if self._attachments.has_ipam(network_id) else ():
+            taken = [ip for ip in addresses if ip in (other.address, other.address6)]
             if taken and other.network_id == network_id and other.endpoint != endpoint:
                 raise FailedPrecondition(
                     f"address {taken[0].partition('/')[0]} on network {name} is already in use by another "
                     "container on this node"
                 )
 
-    def _present(self) -> Iterator[Endpoint]:
+    def _live_endpoints(self) -> Iterator[Endpoint]:
         """Yields the endpoints, except those whose end the engine could not report, as before a reboot."""
-        for each in self._attachments.all():
-            if not self._sandboxes.is_gone(each.sandbox) if each.sandbox else each.endpoint in self._created:
-                yield each
+        for joined in self._attachments.all():
+            if (
+                not self._sandboxes.is_gone(joined.sandbox)
+                if joined.sandbox
+                else joined.endpoint in self._created
+            ):
+                yield joined

@@ -25,13 +25,13 @@ log = structlog.get_logger(__name__)
 
 
 def install_spec(directory: Path) -> bool:
-    """Keeps an engine that starts before the daemon from waiting for the driver. Blocking.
+    """Writes an unusable plugin spec, so that an engine that starts first does not wait for us. Blocking.
 
     An engine looks for a missing plugin for 15 s, at its start for every network and every container that it
     had. It reads the plugin's spec only if there is no socket, and gives up at once if that is unusable.
     Returns False if the spec cannot be written; the driver must not be used then.
     """
-    path, content = _spec_in(directory), json.dumps(_FAILING_SPEC, indent=1).encode()
+    path, content = _spec_path(directory), json.dumps(_FAILING_SPEC, indent=1).encode()
     try:
         if not path.exists() or path.read_bytes() != content:
             directory.mkdir(parents=True, exist_ok=True)
@@ -47,8 +47,8 @@ def install_spec(directory: Path) -> bool:
 
 def remove_spec(directory: Path) -> None:
     """Removes the IPAM plugin's spec file. Blocking. Raises OSError."""
-    _spec_in(directory).unlink(missing_ok=True)
+    _spec_path(directory).unlink(missing_ok=True)
 
 
-def _spec_in(directory: Path) -> Path:
+def _spec_path(directory: Path) -> Path:
     return directory / f"{ENGINE_IPAM_DRIVER}.json"

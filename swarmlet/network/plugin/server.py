@@ -52,15 +52,15 @@ log = structlog.get_logger(__name__)
 
 
 class DockerPlugin:
-    """`start`, then `close`. One event loop."""
+    """Serves one Docker plugin on a Unix socket. Call `start`, then `close`, from one event loop."""
 
     def __init__(
-        self, host: OverlayDriver, *, name: str, kind: str = NETWORK_DRIVER, directory: Path = DIRECTORY
+        self, driver: OverlayDriver, *, name: str, kind: str = NETWORK_DRIVER, directory: Path = DIRECTORY
     ) -> None:
         """`name`: how the engine's networks refer to the driver. Each kind has its own: an engine that is
         running remembers which kinds a plugin had before the daemon was upgraded."""
         self._kind = kind
-        self._host = host
+        self._driver = driver
         self._path = directory / f"{name}.sock"
         self._lock_path = directory / f"{name}.lock"
         self._lock = -1
@@ -71,11 +71,13 @@ class DockerPlugin:
         self._inode = 0
         self._calls: dict[str, Callable[[Json], Awaitable[Json | None]]] = {
             "NetworkDriver.CreateNetwork": self._create_network,
-            "NetworkDriver.DeleteNetwork": lambda asked: host.network_removed(_text(asked, "NetworkID")),
+            "NetworkDriver.DeleteNetwork": lambda body: driver.network_removed(
+                _required_string(body, "NetworkID")
+            ),
             "NetworkDriver.CreateEndpoint": self._create_endpoint,
-            "NetworkDriver.DeleteEndpoint": lambda asked: host.detach(_text(asked, "EndpointID")),
+            "NetworkDriver.DeleteEndpoint": lambda body: driver.detach(_required_string(body, "EndpointID")),
             "NetworkDriver.Join": self._join,
-            "NetworkDriver.Leave": lambda asked: host.leave(_text(asked, "EndpointID")),
+            "NetworkDriver.Leave": lambda body: driver.leave(_required_string(body, "EndpointID")),
             "IpamDriver.RequestPool": self._request_pool,
             "IpamDriver.RequestAddress": self._request_address,
             "IpamDriver.ReleaseAddress": self._release_address,
@@ -144,6 +146,7 @@ class DockerPlugin:
             await self._http.stop(grace_seconds=_CLOSE_TIMEOUT_SECONDS)
 
     async def _serve(self, request: web.BaseRequest, body: bytes) -> Response:
+        """Handles one HTTP request of the engine. Errors go in the JSON body, with status 200."""
         call = request.path.removeprefix("/")
         try:
             response = await self._respond(call, body)
@@ -160,6 +163,7 @@ class DockerPlugin:
         return 200, {"Content-Type": _CONTENT_TYPE}, json.dumps(response).encode()
 
     async def _respond(self, call: str, body: bytes) -> Json:
+        """Parses the call's JSON arguments, and runs its handler with a timeout."""
         if call == "Plugin.Activate":
             return {"Implements": [self._kind]}
         handle = self._calls.get(call)
@@ -181,17 +185,15 @@ class DockerPlugin:
         except TimeoutError:
             raise Unavailable(f"{call} took longer than {_CALL_TIMEOUT_SECONDS:.0f} s; try again") from None
 
-    # ---- the network driver
-
     async def _create_network(self, arguments: Json) -> None:
-        generic = _mapping(arguments, "Options").get(_GENERIC_OPTIONS)
-        await self._host.network_created(_text(arguments, "NetworkID"), _texts(generic))
+        generic = _object_or_empty(arguments, "Options").get(_GENERIC_OPTIONS)
+        await self._driver.network_created(_required_string(arguments, "NetworkID"), _string_entries(generic))
 
     async def _create_endpoint(self, arguments: Json) -> Json:
-        interface = _mapping(arguments, "Interface")
-        address = _address(interface.get("Address"), ipaddress.IPv4Interface)
+        interface = _object_or_empty(arguments, "Interface")
+        address = _parse_address(interface.get("Address"), ipaddress.IPv4Interface)
         text6 = interface.get("AddressIPv6")
-        address6 = _address(text6, ipaddress.IPv6Interface) if text6 else None
+        address6 = _parse_address(text6, ipaddress.IPv6Interface) if text6 else None
         chosen = interface.get("MacAddress")
         if chosen and chosen != mac_of(address.ip):
             # It would be cut off: other containers send to the MAC address that follows from the IP address.
@@ -199,58 +201,60 @@ class DockerPlugin:
                 f"a container at {address.ip} has the hardware address {mac_of(address.ip)} on a cluster "
                 f'network, not {chosen}: leave out "--mac-address"'
             )
-        network, endpoint = _text(arguments, "NetworkID"), _text(arguments, "EndpointID")
-        options = _texts(arguments.get("Options"))
-        mac = await self._host.attach(network, endpoint, address, options, address6)
+        network, endpoint = (
+            _required_string(arguments, "NetworkID"),
+            _required_string(arguments, "EndpointID"),
+        )
+        options = _string_entries(arguments.get("Options"))
+        mac = await self._driver.attach(network, endpoint, address, options, address6)
         # A value that the engine has set must not be returned to it.
         return {"Interface": {} if chosen else {"MacAddress": mac}}
 
     async def _join(self, arguments: Json) -> Json:
-        sandbox = Path(_text(arguments, "SandboxKey"))
-        interface = await self._host.join(_text(arguments, "EndpointID"), sandbox)
+        sandbox = Path(_required_string(arguments, "SandboxKey"))
+        interface = await self._driver.join(_required_string(arguments, "EndpointID"), sandbox)
         # Without a gateway: the engine adds its own bridge for everything outside of the cluster.
         return {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}}
 
-    # ---- the IPAM driver
-
     async def _request_pool(self, arguments: Json) -> Json:
         """Handles RequestPool. The pool's id holds all that later calls need."""
-        network_id = _texts(arguments.get("Options")).get(ENGINE_NETWORK_OPTION)
+        network_id = _string_entries(arguments.get("Options")).get(ENGINE_NETWORK_OPTION)
         if not network_id:
             raise InvalidArgument("this IPAM driver is only for the networks of the swarm")
-        subnet = _text(arguments, "Pool")
+        subnet = _required_string(arguments, "Pool")
         return {"PoolID": f"{network_id}/{subnet}", "Pool": subnet}
 
     async def _request_address(self, arguments: Json) -> Json:
-        network_id, _, subnet = _text(arguments, "PoolID").partition("/")
+        network_id, _, subnet = _required_string(arguments, "PoolID").partition("/")
         if arguments.get("Address"):
-            return {"Address": f"{_text(arguments, 'Address')}/{subnet.partition('/')[2]}"}
-        return {"Address": await self._host.choose_address(network_id, ipv6=":" in subnet)}
+            return {"Address": f"{_required_string(arguments, 'Address')}/{subnet.partition('/')[2]}"}
+        return {"Address": await self._driver.choose_address(network_id, ipv6=":" in subnet)}
 
     async def _release_address(self, arguments: Json) -> None:
-        network_id = _text(arguments, "PoolID").partition("/")[0]
-        await self._host.address_released(network_id, _text(arguments, "Address"))
+        network_id = _required_string(arguments, "PoolID").partition("/")[0]
+        await self._driver.address_released(network_id, _required_string(arguments, "Address"))
 
 
-def _text(arguments: Json, name: str) -> str:
+def _required_string(arguments: Json, name: str) -> str:
     value = arguments.get(name)
     if not isinstance(value, str) or not value:
         raise InvalidArgument(f"{name} is missing")
     return value
 
 
-def _mapping(arguments: Json, name: str) -> Json:
+def _object_or_empty(arguments: Json, name: str) -> Json:
     value = arguments.get(name)
     return value if isinstance(value, dict) else {}
 
 
-def _texts(value: object) -> dict[str, str]:
+def _string_entries(value: object) -> dict[str, str]:
+    """Returns the entries of a JSON object whose values are strings; empty for anything but an object."""
     if not isinstance(value, dict):
         return {}
-    return {key: each for key, each in value.items() if isinstance(each, str)}
+    return {key: item for key, item in value.items() if isinstance(item, str)}
 
 
-def _address(value: object, kind: type[T]) -> T:
+def _parse_address(value: object, kind: type[T]) -> T:
     try:
         return kind(str(value))
     except ValueError:

@@ -61,7 +61,11 @@ class Route:
 def routes_of(service: pb.ServiceEndpoints) -> dict[PublishedPort, Route]:
     """A route for each ingress port of the service, including those without backends at the moment."""
     tasks = [
-        (endpoint, target_of, {(a.protocol, a.target_port): a for a in reversed(endpoint.addresses)})
+        (
+            endpoint,
+            target_of,
+            {(address.protocol, address.target_port): address for address in reversed(endpoint.addresses)},
+        )
         for endpoint, target_of in with_targets(service)
     ]
     routes = {}
@@ -115,9 +119,9 @@ class BackendPool:
     def __init__(self, dialer: Dialer | None = None) -> None:
         self.dialer = dialer
         self._route = Route()
-        self._turn = 0
+        self._next_index = 0
         self._penalised_until: dict[Backend, float] = {}
-        self._held: dict[Backend, set[TrackedConnection]] = {}
+        self._connections: dict[Backend, set[TrackedConnection]] = {}
         self._drain_deadlines: dict[Backend, float] = {}
         self._changed = asyncio.Event()
 
@@ -132,24 +136,28 @@ class BackendPool:
 
     @property
     def is_idle(self) -> bool:
-        return not self._held
+        """Whether no backend has an open connection."""
+        return not self._connections
 
     def update(self, route: Route) -> None:
+        """Replaces the backends, drains those that left, and notifies the connections of lost ones."""
         self._route = route
         active = set(route.active)
-        self._penalised_until = {b: at for b, at in self._penalised_until.items() if b in active}
+        self._penalised_until = {
+            backend: until for backend, until in self._penalised_until.items() if backend in active
+        }
         deadline = asyncio.get_running_loop().time() + DRAIN_SECONDS
-        for backend in list(self._held):
+        for backend in list(self._connections):
             if backend in active:
                 self._drain_deadlines.pop(backend, None)
                 continue
             self._drain_deadlines.setdefault(backend, deadline)
             if backend not in route.draining:
-                for held in list(self._held.get(backend, ())):
-                    held.backend_gone()
+                for connection in list(self._connections.get(backend, ())):
+                    connection.backend_gone()
             elif active and backend in route.unreachable:
-                for held in list(self._held.get(backend, ())):
-                    held.backend_unreachable()
+                for connection in list(self._connections.get(backend, ())):
+                    connection.backend_unreachable()
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
@@ -158,38 +166,40 @@ class BackendPool:
         self.update(Route(draining=self._route.draining.union(self._route.active)))
 
     def acquire(
-        self, held: TrackedConnection, tried: Collection[Backend], first: Backend | None = None
+        self, connection: TrackedConnection, tried: Collection[Backend], first: Backend | None = None
     ) -> Backend | None:
-        """The next backend for a connection, which counts as held from now on; None when all were tried.
+        """Picks an untried backend round-robin, and registers the connection; None if all were tried.
 
-        `first` is taken out of turn, if it is active.
+        `first` is preferred if it is active.
         """
         if first is not None and self.is_active(first):
-            return self._hold(held, first)
+            return self._hold(connection, first)
         count = len(self._route.active)
         now = asyncio.get_running_loop().time()
         last_resort = None
         for offset in range(count):
-            backend = self._route.active[(self._turn + offset) % count]
+            backend = self._route.active[(self._next_index + offset) % count]
             if backend in tried:
                 continue
             if self._penalised_until.get(backend, 0.0) > now:
                 last_resort = last_resort or backend
                 continue
-            self._turn = (self._turn + offset + 1) % count
-            return self._hold(held, backend)
-        return None if last_resort is None else self._hold(held, last_resort)
+            self._next_index = (self._next_index + offset + 1) % count
+            return self._hold(connection, backend)
+        return None if last_resort is None else self._hold(connection, last_resort)
 
-    def release(self, held: TrackedConnection, backend: Backend) -> None:
-        holders = self._held.get(backend)
+    def release(self, connection: TrackedConnection, backend: Backend) -> None:
+        """Unregisters the connection from its backend."""
+        holders = self._connections.get(backend)
         if holders is None:
             return
-        holders.discard(held)
+        holders.discard(connection)
         if not holders:
-            del self._held[backend]
+            del self._connections[backend]
             self._drain_deadlines.pop(backend, None)
 
     def penalise(self, backend: Backend) -> None:
+        """Makes the backend the last choice for PENALTY_SECONDS."""
         self._penalised_until[backend] = asyncio.get_running_loop().time() + PENALTY_SECONDS
 
     def is_active(self, backend: Backend) -> bool:
@@ -204,6 +214,7 @@ class BackendPool:
         """Returns after the next update."""
         await self._changed.wait()
 
-    def _hold(self, held: TrackedConnection, backend: Backend) -> Backend:
-        self._held.setdefault(backend, set()).add(held)
+    def _hold(self, connection: TrackedConnection, backend: Backend) -> Backend:
+        """Registers the connection with the backend, and returns the backend."""
+        self._connections.setdefault(backend, set()).add(connection)
         return backend

@@ -18,7 +18,7 @@ from swarmlet.network.proxy.udp import datagram_socket
 from swarmlet.rules.services.port_targets import mesh_ports
 
 PORTS_MAX = 500
-"""In one report."""
+"""How many ports one report covers."""
 _AT_ONCE_MAX = 50
 _CONNECT_TIMEOUT_SECONDS = 2.0
 PROBES_MAX = 8
@@ -30,26 +30,31 @@ ProbeFunction = Callable[[pb.PortConfig, pb.PortProbe], Awaitable[None]]
 
 
 async def probe_ports(
-    services: Iterable[pb.ServiceEndpoints], service_id: str, send_request: ProbeFunction
+    services: Iterable[pb.ServiceEndpoints], service_id: str, probe_port: ProbeFunction
 ) -> pb.NetworkReport:
-    """A report of these services' ports; with `service_id`, only of that service's."""
+    """Probes the services' routing mesh ports, or only those of `service_id`, and returns a report."""
     ports = ((service.service_id, port) for service in services for port in mesh_ports(service.ports))
-    return await _probe(ports, service_id, send_request)
+    return await _probe(ports, service_id, probe_port)
 
 
 async def _probe(
-    ports: Iterable[tuple[str, pb.PortConfig]], service_id: str, send_request: ProbeFunction
+    ports: Iterable[tuple[str, pb.PortConfig]], service_id: str, probe_port: ProbeFunction
 ) -> pb.NetworkReport:
-    probes = [pb.PortProbe(service_id=of, port=port) for of, port in ports if service_id in ("", of)]
+    """Probes up to PORTS_MAX (service id, port) pairs concurrently; with `service_id`, only its own."""
+    probes = [
+        pb.PortProbe(service_id=owner_id, port=port)
+        for owner_id, port in ports
+        if service_id in ("", owner_id)
+    ]
     left_out = len(probes[PORTS_MAX:])
     del probes[PORTS_MAX:]
-    turns = asyncio.Semaphore(_AT_ONCE_MAX)
+    semaphore = asyncio.Semaphore(_AT_ONCE_MAX)
 
-    async def ask_one(probe: pb.PortProbe) -> None:
-        async with turns:
-            await send_request(probe.port, probe)
+    async def probe_with_semaphore(probe: pb.PortProbe) -> None:
+        async with semaphore:
+            await probe_port(probe.port, probe)
 
-    await asyncio.gather(*map(ask_one, probes))
+    await asyncio.gather(*map(probe_with_semaphore, probes))
     return pb.NetworkReport(asked_ports=True, ports=probes, ports_left_out=left_out)
 
 
@@ -63,17 +68,18 @@ async def probe_host_ports(
 
     anywhere = from_here(address)
 
-    async def send_request(port: pb.PortConfig, probe: pb.PortProbe) -> None:
+    async def probe_port(port: pb.PortConfig, probe: pb.PortProbe) -> None:
         host = anywhere if port.host_ip in ("", ANYWHERE) else port.host_ip
         refused = await refusals(port.protocol, [(host, port.published_port)])
         probe.answered = not refused
         if refused:
             note_refusal(probe, refused[0])
 
-    return (await _probe(ports, service_id, send_request)).ports
+    return (await _probe(ports, service_id, probe_port)).ports
 
 
 def needs_another_probe(report: pb.NetworkReport) -> bool:
+    """Whether a port that this node should serve has failed its probe."""
     return any(not (probe.answered or probe.is_elsewhere) for probe in report.ports)
 
 
@@ -82,19 +88,23 @@ def merge_after_repair(before: pb.NetworkReport, after: pb.NetworkReport) -> pb.
 
     As long as the rules are wrong, a refusal by the rules looks like a refusal by a task.
     """
-    found = pb.NetworkReport()
-    found.CopyFrom(after)
-    refused = {(p.service_id, str(p.port)): p for p in before.ports if not (p.answered or p.is_elsewhere)}
-    for probe in found.ports:
+    merged = pb.NetworkReport()
+    merged.CopyFrom(after)
+    refused = {
+        (probe.service_id, str(probe.port)): probe
+        for probe in before.ports
+        if not (probe.answered or probe.is_elsewhere)
+    }
+    for probe in merged.ports:
         earlier = refused.get((probe.service_id, str(probe.port)))
         if earlier is not None and probe.answered:
             probe.answered = False
             probe.error = f"{earlier.error}, until the node repaired its rules just now"
-    return found
+    return merged
 
 
 async def refusals(protocol: pb.PortProtocol.ValueType, at: Iterable[tuple[str, int]]) -> list[OSError]:
-    """The errors of the addresses that do not answer. Probes all at once."""
+    """Connects to all addresses concurrently, and returns the errors. Only TCP is checked."""
     found = await asyncio.gather(*(_refusal(protocol, host, port) for host, port in at))
     return [error for error in found if error is not None]
 
@@ -111,23 +121,24 @@ def note_refusal(probe: pb.PortProbe, error: OSError) -> None:
 
 
 async def _refusal(protocol: pb.PortProtocol.ValueType, host: str, port: int) -> OSError | None:
+    """Connects to a TCP port, and returns the error; None on success, and for other protocols."""
     if protocol != pb.PORT_PROTOCOL_TCP:
         return None
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        made = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     except OSError as error:
         return error
-    return await refusal_of(made, (host, port))
+    return await refusal_of(sock, (host, port))
 
 
-async def refusal_of(made: socket.socket, address: tuple[str, int]) -> OSError | None:
+async def refusal_of(sock: socket.socket, address: tuple[str, int]) -> OSError | None:
     """Probes from a non-blocking socket, and closes it. Returns the error if the address does not answer."""
     loop = asyncio.get_running_loop()
     try:
-        with made:
+        with sock:
             async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
-                await loop.sock_connect(made, address)
+                await loop.sock_connect(sock, address)
     except TimeoutError:
         return TimeoutError(errno.ETIMEDOUT, f"no answer within {_CONNECT_TIMEOUT_SECONDS:.0f} s")
     except OSError as error:
@@ -146,5 +157,5 @@ def is_here(address: str) -> bool:
 
 
 def from_here(address: str) -> str:
-    """Where this host reaches itself. `address`: where others reach it, which may be its router's."""
+    """Returns `address` if this host has it, or else 127.0.0.1, as behind a NAT router."""
     return address if is_here(address) else "127.0.0.1"

@@ -61,14 +61,14 @@ async def listen(
     if protocol == pb.PORT_PROTOCOL_UDP:
         forwarder = UdpForwarder(pool, host, port, dualstack=dualstack)
         return forwarder, forwarder.port
-    made = socket.create_server(
+    sock = socket.create_server(
         (host, port),
         family=socket.AF_INET6 if ":" in host else socket.AF_INET,
         backlog=BACKLOG,
         dualstack_ipv6=dualstack and host == ALL_IPV6 and socket.has_dualstack_ipv6(),
     )
     server = await asyncio.get_running_loop().create_server(
-        lambda: connection(pool), sock=made, backlog=BACKLOG, start_serving=False
+        lambda: connection(pool), sock=sock, backlog=BACKLOG, start_serving=False
     )
     try:
         # Not by `create_server`: if that is cancelled at this point, its listener can never be closed.
@@ -115,8 +115,8 @@ class PortProxy:
         await self._listeners.update(
             {
                 Place(published, address): route
-                for each in self._routes.read(table.services)
-                for published, route in each.items()
+                for service_routes in self._routes.read(table.services)
+                for published, route in service_routes.items()
                 for address in self._addresses(route.host_address)
             }
         )
@@ -135,17 +135,18 @@ class PortProxy:
         return self._listeners.errors()
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
-        report = await probe_ports(self._services, examination.service_id, self._send_request)
+        """Probes the ports that the proxy publishes, and reports the results and its listeners' errors."""
+        report = await probe_ports(self._services, examination.service_id, self._probe_port)
         report.errors.extend(self.errors())
         return report
 
-    async def _send_request(self, port: pb.PortConfig, probe: pb.PortProbe) -> None:
+    async def _probe_port(self, port: pb.PortConfig, probe: pb.PortProbe) -> None:
         """Probes whether the port is listened on, and a task accepts connections.
 
         A `port_probes.ProbeFunction`.
         """
         published = PublishedPort(port.protocol, port.published_port)
-        states = [self._listeners.state(Place(published, each)) for each in self._addresses(port.host_ip)]
+        states = [self._listeners.state(Place(published, host)) for host in self._addresses(port.host_ip)]
         pool = states[0][0] if states else None
         probe.error = next((error for _, error in states if error), "")
         if probe.error:
@@ -207,7 +208,7 @@ class Listeners:
                 await asyncio.sleep(0)
 
     def state(self, place: Place) -> tuple[BackendPool | None, str]:
-        """The backends if this process listens there; else the error, unless the host lacks the address."""
+        """Returns (pool, "") if this process listens at `place`, and otherwise (None, the error if any)."""
         known = self._ports.get(place)
         if known is None:
             return None, ""
@@ -264,15 +265,17 @@ class _Port:
             listener.close()
 
     async def _retry(self) -> None:
+        """Tries to bind the port every BIND_RETRY_SECONDS, until that succeeds."""
         while self.listener is None:
             await asyncio.sleep(BIND_RETRY_SECONDS)
             await self._listen()
 
     async def _listen(self) -> None:
+        """Tries once to bind the port. A failure is logged, and kept in `error`."""
         if self._closed:
             return
         protocol, number = self._published
-        # Beside the kernel, clients are refused at once while no task takes them, as it does.
+        # With a dialer, IPv4 is the kernel's. Like it, refuse clients at once while there is no task.
         connection = partial(ClientConnection, wait_seconds=0 if self.pool.dialer else WAIT_SECONDS)
         try:
             if protocol == pb.PORT_PROTOCOL_SCTP:

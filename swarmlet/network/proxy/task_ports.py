@@ -37,7 +37,7 @@ RELAY_PORTS = range(23000, 24000)
 """Below the ports that the system assigns to outgoing connections."""
 _EXPOSED_AT_ONCE_MAX = 50
 POLL_SECONDS, POLL_SECONDS_MAX = 0.02, 1.0
-"""Between two checks whether the program listens; longer each time."""
+"""The wait between two checks whether the program listens; longer each time."""
 
 
 class TaskDialer(Dialer, Protocol):
@@ -46,7 +46,7 @@ class TaskDialer(Dialer, Protocol):
     def close(self) -> None: ...
 
 
-_Held = list[Listener | TaskDialer | asyncio.Task[None]]
+_Resources = list[Listener | TaskDialer | asyncio.Task[None]]
 
 log = structlog.get_logger(__name__)
 
@@ -56,7 +56,7 @@ class _Ipv6Side:
     """A task's ports in host mode that are on all IPv6 addresses while the swarm publishes there."""
 
     ports: list[tuple[BackendPool, pb.PortConfig]] = field(default_factory=list)
-    held: _Held = field(default_factory=list)
+    held: _Resources = field(default_factory=list)
 
 
 class TaskPorts:
@@ -70,7 +70,7 @@ class TaskPorts:
         """Takes a container's network namespace and target ports. Without it, containers see this host."""
         self._listen_address = listen_address
         self._node_address = node_address
-        self._held: dict[str, _Held] = {}
+        self._held: dict[str, _Resources] = {}
         self._ipv6: dict[str, _Ipv6Side] = {}
         self._host_ports: dict[str, list[pb.PortConfig]] = {}
         self._publishes_ipv6 = False
@@ -79,16 +79,16 @@ class TaskPorts:
     async def expose(
         self, task_id: str, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
-        """Returns addresses that any node can dial in place of the task's own, and `host_ports` with numbers.
+        """Opens the task's relays and host-mode ports, and returns addresses that any node can dial.
 
-        Raises OSError.
+        The result's `host_ports` have their assigned numbers. Raises OSError.
         """
         self.withdraw(task_id)
         held = self._held[task_id] = []
         ipv6 = self._ipv6[task_id] = _Ipv6Side()
         self._host_ports[task_id] = [port for address in addresses for port in address.host_ports]
-        sandbox = next((each.sandbox for each in addresses if each.sandbox), "")
-        targets = {each.port for each in addresses if each.sandbox}
+        sandbox = next((address.sandbox for address in addresses if address.sandbox), "")
+        targets = {address.port for address in addresses if address.sandbox}
         dialer = self.dialer_of(sandbox, targets) if sandbox and self.dialer_of is not None else None
         held.extend(filter(None, [dialer]))
         exposed = []
@@ -104,11 +104,11 @@ class TaskPorts:
             exposed.append(found)
             if address.is_ipv6_only:
                 for port in found.host_ports:
-                    await self._beside_engine(held, ipv6, pool, port)
+                    await self._publish_container_ipv6(held, ipv6, pool, port)
                 continue
             for port in found.host_ports:
                 if port.published_port:
-                    held.append(asyncio.create_task(self._follow(held, ipv6, pool, port)))
+                    held.append(asyncio.create_task(self._publish_when_listening(held, ipv6, pool, port)))
                 else:
                     await self._publish(held, ipv6, pool, port, port.host_ip or self._listen_address)
             # In a lab (a node on a loopback address) all nodes share this host.
@@ -122,7 +122,7 @@ class TaskPorts:
         return [port for ports in self._host_ports.values() for port in ports]
 
     async def publish_ipv6(self, is_on: bool) -> None:
-        """Says whether ports that are published on all addresses are published on those of IPv6 too."""
+        """Starts or stops listening on IPv6 for the host-mode ports that are published on all addresses."""
         if is_on == self._publishes_ipv6:
             return
         self._publishes_ipv6 = is_on
@@ -148,9 +148,10 @@ class TaskPorts:
         for task_id in list(self._held):
             self.withdraw(task_id)
 
-    async def _beside_engine(
-        self, held: _Held, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig
+    async def _publish_container_ipv6(
+        self, held: _Resources, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig
     ) -> None:
+        """Publishes a container's host-mode port over IPv6, where the engine has left it free."""
         if port.protocol == pb.PORT_PROTOCOL_SCTP:
             return
         if is_ipv6_only(port):
@@ -159,7 +160,7 @@ class TaskPorts:
             await self._add_ipv6(ipv6, pool, port)
 
     async def _publish(
-        self, held: _Held, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig, host: str
+        self, held: _Resources, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig, host: str
     ) -> None:
         """Publishes a program's port, and notes its number. Raises OSError."""
         at = host, port.published_port
@@ -168,20 +169,21 @@ class TaskPorts:
             await self._add_ipv6(ipv6, pool, port)
 
     async def _add_ipv6(self, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig) -> None:
+        """Registers a port for all IPv6 addresses, and listens there if IPv6 publishing is on."""
         ipv6.ports.append((pool, port))
         if self._publishes_ipv6:
             await _listen_if_free(ipv6.held, pool, port, ALL_IPV6)
 
     async def _relay(
-        self, held: _Held, pool: BackendPool, protocol: pb.PortProtocol.ValueType, exhausted: set[int]
+        self, held: _Resources, pool: BackendPool, protocol: pb.PortProtocol.ValueType, exhausted: set[int]
     ) -> int:
         """Listens on the next free relay port; on any if all are taken, although a firewall may block it.
 
         `exhausted` collects the protocols without a free relay port, so that a range searches only once.
         """
         host = self._address_for_others()
-        # One by one, so that a port that was just given up is the last to be used again: a node that was away
-        # may still send clients of another service there.
+        # One by one, so that a port that was just released is the last to be used again: a node that was
+        # unreachable may still send clients of another service there.
         for port in itertools.islice(self._relay_ports, 0 if protocol in exhausted else len(RELAY_PORTS)):
             try:
                 return await _listen(held, pool, protocol, (host, port), dualstack=True)
@@ -195,7 +197,9 @@ class TaskPorts:
         """Where to listen for other nodes. Behind a router, as in a cloud, the host lacks `node_address`."""
         return self._node_address if is_here(self._node_address) else self._listen_address
 
-    async def _follow(self, held: _Held, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig) -> None:
+    async def _publish_when_listening(
+        self, held: _Resources, ipv6: _Ipv6Side, pool: BackendPool, port: pb.PortConfig
+    ) -> None:
         """Publishes the port once the program listens."""
         (program,) = pool.active
         backoff = Backoff(POLL_SECONDS, POLL_SECONDS_MAX, factor=1.5)
@@ -222,13 +226,14 @@ async def _is_listening(program: Backend, protocol: pb.PortProtocol.ValueType) -
     return any(entry.is_listener and entry.overlaps(program.host) for entry in sockets)
 
 
-def _release(held: _Held) -> None:
+def _release(held: _Resources) -> None:
+    """Closes the listeners and dialers, cancels the asyncio tasks, and empties the list."""
     while held:
-        each = held.pop()
-        each.cancel() if isinstance(each, asyncio.Task) else each.close()
+        resource = held.pop()
+        resource.cancel() if isinstance(resource, asyncio.Task) else resource.close()
 
 
-async def _listen_if_free(held: _Held, pool: BackendPool, port: pb.PortConfig, host: str) -> None:
+async def _listen_if_free(held: _Resources, pool: BackendPool, port: pb.PortConfig, host: str) -> None:
     """Listens on an IPv6 address, and stores the bound port in `port.published_port`.
 
     A failure is only logged, because the engine or the task's program may listen there already.
@@ -242,7 +247,7 @@ async def _listen_if_free(held: _Held, pool: BackendPool, port: pb.PortConfig, h
 
 
 async def _listen(
-    held: _Held,
+    held: _Resources,
     pool: BackendPool,
     protocol: pb.PortProtocol.ValueType,
     at: tuple[str, int],

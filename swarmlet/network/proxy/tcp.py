@@ -66,8 +66,6 @@ class ClientConnection(asyncio.Protocol):
         self._unanswered: bytearray | None = bytearray()
         self._client_eof = False
 
-    # ---- the client's side
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._client = cast(asyncio.Transport, transport)
         _set_up(self._client)
@@ -107,14 +105,12 @@ class ClientConnection(asyncio.Protocol):
             self._connecting.cancel()
         self._drop_backend(abort=exc is not None)
 
-    # ---- the backend's side
-
     def upstream_data(self, data: bytes) -> None:
         self._unanswered = None
         self._client.write(data)
 
     def upstream_eof(self) -> bool:
-        """Whether the connection to the backend stays open for the client's bytes."""
+        """Replays the request, or passes on the backend's EOF. Returns whether the backend stays open."""
         if self._replay(None) or self._client_eof:
             return False
         self._client.write_eof()
@@ -122,6 +118,7 @@ class ClientConnection(asyncio.Protocol):
         return True
 
     def upstream_lost(self, exc: Exception | None) -> None:
+        """Replays the request elsewhere if that is safe. Else closes the client, with a reset on error."""
         if not self._replay(exc):
             self._drop_backend()
             if exc is not None:
@@ -139,7 +136,7 @@ class ClientConnection(asyncio.Protocol):
             self._replay(ConnectionAbortedError())
 
     def pause_client(self) -> None:
-        # Not after the end: resuming would read the end again.
+        # Not after EOF: resuming would read the EOF again.
         if not self._client_eof:
             self._client.pause_reading()
 
@@ -147,19 +144,19 @@ class ClientConnection(asyncio.Protocol):
         if not self._client_eof:
             self._client.resume_reading()
 
-    # ---- finding a backend
-
     def _connect(self, tried: set[Backend]) -> None:
+        """Starts connecting to an untried backend, in the background."""
         self._connecting = asyncio.get_running_loop().create_task(self._find_backend(tried))
 
     async def _find_backend(self, tried: set[Backend]) -> None:
+        """Tries backends until one accepts. Resets the client if none does within the wait time."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         while True:
             self._backend = self._pool.acquire(self, tried)
             if self._backend is not None:
                 tried.add(self._backend)
-                if await self._try(self._backend):
+                if await self._try_backend(self._backend):
                     return
                 self._drop_backend()
             elif loop.time() >= (deadline := began + self._wait_seconds):
@@ -172,6 +169,7 @@ class ClientConnection(asyncio.Protocol):
                         await self._pool.changed()
 
     def _refuse(self) -> None:
+        """Closes the client's connection with a reset."""
         _end_with_reset(self._client)
         self._client.close()
 
@@ -185,11 +183,11 @@ class ClientConnection(asyncio.Protocol):
             await dialer.prepare()
             # Usually a refusal, by a server that listens on IPv4 only.
             with suppress(OSError):
-                if way := dialer.preserving(socket.SOCK_STREAM, backend, self._address):
-                    return await _connected(*way, backend.port)
-        return await _connected(dialer.masquerading(socket.SOCK_STREAM), backend.host, backend.port)
+                if transparent := dialer.preserving(socket.SOCK_STREAM, backend, self._address):
+                    return await _connect_socket(*transparent, backend.port)
+        return await _connect_socket(dialer.masquerading(socket.SOCK_STREAM), backend.host, backend.port)
 
-    async def _try(self, backend: Backend) -> bool:
+    async def _try_backend(self, backend: Backend) -> bool:
         """Connects to the backend; returns whether it serves the client from now on."""
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
@@ -217,6 +215,7 @@ class ClientConnection(asyncio.Protocol):
         return True
 
     def _send(self, upstream: _UpstreamConnection, data: bytes) -> None:
+        """Writes to the backend, and keeps a copy for as long as the request could be replayed."""
         if self._unanswered is not None:
             self._unanswered += data
             if len(self._unanswered) > REPLAY_BYTES_MAX:
@@ -334,19 +333,21 @@ class _UpstreamConnection(asyncio.Protocol):
             self._transport.close()
 
 
-async def _connected(made: socket.socket, host: str, port: int) -> _UpstreamConnection:
+async def _connect_socket(sock: socket.socket, host: str, port: int) -> _UpstreamConnection:
+    """Connects the socket to a backend, and wraps it in an upstream connection."""
     loop = asyncio.get_running_loop()
     try:
-        await loop.sock_connect(made, (host, port))
+        await loop.sock_connect(sock, (host, port))
         # The loop sets this only on sockets that name their protocol.
-        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return (await loop.create_connection(_UpstreamConnection, sock=made))[1]
+    return (await loop.create_connection(_UpstreamConnection, sock=sock))[1]
 
 
 def _set_up(transport: asyncio.Transport) -> None:
+    """Limits the transport's write buffer, and turns on TCP keepalive."""
     transport.set_write_buffer_limits(high=BUFFER_BYTES_MAX)
     # This host answers keepalive probes of both ends, so neither notices that the other is gone.
     _keep_alive(transport.get_extra_info("socket"), SILENT_SECONDS)

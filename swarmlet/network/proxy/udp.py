@@ -32,7 +32,7 @@ log = structlog.get_logger(__name__)
 
 class _Client(NamedTuple):
     address: Address
-    asked: tuple[int, int, bytes]
+    packet_info: tuple[int, int, bytes]
     """This host's address that it expects answers from, as a control message for `sendmsg`."""
 
 
@@ -92,9 +92,10 @@ class UdpForwarder:
         flow.send(data)
 
     def answer(self, data: bytes, client: _Client) -> None:
+        """Sends a backend's datagram to the client, from the address that the client sent to."""
         self._flows.move_to_end(client)
         try:
-            self._socket.sendmsg([data], [client.asked], 0, client.address)
+            self._socket.sendmsg([data], [client.packet_info], 0, client.address)
         except OSError as error:
             log.debug("datagram not delivered to client", error=str(error))
 
@@ -102,6 +103,7 @@ class UdpForwarder:
         del self._flows[client]
 
     def _receive(self) -> None:
+        """Reads one datagram from a client, and forwards it."""
         try:
             data, [(level, kind, info)], _, address = self._socket.recvmsg(_DATAGRAM_BYTES_MAX, 64)
         except OSError:
@@ -117,7 +119,7 @@ class _Flow:
     def __init__(
         self, forwarder: UdpForwarder, client: _Client, tried: Sequence[Backend], first: Backend | None
     ) -> None:
-        """Raises OSError if there is no backend."""
+        """Picks a backend for the client, and opens a socket to it. Raises OSError if there is none."""
         self._forwarder = forwarder
         self._client = client
         self._unanswered: deque[tuple[float, bytes]] | None = deque(maxlen=_REMEMBERED_MAX)
@@ -138,21 +140,22 @@ class _Flow:
         self._idle = self._loop.call_later(IDLE_SECONDS, self.close)
 
     def _open(self) -> None:
-        dialer, host, way = self._forwarder.pool.dialer, self.backend.host, None
+        """Opens the socket to the backend, with the client's source address if that is to be preserved."""
+        dialer, host, transparent = self._forwarder.pool.dialer, self.backend.host, None
         if dialer is None:
             self._socket = datagram_socket(host)
         else:
             if self.preserves_source:
-                way = dialer.preserving(socket.SOCK_DGRAM, self.backend, self._client.address)
-            self._socket, host = way or (dialer.masquerading(socket.SOCK_DGRAM), host)
-        self._is_transparent = way is not None
+                transparent = dialer.preserving(socket.SOCK_DGRAM, self.backend, self._client.address)
+            self._socket, host = transparent or (dialer.masquerading(socket.SOCK_DGRAM), host)
+        self._is_transparent = transparent is not None
         with suppress(OSError):
             # Without a route to the backend, sending fails as with a refusal.
             self._socket.connect((host, self.backend.port))
         self._loop.add_reader(self._socket, self._receive)
 
     def send(self, data: bytes) -> None:
-        self._touch()
+        self._reset_idle_timer()
         if self._unanswered is not None:
             self._unanswered.append((self._loop.time(), data))
         try:
@@ -172,6 +175,7 @@ class _Flow:
     backend_gone = backend_unreachable = close
 
     def _receive(self) -> None:
+        """Reads one datagram from the backend and sends it to the client, or handles a refusal."""
         try:
             data = self._socket.recv(_DATAGRAM_BYTES_MAX)
         except BlockingIOError:
@@ -179,7 +183,7 @@ class _Flow:
         except OSError:
             self._refused()
             return
-        self._touch()
+        self._reset_idle_timer()
         self._unanswered = None
         self._forwarder.answer(data, self._client)
 
@@ -203,13 +207,13 @@ class _Flow:
                 if at >= since:
                     self._forwarder.forward(data, self._client, tried, again)
 
-    def _touch(self) -> None:
+    def _reset_idle_timer(self) -> None:
         self._idle.cancel()
         self._idle = self._loop.call_later(IDLE_SECONDS, self.close)
 
 
 def datagram_socket(host: str) -> socket.socket:
     """A non-blocking UDP socket of the host address's family."""
-    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
-    made.setblocking(False)
-    return made
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+    sock.setblocking(False)
+    return sock

@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.networks import DATA_PATH_IGNORED
 from swarmlet.network import dataplane, reconciler
 from swarmlet.network.connections.rules import NodePath
-from swarmlet.network.dataplane import UNTOLD
+from swarmlet.network.dataplane import NO_TABLE_ERROR
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.path_probes import PathProbes
 from swarmlet.network.sandboxes import DRAIN_SECONDS
@@ -68,7 +68,7 @@ async def test_an_examination_tells_what_was_wrong_and_where_and_puts_it_right(
 async def test_an_examination_without_a_table_says_so(node: Node) -> None:
     report = await (await node.plane()).diagnose(pb.NetworkExamination(network_ids=["n1"]))
 
-    assert list(report.errors) == [UNTOLD]
+    assert list(report.errors) == [NO_TABLE_ERROR]
 
 
 async def test_an_examination_tells_what_the_kernel_refuses(node: Node) -> None:

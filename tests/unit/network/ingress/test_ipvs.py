@@ -25,7 +25,7 @@ def kernel(monkeypatch, tmp_path):
     kernel = Kernel(monkeypatch, ipvs)
     kernel.icmp_limit = tmp_path / "icmp_ratelimit"
     kernel.icmp_limit.write_text("1000\n")
-    monkeypatch.setattr(ipvs, "_REFUSALS_HELD_BACK", kernel.icmp_limit)
+    monkeypatch.setattr(ipvs, "_ICMP_RATE_LIMIT", kernel.icmp_limit)
     return kernel
 
 
