@@ -36,15 +36,17 @@ class CommandInfo:
 
     @property
     def above(self) -> str:
+        """The path of the parent command; empty for the program itself."""
         return self.path.rpartition(" ")[0]
 
 
 def command_infos() -> list[CommandInfo]:
     """The program itself and all commands that its help shows, each before its subcommands."""
-    return [_described(context) for context in _contexts(click.Context(cli, info_name="swarmlet"))]
+    return [_command_info(context) for context in _contexts(click.Context(cli, info_name="swarmlet"))]
 
 
 def _contexts(context: click.Context) -> Iterator[click.Context]:
+    """Yields this context and, recursively, one for each visible subcommand."""
     yield context
     if isinstance(context.command, click.Group):
         for name in context.command.list_commands(context):
@@ -53,21 +55,23 @@ def _contexts(context: click.Context) -> Iterator[click.Context]:
                 yield from _contexts(click.Context(command, info_name=name, parent=context))
 
 
-def _described(context: click.Context) -> CommandInfo:
+def _command_info(context: click.Context) -> CommandInfo:
     path = context.command_path
     summary, _, details = (context.command.help or "").strip().partition("\n\n")
-    options = [each for each in context.command.params if isinstance(each, click.Option) and not each.hidden]
+    options = [
+        param for param in context.command.params if isinstance(param, click.Option) and not param.hidden
+    ]
     example = EXAMPLES.get(path.partition(" ")[2])
     return CommandInfo(
         path=path,
         usage=usage_line(context).removeprefix("Usage:").strip().removeprefix(path).strip(),
         summary=" ".join(summary.split()),
         details=re.sub(r"\n[^\S\n]+", "\n", details),
-        flags=tuple(_flag(option, context) for option in options),
+        flags=tuple(_flag_info(option, context) for option in options),
         example="" if example is None else f"{path} {example}".rstrip(),
     )
 
 
-def _flag(option: click.Option, context: click.Context) -> Flag:
+def _flag_info(option: click.Option, context: click.Context) -> Flag:
     names = (name for name in sorted(option.opts, key=len) if not name.startswith(FALSE_PREFIX))
     return Flag(tuple(names), "" if option.is_flag else option.make_metavar(context), option.help or "")

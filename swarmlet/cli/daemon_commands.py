@@ -28,8 +28,8 @@ from swarmlet.client.options import GlobalOptions
 from swarmlet.client.terminal import escaped
 from swarmlet.node.manager_loader import is_replaced
 
-_OF_THE_PROGRAM = ("compose", "context", "lab")
-"""Nouns whose completion depends on the environment of the user's program."""
+_CLIENT_ONLY_GROUPS = ("compose", "context", "lab")
+"""Command groups whose completion depends on the client's environment."""
 _THREADS = 2
 """Commands that run at the same time; they share the processor time of the daemon's event loop."""
 _TIMEOUT_SECONDS = 1.0
@@ -38,6 +38,8 @@ _RESPONSE_BYTES_MAX = 512 * 1024
 
 
 class DaemonCommands(CommandsServicer):
+    """Runs commands and shell completion for clients. An empty response declines the request."""
+
     def __init__(self, socket: Path) -> None:
         self._options = GlobalOptions(
             host=str(socket), timeout_seconds=_TIMEOUT_SECONDS, answer_bytes_max=_RESPONSE_BYTES_MAX
@@ -57,12 +59,17 @@ class DaemonCommands(CommandsServicer):
         return await self._in_thread(partial(_complete, self._options, request))
 
     async def _in_thread(self, command: Callable[[], pb.CommandPrinted]) -> pb.CommandPrinted:
+        """Runs the command in the thread pool. Declines if the installed code has changed since the start."""
         if is_replaced():
             return pb.CommandPrinted()
         return await asyncio.get_running_loop().run_in_executor(self._threads, command)
 
 
 def _run(options: GlobalOptions, words: Sequence[str]) -> pb.CommandPrinted:
+    """Runs a CLI command in this process, and returns its captured output.
+
+    The response is empty if the command fails or prints control characters.
+    """
     streams = io.StringIO(), io.StringIO()
     try:
         # Without `--help`, which prints to the process's own output.
@@ -84,7 +91,7 @@ def _complete(options: GlobalOptions, request: pb.CompleteLineRequest) -> pb.Com
     """Completes a command line like click, which gets the same line and position from the environment."""
     words = split_arg_string(request.line)
     given, word = words[1 : int(request.position)], words[int(request.position) :][:1]
-    if given and (given[0].startswith("-") or given[0] in _OF_THE_PROGRAM):
+    if given and (given[0].startswith("-") or given[0] in _CLIENT_ONLY_GROUPS):
         return pb.CommandPrinted()
     shell_class = get_completion_class(request.shell)
     assert shell_class is not None

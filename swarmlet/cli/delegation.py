@@ -45,11 +45,15 @@ def is_delegated(words: Sequence[str]) -> bool:
 
 
 def _is_field(action: str) -> bool:
+    """Whether a template action is a plain field, such as ".Spec.Name", or "json ."."""
     return action == "json ." or (action[:1] == "." and action.replace(".", "").isalnum())
 
 
 def ran(words: Sequence[str], environment: Mapping[str, str]) -> bool:
-    """Whether the daemon ran the command, or completed the shell's line; the output is then printed."""
+    """Tries to delegate the command or shell completion to the daemon.
+
+    If that succeeds, prints the output and returns True.
+    """
     flags, words = _split(words)
     shell, _, instruction = environment.get("_SWARMLET_COMPLETE", "").partition("_")
     if instruction == "complete" and shell in SHELLS:
@@ -75,7 +79,7 @@ def ran(words: Sequence[str], environment: Mapping[str, str]) -> bool:
 
 
 def _split(words: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
-    """The flag that names the daemon, if the line begins with one, and the rest."""
+    """Splits a leading --host or --context flag from the rest of the command line."""
     flag, equals, value = words[0].partition("=") if words else ("", "", "")
     value, rest = (value, words[1:]) if equals else ("".join(words[1:2]), words[2:])
     is_named = flag in _FLAGS and value and (not equals or flag.startswith("--"))
@@ -83,7 +87,10 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], Sequence[str]]:
 
 
 def _connect(hosts: str, context: str) -> tuple[socket, bytes, str]:
-    """A connection, the greeting before the response, and the URL. Raises OSError or ValueError."""
+    """Connects to the daemon's socket, or through an ssh connection that is already open.
+
+    Returns the socket, the greeting that precedes the response, and the URL. Raises OSError or ValueError.
+    """
     if hosts.startswith("ssh://"):
         from swarmlet.client.remote.relay import GREETING
         from swarmlet.client.remote.ssh import ATTEMPT_DELAY_SECONDS, Destination
@@ -111,7 +118,7 @@ def _connect(hosts: str, context: str) -> tuple[socket, bytes, str]:
 
 
 def _call(hosts: str, context: str, method: str, request: bytes) -> bytes:
-    """The response, empty if the call failed. Raises OSError or ValueError."""
+    """Makes a ttRPC call and returns the raw response, empty on failure. Raises OSError or ValueError."""
     call = _message([(1, _SERVICE), (2, method), (3, request)])
     connection, greeting, url = _connect(hosts, context)
     try:
@@ -119,10 +126,10 @@ def _call(hosts: str, context: str, method: str, request: bytes) -> bytes:
         connection.sendall(len(call).to_bytes(4) + (1).to_bytes(4) + b"\1\1" + call)
         response = bytearray()
         while greeting or len(response) < _HEADER_BYTES + int.from_bytes(response[:4]):
-            some = connection.recv(1 << 18)
-            if not some:
+            chunk = connection.recv(1 << 18)
+            if not chunk:
                 raise OSError("the connection was lost")
-            response += some
+            response += chunk
             if greeting and greeting in response:
                 response, greeting = response.partition(greeting)[2], b""
                 connection.settimeout(_SSH_TIMEOUT_SECONDS)
@@ -138,7 +145,7 @@ def _call(hosts: str, context: str, method: str, request: bytes) -> bytes:
 
 
 def _message(fields: Iterable[tuple[int, str | bytes]]) -> bytes:
-    """Protobuf's encoding of fields that are strings or messages."""
+    """Encodes a protobuf message from (number, value) pairs whose values are strings or messages."""
     encoded = b""
     for number, content in fields:
         content = os.fsencode(content)
@@ -147,7 +154,7 @@ def _message(fields: Iterable[tuple[int, str | bytes]]) -> bytes:
 
 
 def _fields(message: bytes) -> dict[int, bytes]:
-    """The fields that are strings or messages, by their numbers. Raises ValueError."""
+    """Decodes a protobuf message's string and message fields, by their numbers. Raises ValueError."""
     found = {}
     position = 0
     while position < len(message):
@@ -170,7 +177,7 @@ def _varint(number: int) -> bytes:
 
 
 def _read_varint(data: bytes, position: int) -> tuple[int, int]:
-    """A number, and the position after it."""
+    """Decodes the varint at `position`, and returns it with the position after it."""
     number = 0
     for length, byte in enumerate(data[position : position + 10]):
         number |= (byte & 127) << 7 * length

@@ -32,6 +32,7 @@ def check_dry_run_flags(given: Mapping[str, Any]) -> None:
 
 
 def show_preview(preview: Preview, given: Mapping[str, Any]) -> None:
+    """Prints a dry run's preview as --format says. With --exit-code, exits with 2 if it has changes."""
     from swarmlet.cli.output.format_template import Template, to_json
     from swarmlet.cli.output.formatting import echo_rendered
     from swarmlet.client import attention

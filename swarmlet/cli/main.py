@@ -55,16 +55,16 @@ def main() -> None:
             signal.signal(signal.SIGINT, end)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             if is_terminated:
-                # Whoever has sent it sees the process end by it.
+                # So that the sender sees the process die of SIGTERM.
                 signal.raise_signal(signal.SIGTERM)
-            # Nor at the end, when the interpreter would look through everything again.
+            # Skips the interpreter's final garbage collection.
             gc.freeze()
     except KeyboardInterrupt:
         os._exit(INTERRUPTED)
 
 
 def _open_closed_streams() -> None:
-    """Opens /dev/null for them: otherwise, a connection could get the number of one, and its output."""
+    """Opens /dev/null for closed standard streams, so that no connection gets their descriptors."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: PTH123, SIM115 - pathlib is not imported yet

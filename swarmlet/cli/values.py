@@ -27,6 +27,7 @@ class UnmetRequirement(ValueError):
 
 
 def parse_positive_duration(text: str) -> int:
+    """Parses a duration such as "1m30s" into nanoseconds. Zero is allowed."""
     nanoseconds = parse_duration(text)
     if nanoseconds < 0:
         raise ValueError("duration cannot be negative")
@@ -151,5 +152,5 @@ def familiar_image(image: str) -> str:
 
 
 def natural_key(text: str) -> list[tuple[int, int, str]]:
-    """Sorts "web.2" before "web.10"."""
+    """Returns a sort key that compares numbers by value, so that "web.2" comes before "web.10"."""
     return [(0, int(p), "") if p.isdigit() else (1, 0, p) for p in re.split(r"(\d+)", text) if p]

@@ -68,11 +68,14 @@ def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, snap
     if args or snapshots:
         request = pb.ListSnapshotsRequest(service="".join(args))
         responses = client.stream(client.control.ListSnapshots, lambda: request)
-        rows = [_snapshot_row(each) for response in responses for each in response.snapshots]
+        rows = [_snapshot_row(snapshot) for response in responses for snapshot in response.snapshots]
         write_rows(rows, _SNAPSHOT_HEADERS, template=template)
         return
     cluster = client.get(pb.Cluster)
-    services = {each.id: each for each in sorted(client.find(pb.Service), key=lambda each: each.spec.name)}
+    services = {
+        service.id: service
+        for service in sorted(client.find(pb.Service), key=lambda service: service.spec.name)
+    }
     jobs = backup_jobs(cluster, services.values())
     write_rows([_job_row(job, services.get(job.key)) for job in jobs], _JOB_HEADERS, template=template)
     if not cluster.spec.backup.repository:
@@ -135,7 +138,7 @@ def check(options: GlobalOptions, detach: bool) -> None:
 
 
 def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> None:
-    """Queues the runs, and reports each as it ends. Raises CliError if one has failed."""
+    """Queues the backup jobs and, unless `detach`, reports each as it ends. Raises CliError if one fails."""
     pending = dict(client.write(client.control.StartBackup, request).runs)
     errors = []
     while pending and not detach:
@@ -156,6 +159,7 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
 
 
 def _warn_of_unsaved(client: Client) -> None:
+    """Prints a warning for the volumes and host paths that no backup covers."""
     from swarmlet.rules.data.backup_coverage import unsaved_path_warnings, unsaved_volumes, unsaved_warnings
 
     services = client.find(pb.Service)
@@ -220,10 +224,8 @@ def _snapshot_row(snapshot: pb.BackupSnapshot) -> dict[str, str]:
     }
 
 
-# ---- flags of `swarm update`
-
-
 def _parse_keep(text: str) -> dict[str, int]:
+    """Parses a retention such as "last=3,daily=7" into counts by period. Raises ValueError."""
     counts = {}
     for entry in filter(None, text.split(",")):
         period, _, count = entry.strip().partition("=")
@@ -239,6 +241,7 @@ def _parse_keep(text: str) -> dict[str, int]:
 
 
 def backup_flags(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds the --backup-* flags of `swarm update` to a command."""
     for flag in (
         click.option(
             "--backup-to", metavar="url", help='restic repository for backups (s3:, sftp:), or "off"'

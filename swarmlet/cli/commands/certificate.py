@@ -65,7 +65,7 @@ acme_flags = together(
         help="Name server for that check, and for finding zones (default: the leader's own)",
     ),
 )
-"""Of `swarm init` and `swarm update`. An empty value takes a setting away."""
+"""Flags of `swarm init` and `swarm update`. An empty value clears a setting."""
 
 acme_secret_flags = together(
     click.option(
@@ -79,11 +79,11 @@ acme_secret_flags = together(
     ),
     click.option("--acme-eab-secret", metavar="secret", help="Secret with the HMAC key of --acme-eab-kid"),
 )
-"""Only of `swarm update`: a new swarm has no secrets."""
+"""Flags of `swarm update` only: a new swarm has no secrets."""
 
 
 def acme_changes(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of ACMEConfig that the flags above have set. Raises CliError."""
+    """Returns the fields of ACMEConfig that the --acme-* flags set. Raises CliError."""
     from swarmlet.api.defaults import ACME_DIRECTORIES
 
     directory, check, ca_cert = given["acme_directory"], given["acme_check"], given["acme_ca_cert"]
@@ -115,7 +115,10 @@ def certificate() -> None:
 @click.pass_obj
 def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     """List certificates"""
-    rows = [_row(each) for each in sorted(list_certificates(options.connect()), key=lambda c: c.spec.name)]
+    rows = [
+        _certificate_row(entry)
+        for entry in sorted(list_certificates(options.connect()), key=lambda c: c.spec.name)
+    ]
     write_rows(rows, _HEADERS, list(_HEADERS)[:4], template=template or ("{{.Name}}" if quiet else None))
 
 
@@ -128,9 +131,9 @@ def inspect_some(options: GlobalOptions, args: tuple[str, ...], template: str | 
 
     def fetch(client: Client, reference: str) -> pb.Certificate:
         name = _canonical(reference)
-        for each in listed(client):
-            if each.spec.name == name:
-                return each
+        for entry in listed(client):
+            if entry.spec.name == name:
+                return entry
         raise CliError(f"certificate {reference} not found")
 
     inspect(options, args, fetch, template=template)
@@ -186,6 +189,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
 
 
 def _add(options: GlobalOptions, request: pb.AddCertificateRequest) -> None:
+    """Sends the request, and prints its warnings and the certificate's name."""
     client = options.connect()
     response = client.write(client.control.AddCertificate, request)
     warn(response.warnings, "WARNING: ")
@@ -193,6 +197,7 @@ def _add(options: GlobalOptions, request: pb.AddCertificateRequest) -> None:
 
 
 def _canonical(name: str) -> str:
+    """Normalizes a host name or wildcard as routes do. An invalid name is left for the daemon to judge."""
     from swarmlet.api.errors import InvalidArgument
     from swarmlet.https.routes.parsing import canonical_host
 
@@ -200,11 +205,12 @@ def _canonical(name: str) -> str:
     try:
         return name.removesuffix(host) + canonical_host(host)
     except InvalidArgument:
-        # Users' certificates may have names that routes cannot. The daemon decides.
+        # Users' certificates may have names that routes cannot.
         return name or "."
 
 
 def _read_pem(paths: Sequence[str], passphrase: Callable[[], bytes]) -> bytes:
+    """Reads certificate and key files of any supported format, and joins them as PEM. Raises CliError."""
     from swarmlet.ca.certificate_files import read_as_pem
 
     try:
@@ -214,6 +220,7 @@ def _read_pem(paths: Sequence[str], passphrase: Callable[[], bytes]) -> bytes:
 
 
 def _passphrase(path: str | None) -> bytes:
+    """Returns the first line of the file, or without a file prompts for the key's passphrase."""
     if path is not None:
         return decode(read_data(path), path).partition("\n")[0].encode()
     if not sys.stdin.isatty():
@@ -222,6 +229,8 @@ def _passphrase(path: str | None) -> bytes:
 
 
 def _read_root(path: str) -> str:
+    """Reads a root certificate as PEM. Raises CliError if the file has a private key."""
+
     def refuse() -> NoReturn:
         raise CliError(f"{path} has a private key: give a file with only the root certificate")
 
@@ -229,7 +238,7 @@ def _read_root(path: str) -> str:
     return refuse() if "PRIVATE KEY" in pem else pem
 
 
-def _row(found: pb.Certificate) -> dict[str, Any]:
+def _certificate_row(found: pb.Certificate) -> dict[str, Any]:
     from swarmlet.api.enum_names import word_of
     from swarmlet.ca.certificate_state import state_of
 

@@ -18,7 +18,7 @@ from swarmlet.client.requests import print_each
 _HEADERS = {"Name": "NAME", "marked": "NAME", "Current": "CURRENT", "Hosts": "HOSTS"}
 
 
-def _complete(_ctx: click.Context, text: str) -> Sequence[str]:
+def _complete_context_names(_ctx: click.Context, text: str) -> Sequence[str]:
     return [name for name in contexts.names() if name.startswith(text)]
 
 
@@ -41,7 +41,7 @@ def create(args: tuple[str, ...]) -> None:
     if len(given) == 1 and given[0].startswith(("unix:", "/")):
         hosts = [str(Address.parse(given[0]))]
     else:
-        hosts = list(dict.fromkeys(parse(each).url for text in given for each in text.split(",")))
+        hosts = list(dict.fromkeys(parse(host).url for text in given for host in text.split(",")))
     with user_errors():
         if contexts.hosts_of(name):
             raise CliError(f'context "{name}" already exists')
@@ -74,7 +74,7 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     write_rows(rows, _HEADERS, ("marked", "Hosts"), template=template, quiet=quiet)
 
 
-@context.command("use", usage="CONTEXT", completes=_complete)
+@context.command("use", usage="CONTEXT", completes=_complete_context_names)
 def use(args: tuple[str, ...]) -> None:
     """Set the context that commands use; "default" is this machine's daemon"""
     with user_errors():
@@ -93,7 +93,7 @@ def select(name: str) -> None:
             click.echo(f"WARNING: {variable} overrides the current context: unset it", err=True)
 
 
-@context.command("rm", usage="[OPTIONS] CONTEXT [CONTEXT...]", completes=_complete)
+@context.command("rm", usage="[OPTIONS] CONTEXT [CONTEXT...]", completes=_complete_context_names)
 @BoolFlag.option("-f", "--force", help="Also remove the current context, and ignore those that do not exist")
 def rm(args: tuple[str, ...], force: bool) -> None:
     """Remove one or more contexts; their swarms are not touched"""

@@ -182,7 +182,7 @@ def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **given: 
     from swarmlet.node.config import DaemonConfig
     from swarmlet.node.daemon import run
 
-    least = timedelta(microseconds=cert_expiry_min // 1000) if cert_expiry_min else CERT_EXPIRY_MIN
+    expiry_min = timedelta(microseconds=cert_expiry_min // 1000) if cert_expiry_min else CERT_EXPIRY_MIN
     directory = given["acme_directory"]
     given["acme_directory"] = {**ACME_DIRECTORIES, "none": ""}.get(directory, directory)
     status = run(
@@ -190,7 +190,7 @@ def daemon(state_dir: Path, socket: Path, cert_expiry_min: int | None, **given: 
             state_dir=state_dir.absolute(),
             socket=socket.absolute(),
             commands=DaemonCommands(socket.absolute()),
-            cert_expiry_min=least,
+            cert_expiry_min=expiry_min,
             **given,
         )
     )

@@ -1,4 +1,4 @@
-"""`swarmlet dashboard`: a link into the pages of this node, and tokens for people without an account here."""
+"""`swarmlet dashboard`: a login link for this node's dashboard, and access tokens for other users."""
 
 from __future__ import annotations
 
@@ -103,13 +103,13 @@ def create(
     import time
 
     secret = secrets.token_urlsafe(32)
-    made = pb.AccessToken(
+    access_token = pb.AccessToken(
         name=args[0], role=_role_of(role), shell=shell, digest=hashlib.sha256(secret.encode()).digest()
     )
     if expires:
-        made.expires_at.FromNanoseconds(time.time_ns() + expires)
+        access_token.expires_at.FromNanoseconds(time.time_ns() + expires)
     client = options.connect()
-    client.write(client.control.CreateAccessToken, pb.CreateAccessTokenRequest(token=made))
+    client.write(client.control.CreateAccessToken, pb.CreateAccessTokenRequest(token=access_token))
     click.echo(secret)
 
 
@@ -127,16 +127,16 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     tokens = client.read(client.control.ListAccessTokens, pb.ListAccessTokensRequest()).tokens
     rows = [
         {
-            "ID": found.name,
-            "Name": found.name,
-            "Role": word_of(pb.AccessRole, found.role),
-            "Shell": "yes" if found.shell else "no",
-            "CreatedAt": f"{found.created_at.ToDatetime(tzinfo=UTC):%Y-%m-%d %H:%M}",
-            "ExpiresAt": f"{found.expires_at.ToDatetime(tzinfo=UTC):%Y-%m-%d %H:%M}"
-            if found.HasField("expires_at")
+            "ID": entry.name,
+            "Name": entry.name,
+            "Role": word_of(pb.AccessRole, entry.role),
+            "Shell": "yes" if entry.shell else "no",
+            "CreatedAt": f"{entry.created_at.ToDatetime(tzinfo=UTC):%Y-%m-%d %H:%M}",
+            "ExpiresAt": f"{entry.expires_at.ToDatetime(tzinfo=UTC):%Y-%m-%d %H:%M}"
+            if entry.HasField("expires_at")
             else "never",
         }
-        for found in sorted(tokens, key=lambda each: each.name)
+        for entry in sorted(tokens, key=lambda entry: entry.name)
     ]
     write_rows(rows, _HEADERS, template=template, quiet=quiet)
 

@@ -56,24 +56,24 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
 
     listed = list_images(options.connect())
     if quiet:
-        write_rows([{"ID": each.image.spec.name} for each in listed], _HEADERS, quiet=True)
+        write_rows([{"ID": entry.image.spec.name} for entry in listed], _HEADERS, quiet=True)
         return
     rows = []
-    for each in sorted(listed, key=lambda each: -each.image.pushed_at.ToNanoseconds()):
-        variants, age = each.image.spec.variants, time.time() - each.image.pushed_at.seconds
+    for entry in sorted(listed, key=lambda entry: -entry.image.pushed_at.ToNanoseconds()):
+        variants, age = entry.image.spec.variants, time.time() - entry.image.pushed_at.seconds
         rows.append(
             {
-                "Name": each.image.spec.name,
+                "Name": entry.image.spec.name,
                 "Platforms": ", ".join(variant.platform for variant in variants),
                 "Digests": ", ".join(variant.digest for variant in variants),
                 "Size": format_size(max(variant.size_bytes for variant in variants), 3) if variants else "",
                 "PushedSince": f"{human_duration(age)} ago" if variants else "",
-                "Nodes": ", ".join(each.hostnames),
-                "Services": ", ".join(each.services),
+                "Nodes": ", ".join(entry.hostnames),
+                "Services": ", ".join(entry.services),
             }
         )
     write_rows(rows, _HEADERS, template=template)
     warn(lost_images(listed), "Warning: ")
-    for image in (each.image for each in listed):
+    for image in (entry.image for entry in listed):
         advice = f'Find out who has changed it, and run "docker rmi {image.spec.name}" there'
         warn((f"{reason}. {advice}" for reason in sorted(image.refused_copies.values())), "Warning: ")

@@ -31,7 +31,7 @@ def inspect(
 ) -> None:
     """Prints every object that `references` name and that exists, as Docker's `inspect` does.
 
-    `fetch` returns an object, or what Docker shows of it.
+    `fetch` returns an object, or its Docker JSON.
     Raises CliError for the missing ones after the others were printed.
     """
     if pretty and template:
@@ -51,11 +51,11 @@ def inspect(
     found: list[Message | dict[str, Any]] = []
     errors = failures_of(lambda reference: found.append(fetch(client, reference)), references)
     if parsed is not None:
-        for each in found:
-            echo_rendered(parsed.render(struct_of(each)), template or "")
+        for item in found:
+            echo_rendered(parsed.render(struct_of(item)), template or "")
         if not found:
             echo("")
     else:
-        shown = [each if isinstance(each, dict) else to_docker(each) for each in found]
+        shown = [item if isinstance(item, dict) else to_docker(item) for item in found]
         echo(to_json(shown) if template == "json" else json.dumps(shown, indent=4, ensure_ascii=False))
     fail_with(errors)

@@ -79,6 +79,7 @@ def uninstall(dry_run: bool, force: bool) -> None:
 
 
 def _execute(make_plan: Callable[[], InstallPlan], *, dry_run: bool) -> None:
+    """Makes the plan, and runs its steps, or only prints them for a dry run. Raises CliError."""
     if os.geteuid() != 0 and not dry_run:
         raise CliError("this command changes the host: run it as root")
     try:
@@ -86,7 +87,7 @@ def _execute(make_plan: Callable[[], InstallPlan], *, dry_run: bool) -> None:
     except (SwarmletError, OSError) as error:
         raise CliError(f"{error}\nNothing was changed.") from None
     warn(plan.warnings, "WARNING: ")
-    # What is installed is for all users, whatever the mask of this one.
+    # What is installed is for all users, whatever the caller's umask.
     os.umask(0o022)
     for step in plan.steps:
         if dry_run:
@@ -108,7 +109,7 @@ def _execute(make_plan: Callable[[], InstallPlan], *, dry_run: bool) -> None:
 
 
 def _daemon_flags() -> DaemonFlags:
-    """Reads the daemon's flags as the daemon will, and so refuses what it would.
+    """Parses the flags in the service's settings file with the daemon's own parser, which validates them.
 
     Raises FailedPrecondition or CliError.
     """
@@ -137,7 +138,7 @@ def _daemon_flags() -> DaemonFlags:
 
 
 def _program() -> Path:
-    """This program, with links unresolved: one of them may choose the release."""
+    """Returns the path of the swarmlet executable. Symlinks stay unresolved: one may select the release."""
     started = Path(sys.argv[0]).absolute()
     program = started if started.name == "swarmlet" else Path(sys.executable).with_name("swarmlet")
     if not program.is_file():
@@ -146,6 +147,7 @@ def _program() -> Path:
 
 
 def _runs_this_version(socket: Path) -> bool:
+    """Whether the daemon at the socket responds and has this program's version."""
     from swarmlet import __version__
     from swarmlet.client import pb
 

@@ -21,46 +21,48 @@ COMPLETIONS = {
 }
 
 
-def page(command: CommandInfo, below: list[CommandInfo]) -> str:
+def page(command: CommandInfo, subcommands: list[CommandInfo]) -> str:
     """The man page of one command, in man(7)'s macros."""
     lines = [
-        f'.TH "{_name(command.path).upper()}" 1 "" "Swarmlet {__version__}" "Swarmlet"',
+        f'.TH "{_page_name(command.path).upper()}" 1 "" "Swarmlet {__version__}" "Swarmlet"',
         ".SH NAME",
-        f"{_text(_name(command.path))} \\- {_text(command.summary)}",
+        f"{_escape(_page_name(command.path))} \\- {_escape(command.summary)}",
         ".SH SYNOPSIS",
-        f"\\fB{_text(command.path)}\\fR {_text(command.usage)}".rstrip(),
+        f"\\fB{_escape(command.path)}\\fR {_escape(command.usage)}".rstrip(),
     ]
     if command.details:
-        lines += [".SH DESCRIPTION", *(_text(line) or ".PP" for line in command.details.splitlines())]
+        lines += [".SH DESCRIPTION", *(_escape(line) or ".PP" for line in command.details.splitlines())]
     if command.flags:
         lines.append(".SH OPTIONS")
     for flag in command.flags:
-        lines += [".TP", _flag(flag), _text(flag.help)]
-    if below:
+        lines += [".TP", _flag(flag), _escape(flag.help)]
+    if subcommands:
         lines.append(".SH COMMANDS")
-    for each in below:
-        lines += [".TP", _reference(each.path), _text(each.summary)]
+    for subcommand in subcommands:
+        lines += [".TP", _reference(subcommand.path), _escape(subcommand.summary)]
     if command.example:
-        lines += [".SH EXAMPLE", ".EX", _text(command.example), ".EE"]
+        lines += [".SH EXAMPLE", ".EX", _escape(command.example), ".EE"]
     if command.above:
         lines += [".SH SEE ALSO", _reference(command.above)]
     return "\n".join(lines) + "\n"
 
 
-def _name(path: str) -> str:
+def _page_name(path: str) -> str:
     return path.replace(" ", "-")
 
 
 def _reference(path: str) -> str:
-    return f"\\fB{_text(_name(path))}\\fR(1)"
+    """Formats a cross-reference to a command's man page."""
+    return f"\\fB{_escape(_page_name(path))}\\fR(1)"
 
 
 def _flag(flag: Flag) -> str:
-    value = f" \\fI{_text(flag.value)}\\fR" if flag.value else ""
-    return ", ".join(f"\\fB{_text(name)}\\fR" for name in flag.names) + value
+    """Formats a flag's names and value for a man page."""
+    value = f" \\fI{_escape(flag.value)}\\fR" if flag.value else ""
+    return ", ".join(f"\\fB{_escape(name)}\\fR" for name in flag.names) + value
 
 
-def _text(text: str) -> str:
+def _escape(text: str) -> str:
     """Escapes text for man: backslashes, requests at its start, and hyphens, so that they can be copied."""
     escaped = text.replace("\\", "\\e").replace("-", "\\-")
     return "\\&" + escaped if escaped.startswith((".", "'")) else escaped
@@ -79,12 +81,12 @@ def manual(args: tuple[str, ...]) -> None:
 
 
 def manual_files() -> dict[str, str]:
-    """The text of each file, by its path below a directory like /usr/local/share."""
+    """Returns the man pages and completion scripts, by their paths below a folder like /usr/local/share."""
     texts = {}
     commands = command_infos()
     for command in commands:
-        below = [each for each in commands if each.above == command.path]
-        texts[f"man/man1/{_name(command.path)}.1"] = page(command, below)
+        subcommands = [other for other in commands if other.above == command.path]
+        texts[f"man/man1/{_page_name(command.path)}.1"] = page(command, subcommands)
     for shell, name in COMPLETIONS.items():
         completion = get_completion_class(shell)
         assert completion is not None

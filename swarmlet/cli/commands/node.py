@@ -34,17 +34,17 @@ _HEADERS = {
     "SwarmletVersion": "SWARMLET VERSION",
     "TLSStatus": "TLS STATUS",
 }
-_SHOWN = ("marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion")
+_DEFAULT_COLUMNS = ("marked", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion")
 
 _complete = names("nodes")
-_ELSEWHERE = {
+_LAZY_COMMANDS = {
     "add": Lazy("swarmlet.cli.commands.node_install", "add", "Install Swarmlet on hosts, and join them"),
     "reboot": Lazy("swarmlet.cli.commands.node_install", "reboot", "Reboot hosts, one at a time"),
     "upgrade": Lazy("swarmlet.cli.commands.node_install", "upgrade", "Upgrade nodes to this version"),
 }
 
 
-@click.group("node", cls=Group, lazy=_ELSEWHERE)
+@click.group("node", cls=Group, lazy=_LAZY_COMMANDS)
 def node() -> None:
     """Manage Swarm nodes"""
 
@@ -77,7 +77,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     ]
     # Docker's columns, and during an upgrade one more that shows which nodes are still to do.
     is_mixed = len({row["SwarmletVersion"] for row in rows} - {""}) > 1
-    shown = (*_SHOWN, "SwarmletVersion") if is_mixed else _SHOWN
+    shown = (*_DEFAULT_COLUMNS, "SwarmletVersion") if is_mixed else _DEFAULT_COLUMNS
     write_rows(rows, _HEADERS, shown, template=template, quiet=quiet)
     if template or quiet:
         return
@@ -105,6 +105,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
 
 
 def _manager_status(found: pb.Node) -> str:
+    """Returns the MANAGER STATUS column: "Leader", the reachability, or nothing for a worker."""
     from swarmlet.api.enum_names import word_of
 
     if not found.HasField("manager_status"):
@@ -115,6 +116,7 @@ def _manager_status(found: pb.Node) -> str:
 
 
 def _tls_status(own: pb.TLSInfo, desired: pb.TLSInfo) -> str:
+    """Returns the TLS STATUS column, which tells whether the node has the cluster's current CA."""
     if not own.trust_root or not desired.trust_root:
         return "Unknown"
     return "Ready" if own == desired else "Needs Rotation"
@@ -254,7 +256,7 @@ def _set_role(
 
 
 def _node_for_role(client: Client, reference: str, role: pb.NodeRole.ValueType) -> pb.Node:
-    """Finds the node that is to get the role. Raises CliError if a demotion may mean its host's old entry."""
+    """Looks up the node whose role is to change. For a demotion, an ambiguous host name raises CliError."""
     return client.only_node(reference) if role == pb.NODE_ROLE_WORKER else client.get(pb.Node, reference)
 
 
@@ -266,9 +268,10 @@ def _change(
     force: bool = False,
     finds_outages: bool = False,
 ) -> None:
+    """Updates a node with `edit`, after warning of the data loss or outages that this causes."""
     warnings = Warnings()
 
-    def announced(found: pb.Node) -> None:
+    def edit_and_warn(found: pb.Node) -> None:
         edit(found)
         losses = losses_of(client, nodes=[found], finds_outages=finds_outages)
         explained = {loss.service for loss in losses if loss.kind in (pb.LOSS_KIND_WAIT, pb.LOSS_KIND_BUDGET)}
@@ -276,7 +279,7 @@ def _change(
             loss for loss in losses if loss.kind != pb.LOSS_KIND_OUTAGE or loss.service not in explained
         )
 
-    response = client.update(pb.Node, reference, announced, force=force, losses_shown=True)
+    response = client.update(pb.Node, reference, edit_and_warn, force=force, losses_shown=True)
     warn(response.warnings, f"WARNING: {reference}: ")
 
 

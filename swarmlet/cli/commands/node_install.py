@@ -79,7 +79,7 @@ def add(
 
 
 def join_request(hosts: Sized, advertise_addr: str | None, data_path_addr: str) -> pb.SwarmJoinRequest:
-    """Returns the request for all of the hosts. Raises CliError if it names the address of one."""
+    """Builds one join request for all hosts. Raises CliError if several would share an IP address."""
     for flag, text in (("--advertise-addr", advertise_addr), ("--data-path-addr", data_path_addr)):
         if text and len(hosts) > 1 and (text[0].isdecimal() or text[0] == "["):
             raise CliError(f"{flag} for several hosts must name an interface, such as eth1")

@@ -19,7 +19,10 @@ _PROGRAM = "/usr/local/bin/swarmlet"
 
 
 def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Decorates the command's function. The current context does not count: it names a swarm, not a host."""
+    """Decorates a command so that it runs through ssh if the user has explicitly named an ssh host.
+
+    The current context does not count: it names a swarm, not a host.
+    """
 
     @functools.wraps(command)
     def run(**given: Any) -> Any:
@@ -34,6 +37,7 @@ def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _run_there(url: str, ctx: click.Context) -> int:
+    """Runs the current command with the same flags as root on the ssh host, and returns its exit status."""
     from swarmlet.cli.commands.swarm.lock import read_unlock_key
     from swarmlet.client.remote import session
     from swarmlet.provision.host import Host

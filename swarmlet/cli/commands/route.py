@@ -46,15 +46,15 @@ def ls(options: GlobalOptions, template: str | None, quiet: bool) -> None:
     now = datetime.now(UTC)
     rows = [
         {
-            "Name": route_name(each.route),
-            "Service": each.service_name,
-            "Port": str(each.route.target_port or "-"),
-            "Tasks": str(each.running_tasks) if each.route.target_port else "-",
-            "Options": ",".join(dict.fromkeys(text.partition("=")[0] for text in option_texts(each.route))),
-            "Certificate": str(state_of(each.certificate, now)),
-            "Problem": each.problem,
+            "Name": route_name(entry.route),
+            "Service": entry.service_name,
+            "Port": str(entry.route.target_port or "-"),
+            "Tasks": str(entry.running_tasks) if entry.route.target_port else "-",
+            "Options": ",".join(dict.fromkeys(text.partition("=")[0] for text in option_texts(entry.route))),
+            "Certificate": str(state_of(entry.certificate, now)),
+            "Problem": entry.problem,
         }
-        for each in response.routes
+        for entry in response.routes
     ]
     if quiet:
         write_rows([{"ID": row["Name"]} for row in rows], _HEADERS, quiet=True)

@@ -62,8 +62,8 @@ def read_data(path: str) -> bytes:
     return data
 
 
-def _noun(word: str, columns: Sequence[str]) -> Group:
-    """The commands that both nouns have; `create` has flags of its own. `columns` are those of `ls`."""
+def _command_group(word: str, columns: Sequence[str]) -> Group:
+    """Builds the "secret" or "config" group with all commands but `create`. `columns` are those of `ls`."""
     group = Group(word, help=f"Manage Swarm {word}s")
     _add_ls(group, word, columns)
     _add_inspect(group, word)
@@ -72,7 +72,7 @@ def _noun(word: str, columns: Sequence[str]) -> Group:
     return group
 
 
-def _kind(word: str) -> type[pb.Secret | pb.Config]:
+def _message_type(word: str) -> type[pb.Secret | pb.Config]:
     return pb.Secret if word == "secret" else pb.Config
 
 
@@ -90,8 +90,8 @@ def _add_ls(group: Group, word: str, columns: Sequence[str]) -> None:
     @ids_flag
     @click.pass_obj
     def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, quiet: bool) -> None:
-        found = options.connect().find(_kind(word), *filters_of(filters))
-        rows = [_row(each) for each in sorted(found, key=lambda each: natural_key(each.spec.name))]
+        found = options.connect().find(_message_type(word), *filters_of(filters))
+        rows = [_row(item) for item in sorted(found, key=lambda item: natural_key(item.spec.name))]
         write_rows(rows, _HEADERS, columns, template=template, quiet=quiet)
 
 
@@ -105,7 +105,7 @@ def _add_inspect(group: Group, word: str) -> None:
     @inspect_flags
     @click.pass_obj
     def inspect_some(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
-        inspect(options, args, lambda client, reference: client.get(_kind(word), reference), **given)
+        inspect(options, args, lambda client, reference: client.get(_message_type(word), reference), **given)
 
 
 def _add_update(group: Group, word: str) -> None:
@@ -156,14 +156,16 @@ def _add_update(group: Group, word: str) -> None:
 
         client = options.connect()
         users = _users(client, word, reference) if data else []
-        losses = losses_of(client, specs=[restarted(each.spec) for each in users]) if users else ()
+        losses = losses_of(client, specs=[restarted(service.spec) for service in users]) if users else ()
         if not allow_data_loss:
             refuse_data_loss(losses, ALLOW_FLAG)
         Warnings().announce(losses, is_accepted=True)
         # Services with pre_start may need the others.
         later = [service for service in users if service.spec.pre_start.steps]
         later = later if not detach and len(later) < len(users) else []
-        response = client.update(_kind(word), reference, edit, deferred_service_ids=[s.id for s in later])
+        response = client.update(
+            _message_type(word), reference, edit, deferred_service_ids=[service.id for service in later]
+        )
         click.echo(reference)
         updated = getattr(response, word)
         if data and updated.changed_outside_stack:
@@ -178,7 +180,7 @@ def _add_update(group: Group, word: str) -> None:
             with _reporting_outdated_services(later):
                 _wait_for_users(client, sorted(first), wait_timeout, quiet=quiet)
             if later:
-                response = client.update(_kind(word), updated.spec.name, edit)
+                response = client.update(_message_type(word), updated.spec.name, edit)
                 _wait_for_users(client, sorted(set(response.service_ids) - first), wait_timeout, quiet=quiet)
 
 
@@ -192,10 +194,11 @@ def _add_rm(group: Group, word: str) -> None:
     @click.pass_obj
     def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
         client = options.connect()
-        print_each(args, lambda reference: client.remove(_kind(word), reference))
+        print_each(args, lambda reference: client.remove(_message_type(word), reference))
 
 
 def _row(found: pb.Secret | pb.Config) -> dict[str, Any]:
+    """Returns the row of a secret or config for `ls`."""
     from swarmlet.cli.output.format_template import label_fields
     from swarmlet.cli.output.pretty import ago
 
@@ -213,11 +216,11 @@ def _row(found: pb.Secret | pb.Config) -> dict[str, Any]:
 
 def _users(client: Client, word: str, reference: str) -> list[pb.Service]:
     """The services that use the secret or config."""
-    found: Any = client.get(_kind(word), reference)
+    found: Any = client.get(_message_type(word), reference)
 
     def uses(service: pb.Service) -> bool:
         references = getattr(service.spec.task_template.container_spec, f"{word}s")
-        return any(getattr(each, f"{word}_name") == found.spec.name for each in references)
+        return any(getattr(used, f"{word}_name") == found.spec.name for used in references)
 
     return list(filter(uses, client.find(pb.Service)))
 
@@ -225,7 +228,9 @@ def _users(client: Client, word: str, reference: str) -> list[pb.Service]:
 @contextmanager
 def _reporting_outdated_services(services: Sequence[pb.Service]) -> Iterator[None]:
     """Adds to a failure or an interruption which services still have the old data."""
-    left = f"Not updated: {', '.join(sorted(each.spec.name for each in services))}. Run the command again"
+    left = (
+        f"Not updated: {', '.join(sorted(service.spec.name for service in services))}. Run the command again"
+    )
     try:
         yield
     except CliError as error:
@@ -241,6 +246,7 @@ def _reporting_outdated_services(services: Sequence[pb.Service]) -> Iterator[Non
 def _wait_for_users(
     client: Client, service_ids: Iterable[str], timeout: WaitTimeout | None, *, quiet: bool
 ) -> None:
+    """Waits until the services that use an updated secret or config have converged."""
     from swarmlet.cli.wait.progress import wait_for_services
 
     users = [client.get(pb.Service, service_id) for service_id in service_ids]
@@ -249,8 +255,8 @@ def _wait_for_users(
     wait_for_services(client, users, timeout=timeout, quiet=quiet)
 
 
-secret = _noun("secret", ("ID", "Name", "Driver", "CreatedAt", "UpdatedAt"))
-config = _noun("config", ("ID", "Name", "CreatedAt", "UpdatedAt"))
+secret = _command_group("secret", ("ID", "Name", "Driver", "CreatedAt", "UpdatedAt"))
+config = _command_group("config", ("ID", "Name", "CreatedAt", "UpdatedAt"))
 
 
 @secret.command("create", usage="[OPTIONS] SECRET [file|-]", completes=by_position(words(), files))
@@ -288,6 +294,7 @@ def _create(
     label: Iterable[str],
     template_driver: str | None,
 ) -> Any:
+    """Creates the secret or config with these labels and template driver, and returns the response."""
     from swarmlet.cli.commands.service.spec import key_values
 
     spec.labels.update(key_values(label))

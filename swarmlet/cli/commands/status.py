@@ -38,15 +38,15 @@ def status(ctx: click.Context, template: str | None, *, shows_all: bool) -> None
     Prints what the dashboard lists, each problem with its cause and its remedy. The exit status is 0 if there
     is none, and 1 if there is one or if that cannot be known.
     """
-    report = _report(ctx.obj, pb.ListProblemsRequest(groups_alike=not template and not shows_all))
-    is_well = report.is_current and not report.problems
+    report = _list_problems(ctx.obj, pb.ListProblemsRequest(groups_alike=not template and not shows_all))
+    is_healthy = report.is_current and not report.problems
     if template:
         from swarmlet.cli.output.format_template import Fields, Template
 
         shown = Fields(
-            Healthy=is_well,
+            Healthy=is_healthy,
             Current=report.is_current,
-            Problems=[_fields(each) for each in report.problems],
+            Problems=[_template_fields(problem) for problem in report.problems],
             Notes=list(report.notes),
         )
         echo_rendered(Template(template).render(shown), template)
@@ -59,10 +59,10 @@ def status(ctx: click.Context, template: str | None, *, shows_all: bool) -> None
             click.echo(line)
     if not report.is_current:
         click.echo(f"{'' if report.problems else 'No problem is known. '}{_NOT_CURRENT}", err=True)
-    ctx.exit(0 if is_well else 1)
+    ctx.exit(0 if is_healthy else 1)
 
 
-def _report(options: GlobalOptions, request: pb.ListProblemsRequest) -> pb.ListProblemsResponse:
+def _list_problems(options: GlobalOptions, request: pb.ListProblemsRequest) -> pb.ListProblemsResponse:
     from swarmlet.transport.ttrpc.blocking import StatusCode
 
     client = options.connect()
@@ -74,7 +74,7 @@ def _report(options: GlobalOptions, request: pb.ListProblemsRequest) -> pb.ListP
         raise
 
 
-def _fields(problem: pb.ListedProblem) -> Fields:
+def _template_fields(problem: pb.ListedProblem) -> Fields:
     from swarmlet.cli.output.format_template import Fields
 
     return Fields(
@@ -85,5 +85,5 @@ def _fields(problem: pb.ListedProblem) -> Fields:
         Cause=problem.reason,
         Remedy=problem.advice,
         Since=problem.since.ToJsonString() if problem.HasField("since") else "",
-        Consequences=[_fields(each) for each in problem.consequences],
+        Consequences=[_template_fields(consequence) for consequence in problem.consequences],
     )

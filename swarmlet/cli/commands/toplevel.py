@@ -30,7 +30,7 @@ def version(options: GlobalOptions, template: str | None) -> None:
     from swarmlet.cli.output.format_template import Fields, Template
 
     system = os.uname()
-    machine = _machine(system.sysname, system.release, system.machine)
+    machine = _platform_fields(system.sysname, system.release, system.machine)
     shown = Fields(Client=Fields(Version=__version__, **machine), Server=None)
     failure: CliError | None = None
     try:
@@ -40,7 +40,9 @@ def version(options: GlobalOptions, template: str | None) -> None:
             from swarmlet.client.remote import session
 
             # Only the last words: the login shell may print something too.
-            machine = _machine(*["", "", "", *session.run(client.remote, "uname -srm").output.split()][-3:])
+            machine = _platform_fields(
+                *["", "", "", *session.run(client.remote, "uname -srm").output.split()][-3:]
+            )
         shown["Server"] = Fields(
             Version=response.version, **machine, Runtime=response.runtime, FeatureLevel=response.feature_level
         )
@@ -55,11 +57,12 @@ def version(options: GlobalOptions, template: str | None) -> None:
         raise failure
 
 
-def _machine(system: str, release: str, architecture: str) -> dict[str, str]:
+def _platform_fields(system: str, release: str, architecture: str) -> dict[str, str]:
     return {"Os": system.lower(), "Arch": architecture, "KernelVersion": release}
 
 
 def _part(name: str, fields: dict[str, Any]) -> str:
+    """Formats the "Client" or "Server" section of `version`."""
     titles = {"FeatureLevel": "Feature level", "KernelVersion": "Kernel version"}
     platform = f"{fields['Os']}/{fields['Arch']}"
     rows = {titles.get(key, key): value for key, value in fields.items() if key not in ("Os", "Arch")}
@@ -87,15 +90,16 @@ def inspect_any(ctx: click.Context, args: tuple[str, ...], template: str | None,
     if tasks := [reference for reference, found in kinds.items() if found == "task"]:
         inspect(options, tasks, lambda client, task: client.get(pb.Task, task), template=template)
     root: Any = ctx.find_root().command
-    for each in _KINDS:
-        references = tuple(reference for reference, found in kinds.items() if found == each)
-        if references and each != "task":
-            command = root.get_command(ctx, each).get_command(ctx, "inspect")
+    for noun in _KINDS:
+        references = tuple(reference for reference, found in kinds.items() if found == noun)
+        if references and noun != "task":
+            command = root.get_command(ctx, noun).get_command(ctx, "inspect")
             ctx.invoke(command, args=references, template=template)
     fail_with([f"no such object: {reference}" for reference, found in kinds.items() if found is None])
 
 
 def _kind_of(client: Client, reference: str, kinds: Sequence[str]) -> str | None:
+    """Returns the first of `kinds` that has an object with this name or id, or None."""
     for kind in kinds:
         try:
             client.get(getattr(pb, kind.capitalize()), reference)

@@ -131,8 +131,11 @@ def _names(option: click.Parameter) -> str:
 
 
 class Command(click.Command):
-    """One command. `usage` is what follows its path in the usage line, and says how many arguments
-    it takes: words in brackets may be left out, "..." stands for any number. All are given as `args`."""
+    """A command that parses flags and arguments as Docker's do. Positional arguments are passed as `args`.
+
+    `usage` follows its path in the usage line, and determines how many arguments it takes: words in brackets
+    are optional, and "..." stands for any number.
+    """
 
     def __init__(
         self,
@@ -188,7 +191,9 @@ class Command(click.Command):
             if not _is_flag(arg):
                 checked.append(arg)
                 continue
-            found = _long(ctx, options, arg) if arg.startswith("--") else _short(ctx, options, arg)
+            found = (
+                _parse_long(ctx, options, arg) if arg.startswith("--") else _parse_short(ctx, options, arg)
+            )
             checked += filter(None, (found.before, found.text))
             if found.needs_value:
                 if not pending:
@@ -197,6 +202,7 @@ class Command(click.Command):
         return checked
 
     def _check_arity(self, ctx: click.Context, given: int) -> None:
+        """Raises UsageError unless the usage line allows this number of arguments."""
         least, greatest = self.arity
         if given >= least and (greatest is None or given <= greatest):
             return
@@ -233,7 +239,7 @@ class Command(click.Command):
 
 
 def _arity(usage: str) -> tuple[int, int | None]:
-    """The least and the greatest number of arguments (None: no limit)."""
+    """Returns the minimum and maximum number of arguments that a usage line allows (None: no limit)."""
     words = usage.removeprefix("[OPTIONS]").split()
     least = sum(not word.startswith("[") for word in words)
     return least, None if usage.endswith("...]") else len(words)
@@ -251,7 +257,7 @@ def _write_example(ctx: click.Context, formatter: click.HelpFormatter) -> None:
         formatter.write(f"\nExample:\n  {program} {path} {EXAMPLES[path]}".rstrip() + "\n")
 
 
-class _Found(NamedTuple):
+class _ParsedFlag(NamedTuple):
     text: str
     needs_value: bool = False
     described: str = ""
@@ -263,18 +269,19 @@ def _is_flag(arg: str) -> bool:
     return len(arg) > 1 and arg.startswith("-")
 
 
-def _long(ctx: click.Context, options: Mapping[str, click.Option], arg: str) -> _Found:
+def _parse_long(ctx: click.Context, options: Mapping[str, click.Option], arg: str) -> _ParsedFlag:
+    """Validates a `--name[=value]` argument, and rewrites it for click. Raises UsageError."""
     name, equals, value = arg.partition("=")
     option = options.get(name)
     if option is None:
         raise unknown_flag(ctx, name)
     if not option.is_flag:
-        return _Found(arg, needs_value=not equals, described=name)
-    return _Found(_switch(ctx, option, name, value) if equals else arg)
+        return _ParsedFlag(arg, needs_value=not equals, described=name)
+    return _ParsedFlag(_switch(ctx, option, name, value) if equals else arg)
 
 
 def _switch(ctx: click.Context, option: click.Option, name: str, value: str) -> str:
-    """The option by which click turns the switch on or off."""
+    """Translates `--flag=true|false` into click's option name for that value. Raises UsageError."""
     try:
         is_on = parse_bool(value)
     except ValueError as error:
@@ -282,7 +289,8 @@ def _switch(ctx: click.Context, option: click.Option, name: str, value: str) -> 
     return name if is_on or not option.secondary_opts else option.secondary_opts[0]
 
 
-def _short(ctx: click.Context, options: Mapping[str, click.Option], arg: str) -> _Found:
+def _parse_short(ctx: click.Context, options: Mapping[str, click.Option], arg: str) -> _ParsedFlag:
+    """Validates an argument of short flags, such as `-it` or `-p=80`, and rewrites it for click."""
     for position, letter in enumerate(arg[1:], start=1):
         option = options.get(f"-{letter}")
         if option is None:
@@ -290,11 +298,11 @@ def _short(ctx: click.Context, options: Mapping[str, click.Option], arg: str) ->
         if not option.is_flag:
             last = position == len(arg) - 1
             text = arg if last or arg[position + 1] != "=" else arg[: position + 1] + arg[position + 2 :]
-            return _Found(text, needs_value=last, described=f"'{letter}' in {arg}")
+            return _ParsedFlag(text, needs_value=last, described=f"'{letter}' in {arg}")
         if arg[position + 1 :].startswith("="):
             before = arg[:position] if position > 1 else ""
-            return _Found(_switch(ctx, option, f"-{letter}", arg[position + 2 :]), before=before)
-    return _Found(arg)
+            return _ParsedFlag(_switch(ctx, option, f"-{letter}", arg[position + 2 :]), before=before)
+    return _ParsedFlag(arg)
 
 
 class Lazy(NamedTuple):
@@ -311,7 +319,7 @@ _SYNONYMS = {"list": "ls", "remove": "rm", "delete": "rm"}
 
 
 class Group(click.Group):
-    """A noun. Subcommands may be `Lazy` and may have aliases."""
+    """A command group. Subcommands may be `Lazy` and may have aliases."""
 
     command_class = Command
 
@@ -330,11 +338,13 @@ class Group(click.Group):
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Completes names without importing subcommands, as click does to find out which are hidden."""
         shown = [
-            CompletionItem(name, help=text) for name, text in self._shown() if name.startswith(incomplete)
+            CompletionItem(name, help=text)
+            for name, text in self._visible_commands()
+            if name.startswith(incomplete)
         ]
         return _as_documented([*shown, *click.Command.shell_complete(self, ctx, incomplete)])
 
-    def _shown(self) -> Iterator[tuple[str, str]]:
+    def _visible_commands(self) -> Iterator[tuple[str, str]]:
         """Yields the names and short help texts of the visible commands."""
         for name in self.list_commands(None):
             if name in self._lazy:
@@ -354,11 +364,11 @@ class Group(click.Group):
         for command in self.commands.values():
             if cmd_name in getattr(command, "aliases", ()):
                 return command
-        if cmd_name not in self.commands and (usual := self._usual(cmd_name)) is not None:
+        if cmd_name not in self.commands and (usual := self._resolve_synonym(cmd_name)) is not None:
             return self.get_command(ctx, usual)
         return super().get_command(ctx, cmd_name)
 
-    def _usual(self, name: str) -> str | None:
+    def _resolve_synonym(self, name: str) -> str | None:
         """The name of the command for a common synonym: `services`, `list`, `remove`."""
         for usual in (_SYNONYMS.get(name), name.removesuffix("s")):
             if usual != name and (usual in self.commands or usual in self._lazy):
@@ -409,7 +419,7 @@ class Group(click.Group):
         _write_example(ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        texts = dict(self._shown())
+        texts = dict(self._visible_commands())
         width = max(map(len, texts), default=0)
         named = {name for names in self._sections.values() for name in names}
         others = [name for name in texts if name not in named]
@@ -465,6 +475,7 @@ class Root(Group):
             _exit_if_pipe_closed()
 
     def _main(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """Runs the command, prints any error, and exits with Docker's status for it."""
         kwargs["standalone_mode"] = False
         try:
             result = super().main(*args, **kwargs)
@@ -520,6 +531,7 @@ def _drop_output(stream: TextIO) -> None:
 
 
 def _fail(text: str, error: click.UsageError) -> NoReturn:
+    """Prints a usage error, and exits with status 125."""
     if error.ctx is not None:
         text = str(UsageError(text, error.ctx))
     click.echo(text, err=True)

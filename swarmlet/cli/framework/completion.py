@@ -14,15 +14,17 @@ Offer = Callable[[click.Context, str], Sequence[str | CompletionItem]]
 
 
 def words(*known: str) -> Offer:
+    """Returns a completer that offers these fixed words."""
     return lambda _ctx, text: [word for word in known if word.startswith(text)]
 
 
 def files(_ctx: click.Context, text: str) -> list[CompletionItem]:
+    """Tells the shell to complete file names."""
     return [CompletionItem(text, type="file")]
 
 
 def names(kind: str) -> Offer:
-    """The names of the cluster's "services", "nodes", ...; none when no daemon answers."""
+    """Returns a completer for the names of the cluster's "services", "nodes", ...; empty without a daemon."""
 
     def offer(ctx: click.Context, text: str) -> Sequence[str]:
         from swarmlet.client.requests import complete
@@ -33,7 +35,7 @@ def names(kind: str) -> Offer:
 
 
 def by_position(*offers: Offer) -> Offer:
-    """Uses one offer per argument, in order; later arguments get none."""
+    """Returns a completer that uses the nth completer for the nth argument, and none for later ones."""
 
     def offer(ctx: click.Context, text: str) -> Sequence[str | CompletionItem]:
         given = len(ctx.params.get("args") or ())
@@ -43,9 +45,11 @@ def by_position(*offers: Offer) -> Offer:
 
 
 def for_flag(offer: Offer) -> Callable[[click.Context, click.Parameter, str], list[CompletionItem]]:
+    """Adapts a completer to the signature of click's `shell_complete`."""
+
     def complete(ctx: click.Context, _param: click.Parameter, text: str) -> list[CompletionItem]:
         offered = offer(ctx, text)
-        return [each if isinstance(each, CompletionItem) else CompletionItem(each) for each in offered]
+        return [item if isinstance(item, CompletionItem) else CompletionItem(item) for item in offered]
 
     return complete
 
@@ -69,9 +73,10 @@ _FILTERS: Mapping[str, str] = {
 
 
 def _filters(ctx: click.Context, text: str) -> Sequence[str]:
+    """Completes --filter with the filters that the current command supports."""
     path = ctx.command_path.partition(" ")[2]
     known = _FILTERS.get(path) or _FILTERS.get(f"system {path}", "")
-    return [each for each in known.split() if each.startswith(text)]
+    return [word for word in known.split() if word.startswith(text)]
 
 
 ALWAYS: Mapping[str, Offer] = {

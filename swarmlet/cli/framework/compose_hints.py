@@ -1,4 +1,4 @@
-"""What to do in place of the flags of Docker Compose that its commands do not have here."""
+"""Alternatives for the flags of Docker Compose that `swarmlet compose` does not support."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ _DRY_RUN = 'only "up" and "rollback" have a dry run, with the flag after the com
 
 
 def hint_for(command: str, flag: str) -> str:
-    """What to do in place of the flag of that command, or of "compose" itself; empty if Compose has none."""
+    """Returns the alternative to an unsupported Docker Compose flag of this command, if one is known."""
     if flag == "--dry-run":
         return _DRY_RUN
     return next((text for flags, text in _HINTS.get(command, {}).items() if flag in flags.split()), "")

@@ -13,7 +13,7 @@ Flags = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
 def together(*flags: Flags) -> Flags:
-    """Adds several flags to a command, in this order."""
+    """Combines several option decorators into one, which adds them in this order."""
 
     def add(function: Callable[..., Any]) -> Callable[..., Any]:
         for flag in reversed(flags):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "config", "system")
 """Searched in this order for a command that was typed without its noun."""
 
-_HABITS: Mapping[str, str] = {
+_COMMAND_ALTERNATIVES: Mapping[str, str] = {
     "backup restore": "swarmlet volume restore VOLUME, or swarmlet swarm restore USER@HOST for a whole swarm",
     "build": "docker build and swarmlet image push IMAGE, or swarmlet compose up",
     "compose kill": "swarmlet compose stop",
@@ -56,9 +56,9 @@ _HABITS: Mapping[str, str] = {
     "up": "swarmlet compose up, or swarmlet stack deploy -c FILE STACK",
     "volume": "swarmlet system df --verbose",
 }
-"""For commands that Docker's users type by habit, but are different here: below that noun, or anywhere."""
+"""What to type instead of a command that does not exist here, by "group command" or by command alone."""
 
-_FLAG_HABITS: Mapping[str, Sequence[str]] = {
+_FLAG_ALTERNATIVES: Mapping[str, Sequence[str]] = {
     "--add-host": ("--host", "--host-add"),
     "--command": ("--entrypoint", "--args"),
     "--cpus": ("--limit-cpu",),
@@ -87,7 +87,7 @@ _FLAG_HABITS: Mapping[str, Sequence[str]] = {
     "-r": ("--replicas",),
     "-v": ("--mount", "--mount-add"),
 }
-"""By the names of flags in Docker's other commands; the first one that the command has is suggested."""
+"""Equivalents of the flags of Docker's other commands. The first that the command has is suggested."""
 
 _MISSING = (
     re.compile(r"\b(?:no such )?(service|node|stack|network|secret|config) (\S+) not found"),
@@ -99,15 +99,16 @@ _MISSING = (
 
 
 def nearest(word: str, known: Iterable[str]) -> str | None:
+    """Returns the known name that `word` is most likely a typo of, or None."""
     names = list(known)
     close = get_close_matches(word.lower(), names, n=1, cutoff=0.7)
     # Two swapped letters make short words too different for the cutoff.
-    turned = (name for name in names if sorted(name) == sorted(word.lower()) and name != word)
-    return next(iter(close), None) or next(turned, None)
+    anagrams = (name for name in names if sorted(name) == sorted(word.lower()) and name != word)
+    return next(iter(close), None) or next(anagrams, None)
 
 
 def for_command(ctx: click.Context, name: str, rest: Sequence[str]) -> str:
-    """A line about the command that was meant by `name`, or nothing."""
+    """Returns a line that suggests what to type instead of the unknown command `name`, or nothing."""
     group, root = ctx.command, ctx.find_root()
     assert isinstance(group, click.Group)
     assert isinstance(root.command, click.Group)
@@ -115,7 +116,7 @@ def for_command(ctx: click.Context, name: str, rest: Sequence[str]) -> str:
         return _did_you_mean(" ".join([ctx.command_path, *rest]))
     if ctx is not root and name in root.command.list_commands(ctx):
         return _did_you_mean(" ".join([str(root.info_name), name, *rest]))
-    habit = _HABITS.get(f"{group.name} {name}") or _HABITS.get(name)
+    habit = _COMMAND_ALTERNATIVES.get(f"{group.name} {name}") or _COMMAND_ALTERNATIVES.get(name)
     if habit is not None:
         return f"Instead: {habit}\n"
     found = nearest(name, group.list_commands(ctx))
@@ -129,19 +130,19 @@ def for_command(ctx: click.Context, name: str, rest: Sequence[str]) -> str:
 
 
 def for_flag(ctx: click.Context, name: str) -> str:
-    """A line about the flag that was meant by `name`, or nothing."""
-    flags = _flags(ctx.command)
+    """Returns a line that suggests what to type instead of the unknown flag `name`, or nothing."""
+    flags = _visible_flag_names(ctx.command)
     parent = ctx.parent.command if ctx.parent is not None else ctx.command
     if "compose" in (ctx.command.name, parent.name):
         if hint := hint_for(str(ctx.command.name), name):
             return f"Instead: {hint}\n"
-        if parent.name == "compose" and name in _flags(parent):
+        if parent.name == "compose" and name in _visible_flag_names(parent):
             return f"{name} belongs before the command: swarmlet compose {name} ... {ctx.command.name}\n"
-    for meant in (f"{name}-add", *_FLAG_HABITS.get(name, ())):
+    for meant in (f"{name}-add", *_FLAG_ALTERNATIVES.get(name, ())):
         if meant in flags:
             return _did_you_mean(meant)
     root = ctx.find_root()
-    if ctx is not root and name in _flags(root.command):
+    if ctx is not root and name in _visible_flag_names(root.command):
         command = ctx.command_path.partition(" ")[2]
         return f"{name} belongs before the command: {root.info_name} {name} ... {command}\n"
     found = nearest(name, flags) if name.startswith("--") else None
@@ -149,15 +150,15 @@ def for_flag(ctx: click.Context, name: str) -> str:
 
 
 def for_arguments(ctx: click.Context, arguments: Sequence[str]) -> str:
-    """A line about Compose files that were given without their flag, or nothing."""
+    """Returns a line that suggests -c for Compose files given as plain arguments, or nothing."""
     files = [word for word in arguments if word.endswith((".yml", ".yaml"))]
-    if not files or "--compose-file" not in _flags(ctx.command):
+    if not files or "--compose-file" not in _visible_flag_names(ctx.command):
         return ""
     others = (word for word in arguments if word not in files)
     return _did_you_mean(" ".join([ctx.command_path, *(f"-c {file}" for file in files), *others]))
 
 
-def _flags(command: click.Command) -> list[str]:
+def _visible_flag_names(command: click.Command) -> list[str]:
     options = (param for param in command.params if isinstance(param, click.Option) and not param.hidden)
     return [name for option in options for name in option.opts]
 

@@ -70,7 +70,7 @@ class SavedImage:
                 platform = f"{described['os']}/{described['architecture']}"
                 self._found.setdefault(platform, (config, layer_paths))
         except _DAMAGED as error:
-            raise self._damaged(error) from None
+            raise self._damage_error(error) from None
         # Attestations are stored as images of this platform.
         self._found.pop("unknown/unknown", None)
 
@@ -83,10 +83,10 @@ class SavedImage:
         try:
             diff_ids = json.loads(config)["rootfs"].get("diff_ids") or []
             return Variant(
-                platform, config, [self._layer(*each) for each in zip(diff_ids, paths, strict=True)]
+                platform, config, [self._layer(*pair) for pair in zip(diff_ids, paths, strict=True)]
             )
         except _DAMAGED as error:
-            raise self._damaged(error) from None
+            raise self._damage_error(error) from None
 
     def _manifests(self) -> Iterator[tuple[str, list[str]]]:
         """Yields the paths of each variant's configuration and layers. Only the index has all platforms."""
@@ -98,11 +98,12 @@ class SavedImage:
             if (path := documents.pop(0)) not in self._paths:
                 continue
             document = json.load(self._open(path))
-            documents += [path_of(each["digest"]) for each in document.get("manifests") or ()]
+            documents += [path_of(manifest["digest"]) for manifest in document.get("manifests") or ()]
             if "config" in document and (config := path_of(document["config"]["digest"])) in self._paths:
-                yield config, [path_of(each["digest"]) for each in document["layers"] or ()]
+                yield config, [path_of(layer["digest"]) for layer in document["layers"] or ()]
 
     def _layer(self, diff_id: str, path: str) -> Layer:
+        """Returns the layer at this path of the archive, with its uncompressed size."""
         if posixpath.normpath(path) not in self._paths:
             raise CliError(
                 f'"docker save" left layer {diff_id[:19]} out of image {self._name}: '
@@ -119,7 +120,7 @@ class SavedImage:
         return Layer(diff_id, content.seek(0, 2), is_gzip, partial(self._open, path))
 
     def _without_zstd(self, path: str) -> IO[bytes]:
-        """Returns the layer in a temporary file: not all engines read zstd."""
+        """Decompresses a zstd layer into a temporary file: not all engines read zstd."""
         plain = tempfile.TemporaryFile()  # noqa: SIM115 - it lives as long as its layer
         try:
             with subprocess.Popen(["zstd", "-dcqq"], stdin=subprocess.PIPE, stdout=plain) as zstd:
@@ -133,15 +134,17 @@ class SavedImage:
         return plain
 
     def _open(self, path: str) -> IO[bytes]:
+        """Opens a member of the archive. Raises KeyError if it is missing, ValueError if it is no file."""
         if (file := self._tar.extractfile(posixpath.normpath(path))) is None:
             raise ValueError(f"{path} is not a file")
         return file
 
-    def _damaged(self, error: Exception) -> CliError:
+    def _damage_error(self, error: Exception) -> CliError:
         return CliError(f'"docker save" wrote a damaged archive of image {self._name}: {error}')
 
 
 def layers_to_send(variant: Variant, layers_present: int) -> list[Layer]:
+    """Returns the variant's layers after the first `layers_present`, without duplicates."""
     return list({layer.diff_id: layer for layer in variant.layers[layers_present:]}.values())
 
 
@@ -163,5 +166,5 @@ def write_archive(name: str, variant: Variant, layers_present: int) -> Iterator[
         while chunk := saved.read(TRANSFER_CHUNK_BYTES):
             yield (chunk if layer.is_gzip else encode(chunk)), len(chunk) * ratio
         yield encode(padding(layer.size_bytes)), 0
-    files = [LayerFile(each.diff_id, each.size_bytes, path_of(each.diff_id)) for each in variant.layers]
+    files = [LayerFile(layer.diff_id, layer.size_bytes, path_of(layer.diff_id)) for layer in variant.layers]
     yield encode(archive_end(name, variant.config, files)), 0

@@ -67,12 +67,13 @@ def build_images(client: Client, stack: Stack, given: Mapping[str, Any]) -> set[
 
 
 def _docker_output(*arguments: str) -> str:
-    """Empty if the command fails; the build or `docker save` then says why."""
+    """Runs `docker` and returns its output; empty on failure, which a later build or save explains."""
     done = run_docker(arguments, stdin=subprocess.DEVNULL, capture_output=True)
     return "" if done.returncode else done.stdout.decode(errors="replace")
 
 
 def _foreign_tag(image: str, platform: str) -> str:
+    """Returns the local tag for a build for another platform, such as "web:latest-linux-arm64"."""
     return f"{with_tag(image)}-{_without_variant(platform).replace('/', '-')}"
 
 
@@ -83,7 +84,10 @@ def _has_image(image: str) -> bool:
 def _for_foreign_platform(
     key: str, build: Mapping[str, Any], stack: Stack, platform: str
 ) -> Mapping[str, Any]:
-    """The build without further tags, and with that platform's images of the project as its bases."""
+    """Adapts a build section to another platform than the local engine's.
+
+    Drops its extra tags, and replaces the project's base images by those built for that platform.
+    """
     others = {with_tag(image) for image in stack.images.values() if image and image != stack.images[key]}
     sources = build["additional_contexts"].values()
     named = {
@@ -107,7 +111,7 @@ def _for_foreign_platform(
 
 
 def _dockerfile(build: Mapping[str, Any]) -> str:
-    """Empty if it is not on this computer."""
+    """Returns the text of the build's Dockerfile; empty if it is not on this computer."""
     with suppress(OSError):
         path = Path(build["context"], build.get("dockerfile") or "Dockerfile")
         return str(build.get("dockerfile_inline") or path.read_text(errors="replace"))
@@ -115,7 +119,7 @@ def _dockerfile(build: Mapping[str, Any]) -> str:
 
 
 def _local_variants(image: str, platforms: Sequence[str], files: ExitStack) -> list[Variant]:
-    """The user's image, and for the platforms that it lacks, what was built for them earlier."""
+    """Returns the variants of the existing local image, and of its earlier builds for other platforms."""
     tags = {platform: _foreign_tag(image, platform) for platform in platforms}
     foreign = {platform: tag for platform, tag in tags.items() if _has_image(tag)}
     saved = files.enter_context(saved_image(image)) if not foreign or _has_image(image) else None
@@ -135,7 +139,7 @@ def _local_variants(image: str, platforms: Sequence[str], files: ExitStack) -> l
 def _build_order(builds: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Sorts the services so that each comes after those whose images are among its build contexts."""
     needs = {
-        key: [each for each in service_contexts(build).values() if each in builds]
+        key: [other for other in service_contexts(build).values() if other in builds]
         for key, build in builds.items()
     }
     try:
@@ -156,8 +160,11 @@ def _with_images(key: str, stack: Stack) -> Mapping[str, Any]:
 
 
 def _platforms_of(key: str, build: Mapping[str, Any], of_nodes: Sequence[str]) -> list[str]:
+    """Returns the nodes' platforms, limited to any that the build names. Raises CliError for none."""
     named = build.get("platforms") or of_nodes
-    usable = {_without_variant(each): each for each in named if _without_variant(each) in of_nodes}
+    usable = {
+        _without_variant(platform): platform for platform in named if _without_variant(platform) in of_nodes
+    }
     if not usable:
         raise CliError(
             f"service {key} is built for {', '.join(named)}, but the nodes are {', '.join(of_nodes)}"
@@ -198,7 +205,7 @@ def _build(
 
 
 def _use_built(service: pb.ServiceSpec, specs: Mapping[str, pb.PushedImageSpec]) -> bool:
-    """Replaces the names of built images. Returns whether the service's own image is one."""
+    """Points the service and its pre_start steps at built images. Returns whether its own image was built."""
     for step in service.pre_start.steps:
         if step.image and with_tag(step.image) in specs:
             step.image = specs[with_tag(step.image)].name

@@ -81,14 +81,17 @@ def saved_image(image: str) -> Iterator[SavedImage]:
 
 
 def usable_variants(image: str, saved: SavedImage, platforms: Sequence[str]) -> list[Variant]:
-    """Warns of the platforms that the image lacks. Raises CliError if it lacks all."""
+    """Returns the image's variants for these platforms. Warns of missing ones; raises CliError if all are."""
     lacking = [platform for platform in platforms if platform not in saved.platforms]
     if len(lacking) == len(platforms):
         raise CliError(
             f"image {image} is for {', '.join(saved.platforms) or 'no platform'}, but the nodes are "
             f'{", ".join(platforms)}: build it with "docker build --platform {platforms[0]}"'
         )
-    warn((f"image {image} is not for {each}: those nodes will not run it" for each in lacking), "WARNING: ")
+    warn(
+        (f"image {image} is not for {platform}: those nodes will not run it" for platform in lacking),
+        "WARNING: ",
+    )
     return [saved.variant(platform) for platform in platforms if platform not in lacking]
 
 
@@ -124,6 +127,8 @@ def push(
 
 @dataclass
 class _Upload:
+    """The push of one platform's variant of an image, with its retries and its progress line."""
+
     client: Client
     spec: pb.PushedImageSpec
     variant: Variant
@@ -152,11 +157,13 @@ class _Upload:
         return self._stream(sends_all_layers)
 
     def _may_repeat(self) -> bool:
+        """Whether attempts are left. Also shows the retry in the progress line."""
         if self._attempts:
             self.display.show(self.line, "interrupted; trying again")
         return self._attempts < _ATTEMPTS_MAX
 
     def _stream(self, sends_all_layers: bool) -> None:
+        """Makes the PushImage call, and shows its progress until the image is stored. Raises CliError."""
         layers = self.variant.layers
         first = pb.PushImageRequest(
             spec=self.spec,
@@ -195,7 +202,10 @@ class _Upload:
     def _requests(
         self, first: pb.PushImageRequest, wanted: queue.SimpleQueue[int]
     ) -> Iterator[pb.PushImageRequest]:
-        """Runs in a thread of its own."""
+        """Yields `first`, and then the archive's chunks without the layers that the nodes have.
+
+        Runs in a thread of its own, and gets the number of those layers from `wanted`.
+        """
         yield first
         present = wanted.get()
         total_bytes = sum(layer.size_bytes for layer in layers_to_send(self.variant, present))

@@ -35,11 +35,11 @@ class Lookup:
 
     image: str
     login: bytes = b""
-    """What the swarm is to get. Cleared if it would replace a stored login that works with one that fails."""
+    """The credentials to store in the swarm. Cleared if they fail while the stored ones work."""
     current: pb.Service | None = None
     found: PinnedImage = PinnedImage("")  # noqa: RUF009 - frozen
     warning: str = ""
-    """About credentials, although the image was found."""
+    """A warning about credentials, for an image that was found nevertheless."""
 
     @property
     def warnings(self) -> list[str]:
@@ -47,7 +47,10 @@ class Lookup:
 
 
 def resolve(client: Client, lookup: Lookup, *, send_request: bool) -> None:
-    """Completes the lookup. Raises CliError if the service cannot get the newest image of its tag."""
+    """Pins one image to its digest and platforms, into `lookup.found`.
+
+    Raises CliError if the service cannot get the newest image of its tag.
+    """
     _resolve_all(client, [lookup], send_request=send_request)
     if error := outdated_error(lookup.found, lookup.current):
         raise CliError(f"{error}, or skip the lookup with --no-resolve-image")
@@ -73,14 +76,14 @@ def put_images(
     when = given["resolve_image"]
     requested = [lookup for name, lookup in lookups.items() if when == "always" or name not in kept]
     _resolve_all(client, requested, send_request=when != "never")
-    errors = filter(None, (outdated_error(each.found, each.current) for each in requested))
+    errors = filter(None, (outdated_error(lookup.found, lookup.current) for lookup in requested))
     fail_with([f"{error}, or keep the image with --resolve-image changed" for error in errors])
     if when == "always":
         # A registry that cannot be reached for a moment is no reason to replace tasks.
         kept = {name: image for name, image in kept.items() if _is_missed(lookups[name].found, image)}
         _report_kept(kept, {name: lookups[name].found.explanation for name in kept})
     warn(warnings_of(lookup.found for name, lookup in lookups.items() if name not in kept))
-    warn(dict.fromkeys(each.warning for each in requested if each.warning))
+    warn(dict.fromkeys(lookup.warning for lookup in requested if lookup.warning))
     for spec in specs:
         (kept.get(spec.name) or lookups[spec.name].found).apply_to(spec.task_template)
         spec.task_template.container_spec.pull_auth = lookups[spec.name].login
@@ -104,15 +107,18 @@ def list_images(client: Client) -> Sequence[pb.ListedImage]:
 
 
 def pinned_push(spec: pb.PushedImageSpec) -> PinnedImage:
-    return PinnedImage(spec.name, placeable(each.platform.partition("/")[::2] for each in spec.variants))
+    """Returns a pushed image's name and platforms as a PinnedImage."""
+    return PinnedImage(
+        spec.name, placeable(variant.platform.partition("/")[::2] for variant in spec.variants)
+    )
 
 
 def lost_images(listed: Iterable[pb.ListedImage]) -> list[str]:
     """A sentence for each pushed image that services need and no node has."""
     return [
-        f"image {each.image.spec.name} of {', '.join(each.services)} is on no node that is up: {PUSH_AGAIN}"
-        for each in listed
-        if each.services and not each.hostnames
+        f"image {entry.image.spec.name} of {', '.join(entry.services)} is on no node that is up: {PUSH_AGAIN}"
+        for entry in listed
+        if entry.services and not entry.hostnames
     ]
 
 
@@ -121,17 +127,17 @@ def _resolve_all(client: Client, lookups: Collection[Lookup], *, send_request: b
 
     Without `send_request`, and if no node runs containers, no registry is asked and nothing is pinned.
     """
-    _resolve_pushed(client, [each for each in lookups if is_pushed(each.image)])
-    lookups = [each for each in lookups if not is_pushed(each.image)]
+    _resolve_pushed(client, [lookup for lookup in lookups if is_pushed(lookup.image)])
+    lookups = [lookup for lookup in lookups if not is_pushed(lookup.image)]
     if not send_request or not _is_for_containers(client):
         for lookup in lookups:
             lookup.found = PinnedImage(with_tag(lookup.image))
         return
-    pinned = pin_all({each.image: each.login for each in lookups})
+    pinned = pin_all({lookup.image: lookup.login for lookup in lookups})
     for lookup in lookups:
         lookup.found = pinned[lookup.image]
-    _retry_with_stored_logins(client, [each for each in lookups if each.found.may_need_login])
-    _retry_with_own_logins([each for each in lookups if each.found.may_need_login and not each.login])
+    _retry_with_stored_logins(client, [lookup for lookup in lookups if lookup.found.may_need_login])
+    _retry_with_own_logins([lookup for lookup in lookups if lookup.found.may_need_login and not lookup.login])
 
 
 def _resolve_pushed(client: Client, lookups: Collection[Lookup]) -> None:
@@ -141,7 +147,7 @@ def _resolve_pushed(client: Client, lookups: Collection[Lookup]) -> None:
     """
     if not lookups:
         return
-    specs = {each.image.spec.name: each.image.spec for each in list_images(client)}
+    specs = {entry.image.spec.name: entry.image.spec for entry in list_images(client)}
     for lookup in lookups:
         if lookup.image not in specs:
             raise CliError(f'image {lookup.image} is not in the swarm, see "swarmlet image ls": {PUSH_AGAIN}')
@@ -149,10 +155,11 @@ def _resolve_pushed(client: Client, lookups: Collection[Lookup]) -> None:
 
 
 def _retry_with_stored_logins(client: Client, lookups: Collection[Lookup]) -> None:
-    by_id = {each.current.id: each for each in lookups if each.current is not None}
+    """Has a manager repeat the lookups with the registry credentials stored for their services."""
+    by_id = {lookup.current.id: lookup for lookup in lookups if lookup.current is not None}
     if not by_id:
         return
-    request = pb.ResolveImagesRequest(images={key: each.image for key, each in by_id.items()})
+    request = pb.ResolveImagesRequest(images={key: lookup.image for key, lookup in by_id.items()})
     try:
         response = client.read(client.control.ResolveImages, request)
     except DaemonError as error:
@@ -171,8 +178,9 @@ def _retry_with_stored_logins(client: Client, lookups: Collection[Lookup]) -> No
 
 
 def _retry_with_own_logins(lookups: Collection[Lookup]) -> None:
+    """Repeats the lookups with the user's local registry credentials, and warns if the nodes need them."""
     logins = {}
-    for image in {each.image for each in lookups}:
+    for image in {lookup.image for lookup in lookups}:
         # The user has not asked for the login, so one that cannot be read is no error.
         with suppress(FailedPrecondition):
             logins[image] = login_for(image)
@@ -205,7 +213,7 @@ def _report_kept(kept: Mapping[str, PinnedImage], reasons: Mapping[str, str]) ->
 
 
 def _is_missed(found: PinnedImage, before: PinnedImage) -> bool:
-    """Whether `before` is the same image, pushed or with a digest, which the registry did not return now."""
+    """Whether the lookup failed for an image that `before` already pins, so that the old pin is kept."""
     is_same = is_pushed(before.name) or f"{before.name}@".startswith(f"{found.name}@")
     return bool(found.reason) and is_same and not is_unpinned(before.name)
 

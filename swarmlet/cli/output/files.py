@@ -30,7 +30,7 @@ def check_output(name: str, *, overwrite: bool) -> None:
         if sys.stdout.isatty():
             raise CliError("cowardly refusing to write an archive to a terminal: name a file, or redirect")
     elif Path(name).is_file() and not overwrite:
-        raise _exists(name)
+        raise _exists_error(name)
 
 
 @contextmanager
@@ -51,7 +51,7 @@ def output_file(name: str, *, overwrite: bool) -> Iterator[IO[bytes]]:
             with _atomic_file(Path(os.path.realpath(name)), overwrite=overwrite) as file:
                 yield file
     except FileExistsError:
-        raise _exists(name) from None
+        raise _exists_error(name) from None
     except BrokenPipeError:
         raise
     except OSError as error:
@@ -60,6 +60,7 @@ def output_file(name: str, *, overwrite: bool) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def _atomic_file(path: Path, *, overwrite: bool) -> Iterator[IO[bytes]]:
+    """Yields a temporary file, which is synced and moved to `path` only if the block succeeds."""
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     temporary = Path(name)
     try:
@@ -77,6 +78,7 @@ def _atomic_file(path: Path, *, overwrite: bool) -> Iterator[IO[bytes]]:
 
 
 def _link(temporary: Path, path: Path) -> None:
+    """Hard-links the file to `path`, or renames it where links are unsupported. Raises FileExistsError."""
     try:
         # Unlike a rename, a link never replaces a file that was created there meanwhile.
         path.hardlink_to(temporary)
@@ -88,5 +90,5 @@ def _link(temporary: Path, path: Path) -> None:
         temporary.replace(path)
 
 
-def _exists(name: str) -> CliError:
+def _exists_error(name: str) -> CliError:
     return CliError(f"{name} exists already; use --force to overwrite it")

@@ -47,6 +47,7 @@ def to_json(value: Any) -> str:
 
 
 def _join(items: Any, separator: str) -> str:
+    """Implements the template function `join`, for a list or for a map's sorted values."""
     if items is None:
         return ""
     if isinstance(items, Mapping):
@@ -57,6 +58,7 @@ def _join(items: Any, separator: str) -> str:
 
 
 def _pad(text: str, before: int, after: int) -> str:
+    """Surrounds text with spaces, unless it is empty."""
     return " " * before + text + " " * after if text else text
 
 
@@ -100,6 +102,7 @@ def label_fields(labels: Mapping[str, str]) -> dict[str, Any]:
 
 
 def column_titles(headers: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the values with which a table's template renders its header line."""
     return {**headers, "Label": Method(_label_title)}
 
 
@@ -109,18 +112,19 @@ def _label_title(name: str) -> str:
 
 
 def struct_of(found: Message | dict[str, Any]) -> Fields:
-    """An object as a template sees it: Docker's field names, those of a message with Go's zero values."""
+    """Wraps an object for templates, with Docker's field names and Go's zero values for unset fields."""
     return _with_fields(found) if isinstance(found, dict) else _Struct(found.DESCRIPTOR, to_docker(found))
 
 
 def _with_fields(value: Any) -> Any:
+    """Converts the dicts in a nested value to Fields."""
     if isinstance(value, dict):
         return Fields((key, _with_fields(item)) for key, item in value.items())
     return [_with_fields(item) for item in value] if isinstance(value, list) else value
 
 
 class _Struct(Fields):
-    """Docker's JSON for `json`, and every field of the type for paths."""
+    """A message for templates: `json` prints Docker's JSON, and paths can also reach unset fields."""
 
     def __init__(self, descriptor: Any, shown: Mapping[str, Any]) -> None:
         super().__init__(shown)
@@ -130,6 +134,7 @@ class _Struct(Fields):
         return name in self._fields
 
     def __missing__(self, name: str) -> Any:
+        """Returns Go's zero value for a field that is not set."""
         field = self._fields[name]
         if _is_map(field):
             return {}

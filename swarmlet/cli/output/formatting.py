@@ -38,7 +38,7 @@ def write_rows(
         # The default tables need not wait for the import of Go's templates.
         text = "{ID}" if quiet else "\t".join(f"{{{name}}}" for name in shown or headers)
         plain = [text.format_map(_cells(row)) for row in rows]
-        _write(plain if quiet else _align([text.format_map(headers), *plain]))
+        _echo_lines(plain if quiet else _align([text.format_map(headers), *plain]))
         return
     from swarmlet.cli.output.format_template import HEADER_FUNCTIONS, Row, Template, column_titles
 
@@ -55,10 +55,11 @@ def write_rows(
 
 
 def _cells(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the row with each string reduced to one printable line."""
     return {key: one_line(value) if isinstance(value, str) else value for key, value in row.items()}
 
 
-def _write(lines: Sequence[str]) -> None:
+def _echo_lines(lines: Sequence[str]) -> None:
     if lines:
         # At once: click flushes after each call.
         echo("\n".join(lines))
@@ -91,14 +92,15 @@ def _align(lines: Sequence[str]) -> list[str]:
     widths: dict[int, int] = {}
     for cells in split:
         for column, cell in enumerate(cells[:-1]):
-            widths[column] = max(widths.get(column, _CELL_MIN), _width(cell) + _CELL_PADDING)
+            widths[column] = max(widths.get(column, _CELL_MIN), _display_width(cell) + _CELL_PADDING)
     return [
-        "".join(cell + " " * (widths[i] - _width(cell)) for i, cell in enumerate(cells[:-1])) + cells[-1]
+        "".join(cell + " " * (widths[i] - _display_width(cell)) for i, cell in enumerate(cells[:-1]))
+        + cells[-1]
         for cells in split
     ]
 
 
-def _width(text: str) -> int:
+def _display_width(text: str) -> int:
     if text.isascii():
         return len(text)
     import unicodedata

@@ -37,7 +37,7 @@ def ago(stamp: Timestamp, now: datetime) -> str:
     return f"{human_duration((now - stamp.ToDatetime(tzinfo=UTC)).total_seconds())} ago"
 
 
-def _moment(stamp: Timestamp) -> str:
+def _format_timestamp(stamp: Timestamp) -> str:
     return f"{stamp.ToDatetime(tzinfo=UTC):%Y-%m-%d %H:%M:%S}.{stamp.nanos:09d} +0000 utc"
 
 
@@ -47,10 +47,10 @@ def _filled(*fields: tuple[str, object]) -> Iterator[str]:
 
 
 def describe(found: Any) -> str:
-    """A service, a node, a secret or a config."""
+    """Formats a service, a node, a secret or a config for `inspect --pretty`."""
     if isinstance(found, pb.Service):
         return pretty_service(found)
-    return _node(found) if isinstance(found, pb.Node) else _payload(found)
+    return _pretty_node(found) if isinstance(found, pb.Node) else _pretty_secret_or_config(found)
 
 
 def pretty_service(service: pb.Service) -> str:
@@ -62,37 +62,39 @@ def pretty_service(service: pb.Service) -> str:
         f"ID:\t\t{service.id}",
         f"Name:\t\t{spec.name}",
         *_pairs("Labels:", spec.labels, " "),
-        *_mode(spec.mode),
-        *_schedule(service, at),
-        *_autoscale(service, at),
-        *_follow_image(service, at),
-        *_backup(service, at),
-        *_update_status(service.update_status, at),
-        *_placement(spec.task_template.placement),
-        *_restart(spec.task_template.restart_policy),
-        *_rollout("UpdateConfig", "Update order:      ", spec.update_config),
-        *_rollout("RollbackConfig", "Rollback order:    ", spec.rollback_config),
-        *_gates(spec),
-        *_budget(service),
+        *_mode_lines(spec.mode),
+        *_schedule_lines(service, at),
+        *_autoscale_lines(service, at),
+        *_follow_image_lines(service, at),
+        *_backup_lines(service, at),
+        *_update_status_lines(service.update_status, at),
+        *_placement_lines(spec.task_template.placement),
+        *_restart_lines(spec.task_template.restart_policy),
+        *_rollout_lines("UpdateConfig", "Update order:      ", spec.update_config),
+        *_rollout_lines("RollbackConfig", "Rollback order:    ", spec.rollback_config),
+        *_canary_and_pre_start_lines(spec),
+        *_disruption_budget_lines(service),
         *(["Port Check:\toff"] if service.spec.no_port_check else []),
         "ContainerSpec:",
         f" Image:\t\t{container.image}",
-        *_container(container),
-        *_files("Configs", [(c.file.name, c.config_name) for c in container.configs]),
-        *_files("Secrets", [(", $".join((s.file.name, *s.env)), s.secret_name) for s in container.secrets]),
-        *_log_driver(spec.task_template),
-        *_resources(spec.task_template.resources),
+        *_container_lines(container),
+        *_file_lines("Configs", [(c.file.name, c.config_name) for c in container.configs]),
+        *_file_lines(
+            "Secrets", [(", $".join((s.file.name, *s.env)), s.secret_name) for s in container.secrets]
+        ),
+        *_log_driver_lines(spec.task_template),
+        *_resource_lines(spec.task_template.resources),
     ]
     networks = [network.target for network in spec.task_template.networks]
     if networks:
         lines.append("Networks: " + " ".join(networks) + " ")
     lines.append(f"Endpoint Mode:\t{word_of(pb.EndpointMode, spec.endpoint_spec.mode)}")
-    lines += _ports(service.endpoint.ports)
+    lines += _port_lines(service.endpoint.ports)
     if routes := spec.endpoint_spec.routes:
         lines.append("Routes:")
         for route in routes:
             lines += [f" {route_text(route)}", *(f"  {text}" for text in option_texts(route))]
-    lines += _healthcheck(container)
+    lines += _healthcheck_lines(container)
     return _joined(lines)
 
 
@@ -101,7 +103,7 @@ def _joined(lines: Iterable[str]) -> str:
     return "\n".join(line.replace("\n", "\\n") for line in lines)
 
 
-def _mode(mode: pb.ServiceMode) -> Iterator[str]:
+def _mode_lines(mode: pb.ServiceMode) -> Iterator[str]:
     kind = mode.WhichOneof("mode")
     if kind == "global":
         yield "Service Mode:\tGlobal"
@@ -115,7 +117,7 @@ def _mode(mode: pb.ServiceMode) -> Iterator[str]:
         yield "Service Mode:\tGlobal Job"
 
 
-def _schedule(service: pb.Service, now: datetime) -> Iterator[str]:
+def _schedule_lines(service: pb.Service, now: datetime) -> Iterator[str]:
     schedule, status = schedule_of(service.spec.mode), service.job_status
     if schedule is None:
         return
@@ -132,7 +134,7 @@ def _schedule(service: pb.Service, now: datetime) -> Iterator[str]:
         yield f" Left out:\t{status.skipped}"
 
 
-def _autoscale(service: pb.Service, now: datetime) -> Iterator[str]:
+def _autoscale_lines(service: pb.Service, now: datetime) -> Iterator[str]:
     if not service.spec.mode.replicated.HasField("autoscale"):
         return
     autoscale = service.spec.mode.replicated.autoscale
@@ -148,7 +150,7 @@ def _autoscale(service: pb.Service, now: datetime) -> Iterator[str]:
         yield f" Message:\t{service.autoscale_status.message}"
 
 
-def _follow_image(service: pb.Service, now: datetime) -> Iterator[str]:
+def _follow_image_lines(service: pb.Service, now: datetime) -> Iterator[str]:
     if not service.spec.follow_image_ns:
         return
     status = service.follow_status
@@ -163,7 +165,7 @@ def _follow_image(service: pb.Service, now: datetime) -> Iterator[str]:
     yield f" Message:\t{status.message}"
 
 
-def _backup(service: pb.Service, now: datetime) -> Iterator[str]:
+def _backup_lines(service: pb.Service, now: datetime) -> Iterator[str]:
     if not service.spec.HasField("backup"):
         return
     policy, status = service.spec.backup, service.backup_status
@@ -181,7 +183,7 @@ def _backup(service: pb.Service, now: datetime) -> Iterator[str]:
     yield from (title + value for title, value in fields.items() if value)
 
 
-def _update_status(status: pb.UpdateStatus, now: datetime) -> Iterator[str]:
+def _update_status_lines(status: pb.UpdateStatus, now: datetime) -> Iterator[str]:
     if status.state == pb.UPDATE_STATE_NONE:
         return
     yield "UpdateStatus:"
@@ -196,7 +198,7 @@ def _update_status(status: pb.UpdateStatus, now: datetime) -> Iterator[str]:
         yield from (f"  {line}" for line in status.output.splitlines())
 
 
-def _gates(spec: pb.ServiceSpec) -> Iterator[str]:
+def _canary_and_pre_start_lines(spec: pb.ServiceSpec) -> Iterator[str]:
     if spec.canary.tasks:
         yield "Canary:"
         yield f" Tasks:\t\t{spec.canary.tasks}"
@@ -209,7 +211,7 @@ def _gates(spec: pb.ServiceSpec) -> Iterator[str]:
         yield f" Timeout:\t{format_duration(spec.pre_start.timeout_ns or PRE_START_TIMEOUT_NS)}"
 
 
-def _budget(service: pb.Service) -> Iterator[str]:
+def _disruption_budget_lines(service: pb.Service) -> Iterator[str]:
     if not service.spec.HasField("disruption_budget"):
         return
     budget, wait = service.spec.disruption_budget, service.budget_wait
@@ -219,7 +221,7 @@ def _budget(service: pb.Service) -> Iterator[str]:
     yield from (title + value for title, value in fields.items() if value)
 
 
-def _placement(placement: pb.Placement) -> Iterator[str]:
+def _placement_lines(placement: pb.Placement) -> Iterator[str]:
     yield "Placement:"
     if placement.constraints:
         yield f" Constraints:\t[{' '.join(placement.constraints)}]"
@@ -238,7 +240,7 @@ def _placement(placement: pb.Placement) -> Iterator[str]:
         yield f" Single Writer:   {str(placement.single_writer).lower()}"
 
 
-def _restart(policy: pb.RestartPolicy) -> Iterator[str]:
+def _restart_lines(policy: pb.RestartPolicy) -> Iterator[str]:
     """Yields the restart policy if its delay grows. Docker does not show the policy at all."""
     if policy.max_delay_ns:
         yield "RestartPolicy:"
@@ -247,7 +249,7 @@ def _restart(policy: pb.RestartPolicy) -> Iterator[str]:
         yield f" Max Delay:\t{format_duration(policy.max_delay_ns)}"
 
 
-def _rollout(title: str, order_label: str, config: pb.UpdateConfig) -> Iterator[str]:
+def _rollout_lines(title: str, order_label: str, config: pb.UpdateConfig) -> Iterator[str]:
     if config == pb.UpdateConfig():
         return
     yield f"{title}:"
@@ -261,10 +263,10 @@ def _rollout(title: str, order_label: str, config: pb.UpdateConfig) -> Iterator[
     yield f" {order_label}{word_of(pb.UpdateOrder, config.order)}"
 
 
-def _container(container: pb.ContainerSpec) -> Iterator[str]:
+def _container_lines(container: pb.ContainerSpec) -> Iterator[str]:
     yield from _filled(
-        (" Args:\t\t", "".join(f"{each} " for each in container.args)),
-        (" Env:\t\t", "".join(f"{each} " for each in container.env)),
+        (" Args:\t\t", "".join(f"{argument} " for argument in container.args)),
+        (" Env:\t\t", "".join(f"{variable} " for variable in container.env)),
         (" Dir:\t\t", container.dir),
         (" Init:\t\t", str(container.init).lower() if container.HasField("init") else ""),
         (" User: ", container.user),
@@ -287,7 +289,8 @@ def _container(container: pb.ContainerSpec) -> Iterator[str]:
         yield f"  Type:\t\t{word_of(pb.MountType, mount.type)}"
 
 
-def _files(title: str, files: list[tuple[str, str]]) -> Iterator[str]:
+def _file_lines(title: str, files: list[tuple[str, str]]) -> Iterator[str]:
+    """Yields the target and source of each secret or config, below the title."""
     if files:
         yield f"{title}:"
     for target, source in files:
@@ -295,7 +298,7 @@ def _files(title: str, files: list[tuple[str, str]]) -> Iterator[str]:
         yield f"  Source:\t{source}"
 
 
-def _log_driver(task: pb.TaskSpec) -> Iterator[str]:
+def _log_driver_lines(task: pb.TaskSpec) -> Iterator[str]:
     if not task.HasField("log_driver"):
         return
     yield "Log Driver:"
@@ -304,7 +307,7 @@ def _log_driver(task: pb.TaskSpec) -> Iterator[str]:
     yield from _pairs(" LogOpts:", task.log_driver.options, "  ", ":       ")
 
 
-def _resources(resources: pb.ResourceRequirements) -> Iterator[str]:
+def _resource_lines(resources: pb.ResourceRequirements) -> Iterator[str]:
     yield "Resources:"
     for title, amount in (("Reservations", resources.reservations), ("Limits", resources.limits)):
         if not (amount.nano_cpus or amount.memory_bytes or amount.pids):
@@ -318,7 +321,7 @@ def _resources(resources: pb.ResourceRequirements) -> Iterator[str]:
             yield f"  PIDs:\t\t{amount.pids}"
 
 
-def _ports(ports: Iterable[pb.PortConfig]) -> Iterator[str]:
+def _port_lines(ports: Iterable[pb.PortConfig]) -> Iterator[str]:
     for number, port in enumerate(ports):
         if number == 0:
             yield "Ports:"
@@ -332,7 +335,7 @@ def _ports(ports: Iterable[pb.PortConfig]) -> Iterator[str]:
             yield f"  Source = {word_of(pb.PortSource, port.source)}"
 
 
-def _healthcheck(container: pb.ContainerSpec) -> Iterator[str]:
+def _healthcheck_lines(container: pb.ContainerSpec) -> Iterator[str]:
     if not container.HasField("healthcheck"):
         return
     health = container.healthcheck
@@ -346,7 +349,7 @@ def _healthcheck(container: pb.ContainerSpec) -> Iterator[str]:
         yield from (f"\t Test = {test}" for test in health.test)
 
 
-def _node(node: pb.Node) -> str:
+def _pretty_node(node: pb.Node) -> str:
     description = node.description
     engine = description.engine
     plugins: dict[str, list[str]] = {}
@@ -357,7 +360,7 @@ def _node(node: pb.Node) -> str:
         *_filled(("Name:\t\t\t", node.spec.name)),
         *_pairs("Labels:", node.spec.labels, " - "),
         f"Hostname:              \t{description.hostname}",
-        f"Joined at:             \t{_moment(node.created_at)}",
+        f"Joined at:             \t{_format_timestamp(node.created_at)}",
         "Status:",
         f" State:\t\t\t{pretty_word(word_of(pb.NodeState, node.status.state))}",
         *_filled((" Message:              \t", pretty_word(node.status.message))),
@@ -365,18 +368,18 @@ def _node(node: pb.Node) -> str:
         *_filled((" Address:\t\t", node.status.addr)),
         *(f" {copy}" for copy in describe_copies(node)),
         *(
-            f" Silent:\t\tfor {describe_gap(gap.duration_ns)} until {_moment(gap.ended_at)}"
+            f" Silent:\t\tfor {describe_gap(gap.duration_ns)} until {_format_timestamp(gap.ended_at)}"
             for gap in node.status.gaps
         ),
         *_filled((" Data Path:\t\t", data_path_text(description.data_path))),
-        *_manager_status(node),
+        *_manager_status_lines(node),
         "Platform:",
         f" Operating System:\t{description.platform.os}",
         f" Architecture:\t\t{description.platform.architecture}",
         "Resources:",
         f" CPUs:\t\t\t{description.resources.nano_cpus // _NANO}",
         f" Memory:\t\t{format_bytes(description.resources.memory_bytes)}",
-        *_disk(description.disk),
+        *_disk_lines(description.disk),
         *(["Plugins:"] if plugins else []),
         *(f" {kind}:\t\t{', '.join(plugins[kind])}" for kind in sorted(plugins)),
         f"Engine Version:\t\t{engine.engine_version}",
@@ -391,21 +394,21 @@ def _node(node: pb.Node) -> str:
     ]
     if (tls := description.tls_info).trust_root:
         subject, key = (
-            b64encode(each).decode() for each in (tls.cert_issuer_subject, tls.cert_issuer_public_key)
+            b64encode(value).decode() for value in (tls.cert_issuer_subject, tls.cert_issuer_public_key)
         )
         lines += ["TLS Info:", " TrustRoot:", *tls.trust_root.split("\n")]
         lines += [f" Issuer Subject:\t{subject}", f" Issuer Public Key:\t{key}"]
     return _joined(lines)
 
 
-def _disk(disk: pb.Disk) -> Iterator[str]:
+def _disk_lines(disk: pb.Disk) -> Iterator[str]:
     if disk.size_bytes:
         note = " (nearly full: gets new tasks last)" if disk.nearly_full else ""
         note = f" ({disk.fault}: gets no new tasks)" if disk.fault else note
         yield f" Disk:\t\t\t{format_bytes(disk.free_bytes)} free of {format_bytes(disk.size_bytes)}{note}"
 
 
-def _manager_status(node: pb.Node) -> Iterator[str]:
+def _manager_status_lines(node: pb.Node) -> Iterator[str]:
     if not node.HasField("manager_status"):
         return
     status = node.manager_status
@@ -415,7 +418,7 @@ def _manager_status(node: pb.Node) -> Iterator[str]:
     yield f" Leader:\t\t{'Yes' if status.leader else 'No'}"
 
 
-def _payload(found: pb.Secret | pb.Config) -> str:
+def _pretty_secret_or_config(found: pb.Secret | pb.Config) -> str:
     labels = _pairs("Labels:", found.spec.labels, " - ")
     if isinstance(found, pb.Secret):
         lines = [
@@ -423,16 +426,16 @@ def _payload(found: pb.Secret | pb.Config) -> str:
             f"Name:              {found.spec.name}",
             *labels,
             f"Driver:            {found.spec.driver.name}",
-            f"Created at:        {_moment(found.created_at)}",
-            f"Updated at:        {_moment(found.updated_at)}",
+            f"Created at:        {_format_timestamp(found.created_at)}",
+            f"Updated at:        {_format_timestamp(found.updated_at)}",
         ]
     else:
         lines = [
             f"ID:\t\t\t{found.id}",
             f"Name:\t\t\t{found.spec.name}",
             *labels,
-            f"Created at:            \t{_moment(found.created_at)}",
-            f"Updated at:            \t{_moment(found.updated_at)}",
+            f"Created at:            \t{_format_timestamp(found.created_at)}",
+            f"Updated at:            \t{_format_timestamp(found.updated_at)}",
             "Data:",
             *found.spec.data.decode(errors="replace").split("\n"),
         ]

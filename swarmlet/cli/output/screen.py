@@ -14,7 +14,7 @@ _LINE_WIDTH_WITH_BAR = 80
 
 
 class Display:
-    """Shows nothing: for `--quiet`."""
+    """The base class of progress displays. It shows nothing itself, as `--quiet` needs."""
 
     def __init__(self) -> None:
         self._lines: dict[str, str] = {}
@@ -45,6 +45,7 @@ class Display:
 
 
 def display_for(*, quiet: bool) -> Display:
+    """Returns the display that suits standard output: silent, plain, or redrawn on a terminal."""
     if quiet:
         return Display()
     can_move = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
@@ -127,6 +128,7 @@ class TerminalDisplay(Display):
         self._out.flush()
 
     def _redraw(self, above: str = "") -> None:
+        """Erases the drawn lines, prints `above`, and draws as many lines as fit on the screen."""
         capacity = self._available_lines()
         lines = list(self._lines.values())
         if len(lines) > capacity:
@@ -136,10 +138,10 @@ class TerminalDisplay(Display):
         self._drawn = len(lines)
 
     def _cut(self, line: str, share: float | None = None) -> str:
-        """Shortens the line: one that wraps would count as two when the cursor moves up."""
+        """Adds a bar for `share`, and truncates to the terminal's width: a wrapped line counts as two."""
         width = shutil.get_terminal_size().columns
         if share is not None and width >= _LINE_WIDTH_WITH_BAR:
-            line = f"{line} {_bar(share)}"
+            line = f"{line} {_progress_bar(share)}"
         return line[: max(1, width - 1)]
 
     def _available_lines(self) -> int:
@@ -147,9 +149,10 @@ class TerminalDisplay(Display):
 
 
 def _labelled(name: str, text: str) -> str:
+    """Returns "name: text", or only the text if there is no name, with control characters escaped."""
     return one_line(f"{name}: {text}") if name else escaped(text)
 
 
-def _bar(share: float) -> str:
+def _progress_bar(share: float) -> str:
     filled = min(_BAR_WIDTH, int(share * 100) // 2)
     return f"[{'=' * filled}>{' ' * (_BAR_WIDTH - filled)}]"

@@ -28,14 +28,14 @@ class StatusText:
     """The width of the terminal; 0 without one, so that no line is wrapped."""
 
     def complete(self) -> list[str]:
-        """Returns the lines with all that the report has."""
+        """Returns the lines of the full report, as `status --all` prints it."""
         entries = [list(self._entry(problem)) for problem in self.report.problems]
         return _paragraphs(
             *entries, self._summary(", ".join(self.report.down_services), self.report.under_way)
         )
 
     def screen(self) -> list[str]:
-        """Returns about SCREEN_LINES at most. The worst problem always keeps its cause and its remedy."""
+        """Returns the report cut to about SCREEN_LINES. The worst problem keeps its cause and remedy."""
         report, down = self.report, first_few(self.report.down_services)
         entries = [list(self._entry(problem)) for problem in report.problems]
         lines = _paragraphs(*entries, self._summary(down, report.under_way))
@@ -79,6 +79,7 @@ class StatusText:
         return _paragraphs(lines, *([f"Note: {one_line(note)}"] for note in report.notes))
 
     def _entry(self, problem: pb.ListedProblem) -> Iterator[str]:
+        """Yields a problem's lines: its title, age, cause, effects and remedy."""
         yield _title(problem)
         if problem.HasField("since"):
             yield from self._labelled("Since:", ago(problem.since, self.now))

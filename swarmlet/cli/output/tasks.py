@@ -52,6 +52,7 @@ class Names(NamedTuple):
 
     @classmethod
     def fetch(cls, client: Client) -> Names:
+        """Queries the names of all nodes and services, and which services have canaries or a backup stop."""
         nodes, services = {node.id: node for node in client.find(pb.Node)}, client.find(pb.Service)
         return cls(
             {n.id: n.spec.name or n.description.hostname or n.id for n in nodes.values()},
@@ -73,6 +74,7 @@ class Names(NamedTuple):
         return self.services.get(service_id, service_id)
 
     def task(self, task: pb.Task) -> str:
+        """Returns the task's display name, such as "web.2"."""
         return f"{self.service(task.service_id)}.{place_of(task)}"
 
 
@@ -106,12 +108,16 @@ def write_tasks(
     for task in ordered:
         name = names.task(task)
         shown = f" \\_ {name}" if is_table and name == previous else name
-        rows.append({**_row(task, names, truncate=not no_trunc, now=now, stopping=stopping), "Name": shown})
+        rows.append(
+            {**_task_row(task, names, truncate=not no_trunc, now=now, stopping=stopping), "Name": shown}
+        )
         previous = name
     write_rows(rows, _HEADERS, template=template, quiet=quiet)
 
 
-def _row(task: pb.Task, names: Names, *, truncate: bool, now: datetime, stopping: Stopping) -> dict[str, str]:
+def _task_row(
+    task: pb.Task, names: Names, *, truncate: bool, now: datetime, stopping: Stopping
+) -> dict[str, str]:
     image = task.spec.container_spec.image
     is_stopped = task.desired_state == pb.TASK_STATE_READY and task.service_id in names.stopped_for_backup
     wait_reason = "" if is_terminal(task.status.state) else task.status.wait_reason
@@ -151,6 +157,7 @@ def protocol_word(port: pb.PortConfig) -> str:
 
 
 def host_port(port: pb.PortConfig) -> str:
+    """Formats a published port as `*:8080->80/tcp`."""
     return f"{_where(port.host_ip)}:{port.published_port}->{port.target_port}/{protocol_word(port)}"
 
 
@@ -165,8 +172,8 @@ def ingress_ports(ports: Sequence[pb.PortConfig]) -> str:
         else:
             ranges.append(_Range(port, port))
     return ", ".join(
-        f"{_where(first.host_ip)}:{_span(first.published_port, last.published_port)}"
-        f"->{_span(first.target_port, last.target_port)}/{protocol_word(first)}"
+        f"{_where(first.host_ip)}:{_format_port_range(first.published_port, last.published_port)}"
+        f"->{_format_port_range(first.target_port, last.target_port)}/{protocol_word(first)}"
         for first, last in ranges
     )
 
@@ -177,6 +184,7 @@ class _Range(NamedTuple):
 
 
 def _continues(known: _Range, port: pb.PortConfig) -> bool:
+    """Whether the port extends the range: the next published port, with the same or the next target."""
     first, last = known
     if (port.protocol, port.host_ip) != (last.protocol, last.host_ip):
         return False
@@ -187,8 +195,9 @@ def _continues(known: _Range, port: pb.PortConfig) -> bool:
 
 
 def _where(host_ip: str) -> str:
+    """Formats a host IP for a port mapping: "*" if it is empty, and IPv6 in brackets."""
     return f"[{host_ip}]" if ":" in host_ip else host_ip or "*"
 
 
-def _span(first: int, last: int) -> str:
+def _format_port_range(first: int, last: int) -> str:
     return f"{first}-{last}" if last > first else str(first)

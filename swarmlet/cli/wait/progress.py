@@ -63,7 +63,7 @@ _STATE_WIDTH = 9
 SLOW_POLL_SECONDS = 0.02
 """If one evaluation takes longer, as with thousands of tasks, events are evaluated together."""
 PUBLICATION_SECONDS = 0.1
-"""The pause between checks whether the nodes have answered."""
+"""The poll interval while the published ports are being checked."""
 SILENCE_SECONDS = 10.0
 """After this time without events, check whether there still is a leader."""
 NODES_SECONDS = 2.0
@@ -84,6 +84,7 @@ class ServiceEvents:
         threading.Thread(target=self._read, daemon=True).start()
 
     def _read(self) -> None:
+        """Copies the watch stream into the queue, and ends with a CliError there. Runs in the thread."""
         try:
             for response in self._stream:
                 self._queue.put(response)
@@ -173,7 +174,7 @@ class ServiceWaiter:
     ) -> PendingService:
         """Adds a service to wait for.
 
-        `change` is the service as the cluster answered: its version and that of its spec count.
+        `change` is the service in the response to the change; it gives the versions to wait for.
         """
         convergence = Convergence(
             change,
@@ -198,16 +199,17 @@ class ServiceWaiter:
         pause = 0.0
         while not is_enough():
             try:
-                self._follow(pause)
+                self._receive_events(pause)
                 pause = self._poll(draw)
             except CliError as error:
                 text = f"{error}\nThe change continues in the cluster: see `swarmlet {self._see}`"
                 raise CliError(text) from None
 
-    def _follow(self, pause_seconds: float) -> None:
+    def _receive_events(self, pause_seconds: float) -> None:
+        """Waits briefly for watch events and applies them. After a long silence, checks for a leader."""
         now = time.monotonic()
         if self._changes is None:
-            left = [key for key, each in self.services.items() if not each.is_over]
+            left = [key for key, awaited in self.services.items() if not awaited.is_over]
             self._changes = ServiceEvents(self._client, left)
             self._heard_at = self._unknown_since = now
         responses = self._changes.next(pause_seconds or REQUEUE_SECONDS, takes_all=self._is_slow)
@@ -217,16 +219,17 @@ class ServiceWaiter:
             # A manager that has lost the others still sends what it knows, and then nothing.
             self._client.read(self._client.control.ReadIndex, pb.ReadIndexRequest())
             self._heard_at = time.monotonic()
-        following = [each for each in self.services.values() if not each.is_over]
+        following = [awaited for awaited in self.services.values() if not awaited.is_over]
         for response in responses:
             if response.snapshot:
                 self._unknown_since = now
-                for each in following:
-                    each.convergence.forget()
+                for awaited in following:
+                    awaited.convergence.forget()
             for event in response.events:
-                self._report(event)
+                self._dispatch_event(event)
 
-    def _report(self, event: pb.WatchEvent) -> None:
+    def _dispatch_event(self, event: pb.WatchEvent) -> None:
+        """Passes a watch event to its service's convergence tracker, and records a resulting failure."""
         concerned = event.object.task.service_id or event.object.service.id
         awaited = self.services.get(concerned)
         if awaited is None or awaited.is_over:
@@ -305,7 +308,7 @@ class ServiceWaiter:
                 routed.add(service_id)
         attention.warn(dict.fromkeys(warnings))
         show_urls(self._client, routed, quiet=quiet)
-        errors = [each.error for each in self.services.values() if each.error is not None]
+        errors = [awaited.error for awaited in self.services.values() if awaited.error is not None]
         slow = [error for error in errors if isinstance(error, GaveUp)]
         failed = [str(error) for error in errors if not isinstance(error, GaveUp)]
         timed_out = [failure_message(slow, self._see)] if slow else []
@@ -318,6 +321,7 @@ class ServiceWaiter:
                 yield from last_lines(self._client, task)
 
     def _list_nodes(self) -> Mapping[str, pb.Node]:
+        """Returns the nodes by id, cached for NODES_SECONDS."""
         now = time.monotonic()
         if self._nodes_at is None or now - self._nodes_at > NODES_SECONDS:
             found = self._client.find(pb.Node)
@@ -333,7 +337,7 @@ def wait_for_services(
     quiet: bool = False,
     accepts_pause: bool = False,
 ) -> None:
-    """Returns when all have converged. `changes` are the services as the cluster answered.
+    """Waits until the services have converged, and shows their progress. `changes` come from the responses.
 
     Raises CliError with the reasons of those that do not converge, and ends the command
     with status 130 when the user stops waiting (Ctrl-C).
@@ -347,14 +351,14 @@ def wait_for_services(
         for change in changes:
             waiting.add(change, accepts_pause=accepts_pause)
         try:
-            waiting.until(lambda: all(each.is_over for each in waiting.services.values()), draw)
+            waiting.until(lambda: all(awaited.is_over for awaited in waiting.services.values()), draw)
         finally:
             display.close()
         waiting.conclude(quiet=quiet)
 
 
 def drawing(display: Display, *, is_alone: bool) -> Callable[[PendingService], None]:
-    """What to call with a service after each look at it."""
+    """Returns a callback that draws a service's progress: in detail if `is_alone`, else as one line."""
     draw_progress = _drawing_one(display) if is_alone else _drawing_many(display)
     shown: dict[str, pb.BudgetWait] = {}
     rolling_back: set[str] = set()
@@ -382,11 +386,13 @@ def _image_of(spec: pb.ServiceSpec) -> str:
 
 
 def _drawing_one(display: Display) -> Callable[[PendingService], None]:
+    """Returns a callback that draws a single service's progress, task by task."""
     one = OneService(display)
     return lambda awaited: one.draw(awaited.outlook) if awaited.outlook and not awaited.error else None
 
 
 def _drawing_many(display: Display) -> Callable[[PendingService], None]:
+    """Returns a callback that draws one progress line per service."""
     drawn: set[str] = set()
 
     def draw(awaited: PendingService) -> None:
@@ -418,14 +424,14 @@ class OneService:
                 self._display.show("prepare", status.gate)
         elif schedule_of(mode) is not None:
             if status.is_over:
-                self._display.show("next run", _next_run(status.service))
+                self._display.show("next run", _format_next_run(status.service))
         elif status.has_stopped_tasks and not status.total:
-            self._display.show("overall progress", _stopping(status))
+            self._display.show("overall progress", _stopping_text(status))
             if status.is_over:
                 self._display.show("verify", "Service converged")
         elif not status.total:
             if status.is_over:
-                self._display.show("", _nothing(status))
+                self._display.show("", _nothing_to_wait_for_text(status))
         elif is_job(mode):
             draw_job(status, self._display)
             self._draw_tasks(status)
@@ -439,6 +445,7 @@ class OneService:
             self._draw_verification(status)
 
     def _draw_tasks(self, status: ConvergenceStatus) -> None:
+        """Draws a progress line per slot, or only the failures if there are more than BARS_MAX."""
         if status.total > BARS_MAX:
             for reason, names in status.troubles.items():
                 self._display.show(f"{len(names)} tasks" if len(names) > 1 else names[0], reason)
@@ -451,6 +458,7 @@ class OneService:
                 draw_slot(labels[key], slot, self._display)
 
     def _draw_verification(self, status: ConvergenceStatus) -> None:
+        """Draws the "ports" line and the "verify" line, with the monitor countdown or the outcome."""
         if status.unpublished:
             self._display.show("ports", status.unpublished)
         if status.unplaced and not status.up:
@@ -483,7 +491,7 @@ def draw_service(display: Display, name: str, status: ConvergenceStatus) -> None
     elif status.unpublished:
         display.show(name, status.unpublished)
     elif status.stopping:
-        display.show(name, _stopping(status))
+        display.show(name, _stopping_text(status))
     elif status.total:
         slow = next((slot for slot in status.slots.values() if slot.slow_step), None)
         text = slot_text(slow) if slow is not None else f"{status.up}/{status.total} tasks"
@@ -491,7 +499,7 @@ def draw_service(display: Display, name: str, status: ConvergenceStatus) -> None
 
 
 def draw_job(status: ConvergenceStatus, display: Display) -> None:
-    """How much of a job's run is complete, in Docker's lines."""
+    """Draws how many tasks of a job's run are complete and active, as Docker does."""
     done, total = sum(slot.is_done for slot in status.slots.values()), status.total
     display.show("job progress", f"{done:>{len(str(total))}} out of {total} complete", share=done / total)
     if status.is_global:
@@ -512,6 +520,7 @@ def draw_slot(label: str, slot: Slot, display: Display) -> None:
 
 
 def slot_text(slot: Slot) -> str:
+    """Returns the slot's progress text: the step that is slow, or else its task's state."""
     return slot.slow_step or f"{word_of(pb.TaskState, slot.task.status.state):<{_STATE_WIDTH}}"
 
 
@@ -531,30 +540,32 @@ def _labels(status: ConvergenceStatus) -> Mapping[Key, str]:
     return {key: f"{n}/{total}" for key, n in sorted(numbers.items(), key=lambda item: item[1])}
 
 
-def _next_run(service: pb.Service) -> str:
+def _format_next_run(service: pb.Service) -> str:
     return f"{service.job_status.next_run.ToDatetime():%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _stopping(status: ConvergenceStatus) -> str:
+def _stopping_text(status: ConvergenceStatus) -> str:
     count = len(status.stopping)
     return f"waiting for {counted(count, 'task')} to stop" if count else "all tasks have stopped"
 
 
-def _nothing(status: ConvergenceStatus) -> str:
+def _nothing_to_wait_for_text(status: ConvergenceStatus) -> str:
     return f"Nothing to wait for: {status.note}"
 
 
 def _stopped_update(status: ConvergenceStatus) -> str:
+    """Returns "update held" or "update paused"."""
     return "update held" if status.service.update_status.state == pb.UPDATE_STATE_HELD else "update paused"
 
 
 def _final_status(status: ConvergenceStatus) -> str:
+    """Returns the text of a service's progress line once the wait is over, such as "converged"."""
     if status.gate:
         return _stopped_update(status)
     if schedule_of(status.service.spec.mode) is not None:
-        return f"next run {_next_run(status.service)}"
+        return f"next run {_format_next_run(status.service)}"
     if not status.total:
-        return _stopping(status) if status.has_stopped_tasks else _nothing(status)
+        return _stopping_text(status) if status.has_stopped_tasks else _nothing_to_wait_for_text(status)
     if status.unplaced and not status.up:
         return "waiting"
     return "complete" if all(slot.is_done for slot in status.slots.values()) else "converged"

@@ -33,21 +33,21 @@ ROUTER_RETRY_SECONDS = 40.0
 """Longer than a failed router waits until it starts again: the program may have given up its port since."""
 CERTIFICATE_TIMEOUT_SECONDS = 15.0
 """How long the first certificate of a name is waited for, once the routers run."""
-AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.2, 1.6
+RETRY_SECONDS, RETRY_SECONDS_MAX = 0.2, 1.6
 """The pause between requests, doubled each time."""
-_OF_NODES = ("unpublished-port", "no-report")
+_NODE_FAULTS = ("unpublished-port", "no-report")
 _SEE_STATUS = "The cause may be a node or a broken path between nodes: see `swarmlet status` first"
 _ROUTER_REMEDY = (
     "Stop that program, or keep the router off that node: "
     "swarmlet swarm update --router-constraint-add node.hostname!=NODE"
 )
 _ADD_CHECK = "With a healthcheck, the command waits for a slow start, and fails if the program never works"
-_OF_TASKS = "unserved-port"
-_WARNINGS = (_OF_TASKS, "masqueraded-port")
+_UNSERVED_PORT = "unserved-port"
+_WARNINGS = (_UNSERVED_PORT, "masqueraded-port")
 
 
 class PortWaiter:
-    """The answers of all nodes for one service, collected in a thread of its own.
+    """Waits, in a thread of its own, until a service's published ports and routes work on all nodes.
 
     `running_seconds` is how long all tasks have been running: time in which they could start to listen.
     With `awaits_start`, and in a first deployment, a program that does not listen yet gets more time.
@@ -72,11 +72,12 @@ class PortWaiter:
         self.is_over = not (service.endpoint.ports or endpoint.ports or endpoint.routes)
         if not self.is_over:
             args = (client, service, running_seconds)
-            threading.Thread(target=self._send_request, args=args, daemon=True).start()
+            threading.Thread(target=self._run, args=args, daemon=True).start()
 
-    def _send_request(self, client: Client, service: pb.Service, running_seconds: float) -> None:
+    def _run(self, client: Client, service: pb.Service, running_seconds: float) -> None:
+        """Waits for the published ports and then for the router, and sets `error` and `is_over`."""
         try:
-            self._request_until_response(client, service.id, running_seconds)
+            self._await_ports(client, service.id, running_seconds)
             if service.spec.endpoint_spec.routes:
                 self._await_router(client, service)
         except CliError as error:
@@ -99,25 +100,29 @@ class PortWaiter:
             if not conflicts and (not response.is_starting or waited > ROUTER_TIMEOUT_SECONDS):
                 break
             self.missing = response.warnings[0]
-            time.sleep(2 * AGAIN_SECONDS)
+            time.sleep(2 * RETRY_SECONDS)
         self.warnings = [*self.warnings, *(f"Warning: {text}" for text in response.warnings)]
         deadline = time.monotonic() + CERTIFICATE_TIMEOUT_SECONDS
         while time.monotonic() < deadline and (hosts := _awaited_hosts(response, service.id)):
             self.missing = f"waiting for the certificate of {hosts[0]}"
-            time.sleep(2 * AGAIN_SECONDS)
+            time.sleep(2 * RETRY_SECONDS)
             response = client.read(client.control.ListRoutes, pb.ListRoutesRequest())
         # Nodes report once their routers have applied all changes so far.
-        _send_request(client, client.get(pb.Service, service.id))
+        _probe_ports(client, client.get(pb.Service, service.id))
 
-    def _request_until_response(self, client: Client, service_id: str, running_seconds: float) -> None:
+    def _await_ports(self, client: Client, service_id: str, running_seconds: float) -> None:
+        """Probes the published ports until they work or time is up.
+
+        Raises CliError for a node's fault. A port on which no task listens is only a warning.
+        """
         began = time.monotonic()
-        backoff = Backoff(AGAIN_SECONDS, AGAIN_SECONDS_MAX)
+        backoff = Backoff(RETRY_SECONDS, RETRY_SECONDS_MAX)
         while True:
             service = client.get(pb.Service, service_id)
             if not (service.endpoint.ports or service.spec.endpoint_spec.ports):
                 return
-            faults, warnings = _send_request(client, service)
-            unserved = [text for text, finding in warnings.items() if finding.kind == _OF_TASKS]
+            faults, warnings = _probe_ports(client, service)
+            unserved = [text for text, finding in warnings.items() if finding.kind == _UNSERVED_PORT]
             closed_count = sum(warnings[text].port_count or 1 for text in unserved)
             waited = time.monotonic() - began
             self.is_starting = self._awaits_start and closed_count >= len(service.spec.endpoint_spec.ports)
@@ -149,21 +154,22 @@ def readiness_warnings(tasks: Iterable[tuple[str, pb.Task]]) -> list[str]:
 
 
 def _awaited_hosts(response: pb.ListRoutesResponse, service_id: str) -> list[str]:
-    own = (each for each in response.routes if each.service_id == service_id)
-    return [each.route.host for each in own if expects_certificate(each)]
+    """Returns the host names of the service's routes whose first certificate is about to be issued."""
+    own = (status for status in response.routes if status.service_id == service_id)
+    return [status.route.host for status in own if expects_certificate(status)]
 
 
-def _send_request(client: Client, service: pb.Service) -> tuple[list[str], dict[str, pb.NetworkFinding]]:
-    """The faults of nodes, and those of the service's tasks by their texts."""
+def _probe_ports(client: Client, service: pb.Service) -> tuple[list[str], dict[str, pb.NetworkFinding]]:
+    """Has all nodes probe the service's published ports. Returns node faults, and warnings by their text."""
     if service.HasField("endpoint") and service.endpoint.spec != service.spec.endpoint_spec:
         return [f"service {service.spec.name} has not been given its published ports yet"], {}
     request = pb.DiagnoseNetworksRequest(reference=service.id, published_ports=True)
     found: list[pb.NetworkFinding] = []
     for response in client.stream(client.control.DiagnoseNetworks, lambda: request):
         found.extend(response.diagnosis.findings)
-    faults = [finding for finding in found if finding.kind in _OF_NODES]
+    faults = [finding for finding in found if finding.kind in _NODE_FAULTS]
     names = hostnames(client) if faults else {}
     return (
         [f"{names.get(finding.node_id, finding.node_id)}: {finding.text}" for finding in faults],
-        {f"{each.text}; {each.advice}": each for each in found if each.kind in _WARNINGS},
+        {f"{finding.text}; {finding.advice}": finding for finding in found if finding.kind in _WARNINGS},
     )

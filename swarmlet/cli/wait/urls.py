@@ -1,4 +1,4 @@
-"""The URLs with which a deployment ends, each with what it still lacks."""
+"""Prints the URLs of a deployment's routes, and warns of those that are not ready."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from swarmlet.rules.routes.spec import route_name
 def show_urls(client: Client, service_ids: Collection[str], *, quiet: bool) -> None:
     """Prints a line for each route of the services. With `quiet`, only warns of routes that are not ready."""
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if service_ids else ()
-    for route in (each for each in routes if each.service_id in service_ids):
+    for route in (status for status in routes if status.service_id in service_ids):
         url, lacking = f"https://{route_name(route.route)}", "; ".join(_route_problems(route))
         if lacking:
             attention.warn([f"Warning: {url} is not ready: {lacking}"])

@@ -10,7 +10,7 @@ from swarmlet.cli.commands import status
 
 def test_a_note_is_printed_and_leaves_the_exit_status_alone(monkeypatch):
     report = pb.ListProblemsResponse(is_current=True, notes=["Memory cannot be limited on pi."])
-    monkeypatch.setattr(status, "_report", lambda *_: report)
+    monkeypatch.setattr(status, "_list_problems", lambda *_: report)
 
     text, formatted = (CliRunner().invoke(status.status, flags) for flags in ([], ["--format", "json"]))
 

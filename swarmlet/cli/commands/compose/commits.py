@@ -1,4 +1,4 @@
-"""Notices a checkout that lacks the commit which was deployed last.
+"""Detects a checkout that lacks the commit which was deployed last.
 
 A server that deploys with `git pull` never goes back by accident. Here any checkout can be deployed, so a
 colleague who has not pulled would undo the others' work.
@@ -24,7 +24,7 @@ _REMEDY = 'To keep them, get that commit, as with "git pull --no-rebase", and ru
 def check_commit(client: Client, origin: Origin, *, is_partial: bool, asks: bool = True) -> str:
     """Warns if the checkout lacks the deployed commit, and returns the commit to record.
 
-    An earlier commit may be meant, so scripts go on. After a deployment of only a part, the rest still has
+    An earlier commit may be intended, so scripts continue. After a partial deployment, the rest still has
     the missing commit, which then stays on record. Raises CliError if a user at a terminal declines.
     """
     head = head_commit(origin.directory)
@@ -44,12 +44,13 @@ def deployed_commit(client: Client, stack: str) -> str:
         histories = result_of(read_histories(cluster_of(client), stack)).values()
         # The service that was changed last decides, since a rollback leaves migrations as they are.
         last = max(histories, key=_last_change_ns)
-        known = (each.deployment for each in last.deployments if each.deployment.stack == stack)
-        return next((each.commit for each in known if each.commit), "")
+        known = (revision.deployment for revision in last.deployments if revision.deployment.stack == stack)
+        return next((deployment.commit for deployment in known if deployment.commit), "")
     return ""
 
 
 def _last_change_ns(history: ServiceHistory) -> int:
+    """Returns the time of the service's last rollback or deployment with a commit, or 0."""
     revisions = (entry.revision for entry in history.entries)
-    deciding = (each for each in revisions if each.is_rollback or each.deployment.commit)
-    return max((each.created_at.ToNanoseconds() for each in deciding), default=0)
+    deciding = (revision for revision in revisions if revision.is_rollback or revision.deployment.commit)
+    return max((revision.created_at.ToNanoseconds() for revision in deciding), default=0)

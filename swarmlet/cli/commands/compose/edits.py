@@ -41,19 +41,21 @@ from swarmlet.stack.state import State, read_state
 
 _FILES = "mounted files"
 _UNEDITED_FILES = "mounted files that were not edited since the last deployment or rollback"
-_STORING = {"allow_data_loss": False, "detach": False, "quiet": True, "wait_timeout": None}
+_STORE_OPTIONS = {"allow_data_loss": False, "detach": False, "quiet": True, "wait_timeout": None}
 
 
 @dataclass(frozen=True)
 class _Edits:
+    """How the project's files differ from the deployed services."""
+
     directory: Path
     translation: Translation
     plan: DeploymentPlan
     state: State
     kinds: Mapping[str, Sequence[str]]
-    """By key, what differs in each service that does."""
+    """The kinds of difference, by the key of each service that has any."""
     paths: Mapping[str, Sequence[Path]]
-    """By key, the files of this computer that differ."""
+    """The local files that differ, by service key."""
 
     def names(self, keys: Collection[str]) -> str:
         """Lists the first files that differ for these services."""
@@ -62,7 +64,7 @@ class _Edits:
 
 
 def warn_of_edits(client: Client, services: Sequence[pb.Service]) -> None:
-    """Says if the project's files differ from these services."""
+    """Warns if the project's files differ from these deployed services."""
     if edits := _compare(client, services):
         _warn(edits, edits.kinds)
 
@@ -70,9 +72,9 @@ def warn_of_edits(client: Client, services: Sequence[pb.Service]) -> None:
 def bring_files(
     client: Client, services: Sequence[pb.Service], starting: Sequence[pb.ServiceSpec], histories: Histories
 ) -> Translation | None:
-    """Gives the specs in `starting` their edited files, and warns of all other edits of the services.
+    """Uploads the edited mounted files, points the specs in `starting` at them, and warns of other edits.
 
-    Returns the translation if any has got files. A service whose image, variables or settings differ too
+    Returns the translation if a spec was changed. A service whose image, variables or settings differ too
     keeps its files, as the new ones may need those. So does one with a differing file that is no edit since
     its deployment: the checkout is behind, or the release was rolled back. An older untracked file does not
     differ here, since the translation has held it back.
@@ -94,7 +96,11 @@ def bring_files(
             kinds[change.key] = [_UNEDITED_FILES]
     keys = {change.key for change in edited}
     _warn(edits, kinds)
-    unchanged = {c.key for c in edits.plan.services if c.spec.name in specs and c.key not in edits.kinds}
+    unchanged = {
+        change.key
+        for change in edits.plan.services
+        if change.spec.name in specs and change.key not in edits.kinds
+    }
     attention.add(edits.translation.notices_of(sorted(keys | unchanged)))
     if not edited:
         return None
@@ -102,7 +108,7 @@ def bring_files(
         shown = edits.names([change.key]) or "the edited files"
         click.echo(one_line(f'{change.key}: bringing {shown}. "swarmlet compose rollback" undoes that'))
     used = {key for change in edited for key in versions_of(change.spec)}
-    payloads = [each for each in edits.plan.payloads if (each.kind, each.spec.name) in used]
+    payloads = [payload for payload in edits.plan.payloads if (payload.kind, payload.spec.name) in used]
     store_objects(client, replace(edits.plan, payloads=payloads, networks=()), edits.state)
     for change in edited:
         new = with_ids(client, change).task_template.container_spec
@@ -142,19 +148,26 @@ def translate_with(
 
 
 def store_objects(client: Client, plan: DeploymentPlan, state: State) -> None:
-    """Stores the plan's networks, secrets and configs. No service gets them by that."""
+    """Creates the plan's networks, secrets and configs, without changing any service."""
     if plan.networks or plan.payloads:
         with redirect_stdout(sys.stderr):
             carry_out(
-                client, replace(plan, services=(), other_users=(), moves=(), warnings=()), state, _STORING
+                client,
+                replace(plan, services=(), other_users=(), moves=(), warnings=()),
+                state,
+                _STORE_OPTIONS,
             )
 
 
 def with_ids(client: Client, change: ServiceChange) -> pb.ServiceSpec:
-    """The change's spec with the ids of what `store_objects` has stored."""
+    """Returns a copy of the change's spec that refers by id to the objects from `store_objects`."""
     kinds: dict[str, Any] = {"network": pb.Network, "secret": pb.Secret, "config": pb.Config}
     own = stack_filter(project.name())
-    ids = {(word, each.spec.name): each.id for word, kind in kinds.items() for each in client.find(kind, own)}
+    ids = {
+        (word, stored.spec.name): stored.id
+        for word, kind in kinds.items()
+        for stored in client.find(kind, own)
+    }
     spec = deepcopy(change.spec)
     refer_by_id(spec, {**versions_of(spec), **ids, **change.kept_versions})
     return spec
@@ -165,7 +178,10 @@ def first_line(error: Exception) -> str:
 
 
 def _compare(client: Client, services: Sequence[pb.Service]) -> _Edits | None:
-    """Returns None if there are no files for these services, or, with a warning, if they have errors."""
+    """Compares the project's files with the deployed services.
+
+    Returns None if there are no files for these services, or, with a warning, if the files have errors.
+    """
     if not services or not project.has_files():
         return None
     try:
@@ -180,11 +196,15 @@ def _compare(client: Client, services: Sequence[pb.Service]) -> _Edits | None:
         click.echo(f"Using what is deployed, without a look at the files: {first_line(error)}", err=True)
         return None
     # Compose does not renew these secrets and configs either.
-    inline = {name for name, each in _objects(application) if "file" not in each}
+    inline = {name for name, definition in _objects(application) if "file" not in definition}
     kinds = {change.key: sorted({*_differences(change, inline)}) for change in plan.services}
     sources = {
         **translation.edited,
-        **{name: [Path(each["file"])] for name, each in _objects(application) if "file" in each},
+        **{
+            name: [Path(definition["file"])]
+            for name, definition in _objects(application)
+            if "file" in definition
+        },
     }
     paths = {
         change.key: sorted({path for name in _other_versions(change) for path in sources.get(name, ())})
@@ -195,6 +215,7 @@ def _compare(client: Client, services: Sequence[pb.Service]) -> _Edits | None:
 
 
 def _keys_of(application: Application, services: Sequence[pb.Service]) -> list[str]:
+    """Returns the keys that these deployed services have in the Compose files."""
     names = {service.spec.name for service in services}
     keys = (*application.project.section("services"), *application.inactive)
     return [key for key in keys if service_name(application.origin.name, key) in names]
@@ -204,22 +225,27 @@ def _objects(application: Application) -> Iterator[tuple[str, Mapping[str, Any]]
     """Yields the secrets and configs of the files, each with its name in the swarm."""
     found = replace(application.project, stack=application.origin.name)
     for kind in ("configs", "secrets"):
-        for key, each in found.section(kind).items():
-            yield object_name(found.name_of(kind, key)), each
+        for key, definition in found.section(kind).items():
+            yield object_name(found.name_of(kind, key)), definition
 
 
 def _other_versions(change: ServiceChange) -> set[str]:
-    """The names of the secrets and configs that the change gives the service, or takes from it."""
+    """Returns the names of the secrets and configs that the change adds, removes or replaces."""
     old = versions_of(change.current.spec) if change.current else {}
     return {name for (_, name), _ in versions_of(change.requested).items() ^ old.items()}
 
 
 def _modified_ns(path: Path) -> int:
-    """A file that is missing counts as removed when its folder was last changed."""
-    return next(each for each in (path, *path.parents) if os.path.lexists(each)).lstat().st_mtime_ns
+    """Returns the path's modification time, or that of its nearest existing parent if it was removed."""
+    return (
+        next(candidate for candidate in (path, *path.parents) if os.path.lexists(candidate))
+        .lstat()
+        .st_mtime_ns
+    )
 
 
 def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str]:
+    """Yields what the change alters: "image", "variables", "mounted files" or "settings"."""
     if change.current is None:
         return
     new, old = change.requested, deepcopy(change.current.spec)
@@ -231,7 +257,10 @@ def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str
     for name in _other_versions(change):
         yield "variables" if name in inline else _FILES
     targets = [
-        ({each.file.name for each in container.configs}, {each.file.name for each in container.secrets})
+        (
+            {reference.file.name for reference in container.configs},
+            {reference.file.name for reference in container.secrets},
+        )
         for container in containers
     ]
     for spec in (new, old):
@@ -249,6 +278,7 @@ def _differences(change: ServiceChange, inline: Collection[str]) -> Iterator[str
 
 
 def _warn(edits: _Edits, kinds: Mapping[str, Sequence[str]]) -> None:
+    """Warns that the project's files differ from what is deployed, unless `kinds` is empty."""
     if kinds:
         summary = "; ".join(f"{key}: {', '.join(found)}" for key, found in kinds.items())
         text = f"The project's files differ from what is deployed ({summary})"

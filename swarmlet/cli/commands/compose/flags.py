@@ -33,10 +33,10 @@ timeout_flag = click.option(
 
 
 def accepted(*switches: str) -> Callable[[Any], Any]:
-    """Switches of Docker Compose that change nothing here. Each is given with its names: "-y --yes"."""
+    """Declares boolean flags of Docker Compose that are accepted and ignored, each like "-y --yes"."""
     return together(*(BoolFlag.option(*names.split(), **_WITHOUT_EFFECT) for names in switches))
 
 
 def accepted_with_value(*names: str) -> Callable[[Any], Any]:
-    """Flags of Docker Compose that take a value, and change nothing here."""
+    """Declares flags of Docker Compose that take a value, and are accepted and ignored."""
     return together(*(click.option(name, multiple=True, **_WITHOUT_EFFECT) for name in names))

@@ -125,8 +125,8 @@ def down(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None
     from swarmlet.cli.commands.compose.lifecycle import take_down
     from swarmlet.client.work import CommandRecord
 
-    with CommandRecord.on_stack(options.connect(), project.name(), is_partial=bool(args)) as work:
-        take_down(work, args, given)
+    with CommandRecord.on_stack(options.connect(), project.name(), is_partial=bool(args)) as record:
+        take_down(record, args, given)
 
 
 for _verb, (_help, _flags) in {
@@ -155,8 +155,8 @@ for _verb, (_help, _flags) in {
         from swarmlet.client.work import CommandRecord
 
         client = ctx.obj.connect()
-        with CommandRecord.on_stack(client, project.name(), is_partial=True) as work:
-            change_state(client, str(ctx.command.name), args, given, work)
+        with CommandRecord.on_stack(client, project.name(), is_partial=True) as record:
+            change_state(client, str(ctx.command.name), args, given, record)
 
 
 @compose.command("pull", **_SERVICES)
@@ -221,14 +221,16 @@ def config(args: tuple[str, ...], form: str | None, quiet: bool, **sections: boo
 
     found = project.read(args).project
     services = found.section("services")
-    creation_order(found, {name: list(each.get("depends_on", ())) for name, each in services.items()})
+    creation_order(found, {name: list(service.get("depends_on", ())) for name, service in services.items()})
     found.findings.check()
     warn(project.warnings_of(found))
     if quiet:
         return
     if sections["networks"]:
         used = (
-            each.get("networks") or ["default"] for each in services.values() if "network_mode" not in each
+            service.get("networks") or ["default"]
+            for service in services.values()
+            if "network_mode" not in service
         )
         click.echo("".join(f"{name}\n" for name in sorted(set().union(*used))), nl=False)
         return
@@ -267,7 +269,11 @@ def ps(
     name = project.name()
     client = options.connect()
     ids = {service.id for service in project.services(client, name, args)}
-    tasks = [t for t in client.find(pb.Task, *filters_of(filters), stack_filter(name)) if t.service_id in ids]
+    tasks = [
+        task
+        for task in client.find(pb.Task, *filters_of(filters), stack_filter(name))
+        if task.service_id in ids
+    ]
     if not everything:
         # A slot's last task is shown even if it has ended: that is the service's state.
         by_age = sorted(tasks, key=age_order)

@@ -1,4 +1,4 @@
-"""The steps of `compose import`: reads the project, and has `migration.compose` bring its data."""
+"""The steps of `compose import`: reads the project, and copies its data with `migration.compose`."""
 
 from __future__ import annotations
 
@@ -39,33 +39,35 @@ def import_project(
     name = application.origin.name
     application.project.findings.check()
     require_feature("compose import", COMPOSE_IMPORT_LEVEL, client.get(pb.Cluster).feature_level)
-    work = CommandRecord.on_stack(client, name, is_partial=True)
+    record = CommandRecord.on_stack(client, name, is_partial=True)
     translation, omissions = _translate(application, keys, read_swarm(client, name).deployed)
     chosen = client.get(pb.Node, given["node"]) if given["node"] else None
     server = OldServer(address, name)
-    with server.opened(), work:
-        found = Discovery(server, translation, given["from_project"] or name, given["from_directory"])
-        found.search(keys)
-        found.omissions += omissions
+    with server.opened(), record:
+        discovery = Discovery(server, translation, given["from_project"] or name, given["from_directory"])
+        discovery.search(keys)
+        discovery.omissions += omissions
         nodes = client.find(pb.Node)
         old_node_id = transfer.find_old_node(client, server, nodes)
         swarm = Swarm(nodes, client.find(pb.Volume), old_node_id, client.find(pb.Task))
         plan = []
-        for placed in swarm.place(found.items, chosen):
+        for placed in swarm.place(discovery.items, chosen):
             if is_path(placed.key.name) and is_shared(placed.node, placed.key.name):
-                found.omissions.append(f"{placed.item}: it is on a shared file system on {placed.hostname}")
+                discovery.omissions.append(
+                    f"{placed.item}: it is on a shared file system on {placed.hostname}"
+                )
             else:
                 plan.append(placed)
-        job = Importer(work.client, server, found.project, plan, given["replace"])
+        importer = Importer(record.client, server, discovery.project, plan, given["replace"])
         if given["dry_run"]:
-            job.preview()
+            importer.preview()
         elif plan:
-            job.carry_out(swarm, work)
-    attention.add(Notice(f"NOT brought: {omission}") for omission in found.omissions)
+            importer.carry_out(swarm, record)
+    attention.add(Notice(f"NOT brought: {omission}") for omission in discovery.omissions)
     if not plan:
         raise CliError(f"{server} has no data that can be brought for project {name}")
     if not given["dry_run"]:
-        job.conclude()
+        importer.conclude()
 
 
 def _translate(

@@ -52,23 +52,23 @@ def change_state(
     given: Mapping[str, Any],
     work: CommandRecord | None = None,
 ) -> None:
-    """Carries out "stop", "start" or "restart", in the order of the services' dependencies."""
+    """Stops, starts or restarts the project's services, as `verb` says, in dependency order."""
     name, cluster = project.name(), cluster_of(client)
     histories = result_of(read_histories(cluster, name))
     services = project.services(client, name, keys)
     if not keys:
-        _name_inactive(name, services)
+        _warn_of_inactive(name, services)
     named = {service.spec.name for service in services if keys}
     if named and verb == "restart" and not given["no_deps"]:
         services = _with_dependents(project.services(client, name, ()), name, named)
-    specs, starting, left = [], [], []
+    specs, starting, errors = [], [], []
     for service in services:
         history = histories[service.spec.name]
         spec = deepcopy(history.service.spec)
         mode = spec.mode.replicated
-        is_at_work = mode.stopped_replicas or history.service.service_status.running_tasks
+        is_active = mode.stopped_replicas or history.service.service_status.running_tasks
         # A migration is not run again: after a rollback it is newer than the other services.
-        is_left_out = not is_at_work if history.runs_once else is_job(spec.mode) and verb != "stop"
+        is_left_out = not is_active if history.runs_once else is_job(spec.mode) and verb != "stop"
         if is_left_out and spec.name not in named:
             continue
         if verb != "stop" and mode.stopped_replicas:
@@ -80,41 +80,46 @@ def change_state(
         elif verb == "start" and spec.mode.HasField("replicated") and not mode.replicas:
             idle = f'service {spec.name} is scaled to 0: use "swarmlet service scale"'
             if keys:
-                left.append(idle)
+                errors.append(idle)
             else:
                 warn([idle])
         elif verb == "stop" and (mode.HasField("autoscale") or not spec.mode.HasField("replicated")):
-            left.append(f"service {spec.name} has no fixed number of replicas. {how_to_stop(spec)}")
+            errors.append(f"service {spec.name} has no fixed number of replicas. {how_to_stop(spec)}")
             continue
         elif verb == "stop" and mode.replicas:
             mode.replicas, mode.stopped_replicas = 0, mode.replicas
         specs.append(spec)
     _check_timeout(given, services)
-    brought = bring_files(client, services, starting, histories) if verb != "stop" else None
+    translation = bring_files(client, services, starting, histories) if verb != "stop" else None
     plan, state = result_of(plan_specs(cluster, name, histories, specs, reverse=verb == "stop"))
-    if brought is not None:
+    if translation is not None:
         # With new files it is a deployment, which "compose rollback" undoes.
         commit = check_commit(client, project.origin(), is_partial=True)
         plan = replace(plan, stack=replace(plan.stack, commit=commit), is_deployment=True)
     carry_out(client, plan, state, given, work=work)
-    if brought is not None:
-        warn_of_stale_files(client, starting, brought)
-    fail_with(left)
+    if translation is not None:
+        warn_of_stale_files(client, starting, translation)
+    fail_with(errors)
 
 
-def _with_dependents(every: Sequence[pb.Service], stack: str, named: Set[str]) -> list[pb.Service]:
-    """The named services, and those that are restarted with them. Files win over what is deployed."""
-    dependencies: dict[str, Iterable[str]] = {each.spec.name: restarted_with(each.spec) for each in every}
+def _with_dependents(services: Sequence[pb.Service], stack: str, named: Set[str]) -> list[pb.Service]:
+    """Returns the named services and those that restart with them. The files override the deployed specs."""
+    dependencies: dict[str, Iterable[str]] = {
+        service.spec.name: restarted_with(service.spec) for service in services
+    }
     with suppress(SwarmletError):
         application = project.read(())
         for key, service in {**application.inactive, **application.project.section("services")}.items():
             dependencies[service_name(stack, key)] = restarting_dependencies(stack, service)
     names = with_dependents(named, dependencies)
-    return [service for service in every if service.spec.name in names]
+    return [service for service in services if service.spec.name in names]
 
 
-def _name_inactive(name: str, services: Sequence[pb.Service]) -> None:
-    """Says which of the services Docker Compose would leave alone. Commands need no files, so they count."""
+def _warn_of_inactive(name: str, services: Sequence[pb.Service]) -> None:
+    """Warns of the services whose profile is not enabled.
+
+    Docker Compose would skip them. These commands include them, because they also work without the files.
+    """
     deployed = {service.spec.name for service in services}
     with suppress(SwarmletError):
         if keys := sorted(key for key in project.read(()).inactive if service_name(name, key) in deployed):
@@ -122,7 +127,7 @@ def _name_inactive(name: str, services: Sequence[pb.Service]) -> None:
 
 
 def _check_timeout(given: Mapping[str, Any], services: Sequence[pb.Service]) -> None:
-    """Raises CliError if a task would be killed before --timeout, and says if one may get longer."""
+    """Raises CliError if a service's stop grace period is below --timeout, and warns if it is above."""
     timeout = given.get("timeout")
     if timeout is None:
         return
@@ -133,27 +138,29 @@ def _check_timeout(given: Mapping[str, Any], services: Sequence[pb.Service]) -> 
         seconds[service.spec.name] = (
             container.stop_grace_period_ns if is_set else STOP_GRACE_PERIOD_NS
         ) / 1e9
-    if shorter := ", ".join(f"{name} after {each:g}s" for name, each in seconds.items() if each < timeout):
+    if shorter := ", ".join(f"{name} after {grace:g}s" for name, grace in seconds.items() if grace < timeout):
         raise CliError(
             f"a task keeps the stop_grace_period that it was started with, which kills {shorter}: set "
             f'stop_grace_period: {timeout}s and run "swarmlet compose up", or leave out --timeout'
         )
-    if longer := ", ".join(f"{name} {each:g}s" for name, each in seconds.items() if each > timeout):
+    if longer := ", ".join(f"{name} {grace:g}s" for name, grace in seconds.items() if grace > timeout):
         warn([f"Tasks get their stop_grace_period to end, not --timeout: {longer}"])
 
 
 def check_images(client: Client, keys: Sequence[str], *, may_fail: bool) -> None:
     """Raises CliError unless the services have the newest images of their tags.
 
-    `may_fail`: a registry that cannot be asked is only a warning.
+    With `may_fail`, an unreachable registry is only a warning.
     """
-    services = {each.spec.name: each for each in project.services(client, project.name(), keys)}
+    services = {service.spec.name: service for service in project.services(client, project.name(), keys)}
     warn_of_edits(client, [*services.values()])
-    specs = [deepcopy(each.spec) for each in services.values()]
+    specs = [deepcopy(service.spec) for service in services.values()]
     found = put_images(client, specs, services, {"resolve_image": "always", "with_registry_auth": False})
     problems = []
     for spec in specs:
-        image, before = (each.task_template.container_spec.image for each in (spec, services[spec.name].spec))
+        image, before = (
+            version.task_template.container_spec.image for version in (spec, services[spec.name].spec)
+        )
         if image != before:
             problems.append(
                 f'service {spec.name} has a newer image: "swarmlet compose up --pull always" deploys {image}'
@@ -168,7 +175,7 @@ def check_images(client: Client, keys: Sequence[str], *, may_fail: bool) -> None
 def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]) -> None:
     """Removes the project, or only these services and those that depend on them."""
     client, name, removal = work.client, project.name(), work.spec.removal
-    for earlier in (each.spec.removal for each in work.left):
+    for earlier in (abandoned.spec.removal for abandoned in work.left):
         if not keys or set(keys) == set(earlier.keys):
             removal.MergeFrom(earlier)
     removal.keys[:] = keys
@@ -178,18 +185,22 @@ def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]
     elif keys:
         needs = needed_services(result_of(read_histories(cluster_of(client), name)), name)
         named = {service.spec.name for service in services}
-        every = project.services(client, name, ())
-        services = [s for s in every if named & {s.spec.name, *needs.get(s.spec.name, ())}]
+        deployed = project.services(client, name, ())
+        services = [
+            service for service in deployed if named & {service.spec.name, *needs.get(service.spec.name, ())}
+        ]
     elif services:
-        _name_inactive(name, services)
+        _warn_of_inactive(name, services)
     elif not removal.services:
-        _name_other_projects(client)
+        _warn_of_other_projects(client)
     _check_timeout(given, services)
     specs = [service.spec for service in services]
     removal.services[:] = sorted({*removal.services, *(spec.name for spec in specs)})
     removal.volumes[:] = sorted({*removal.volumes, *_own_sources(name, specs)})
-    doomed = _own_volumes(client, name, removal) if given["volumes"] else []
-    texts = [f"the data in volume {v.name} on {v.hostname} would be deleted" for v in doomed]
+    to_delete = _own_volumes(client, name, removal) if given["volumes"] else []
+    texts = [
+        f"the data in volume {volume.name} on {volume.hostname} would be deleted" for volume in to_delete
+    ]
     losses, warnings = [pb.Loss(kind=pb.LOSS_KIND_EMPTY_VOLUME, text=text) for text in texts], Warnings()
     if not warnings.can_ask and not given["allow_data_loss"]:
         refuse_data_loss(losses, ALLOW_FLAG)
@@ -204,24 +215,31 @@ def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]
         request = pb.RemoveVolumeRequest(name=volume.name, node=volume.node_id, work_id=client.work_id)
         list(client.stream(client.control.RemoveVolume, lambda: request))
 
-    fail_with(failures_of(remove, doomed))
+    fail_with(failures_of(remove, to_delete))
     tasks = [spec.task_template for spec in specs]
-    kept = {each for task in tasks for each in (*written_volumes(task), *folder_names(task.container_spec))}
+    kept = {
+        source for task in tasks for source in (*written_volumes(task), *folder_names(task.container_spec))
+    }
     kept.update(removal.volumes)
-    if kept := {source for source in kept if not any(_matches(source, each.name) for each in doomed)}:
+    if kept := {source for source in kept if not any(_matches(source, volume.name) for volume in to_delete)}:
         click.echo(f'Keeping {describe_volumes(kept)}: "swarmlet volume rm" removes data')
-    if paths := sorted({each.source for task in tasks for each in storages(task) if each.is_path}):
+    if paths := sorted({storage.source for task in tasks for storage in storages(task) if storage.is_path}):
         click.echo(f"Keeping {describe_paths(paths)}")
 
 
 def _remove_project(
     work: CommandRecord, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]
 ) -> None:
+    """Removes the project's stack, but keeps the configs with files that git does not track."""
     client, removal = work.client, work.spec.removal
     # Only the services tell which configs are outdated, and a second run may find none of them.
-    used = {each.config_id for s in services for each in s.spec.task_template.container_spec.configs}
+    used = {
+        reference.config_id
+        for service in services
+        for reference in service.spec.task_template.container_spec.configs
+    }
     outdated = set(removal.config_ids) - used
-    configs = [each for each in client.find(pb.Config, stack_filter(name)) if each.id not in outdated]
+    configs = [config for config in client.find(pb.Config, stack_filter(name)) if config.id not in outdated]
     kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
     kept_ids = {config.id for parts in kept.values() for config in parts}
     removal.config_ids[:] = sorted({*outdated, *(config.id for config in configs)} - kept_ids)
@@ -231,8 +249,8 @@ def _remove_project(
         click.echo(one_line(f'{text}: "swarmlet stack rm {name}" removes them'))
 
 
-def _name_other_projects(client: Client) -> None:
-    """A project is named after its folder, which may have been renamed."""
+def _warn_of_other_projects(client: Client) -> None:
+    """Prints the names of the deployed stacks, in case the project's folder was renamed."""
     stacks = {service.spec.labels.get(STACK_LABEL, "") for service in client.find(pb.Service)}
     if others := sorted(stacks - {""}):
         warn(
@@ -241,24 +259,32 @@ def _name_other_projects(client: Client) -> None:
 
 
 def _own_sources(name: str, specs: Sequence[pb.ServiceSpec]) -> set[str]:
-    """The project's local volumes, except external ones. Nor its folders, which Compose leaves alone."""
+    """Returns the names of the project's local volumes, except external ones and project folders.
+
+    Docker Compose does not delete those either.
+    """
     mounts = [mount for spec in specs for mount in local_mounts(spec.task_template)]
     own = {mount.source for mount in mounts if mount.volume_options.labels.get(STACK_LABEL) == name}
     return {source for source in own if not source.startswith(f"{name}_dir-")}
 
 
 def _own_volumes(client: Client, name: str, removal: pb.Removal) -> list[pb.Volume]:
-    """The copies of the removed services' volumes, except those that others mount."""
+    """Returns the removed services' volumes on all nodes, except those that other services mount."""
     if not removal.services:
         raise CliError(
             f'project {name} is not deployed: "swarmlet volume rm" removes the volumes it has left'
         )
     names, own = set(removal.services), set(removal.volumes)
-    others = (each.spec for each in client.find(pb.Service) if each.spec.name not in names)
+    others = (service.spec for service in client.find(pb.Service) if service.spec.name not in names)
     own -= {mount.source for spec in others for mount in local_mounts(spec.task_template)}
     volumes = client.find(pb.Volume)
-    return [v for v in volumes if v.unnamed.service in names or any(_matches(each, v.name) for each in own)]
+    return [
+        volume
+        for volume in volumes
+        if volume.unnamed.service in names or any(_matches(source, volume.name) for source in own)
+    ]
 
 
 def _matches(source: str, name: str) -> bool:
+    """Whether a mount's source, in which "{{.Task.Slot}}" stands for any number, names this volume."""
     return bool(re.fullmatch(r"\d+".join(map(re.escape, source.split("{{.Task.Slot}}"))), name))

@@ -1,4 +1,4 @@
-"""Notices a new project that is named after its folder, and is a deployed one under another name."""
+"""Detects that a new project, named after its folder, is already deployed under another name."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from swarmlet.rules.commands.notices import Notice
 def other_checkouts(client: Client, origin: Origin, stack: Stack) -> Iterator[Notice]:
     """Yields a notice for each deployed project that these files describe too.
 
-    Following it deploys over that project, so equal names of services are not enough.
+    A user who follows the notice overwrites that project, so equal service names are not enough.
     """
     projects: dict[str, dict[str, pb.ServiceSpec]] = {}
     for spec in (service.spec for service in client.find(pb.Service)):
@@ -38,20 +38,20 @@ def other_checkouts(client: Client, origin: Origin, stack: Stack) -> Iterator[No
 
 
 def _outline(spec: pb.ServiceSpec) -> object:
-    """Returns what is the same in all checkouts of a service, whatever their names and versions."""
+    """Returns a fingerprint of a service that is the same in all checkouts, whatever their versions."""
     container, endpoint = spec.task_template.container_spec, spec.endpoint_spec
     image = spec.labels.get(IMAGE_LABEL, "").removeprefix(f"{spec.labels[STACK_LABEL]}-")
     return (
         image.partition("@")[0].rsplit(":", 1)[0],
         {entry.partition("=")[0] for entry in container.env},
-        {*(each.target for each in container.mounts), *(each.file.name for each in container.configs)},
+        {*(mount.target for mount in container.mounts), *(config.file.name for config in container.configs)},
         {port.published_port for port in endpoint.ports},
         {route.host for route in endpoint.routes},
     )
 
 
 def _is_unrelated(client: Client, origin: Origin, other: str) -> bool:
-    """Whether that project comes from a commit which this folder's repository has never seen."""
+    """Whether the project `other` comes from a commit which this folder's repository has never seen."""
     commit = deployed_commit(client, other)
     if not commit:
         return False

@@ -1,4 +1,4 @@
-"""Has the Compose file say who owns the mounted paths that git does not track."""
+"""Asks the user whether each untracked mounted path holds project files or data."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _NAMES_MAX = 10
 
 
 def warn_of_unowned(application: Application, entries: Sequence[Entry]) -> None:
-    """Adds the proposal to what needs attention, as lines to paste."""
+    """Warns of mounted paths that are declared neither as files nor as data, with YAML lines to paste."""
     if not entries:
         return
     source = _file_for(application, entries)
@@ -48,16 +48,16 @@ def warn_of_unowned(application: Application, entries: Sequence[Entry]) -> None:
 
 
 def ask_for_owners(application: Application, proposed: Sequence[Entry]) -> None:
-    """Lets the user at a terminal correct the proposal, and offers to add it to the file.
+    """Asks whether each mounted path holds files or data, and offers to write that into the Compose file.
 
     The application gets the answers in either case. Raises click.Abort.
     """
     click.echo(f"\nNeither git nor the Compose file says who owns these mounted paths.\n{_MEANING}", err=True)
-    _show(proposed)
+    _print_as_yaml(proposed)
     entries = list(proposed)
     if not click.confirm("Is that right?", default=True, err=True):
-        entries = [_ask(entry) for entry in proposed]
-        _show(entries)
+        entries = [_prompt_for_owner(entry) for entry in proposed]
+        _print_as_yaml(entries)
     name = _file_for(application, entries).name
     is_wanted = click.confirm(one_line(f"Add these lines to {name}?"), default=True, err=True)
     if not (is_wanted and _write(Path(name), entries)):
@@ -67,18 +67,18 @@ def ask_for_owners(application: Application, proposed: Sequence[Entry]) -> None:
         lists[entry.owner.value] = [*lists.get(entry.owner.value, ()), entry.text]
 
 
-def _show(entries: Sequence[Entry]) -> None:
+def _print_as_yaml(entries: Sequence[Entry]) -> None:
     click.echo("\n".join(["", *map(one_line, as_yaml(as_lists(entries)).split("\n")), ""]), err=True)
 
 
-def _ask(entry: Entry) -> Entry:
+def _prompt_for_owner(entry: Entry) -> Entry:
     keys = click.Choice([owner.value for owner in Owner])
     answer = click.prompt(one_line(entry.path), type=keys, default=entry.owner.value, err=True)
     return entry._replace(owner=Owner(answer))
 
 
 def _write(file: Path, entries: Sequence[Entry]) -> bool:
-    """Returns False, and says why, if the file stays as it was."""
+    """Adds the entries to the Compose file. Returns False, and prints the reason, if that fails."""
     try:
         data = amended(file.read_bytes(), as_lists(entries))
         if data is not None:
@@ -94,8 +94,13 @@ def _write(file: Path, entries: Sequence[Entry]) -> bool:
 
 
 def _file_for(application: Application, entries: Sequence[Entry]) -> Source:
-    """The last file that is needed for the mounts: an entry without its mount would be refused."""
+    """Returns the Compose file to add the entries to: the last one that introduces one of their mounts.
+
+    An entry without its mount would be refused.
+    """
     sources = application.origin.sources
     mounts = (re.compile(rf"{re.escape(entry.mount)}/?[:,}}\s\"']") for entry in entries)
-    firsts = (next((n for n, each in enumerate(sources) if mount.search(each.text)), 0) for mount in mounts)
+    firsts = (
+        next((n for n, source in enumerate(sources) if mount.search(source.text)), 0) for mount in mounts
+    )
     return sources[max(firsts)]

@@ -1,4 +1,4 @@
-"""The project that the flags of `compose`, the environment and the current folder name."""
+"""Finds and reads the project that the flags of `compose`, the environment and the current folder select."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def read(selected: Sequence[str], variables: Mapping[str, str] | None = None) -> Application:
-    """Reads the project, with `variables` beside those of the environment."""
+    """Reads the Compose project with the `selected` services. `variables` override the environment."""
     from swarmlet.compose.up.loading.reader import read_application
 
     return read_application(origin(variables), _read_file, selected)
@@ -44,7 +44,7 @@ def has_files() -> bool:
 
 
 def name() -> str:
-    """The project's name. It needs no valid file, and none at all if it is given."""
+    """Returns the project's name. That needs no valid Compose file, and none at all if the name is given."""
     from swarmlet.compose.up.loading.discovery import checked_name
 
     given = _options().project_name or os.environ.get("COMPOSE_PROJECT_NAME")
@@ -52,7 +52,7 @@ def name() -> str:
 
 
 def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service]:
-    """The deployed services with these names in the files, or all. Raises CliError for a missing one."""
+    """Returns the stack's deployed services with these keys, or all. Raises CliError for a missing one."""
     from swarmlet.compose.up.names import service_name
 
     found = {service.spec.name: service for service in client.find(pb.Service, stack_filter(stack))}
@@ -66,19 +66,19 @@ def services(client: Client, stack: str, keys: Sequence[str]) -> list[pb.Service
 
 
 def complete(ctx: click.Context, text: str) -> list[str]:
-    """Offers the names of the services in the files."""
+    """Returns the service names in the Compose files that start with `text`, for shell completion."""
     with suppress(SwarmletError), ctx.scope(cleanup=False):
         return [key for key in read(()).project.section("services") if key.startswith(text)]
     return []
 
 
 def warnings_of(project: Project) -> Sequence[str]:
-    """The warnings, without the list of ignored keys."""
+    """Returns the project's warnings, without the list of ignored keys."""
     return replace(project, findings=replace(project.findings, ignored=set())).warnings
 
 
 def as_file(project: Project) -> dict[str, Any]:
-    """The content as a valid Compose file."""
+    """Returns a copy of the project's content that is valid as a Compose file."""
     content = {"name": project.content["name"], **deepcopy(dict(project.content))}
     for service in content["services"].values():
         for secret in service.get("build", {}).get("secrets", ()):
@@ -88,6 +88,7 @@ def as_file(project: Project) -> dict[str, Any]:
 
 
 def _options() -> Options:
+    """Returns the flags that were given to the `compose` group itself."""
     from swarmlet.compose.up.loading.discovery import Options
 
     group = click.get_current_context().parent
@@ -96,20 +97,21 @@ def _options() -> Options:
 
 
 def origin(variables: Mapping[str, str] | None = None) -> Origin:
-    """Finds what the project is read from. Raises SwarmletError."""
+    """Finds the project's Compose files, folder and name. Raises SwarmletError."""
     from swarmlet.compose.up.loading.discovery import discover
 
     return discover(_options(), {**os.environ, **(variables or {})}, Path.cwd(), _read_file)
 
 
 def _read_file(path: Path) -> bytes:
+    """Reads a file, or standard input for "-"."""
     from swarmlet.compose.limits import read_file, read_stream
     from swarmlet.compose.up.loading.discovery import STANDARD_INPUT
 
     if str(path) != STANDARD_INPUT:
         return read_file(path)
     # A command may read the project several times.
-    kept: dict[str, bytes] = click.get_current_context().meta
-    if __name__ not in kept:
-        kept[__name__] = read_stream(sys.stdin.buffer)
-    return kept[__name__]
+    cache: dict[str, bytes] = click.get_current_context().meta
+    if __name__ not in cache:
+        cache[__name__] = read_stream(sys.stdin.buffer)
+    return cache[__name__]

@@ -1,4 +1,4 @@
-"""`compose run`: a one-off task of a service as the project's files have it. The service stays as it is."""
+"""`compose run`: a one-off task of a service as the project's files define it. The service is unchanged."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ from swarmlet.stack.volume_groups import plan_claims
 from swarmlet.stack.volume_nodes import VolumeNodes
 
 _NEED_FILES = ("build", "pull", "volume", "label", "cap_add", "cap_drop")
-"""The flags that the deployed service cannot carry out."""
+"""The flags that rule out falling back to the deployed spec."""
 
 
 def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> int:
@@ -63,7 +63,7 @@ def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> i
     name, key = project.name(), args[0]
     request = run_request([service_name(name, key), *args[1:]], {**given, "node": ""})
     services = client.find(pb.Service, stack_filter(name))
-    deployed = next((each for each in services if each.spec.name == request.reference), None)
+    deployed = next((service for service in services if service.spec.name == request.reference), None)
     level = client.get(pb.Cluster).feature_level
     may_use_deployed = deployed is not None and not any(given[flag] for flag in _NEED_FILES)
     translation = None
@@ -89,9 +89,9 @@ def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> i
 def _prepare(
     client: Client, key: str, given: Mapping[str, Any], *, is_deployed: bool
 ) -> tuple[pb.ServiceSpec, Translation]:
-    """Gives the swarm what the task needs: image, networks, files and dependencies.
+    """Sets up the image, networks, files and dependencies of a one-off task.
 
-    Returns the task's spec, and the project that it comes from.
+    Returns the task's spec and the translated project.
     """
     application, translation, swarm = translate_with(client, [key], partial(_apply_flags, key, given))
     attention.warn(project.warnings_of(application.project))
@@ -123,12 +123,12 @@ def _prepare(
         swarm.volumes,
         VolumeNodes(swarm.nodes, lambda: client.find(pb.Task), one_off=spec.name),
         pins_paths=swarm.deployed.pins_paths,
-        deployed=[each.spec for each in swarm.services],
+        deployed=[service.spec for service in swarm.services],
     )
     used = {
-        m.source
-        for each in (key, *dependencies)
-        for m in stack.services[each].task_template.container_spec.mounts
+        mount.source
+        for service_key in (key, *dependencies)
+        for mount in stack.services[service_key].task_template.container_spec.mounts
     }
     for volume in sorted(used & claims.keys()):
         result_of(cluster_of(client)("claim_volume", name=volume, node=claims[volume].id))
@@ -159,6 +159,7 @@ def _refuse_forgotten_data(client: Client, stack: Stack, keys: Sequence[str], sw
 
 
 def _apply_flags(key: str, given: Mapping[str, Any], application: Application) -> None:
+    """Adds the values of --cap-add, --cap-drop, --volume and --label to the service's definition."""
     service = application.project.section("services")[key]
     additions = {flag: given[flag] for flag in ("cap_add", "cap_drop")}
     additions["volumes"] = [_mount(application, text) for text in given["volume"]]
@@ -168,12 +169,12 @@ def _apply_flags(key: str, given: Mapping[str, Any], application: Application) -
     if given["label"]:
         service["labels"] = {
             **service.get("labels", {}),
-            **dict(each.partition("=")[::2] for each in given["label"]),
+            **dict(label.partition("=")[::2] for label in given["label"]),
         }
 
 
 def _mount(application: Application, text: str) -> dict[str, Any]:
-    """Parses a value of --volume. Its path is one of this computer, as with Compose."""
+    """Parses a value of --volume. A path refers to this computer, as in Docker Compose."""
     try:
         mount = split_volume(text)
     except ValueError as error:
@@ -194,9 +195,10 @@ def _mount(application: Application, text: str) -> dict[str, Any]:
 
 
 def _dependencies(stack: Stack, key: str) -> list[str]:
+    """Returns the keys of the service's direct and indirect dependencies."""
     found = list(stack.needs[key])
-    for each in found:
-        found += [need for need in stack.needs[each] if need not in found]
+    for dependency in found:
+        found += [need for need in stack.needs[dependency] if need not in found]
     return found
 
 
@@ -209,7 +211,7 @@ def _start(
     listed = result_of(
         cluster_of(client)("list_services", filters=[stack_filter(stack.name)], status=True)
     ).services
-    idle = {each.id for each in listed if _is_awaited(each)}
+    idle = {service.id for service in listed if _is_awaited(service)}
     if stopped := [key for key, service in present.items() if service.id in idle]:
         change_state(client, "start", stopped, flags)
     warn_of_edits(client, [service for service in present.values() if service.id not in idle])
@@ -226,11 +228,12 @@ def _is_awaited(service: pb.Service) -> bool:
 
 
 def _warn_of_shared_folders(change: ServiceChange) -> None:
+    """Warns if the one-off task brings edited files into folders that the deployed service also mounts."""
     if change.current is None:
         return
     new, old = (spec.task_template.container_spec for spec in (change.spec, change.current.spec))
     targets = {mount.target for mount in new.mounts if is_folder(mount) and mount in old.mounts}
-    if edited := sorted(targets & {each.file.name for each in new.configs if each not in old.configs}):
+    if edited := sorted(targets & {config.file.name for config in new.configs if config not in old.configs}):
         attention.warn(
             [f"{change.key} shares {', '.join(edited)} with this task, and sees the edits meanwhile"]
         )
@@ -251,13 +254,13 @@ def _protect_data(
     data = own_storages(spec)
     places = {storage.place for storage in data}
     writers = [
-        each.spec
-        for each in services
-        if each.id in active
-        and not allows_writers(each.spec)
-        and any(storage.place in places for storage in own_storages(each.spec))
+        service.spec
+        for service in services
+        if service.id in active
+        and not allows_writers(service.spec)
+        and any(storage.place in places for storage in own_storages(service.spec))
     ]
-    rival = next((each for each in writers if starts_second_server(request, spec, each)), None)
+    rival = next((writer for writer in writers if starts_second_server(request, spec, writer)), None)
     if rival is None or is_allowed:
         request.accepts_second_writer = True
         if not request.spec.command and not request.entrypoint:

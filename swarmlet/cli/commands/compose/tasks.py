@@ -27,7 +27,8 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 
-# Both get the source and the destination, and run in the task or here. Only the source's name is unpacked.
+# Both scripts take the source and the destination, and run in the task or locally.
+# Only the source's name is unpacked.
 # A file that is mounted by itself cannot be replaced, only rewritten.
 _PACK = 'cd -- "$(dirname -- "$1")" && tar cf - "./$(basename -- "$1")"'
 _UNPACK = """name=$(basename -- "$1")
@@ -112,14 +113,17 @@ def cp(options: GlobalOptions, /, args: tuple[str, ...], index: int | None) -> N
 
     The image needs sh and tar. What is not copied into a volume is lost with the task.
     """
-    keys = [each.partition(":")[0] if ":" in each.partition("/")[0] else "" for each in args]
-    paths = [each.partition(":")[2] if key else each for key, each in zip(keys, args, strict=True)]
+    keys = [argument.partition(":")[0] if ":" in argument.partition("/")[0] else "" for argument in args]
+    paths = [
+        argument.partition(":")[2] if key else argument for key, argument in zip(keys, args, strict=True)
+    ]
     if bool(keys[0]) == bool(keys[1]) or {"", "-"}.intersection(paths):
         raise CliError("write SERVICE:PATH for one of the two, and a path of this computer for the other")
     client = options.connect()
     tasks = _running(client, keys[0] or keys[1], index)
 
     def execute(script: str, task_id: str, archive: IO[bytes]) -> None:
+        """Runs the pack or unpack script in the task, or locally if `task_id` is empty."""
         command, is_input = ["sh", "-c", script, "cp", *paths], script == _UNPACK
         archive.seek(0)
         if task_id:
@@ -142,12 +146,16 @@ def cp(options: GlobalOptions, /, args: tuple[str, ...], index: int | None) -> N
 
 
 def _with_tty(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the flags with "tty" resolved: on by default at a terminal, and off with --no-tty."""
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
     return {**given, "tty": (given["tty"] or is_terminal) and not given["no_tty"]}
 
 
 def _running(client: Client, key: str, index: int | None) -> list[str]:
-    """The ids of the service's running tasks; warns if the files differ. Raises CliError if there is none."""
+    """Returns the ids of the service's running tasks, or of the one in slot `index`.
+
+    Warns if the project's files differ from the service. Raises CliError if no task runs.
+    """
     (service,) = project.services(client, project.name(), [key])
     tasks = client.find(pb.Task, pb.Filter(key="service", values=[service.id]))
     replicas = sorted((task for task in tasks if not task.one_off), key=lambda task: task.slot)

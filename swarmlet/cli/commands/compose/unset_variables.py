@@ -26,7 +26,7 @@ from swarmlet.compose.up.names import service_name
 from swarmlet.stack.history import read_histories
 
 _MARK = "81726354{:04}"
-"""Stands for the variable of that number. Digits are valid in most places."""
+"""The placeholder for the variable with that index. Digits are valid in most places."""
 _MARKS = re.compile(r"81726354(\d{4})")
 _SECTIONS = ("configs", "networks", "secrets", "volumes")
 
@@ -34,11 +34,11 @@ _SECTIONS = ("configs", "networks", "secrets", "volumes")
 class LostVariables(NamedTuple):
     emptied: list[str]
     defaulted: dict[str, set[str]]
-    """By service, those that get a default of the files. It may be the value that they had."""
+    """By service key, the variables that fall back to a default, which may equal their deployed value."""
 
 
 def set_variables(application: Application) -> list[str]:
-    """Returns the names that a deployment records."""
+    """Returns the names of the interpolated variables that have a value, which a deployment records."""
     lookups = application.project.variables.lookups
     return sorted(lookups.filled - lookups.unset)
 
@@ -46,13 +46,16 @@ def set_variables(application: Application) -> list[str]:
 def lost_variables(
     client: Client, application: Application, keys: Collection[str], services: Sequence[pb.Service]
 ) -> LostVariables:
-    """Returns those that the services with these keys use. Raises SwarmletError and CliError."""
+    """Returns the variables that the services `keys` were deployed with, and that are unset now.
+
+    Raises SwarmletError and CliError.
+    """
     stack, lookups = application.origin.name, application.project.variables.lookups
     specs = {service.spec.name: service.spec for service in services}
     deployed = {key: specs[service_name(stack, key)] for key in keys if service_name(stack, key) in specs}
     if not lookups.unset or not deployed:
         return LostVariables([], {})
-    records = _records(client, stack)
+    records = _recorded_variables(client, stack)
     recorded = {key: records[spec.name] for key, spec in deployed.items() if spec.name in records}
     unrecorded = {key: spec for key, spec in deployed.items() if key not in recorded}
     emptied = _seen_in_specs(client, unrecorded, sorted(lookups.without_default))
@@ -66,22 +69,22 @@ def lost_variables(
     return LostVariables(sorted(emptied), defaulted)
 
 
-def _records(client: Client, stack: str) -> dict[str, Collection[str]]:
+def _recorded_variables(client: Client, stack: str) -> dict[str, Collection[str]]:
     """By service, the variables that had a value, if a deployment has recorded them."""
     found: dict[str, Collection[str]] = {}
     # A swarm of an old feature level has no history.
     with suppress(FailedPrecondition, DaemonError):
         for name, history in result_of(read_histories(cluster_of(client), stack)).items():
-            for deployment in (each.deployment for each in reversed(history.deployments)):
+            for deployment in (revision.deployment for revision in reversed(history.deployments)):
                 if deployment.HasField("variables"):
                     found[name] = deployment.variables.names
     return found
 
 
 def _definitions(keys: Collection[str], variables: Mapping[str, str]) -> dict[str, object]:
-    """Reads the files with these variables too. Returns each service, with the objects that it names.
+    """Rereads the files with extra variables, and returns each service with the objects that it refers to.
 
-    Returns none if the files cannot be read so, as when a variable is a part of the name of another file.
+    The result is empty if reading fails, as when a variable is part of another file's name.
     """
     try:
         found = project.read([*keys], variables).project
@@ -89,26 +92,31 @@ def _definitions(keys: Collection[str], variables: Mapping[str, str]) -> dict[st
         return {}
     definitions: dict[str, object] = {}
     for key, service in found.section("services").items():
-        names = {DEFAULT_NETWORK, *_words(service)}
-        objects = [each for kind in _SECTIONS for name, each in found.section(kind).items() if name in names]
+        names = {DEFAULT_NETWORK, *_strings_in(service)}
+        objects = [
+            definition
+            for kind in _SECTIONS
+            for name, definition in found.section(kind).items()
+            if name in names
+        ]
         definitions[key] = service, objects, found.section(EXTENSION)
     return definitions
 
 
-def _words(value: object) -> Iterator[str]:
-    """Yields all keys and texts in the value."""
+def _strings_in(value: object) -> Iterator[str]:
+    """Yields all keys and string values in a nested structure."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, Mapping | list | tuple):
         for item in value.items() if isinstance(value, Mapping) else value:
-            yield from _words(item)
-
-
-# ---- services without a record, which release 0.5 or an earlier one has deployed
+            yield from _strings_in(item)
 
 
 def _seen_in_specs(client: Client, specs: Mapping[str, pb.ServiceSpec], unset: Sequence[str]) -> set[str]:
-    """Returns the variables in whose places the deployed services and their configs have a text."""
+    """Returns the `unset` variables that evidently had a value in the deployed specs or their configs.
+
+    This is for services deployed by release 0.5 or earlier, which did not record their variables.
+    """
     if not specs or not unset:
         return set()
     marks = {name: _MARK.format(number) for number, name in enumerate(unset)}
@@ -117,7 +125,7 @@ def _seen_in_specs(client: Client, specs: Mapping[str, pb.ServiceSpec], unset: S
     for key, spec in specs.items():
         service = marked.section("services")[key]
         container = spec.task_template.container_spec
-        pairs += _texts(service, container)
+        pairs += _value_pairs(service, container)
         pairs += _config_texts(client, service, marked.section("configs"), container)
     return {unset[number] for pair in pairs for number in _filled_marks(*pair)}
 
@@ -125,8 +133,8 @@ def _seen_in_specs(client: Client, specs: Mapping[str, pb.ServiceSpec], unset: S
 def _config_texts(
     client: Client, service: Mapping[str, Any], configs: Mapping[str, Any], container: pb.ContainerSpec
 ) -> Iterator[tuple[str, str]]:
-    """Yields the contents of the service's configs that have a mark, each with the deployed content."""
-    ids = {each.file.name.lstrip("/"): each.config_id for each in container.configs}
+    """Yields (content in the files, deployed content) for the service's configs that have a placeholder."""
+    ids = {config.file.name.lstrip("/"): config.config_id for config in container.configs}
     for reference in service.get("configs", ()):
         content = configs.get(reference["source"], {}).get("content", "")
         config_id = ids.get((reference.get("target") or reference["source"]).lstrip("/"))
@@ -134,8 +142,8 @@ def _config_texts(
             yield content, client.get(pb.Config, config_id).spec.data.decode(errors="replace")
 
 
-def _texts(service: Mapping[str, Any], container: pb.ContainerSpec) -> Iterator[tuple[str, str]]:
-    """Yields texts of the service in the files, each with the deployed text at its place."""
+def _value_pairs(service: Mapping[str, Any], container: pb.ContainerSpec) -> Iterator[tuple[str, str]]:
+    """Yields (value in the files, deployed value) for the environment, mount sources and commands."""
     for entry in container.env:
         name, _, value = entry.partition("=")
         yield str(service.get("environment", {}).get(name)), value
@@ -149,7 +157,7 @@ def _texts(service: Mapping[str, Any], container: pb.ContainerSpec) -> Iterator[
 
 
 def _filled_marks(pattern: str, deployed: str) -> list[int]:
-    """Returns the numbers of the pattern's marks, if the deployed text has something in their places."""
+    """Returns the indexes of the pattern's placeholders, if `deployed` has text in their place."""
     pieces = _MARKS.split(pattern)
     fixed = pieces[::2]
     rest = deployed.removeprefix(fixed[0]).removesuffix(fixed[-1])

@@ -67,7 +67,7 @@ def deploy_project(
             raise CliError("no service selected: the files have none, or only some with profiles (--profile)")
         _scale(selected, given["scale"])
         client = options.connect()
-        work = CommandRecord.on_stack(client, origin.name, is_partial=bool(keys))
+        record = CommandRecord.on_stack(client, origin.name, is_partial=bool(keys))
         services, volumes, nodes, deployed = read_swarm(client, origin.name)
         changing = keys if keys and given["no_deps"] else [*selected]
         translated = partial(
@@ -114,26 +114,26 @@ def deploy_project(
     plan, state = plan_stack(client, stack, {**given, **flags})
     _confirm_defaults(lost, plan, asks=asks)
     # The plan's specs have the platforms of their images.
-    networks = [*state.networks.values(), *(pb.Network(id=each.name, spec=each) for each in plan.networks)]
+    networks = [*state.networks.values(), *(pb.Network(id=spec.name, spec=spec) for spec in plan.networks)]
     claims = plan_claims(
         [change.spec for change in plan.services],
         volumes,
         VolumeNodes(nodes, lambda: client.find(pb.Task), networks),
         pins_paths=deployed.pins_paths,
-        deployed=[each.spec for each in services],
+        deployed=[service.spec for service in services],
     )
     forced = (keys or selected) if given["force_recreate"] else ()
     plan = result_of(plan_restarts(cluster_of(client), plan, state, forced))
     _run_again(plan, client.find(pb.Task, stack_filter(origin.name)), forced)
     for line in news(plan, translation.mounts, is_complete=given["dry_run"]):
         click.echo(one_line(line), err=bool(given["template"]))
-    with work:
-        carry_out(client, plan, state, {**given, **flags}, claims.items(), work=work)
+    with record:
+        carry_out(client, plan, state, {**given, **flags}, claims.items(), work=record)
     warn_of_stale_files(client, list(stack.services.values()), translation)
 
 
 def _scale(services: Mapping[str, Any], flags: Sequence[str]) -> None:
-    """Gives the services of the files the replicas of --scale."""
+    """Applies --scale SERVICE=NUM to the service definitions. Raises CliError."""
     for key, _, count in (text.partition("=") for text in flags):
         if key not in services or not count.isdecimal():
             raise CliError(f"--scale takes SERVICE=NUM, with one of {', '.join(services)}")
@@ -142,6 +142,7 @@ def _scale(services: Mapping[str, Any], flags: Sequence[str]) -> None:
 
 
 def _note_orphans(stack: Stack, deployed: Sequence[pb.Service]) -> None:
+    """Warns of deployed services that the project's files no longer define."""
     known = {*stack.inactive, *(spec.name for spec in stack.services.values())}
     if orphans := sorted({service.spec.name for service in deployed} - known):
         text = f"Found orphan services ({', '.join(orphans)}) for this project"
@@ -149,6 +150,7 @@ def _note_orphans(stack: Stack, deployed: Sequence[pb.Service]) -> None:
 
 
 def _refuse_emptied(lost: LostVariables) -> None:
+    """Raises CliError if a variable that has a deployed value would become empty."""
     if lost.emptied:
         raise CliError(
             f"the deployed services have values for {', '.join(lost.emptied)}, which would be emptied. Bring "
@@ -158,7 +160,7 @@ def _refuse_emptied(lost: LostVariables) -> None:
 
 
 def _confirm_defaults(lost: LostVariables, plan: DeploymentPlan, *, asks: bool) -> None:
-    """Raises CliError if a user declines that a default takes the place of a deployed value."""
+    """Asks before the files' defaults replace deployed variable values. Raises CliError if declined."""
     changes = (change for change in plan.services if change.is_changed)
     if names := sorted({name for change in changes for name in lost.defaulted.get(change.key, ())}):
         text = f"the deployed services have values for {', '.join(names)}, which the files' defaults replace"
@@ -167,6 +169,7 @@ def _confirm_defaults(lost: LostVariables, plan: DeploymentPlan, *, asks: bool) 
 
 
 def warn_of_stale_files(client: Client, specs: Sequence[pb.ServiceSpec], translation: Translation) -> None:
+    """Warns of project files that nodes did not update, as reported for these services' folders."""
     attention.add(stale_file_notices(specs, client.find(pb.Node), translation.databases))
 
 
@@ -174,13 +177,14 @@ class Swarm(NamedTuple):
     """What the translation of a project depends on."""
 
     services: Sequence[pb.Service]
-    """The project's."""
+    """The project's deployed services."""
     volumes: Sequence[pb.Volume]
     nodes: Sequence[pb.Node]
     deployed: Deployed
 
 
 def read_swarm(client: Client, name: str) -> Swarm:
+    """Reads the cluster state that the translation of the project `name` depends on."""
     services = client.find(pb.Service, stack_filter(name))
     volumes = client.read(client.control.ListVolumes, pb.ListVolumesRequest()).volumes
     configs, nodes = client.find(pb.Config, stack_filter(name)), client.find(pb.Node)
@@ -192,19 +196,20 @@ def read_swarm(client: Client, name: str) -> Swarm:
 
 
 def news(plan: DeploymentPlan, mounts: Sequence[str], *, is_complete: bool = False) -> Iterator[str]:
-    """Yields the lines of the mounts and ports that change, or with `is_complete` of all."""
+    """Yields a line for each restart and each changed mount or port, or for all with `is_complete`."""
 
     def at(spec: pb.ServiceSpec, target: str) -> list[object]:
+        """Returns the spec's configs and mounts at this target path."""
         container = spec.task_template.container_spec
-        files = (each for each in container.configs if each.file.name == target)
-        return [*files, *(each for each in container.mounts if each.target == target)]
+        files = (config for config in container.configs if config.file.name == target)
+        return [*files, *(mount for mount in container.mounts if mount.target == target)]
 
     for change in plan.services:
         before = pb.ServiceSpec() if is_complete or change.current is None else change.current.spec
         old, spec = before.task_template.container_spec, change.requested
-        targets = {*(each.target for each in old.mounts), *(each.file.name for each in old.configs)}
+        targets = {*(mount.target for mount in old.mounts), *(config.file.name for config in old.configs)}
         same = [f" {target}: " for target in targets if at(before, target) == at(spec, target)]
-        for line in (each for each in mounts if each.startswith(f"{change.key}: ")):
+        for line in (description for description in mounts if description.startswith(f"{change.key}: ")):
             if not any(text in line for text in same):
                 yield f"Mount of {line}"
         if change.restarted_after:
@@ -215,12 +220,12 @@ def news(plan: DeploymentPlan, mounts: Sequence[str], *, is_complete: bool = Fal
 
 
 def _run_again(plan: DeploymentPlan, tasks: Sequence[pb.Task], forced: Container[str]) -> None:
-    """Replaces the tasks of the forced services, and of one-shot services that are older than a dependency.
+    """Forces an update of the `forced` services, and of completed services that predate a dependency.
 
-    Their age counts, so that a deployment that has ended between the two is completed by the next.
+    Task ages decide, so that the next deployment finishes one that was interrupted between the two.
     """
     by_age = sorted(tasks, key=lambda task: task.created_at.ToNanoseconds())
-    # While a task may return from a gap, the one that waits to replace it is no reason to run anything.
+    # While a task may return from a network partition, its waiting replacement is no reason to run anything.
     awaited = {task.service_name for task in tasks if task.may_return}
     counted = (task for task in by_age if has_run(task) or task.service_name not in awaited)
     newest = {task.service_name: task for task in counted if not task.one_off}
@@ -237,7 +242,7 @@ def _run_again(plan: DeploymentPlan, tasks: Sequence[pb.Task], forced: Container
 
 
 def with_only(stack: Stack, keys: Container[str]) -> Stack:
-    """The stack with these services, and only their secrets and configs."""
+    """Returns the stack reduced to these services and their secrets and configs."""
     services = {key: spec for key, spec in stack.services.items() if key in keys}
     used = {name for spec in services.values() for _, name in versions_of(spec)}
     used.update(*map(password_secrets, services.values()))

@@ -41,7 +41,10 @@ def config_networks(client: Client, filters: Sequence[pb.Filter] = ()) -> Sequen
 def or_config_network(
     client: Client, reference: str, of_swarm: Callable[[], T], of_node: Callable[[pb.Network], T]
 ) -> T:
-    """The result of `of_swarm`; if the daemon refuses that, of `of_node` for such a network of this node."""
+    """Returns `of_swarm()`, or falls back to `of_node` with the config-only network that `reference` names.
+
+    The fallback applies only if the daemon responds NOT_FOUND or FAILED_PRECONDITION.
+    """
     from swarmlet.transport.ttrpc.blocking import StatusCode
 
     try:
@@ -51,8 +54,8 @@ def or_config_network(
         if error.code not in (StatusCode.NOT_FOUND, StatusCode.FAILED_PRECONDITION):
             raise
         known = config_networks(client)
-        found = [each for each in known if each.spec.name == reference]
-        found = found or [each for each in known if reference and each.id.startswith(reference)]
+        found = [network for network in known if network.spec.name == reference]
+        found = found or [network for network in known if reference and network.id.startswith(reference)]
         if len(found) != 1:
             raise
         return of_node(found[0])

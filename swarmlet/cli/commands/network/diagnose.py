@@ -22,8 +22,8 @@ TIMEOUT_SECONDS = 300.0
 SETTLE_SECONDS = 20.0
 """How long a problem after a join has to last: several rounds of the nodes' own repairs."""
 SILENT_NODE_SECONDS = 120.0
-"""The same while a node does not report: a new leader takes over a minute to find it Down."""
-AGAIN_SECONDS = 2.0
+"""How long to wait while a node sends no report: a new leader takes over a minute to mark it Down."""
+RETRY_SECONDS = 2.0
 _HEADERS = {"Node": "NODE", "Network": "NETWORK", "Finding": "FINDING"}
 _ALL = "*"
 """Shown instead of a node or a network for findings that concern all."""
@@ -31,7 +31,10 @@ _SEVERITIES = {pb.FINDING_SEVERITY_PROBLEM: "problem", pb.FINDING_SEVERITY_NOTE:
 
 
 def diagnose(client: Client, reference: str, *, as_json: bool) -> bool:
-    """Prints the findings; returns whether there are no problems. Raises CliError."""
+    """Diagnoses a network, a service's or all, and prints the findings. Returns True without problems.
+
+    Raises CliError.
+    """
     return _print(client, *_collect(client, reference), as_json=as_json)
 
 
@@ -49,32 +52,37 @@ def diagnose_new_nodes(client: Client) -> bool:
         for finding in diagnosis.findings:
             if finding.node_id in down:
                 finding.severity = pb.FINDING_SEVERITY_NOTE
-        kinds = {each.kind for each in diagnosis.findings if each.severity == pb.FINDING_SEVERITY_PROBLEM}
+        kinds = {
+            finding.kind for finding in diagnosis.findings if finding.severity == pb.FINDING_SEVERITY_PROBLEM
+        }
         seconds_max = SILENT_NODE_SECONDS if "no-report" in kinds else SETTLE_SECONDS
         if not kinds or time.monotonic() - began >= seconds_max:
             return _print(client, reports, diagnosis, as_json=False)
         if not is_announced:
             is_announced = True
             click.echo("Waiting for the network to settle", err=True)
-        time.sleep(AGAIN_SECONDS)
+        time.sleep(RETRY_SECONDS)
 
 
 def _print(
     client: Client, reports: Sequence[pb.NodeNetworkReport], diagnosis: pb.NetworkDiagnosis, *, as_json: bool
 ) -> bool:
+    """Prints the diagnosis as a table or as JSON. Returns whether it has no problems."""
     hosts = hostnames(client)
     names = {network.id: network.spec.name for network in client.find(pb.Network)}
-    problems = sum(each.severity == pb.FINDING_SEVERITY_PROBLEM for each in diagnosis.findings)
+    problems = sum(finding.severity == pb.FINDING_SEVERITY_PROBLEM for finding in diagnosis.findings)
     if as_json:
-        click.echo(json.dumps(_shown(reports, diagnosis, hosts, names), indent=4, ensure_ascii=False))
+        click.echo(
+            json.dumps(_diagnosis_json(reports, diagnosis, hosts, names), indent=4, ensure_ascii=False)
+        )
         return not problems
     rows = [
         {
-            "Node": hosts.get(each.node_id, each.node_id) or _ALL,
-            "Network": names.get(each.network_id, each.network_id) or _ALL,
-            "Finding": "; ".join(filter(None, (each.text, each.advice))),
+            "Node": hosts.get(finding.node_id, finding.node_id) or _ALL,
+            "Network": names.get(finding.network_id, finding.network_id) or _ALL,
+            "Finding": "; ".join(filter(None, (finding.text, finding.advice))),
         }
-        for each in diagnosis.findings
+        for finding in diagnosis.findings
     ]
     if rows:
         write_rows(rows, _HEADERS)
@@ -86,6 +94,7 @@ def _print(
 
 
 def _collect(client: Client, reference: str) -> tuple[list[pb.NodeNetworkReport], pb.NetworkDiagnosis]:
+    """Requests a diagnosis from the leader, and returns it with the nodes' reports. Raises CliError."""
     client.need_leader()
     request = pb.DiagnoseNetworksRequest(reference=reference)
     reports: list[pb.NodeNetworkReport] = []
@@ -103,7 +112,7 @@ def _collect(client: Client, reference: str) -> tuple[list[pb.NodeNetworkReport]
     return reports, diagnosis
 
 
-def _shown(
+def _diagnosis_json(
     reports: Sequence[pb.NodeNetworkReport],
     diagnosis: pb.NetworkDiagnosis,
     hosts: dict[str, str],
@@ -112,20 +121,22 @@ def _shown(
     return {
         "findings": [
             {
-                "severity": _SEVERITIES.get(each.severity, "problem"),
-                "kind": each.kind,
-                "nodeId": each.node_id,
-                "node": hosts.get(each.node_id, ""),
-                "networkId": each.network_id,
-                "network": names.get(each.network_id, ""),
-                "text": each.text,
-                "advice": each.advice,
+                "severity": _SEVERITIES.get(finding.severity, "problem"),
+                "kind": finding.kind,
+                "nodeId": finding.node_id,
+                "node": hosts.get(finding.node_id, ""),
+                "networkId": finding.network_id,
+                "network": names.get(finding.network_id, ""),
+                "text": finding.text,
+                "advice": finding.advice,
             }
-            for each in diagnosis.findings
+            for finding in diagnosis.findings
         ],
-        "networks": [{"id": each, "name": names.get(each, "")} for each in diagnosis.network_ids],
+        "networks": [
+            {"id": network_id, "name": names.get(network_id, "")} for network_id in diagnosis.network_ids
+        ],
         "nodes": [
-            {"hostname": hosts.get(each.node_id, ""), **MessageToDict(each)}
-            for each in sorted(reports, key=lambda report: hosts.get(report.node_id, ""))
+            {"hostname": hosts.get(report.node_id, ""), **MessageToDict(report)}
+            for report in sorted(reports, key=lambda report: hosts.get(report.node_id, ""))
         ],
     }

@@ -100,8 +100,8 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         raise CliError("IPv4 cannot be disabled: every network of the cluster has it, and IPv6 with --ipv6")
     spec = pb.NetworkSpec(
         name=args[0],
-        labels=_pairs(given["label"]),
-        driver_configuration=pb.Driver(name=given["driver"], options=_pairs(given["opt"])),
+        labels=_parse_key_values(given["label"]),
+        driver_configuration=pb.Driver(name=given["driver"], options=_parse_key_values(given["opt"])),
         ipv6_enabled=given["ipv6"],
         internal_only=given["internal"],
         attachable=given["attachable"],
@@ -110,9 +110,11 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         config_from=pb.ConfigFrom(network=given["config_from"]) if given["config_from"] else None,
     )
     spec.ipam_options.driver.name = given["ipam_driver"]
-    spec.ipam_options.driver.options.update(_pairs(given["ipam_opt"]))
+    spec.ipam_options.driver.options.update(_parse_key_values(given["ipam_opt"]))
     spec.ipam_options.configs.extend(
-        _ipam_configs(given["subnet"], given["ip_range"], given["gateway"], _pairs(given["aux_address"]))
+        _ipam_configs(
+            given["subnet"], given["ip_range"], given["gateway"], _parse_key_values(given["aux_address"])
+        )
     )
     if given["config_only"]:
         click.echo(create_config_network(options.of_one_node().connect(), spec).network_id)
@@ -122,7 +124,7 @@ def create(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
     warn(response.warnings, "WARNING: ")
 
 
-def _pairs(texts: Iterable[str]) -> dict[str, str]:
+def _parse_key_values(texts: Iterable[str]) -> dict[str, str]:
     """Parses `KEY=VALUE` or `KEY`. Raises CliError for one without a key."""
     found = {}
     for text in texts:
@@ -145,7 +147,7 @@ def _ipam_configs(
         raise CliError("every ip-range or gateway must have a corresponding subnet")
     configs = [pb.IPAMConfig(subnet=subnet) for subnet in subnets]
     for text in ranges:
-        config = _of(configs, text, "range")
+        config = _config_containing(configs, text, "range")
         if config.ip_range:
             raise CliError(
                 f"cannot configure multiple ranges ({text}, {config.ip_range}) "
@@ -153,7 +155,7 @@ def _ipam_configs(
             )
         config.ip_range = text
     for text in gateways:
-        config = _of(configs, text, "gateway")
+        config = _config_containing(configs, text, "gateway")
         if config.gateway:
             raise CliError(
                 f"cannot configure multiple gateways ({text}, {config.gateway}) "
@@ -161,7 +163,7 @@ def _ipam_configs(
             )
         config.gateway = text
     for name, text in reserved.items():
-        _of(configs, text, "aux-address").auxiliary_addresses[name] = text
+        _config_containing(configs, text, "aux-address").auxiliary_addresses[name] = text
     return configs
 
 
@@ -170,7 +172,8 @@ def _split(texts: Iterable[str]) -> list[str]:
     return [address for text in texts for address in text.split(",")]
 
 
-def _of(configs: Iterable[pb.IPAMConfig], text: str, what: str) -> pb.IPAMConfig:
+def _config_containing(configs: Iterable[pb.IPAMConfig], text: str, what: str) -> pb.IPAMConfig:
+    """Returns the config whose subnet contains the address in `text`. Raises CliError if there is none."""
     import ipaddress
 
     try:
@@ -210,13 +213,13 @@ def ls(
     client, desired = options.connect(), list(filters_of(filters))
     found = [*client.find(pb.Network, *desired), *config_networks(client, desired)]
     rows = [
-        _row(network, truncate=not no_trunc)
+        _network_row(network, truncate=not no_trunc)
         for network in sorted(found, key=lambda n: (natural_key(n.spec.name), n.id))
     ]
     write_rows(rows, _HEADERS, ("ID", "Name", "Driver", "Scope"), template=template, quiet=quiet)
 
 
-def _row(found: pb.Network, *, truncate: bool) -> dict[str, Any]:
+def _network_row(found: pb.Network, *, truncate: bool) -> dict[str, Any]:
     from swarmlet.api.networkresource import network_resource
     from swarmlet.cli.output.format_template import label_fields
 
@@ -290,7 +293,7 @@ def rm(options: GlobalOptions, args: tuple[str, ...], force: bool) -> None:
 
 
 def _remove(client: Client, reference: str) -> None:
-    """Removes a network of the swarm, and says first if that has to wait."""
+    """Removes a swarm network. If its tasks are still stopping, prints a note and waits for them."""
     try:
         client.remove(pb.Network, reference, no_wait=True)
     except DaemonError as error:

@@ -106,6 +106,7 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
 
 
 def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) -> tuple[str, str]:
+    """Splits the SERVICE=REPLICAS argument at `position`. Raises CliError with a hint if it is malformed."""
     text = args[position]
     reference, equals, replicas = text.partition("=")
     if reference and replicas:
@@ -137,11 +138,11 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 
     lookup = None
     typed = dict(given)
-    in_vain: list[str] = []
+    no_effect_warnings: list[str] = []
 
     def edit(found: pb.Service) -> None:
         spec, before = found.spec, deepcopy(found)
-        in_vain[:] = [
+        no_effect_warnings[:] = [
             f"--{flag.replace('_', '-')} {typed[flag][position]}: the service has none, so nothing is removed"
             for flag, position in unmatched_removals(spec, given)
         ]
@@ -151,7 +152,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         if lookup is not None:
             lookup.found.apply_to(spec.task_template)
             container.pull_auth = lookup.login
-            in_vain.extend(rebuild_warnings(client, [(before, spec)]))
+            no_effect_warnings.extend(rebuild_warnings(client, [(before, spec)]))
         elif given["with_registry_auth"]:
             container.pull_auth = _credentials(container.image, given)
 
@@ -168,12 +169,12 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         warnings = lookup.warnings
     if given["dry_run"]:
         preview = _preview(client, args[0], None if given["rollback"] else edit)
-        preview.warnings[:0] = (*warnings, *sorted(in_vain))
+        preview.warnings[:0] = (*warnings, *sorted(no_effect_warnings))
         show_preview(preview, given)
         return
     response = _roll_back(client, args[0]) if given["rollback"] else _update(client, args[0], edit)
-    warn((*warnings, *sorted(in_vain)))
-    _report(client, args[0], response, given)
+    warn((*warnings, *sorted(no_effect_warnings)))
+    _report_and_wait(client, args[0], response, given)
 
 
 @click.command("rollback", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete)
@@ -189,7 +190,7 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
 def rollback(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     """Revert changes to a service's configuration"""
     client = options.connect()
-    _report(client, args[0], _roll_back(client, args[0], given["to"]), given)
+    _report_and_wait(client, args[0], _roll_back(client, args[0], given["to"]), given)
 
 
 @click.command("promote", cls=Command, usage="[OPTIONS] SERVICE [SERVICE...]", completes=_complete)
@@ -202,7 +203,8 @@ def promote(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     client = options.connect()
 
     def begin(reference: str) -> None:
-        _report(client, reference, client.update(pb.Service, reference, promote=True), given)
+        """Promotes one service, and waits for it."""
+        _report_and_wait(client, reference, client.update(pb.Service, reference, promote=True), given)
 
     for_each(args, begin)
 
@@ -217,6 +219,7 @@ def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     """Replace the tasks of services as an update does: service update --force"""
 
     def force(found: pb.Service) -> None:
+        """Marks the service for a forced update, and refuses or warns if that loses data."""
         found.spec.task_template.force_update += 1
         losses = losses_of(client, specs=[found.spec])
         if not given["allow_data_loss"]:
@@ -227,31 +230,36 @@ def restart(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     client = options.connect()
 
     def begin(reference: str) -> None:
-        _report(client, reference, client.update(pb.Service, reference, force, losses_shown=True), given)
+        """Restarts one service, and waits for it."""
+        _report_and_wait(
+            client, reference, client.update(pb.Service, reference, force, losses_shown=True), given
+        )
 
     for_each(args, begin)
 
 
 def _update(client: Client, reference: str, edit: Callable[[pb.Service], None]) -> pb.UpdateServiceResponse:
-    """Updates the service, after saying what that loses. Raises CliError."""
+    """Updates the service with `edit`, after warning of any losses that this causes. Raises CliError."""
     warnings = Warnings()
 
-    def announced(found: pb.Service) -> None:
+    def edit_and_warn(found: pb.Service) -> None:
         edit(found)
         warnings.announce(losses_of(client, specs=[found.spec]))
 
-    response: pb.UpdateServiceResponse = client.update(pb.Service, reference, announced, losses_shown=True)
+    response: pb.UpdateServiceResponse = client.update(
+        pb.Service, reference, edit_and_warn, losses_shown=True
+    )
     return response
 
 
 def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.UpdateServiceResponse:
-    """Goes back to a revision, or else to the previous spec, after saying what that loses."""
+    """Rolls back to revision `number`, or else to the previous spec, after warning of any losses."""
     from swarmlet.stack.rollback import rollback_target
 
     warnings = Warnings()
     revisions: list[pb.ServiceRevision] = []
     if number is not None:
-        # It says why a swarm has no history; an older leader would only call the option unknown.
+        # This request explains a missing history. An older leader would only call the option unknown.
         request = pb.ListRevisionsRequest(reference=reference)
         revisions += client.read(client.control.ListRevisions, request).revisions
         if revisions[-1].number == number:
@@ -262,9 +270,9 @@ def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.
         warnings.give(set(notes) - warnings.given, asks=False)
         warnings.announce(() if spec is None else losses_of(client, specs=[spec], is_rollback=True))
 
-    way = {"rollback": "previous"} if number is None else {"rollback": "revision", "revision": number}
+    target = {"rollback": "previous"} if number is None else {"rollback": "revision", "revision": number}
     response: pb.UpdateServiceResponse = client.update(
-        pb.Service, reference, announce, losses_shown=True, **way
+        pb.Service, reference, announce, losses_shown=True, **target
     )
     return response
 
@@ -292,13 +300,13 @@ def _credentials(image: str, given: Mapping[str, Any]) -> bytes:
 
 
 def _resolve_networks(client: Client, given: dict[str, Any]) -> None:
-    """Replaces names by ids, which the service's spec needs."""
+    """Replaces the network names of --network-add and --network-rm by ids, in place."""
     for added in given["network_add"]:
         added.target = client.get(pb.Network, added.target).id
     given["network_rm"] = tuple(client.get(pb.Network, name).id for name in given["network_rm"])
 
 
-def _report(
+def _report_and_wait(
     client: Client, reference: str, response: pb.UpdateServiceResponse, given: Mapping[str, Any]
 ) -> None:
     warn(response.warnings)
@@ -307,7 +315,7 @@ def _report(
 
 
 def _wait(client: Client, services: Sequence[pb.Service], given: Mapping[str, Any]) -> None:
-    """Waits until the services have converged, unless the user does not want that. Raises CliError."""
+    """Waits until the services have converged, unless --detach is given. Raises CliError."""
     if not given["detach"]:
         from swarmlet.cli.wait.progress import wait_for_services
 

@@ -65,6 +65,7 @@ ENTRYPOINT = click.option("--entrypoint", type=Flag("command", parse_words), hel
 
 
 def exec_spec(command: Sequence[str], given: Mapping[str, Any], *, detach: bool = False) -> pb.ExecSpec:
+    """Builds an ExecSpec from the command and flags. Raises CliError for -it without a terminal."""
     from swarmlet.cli.commands.service.spec import environment
 
     if not detach and given["interactive"] and given["tty"] and not sys.stdin.isatty():
@@ -134,6 +135,7 @@ def run(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> int:
 
 
 def run_request(args: Sequence[str], given: Mapping[str, Any]) -> pb.RunTaskRequest:
+    """Builds the request for a one-off task from SERVICE [COMMAND...] and the flags. Raises CliError."""
     reference, *command = args
     if command[:1] == ["--"]:
         del command[0]
@@ -175,7 +177,7 @@ def attach(options: GlobalOptions, args: tuple[str, ...], no_stdin: bool) -> int
 
 
 class Connection:
-    """One command's streams: its output here, and this process's input there."""
+    """Connects this process's standard streams to a command in a task."""
 
     def __init__(self, client: Client, request: Request, *, can_detach: bool = False) -> None:
         self._client = client
@@ -187,9 +189,10 @@ class Connection:
         self._resized, self._send_resized = os.pipe()
 
     def run(self, file: IO[bytes] | None = None, *, on_start: Callable[[], None] = lambda: None) -> int:
-        """The command's exit code. `file` stands for its input and output. Raises CliError.
+        """Runs the remote command, relays its streams, and returns its exit code. Raises CliError.
 
-        `on_start` is called once the command has started, before its output is shown.
+        `file` replaces standard input and output. `on_start` is called once the command has started, before
+        its output is shown.
         """
         if self._request.spec.tty:
             self._request.spec.size.CopyFrom(_terminal_size())
@@ -223,7 +226,10 @@ class Connection:
         raise CliError("the connection to the command was lost")
 
     def _requests(self, has_started: threading.Event, file: IO[bytes] | None) -> Iterator[Request]:
-        """Runs in a thread of its own. Reads no input before the command has started."""
+        """Yields the initial request, and then input and terminal resizes.
+
+        Runs in a thread of its own, and reads no input before the command has started.
+        """
         yield self._request
         if self._request.spec.detach:
             return
@@ -251,7 +257,7 @@ class Connection:
 
     @contextmanager
     def _terminal(self, *, is_raw: bool) -> Iterator[None]:
-        """Passes keys to the command unchanged, and tells it when the window's size changes."""
+        """Puts the terminal into raw mode if `is_raw`, and forwards window resizes to the command."""
         if not is_raw or not sys.stdin.isatty():
             yield
             return

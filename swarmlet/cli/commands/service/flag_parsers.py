@@ -1,7 +1,7 @@
 """Parsers of flags with structured values: ports, mounts, networks, secrets, configs and ulimits.
 
 Each parser takes one flag's text and gives the message that goes into the spec; it
-raises ValueError with Docker's words. Names of networks, secrets and configs are left
+raises ValueError with Docker's wording. Names of networks, secrets and configs are left
 as they are: `client.requests` and control put ids in their place.
 """
 
@@ -28,14 +28,14 @@ def parse_mount(text: str) -> pb.Mount:
     """Parses `type=volume|bind|tmpfs,source=...,target=...` and the options of each type."""
     mount = pb.Mount(type=pb.MOUNT_TYPE_VOLUME)
     for field in parse_fields(text.strip()):
-        _take_mount_field(mount, field)
+        _set_mount_field(mount, field)
     if not mount.target:
         raise ValueError("target is required")
     _check_mount(mount)
     return mount
 
 
-def _take_mount_field(mount: pb.Mount, field: str) -> None:
+def _set_mount_field(mount: pb.Mount, field: str) -> None:
     key, equals, value = field.partition("=")
     key = key.lower()
     if not equals and key not in _MOUNT_SWITCHES:
@@ -53,13 +53,13 @@ def _take_mount_field(mount: pb.Mount, field: str) -> None:
     elif key in ("target", "dst", "destination"):
         mount.target = value
     elif key in ("readonly", "ro"):
-        mount.read_only = _switch(key, value, equals)
+        mount.read_only = _parse_bool_field(key, value, equals)
     elif key == "consistency":
         mount.consistency = value.lower()
     elif key.startswith("bind-"):
-        _take_bind_field(mount.bind_options, key, value, equals)
+        _set_bind_field(mount.bind_options, key, value, equals)
     elif key.startswith("volume-"):
-        _take_volume_field(mount.volume_options, key, value, equals)
+        _set_volume_field(mount.volume_options, key, value, equals)
     elif key == "tmpfs-size":
         try:
             mount.tmpfs_options.size_bytes = parse_bytes(value)
@@ -73,18 +73,19 @@ def _take_mount_field(mount: pb.Mount, field: str) -> None:
         raise ValueError(f"unknown option '{key}' in '{field}'")
 
 
-def _switch(key: str, value: str, equals: str) -> bool:
+def _parse_bool_field(key: str, value: str, equals: str) -> bool:
+    """Parses a boolean mount option, which is true if it has no "=". Raises ValueError."""
     try:
         return parse_bool(value) if equals else True
     except ValueError:
         raise ValueError(f"invalid value for '{key}': invalid boolean value: {value}") from None
 
 
-def _take_bind_field(options: pb.BindOptions, key: str, value: str, equals: str) -> None:
+def _set_bind_field(options: pb.BindOptions, key: str, value: str, equals: str) -> None:
     if key == "bind-propagation":
         options.propagation = value.lower()
     elif key == "bind-nonrecursive":
-        options.non_recursive = _switch(key, value, equals)
+        options.non_recursive = _parse_bool_field(key, value, equals)
     elif key == "bind-recursive":
         if value not in ("enabled", "disabled", "writable", "readonly"):
             raise ValueError(
@@ -94,15 +95,15 @@ def _take_bind_field(options: pb.BindOptions, key: str, value: str, equals: str)
         options.read_only_non_recursive = value == "writable"
         options.read_only_force_recursive = value == "readonly"
     elif key == "bind-create-src":
-        options.create_mountpoint = _switch(key, value, equals)
+        options.create_mountpoint = _parse_bool_field(key, value, equals)
     else:
         raise ValueError(f"unknown option '{key}' in '{key}={value}'")
 
 
-def _take_volume_field(options: pb.VolumeOptions, key: str, value: str, equals: str) -> None:
+def _set_volume_field(options: pb.VolumeOptions, key: str, value: str, equals: str) -> None:
     name, _, text = value.partition("=")
     if key == "volume-nocopy":
-        options.no_copy = _switch(key, value, equals)
+        options.no_copy = _parse_bool_field(key, value, equals)
     elif key == "volume-label":
         options.labels[name] = text
     elif key == "volume-driver":
@@ -116,6 +117,7 @@ def _take_volume_field(options: pb.VolumeOptions, key: str, value: str, equals: 
 
 
 def _check_mount(mount: pb.Mount) -> None:
+    """Raises ValueError if the mount's options or source do not suit its type."""
     kind = word_of(pb.MountType, mount.type)
     for options, owner in (
         ("bind_options", "bind"),
@@ -132,6 +134,7 @@ def _check_mount(mount: pb.Mount) -> None:
 
 
 def _check_read_only(mount: pb.Mount) -> None:
+    """Raises ValueError if bind-recursive lacks the readonly or propagation setting that it needs."""
     options = mount.bind_options
     for word, requested in (
         ("writable", options.read_only_non_recursive),
@@ -176,7 +179,7 @@ def parse_secret(text: str) -> pb.SecretReference:
     fields = parse_fields(text)
     variables = [field for field in fields if field.lower().startswith("env=")]
     name, file = _file_reference([field for field in fields if field not in variables], "secret")
-    return pb.SecretReference(secret_name=name, file=file, env=[parse_pair(each)[1] for each in variables])
+    return pb.SecretReference(secret_name=name, file=file, env=[parse_pair(field)[1] for field in variables])
 
 
 def parse_config(text: str) -> pb.ConfigReference:
@@ -186,6 +189,7 @@ def parse_config(text: str) -> pb.ConfigReference:
 
 
 def _file_reference(fields: list[str], what: str) -> tuple[str, pb.FileTarget]:
+    """Parses the fields of --secret or --config into the object's name and its target file."""
     name = ""
     file = pb.FileTarget(uid="0", gid="0", mode=0o444)
     if len(fields) == 1 and "=" not in fields[0]:
@@ -202,7 +206,7 @@ def _file_reference(fields: list[str], what: str) -> tuple[str, pb.FileTarget]:
         elif key == "gid":
             file.gid = value
         elif key == "mode":
-            file.mode = _file_mode(value)
+            file.mode = _parse_file_mode(value)
         else:
             raise ValueError(f"invalid field in {what} request: {key}")
     if not name:
@@ -211,7 +215,7 @@ def _file_reference(fields: list[str], what: str) -> tuple[str, pb.FileTarget]:
     return name, file
 
 
-def _file_mode(text: str) -> int:
+def _parse_file_mode(text: str) -> int:
     base = 8 if re.fullmatch(r"0[0-7]+", text) else 10
     if base == 10 and not re.fullmatch(r"0|[1-9][0-9]*", text):
         raise ValueError(f'invalid mode specified: must be a number such as 0440, not "{text}"')
@@ -285,16 +289,19 @@ def parse_autoscale(text: str) -> pb.Autoscale:
     fields = dict(field.partition("=")[::2] for field in text.split(","))
     if not {"min", "max", "cpu"} <= fields.keys() <= {"min", "max", "cpu", "interval", "window"}:
         raise ValueError(f"invalid autoscale {text!r}: write min=2,max=10,cpu=70 or off")
-    least, most, percent = (_named(name, parse_uint, fields[name]) for name in ("min", "max", "cpu"))
-    if not most:
+    minimum, maximum, percent = (
+        _parse_field(name, parse_uint, fields[name]) for name in ("min", "max", "cpu")
+    )
+    if not maximum:
         raise ValueError(f"invalid autoscale {text!r}: max must be at least 1")
     interval, window = (
-        _named(name, parse_positive_duration, fields.get(name, "0")) for name in ("interval", "window")
+        _parse_field(name, parse_positive_duration, fields.get(name, "0")) for name in ("interval", "window")
     )
-    return pb.Autoscale(min=least, max=most, cpu_percent=percent, interval_ns=interval, window_ns=window)
+    return pb.Autoscale(min=minimum, max=maximum, cpu_percent=percent, interval_ns=interval, window_ns=window)
 
 
-def _named(name: str, parse: Callable[[str], int], text: str) -> int:
+def _parse_field(name: str, parse: Callable[[str], int], text: str) -> int:
+    """Returns `parse(text)`, and prefixes any ValueError with the field's name."""
     try:
         return parse(text)
     except ValueError as error:

@@ -1,8 +1,7 @@
-"""The flags of `service create` and `service update`: their names, types and help, as Docker's.
+"""The flags of `service create` and `service update`, with Docker's names, types and help.
 
-Read by `service.group`, which hands what was given to `service.spec` and
-`service.update`. A flag that was not given has the value None, or () when it may
-be repeated, so that "changed" needs no other mark.
+`service.change` passes their values to `service.spec` and `service.update`. A flag that was not given has the
+value None, or () when it may be repeated, so that "changed" needs no other mark.
 """
 
 from __future__ import annotations
@@ -36,6 +35,7 @@ Decorated = Callable[..., Any]
 
 
 def parse_words(text: str) -> list[str]:
+    """Splits a command line into arguments, with Docker's quoting rules."""
     # Python's shlex keeps backslashes between double quotes that Docker's takes away.
     from swarmlet.compose.syntax import split_command
 
@@ -50,14 +50,14 @@ def parse_env(text: str) -> str:
     return f"{name}={os.environ[name]}" if not equals and name in os.environ else text
 
 
-def _attachment(
+def _lazy_parser(
     name: str, module: str = "swarmlet.cli.commands.service.flag_parsers"
 ) -> Callable[[str], Any]:
-    """A parser of a module that is imported when the flag is used."""
+    """Returns a parser that calls the function `name` of `module`, which is imported on first use."""
     return lambda text: getattr(importlib.import_module(module), name)(text)
 
 
-def _port(text: str) -> Any:
+def _parse_port(text: str) -> Any:
     from swarmlet.api.ports import InvalidPortNumber, parse_port
 
     try:
@@ -83,30 +83,30 @@ _TYPES: Mapping[str, Flag] = {
     "positive": Flag("duration", parse_positive_duration, DURATION),
     "wait_timeout": Flag("duration", parse_wait_timeout, DURATION),
     "command": Flag("command", parse_words),
-    "port": Flag("port", _port),
-    "published": Flag("port", _attachment("parse_named_ports", "swarmlet.cli.commands.service.update")),
-    "route": Flag("route", _attachment("parse_added", "swarmlet.cli.commands.service.routes")),
-    "routed": Flag("route", _attachment("parse_removed", "swarmlet.cli.commands.service.routes")),
-    "mount": Flag("mount", _attachment("parse_mount")),
-    "network": Flag("network", _attachment("parse_network")),
-    "secret": Flag("secret", _attachment("parse_secret")),
-    "config": Flag("config", _attachment("parse_config")),
-    "ulimit": Flag("ulimit", _attachment("parse_ulimit")),
-    "pref": Flag("pref", _attachment("parse_preference")),
-    "generic": Flag("list", _attachment("parse_generic_resource")),
-    "host": Flag("list", _attachment("parse_extra_host")),
-    "ip": Flag("list", _attachment("parse_ip")),
-    "device": Flag("device", _attachment("parse_device", "swarmlet.api.host_access")),
-    "gpus": Flag("gpu-request", _attachment("parse_gpus", "swarmlet.cli.commands.service.privileges")),
+    "port": Flag("port", _parse_port),
+    "published": Flag("port", _lazy_parser("parse_named_ports", "swarmlet.cli.commands.service.update")),
+    "route": Flag("route", _lazy_parser("parse_added", "swarmlet.cli.commands.service.routes")),
+    "routed": Flag("route", _lazy_parser("parse_removed", "swarmlet.cli.commands.service.routes")),
+    "mount": Flag("mount", _lazy_parser("parse_mount")),
+    "network": Flag("network", _lazy_parser("parse_network")),
+    "secret": Flag("secret", _lazy_parser("parse_secret")),
+    "config": Flag("config", _lazy_parser("parse_config")),
+    "ulimit": Flag("ulimit", _lazy_parser("parse_ulimit")),
+    "pref": Flag("pref", _lazy_parser("parse_preference")),
+    "generic": Flag("list", _lazy_parser("parse_generic_resource")),
+    "host": Flag("list", _lazy_parser("parse_extra_host")),
+    "ip": Flag("list", _lazy_parser("parse_ip")),
+    "device": Flag("device", _lazy_parser("parse_device", "swarmlet.api.host_access")),
+    "gpus": Flag("gpu-request", _lazy_parser("parse_gpus", "swarmlet.cli.commands.service.privileges")),
     "credential-spec": Flag(
-        "credential-spec", _attachment("parse_credential_spec", "swarmlet.cli.commands.service.privileges")
+        "credential-spec", _lazy_parser("parse_credential_spec", "swarmlet.cli.commands.service.privileges")
     ),
     "swap": Flag("bytes", parse_swap, f"{SIZE}, or -1 for no limit"),
     "condition": Flag("string", Choice("restart condition", "none", "on-failure", "any")),
     "order": Flag("string", Choice("order", "start-first", "stop-first")),
     "update-action": Flag("string", Choice("failure action", "pause", "continue", "rollback")),
     "rollback-action": Flag("string", Choice("failure action", "pause", "continue")),
-    "autoscale": Flag("string", _attachment("parse_autoscale")),
+    "autoscale": Flag("string", _lazy_parser("parse_autoscale")),
     "endpoint-mode": Flag("string", Choice("endpoint mode", "vip", "dnsrr")),
     "concurrency": Flag("string", Choice("concurrency policy", "forbid", "allow", "replace")),
     "missed": Flag("string", Choice("policy for missed runs", "skip", "run")),
@@ -266,7 +266,7 @@ _SCALARS: tuple[tuple[str, str, str], ...] = (
     ("--wait-timeout", "wait_timeout", WAIT_TIMEOUT_HELP),
     ("-w --workdir", "string", "Working directory inside the container"),
 )
-_OF_NEW_SERVICES: tuple[tuple[str, str, str], ...] = (
+_CREATE_ONLY: tuple[tuple[str, str, str], ...] = (
     (
         "--mode",
         "string",
@@ -349,7 +349,7 @@ _REMOVE_TYPES = {"--publish": "published", "--placement-pref": "pref", "--route"
 
 def create_flags(function: Decorated) -> Decorated:
     """Adds every flag of `service create` to a command's function."""
-    options = [_option(*flag) for flag in (*_OF_NEW_SERVICES, *_SCALARS)]
+    options = [_option(*flag) for flag in (*_CREATE_ONLY, *_SCALARS)]
     options.append(_option("--env-file", "list", "Read in a file of environment variables", many=True))
     options += [_option(name, kind, f"Add {what}", many=True) for name, kind, what, _ in _LISTS]
     return _decorate(function, options)
@@ -374,10 +374,11 @@ def update_flags(function: Decorated) -> Decorated:
 
 def flag_names() -> frozenset[str]:
     """The long names of `service create`'s flags with a value."""
-    return frozenset(name.split()[-1] for name, *_ in (*_OF_NEW_SERVICES, *_SCALARS, *_LISTS))
+    return frozenset(name.split()[-1] for name, *_ in (*_CREATE_ONLY, *_SCALARS, *_LISTS))
 
 
 def _option(declaration: str, kind: str, help_text: str, *, many: bool = False) -> click.Option:
+    """Builds a click option of a type in _TYPES, with shell completion if the flag has one."""
     # Click's own default (a sentinel) becomes () for repeated options.
     name = declaration.split("--")[-1]
     offer = SERVICE_FLAGS.get(name.removesuffix("-add").removesuffix("-rm"))
@@ -388,8 +389,11 @@ def _option(declaration: str, kind: str, help_text: str, *, many: bool = False) 
 
 
 def _decorate(function: Decorated, options: list[click.Option]) -> Decorated:
+    """Attaches these options, and those that `create` and `update` share, to the function, sorted by name."""
     options += [BoolFlag(declaration.split(), help=help_text) for declaration, help_text in _SWITCHES]
-    options += [_option(d, kind, help_text, many=True) for d, kind, help_text in _REPEATED_IN_BOTH]
+    options += [
+        _option(declaration, kind, help_text, many=True) for declaration, kind, help_text in _REPEATED_IN_BOTH
+    ]
     options += getattr(function, "__click_params__", [])
     options.sort(key=lambda option: max(option.opts, key=len))
     # Click reads this list from its end.

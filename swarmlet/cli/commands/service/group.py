@@ -33,7 +33,7 @@ _HEADERS = {
     "Ports": "PORTS",
     "Routes": "ROUTES",
 }
-_ELSEWHERE = {
+_LAZY_COMMANDS = {
     "attach": Lazy("swarmlet.cli.commands.service.exec", "attach", "Attach to a running task"),
     "create": Lazy("swarmlet.cli.commands.service.change", "create", "Create a new service"),
     "exec": Lazy("swarmlet.cli.commands.service.exec", "exec_command", "Execute a command in a running task"),
@@ -78,7 +78,7 @@ _ELSEWHERE = {
 _complete = names("services")
 
 
-@click.group("service", cls=Group, lazy=_ELSEWHERE)
+@click.group("service", cls=Group, lazy=_LAZY_COMMANDS)
 def service() -> None:
     """Manage Swarm services"""
 
@@ -97,7 +97,7 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
 
 
 def write_services(services: Iterable[pb.Service], *, template: str | None, quiet: bool) -> None:
-    """The table of `service ls` and `stack services`."""
+    """Prints the table of `service ls` and `stack services`."""
     from swarmlet.cli.output.tasks import ingress_ports
 
     rows = [
@@ -105,7 +105,7 @@ def write_services(services: Iterable[pb.Service], *, template: str | None, quie
             "ID": short_id(found.id),
             "Name": found.spec.name,
             "Mode": (found.spec.mode.WhichOneof("mode") or "replicated").replace("_", " "),
-            "Replicas": _replicas(found) + (_gate(found) or _pause(found, template)),
+            "Replicas": _replicas_column(found) + (_gate_suffix(found) or _pause_suffix(found, template)),
             "Image": familiar_image(found.spec.task_template.container_spec.image),
             "Ports": ingress_ports(found.endpoint.ports),
             "Routes": ", ".join(route.host + route.path for route in found.spec.endpoint_spec.routes),
@@ -118,7 +118,7 @@ def write_services(services: Iterable[pb.Service], *, template: str | None, quie
     write_rows([{key: row[key] for key in headers} for row in rows], headers, template=template, quiet=quiet)
 
 
-def _replicas(found: pb.Service) -> str:
+def _replicas_column(found: pb.Service) -> str:
     status = found.service_status
     counts = f"{status.running_tasks}/{status.desired_tasks}"
     mode = found.spec.mode
@@ -129,12 +129,12 @@ def _replicas(found: pb.Service) -> str:
     }
     if kind in completions:
         return f"{counts} ({status.completed_tasks}/{completions[kind]} completed)"
-    most = found.spec.task_template.placement.max_replicas
-    return f"{counts} (max {most} per node)" if most and kind == "replicated" else counts
+    per_node = found.spec.task_template.placement.max_replicas
+    return f"{counts} (max {per_node} per node)" if per_node and kind == "replicated" else counts
 
 
-def _pause(found: pb.Service, template: str | None) -> str:
-    """Marks a paused update, but not with --format: scripts for Docker parse the replicas there."""
+def _pause_suffix(found: pb.Service, template: str | None) -> str:
+    """Returns a suffix for a paused update or rollback, except with --format, which scripts parse."""
     words = {
         pb.UPDATE_STATE_PAUSED: " (update paused)",
         pb.UPDATE_STATE_ROLLBACK_PAUSED: " (rollback paused)",
@@ -142,8 +142,8 @@ def _pause(found: pb.Service, template: str | None) -> str:
     return words.get(found.update_status.state, "") if template in (None, "", "table") else ""
 
 
-def _gate(found: pb.Service) -> str:
-    """What holds the service's update back."""
+def _gate_suffix(found: pb.Service) -> str:
+    """Returns a suffix such as " (canary held)" if the update is in its pre_start or canary stage."""
     state = found.update_status.state
     if found.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
         return " (pre_start failed)" if state == pb.UPDATE_STATE_PAUSED else " (pre_start)"
@@ -172,7 +172,7 @@ def ps(
 
     client = options.connect()
     ids: list[str] = []
-    errors = failures_of(lambda reference: ids.append(_get(client, reference).id), args)
+    errors = failures_of(lambda reference: ids.append(_get_service(client, reference).id), args)
     if ids:
         desired = filters_of(filters)
         for condition in desired:
@@ -183,7 +183,7 @@ def ps(
     fail_with(errors)
 
 
-def _get(client: Client, reference: str) -> pb.Service:
+def _get_service(client: Client, reference: str) -> pb.Service:
     try:
         return client.get(pb.Service, reference)
     except NotFound:
@@ -200,7 +200,7 @@ def inspect_service(
     from swarmlet.api.defaults import with_defaults
 
     def fetch(client: Client, reference: str) -> pb.Service:
-        found = with_defaults(_get(client, reference))
+        found = with_defaults(_get_service(client, reference))
         for attachment in found.spec.task_template.networks if pretty else ():
             # People know networks by name; one that is gone has only its id.
             with suppress(CliError):

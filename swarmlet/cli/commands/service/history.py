@@ -72,6 +72,7 @@ def history(
 
 
 def _row(entry: HistoryEntry, last: int) -> dict[str, Any]:
+    """Returns the table row of a revision. `last` is the number of the current one."""
     revision = entry.revision
     at = revision.created_at.ToDatetime(UTC) if revision.HasField("created_at") else None
     return {
@@ -94,7 +95,7 @@ def _details(entry: HistoryEntry, last: int, specs: list[pb.ServiceSpec]) -> lis
 
     revision, row = entry.revision, _row(entry, last)
     changes = entry.changes
-    settings = [each for each in differences(None, readable_spec(revision)) if not each.is_hidden]
+    settings = [setting for setting in differences(None, readable_spec(revision)) if not setting.is_hidden]
     if redaction := Redaction.of_specs(specs):
         changes = redaction.settings(changes)
         settings = redaction.settings(settings)
@@ -110,5 +111,8 @@ def _details(entry: HistoryEntry, last: int, specs: list[pb.ServiceSpec]) -> lis
     return [
         *lines,
         "Settings:",
-        *(f"  {each.path}: {NOT_SHOWN if each.is_hidden else each.text_of(each.new)}" for each in settings),
+        *(
+            f"  {setting.path}: {NOT_SHOWN if setting.is_hidden else setting.text_of(setting.new)}"
+            for setting in settings
+        ),
     ]

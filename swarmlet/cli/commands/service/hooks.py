@@ -68,14 +68,14 @@ def _routed_url(client: Client, service_id: str, host: str | None) -> tuple[str,
             raise CliError('--route needs this version of Swarmlet on all nodes: see "swarmlet node ls"')
         return None
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes if nodes else ()
-    named = [each for each in routes if "*" not in each.route.host]
+    named = [status for status in routes if "*" not in status.route.host]
     if host:
-        suitable = [each for each in named if each.route.host == canonical_host(host)]
+        suitable = [status for status in named if status.route.host == canonical_host(host)]
         if not suitable:
             raise CliError(f'no route has the name {host}: see "swarmlet route ls"')
     else:
-        suitable = [each for each in named if not _certificate_warning(each)]
-    chosen = min(suitable, key=lambda each: each.service_id != service_id, default=None)
+        suitable = [status for status in named if not _certificate_warning(status)]
+    chosen = min(suitable, key=lambda status: status.service_id != service_id, default=None)
     return (
         None if chosen is None else (f"https://{chosen.route.host}{HOOK_PATH}", _certificate_warning(chosen))
     )
@@ -116,11 +116,13 @@ def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, quie
     found = client.read(client.control.ListWebhooks, request).webhooks
     rows = [
         {
-            "ID": each.id,
-            "Service": each.service_name,
-            "CreatedAt": f"{each.created_at.ToDatetime():%Y-%m-%d %H:%M}",
+            "ID": webhook.id,
+            "Service": webhook.service_name,
+            "CreatedAt": f"{webhook.created_at.ToDatetime():%Y-%m-%d %H:%M}",
         }
-        for each in sorted(found, key=lambda each: (each.service_name, each.created_at.ToNanoseconds()))
+        for webhook in sorted(
+            found, key=lambda webhook: (webhook.service_name, webhook.created_at.ToNanoseconds())
+        )
     ]
     write_rows(rows, _HEADERS, template=template, quiet=quiet)
 
@@ -131,5 +133,5 @@ def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
     """Remove hooks, by their IDs"""
     client = options.connect()
     print_each(
-        args, lambda each: client.write(client.control.RemoveWebhook, pb.RemoveWebhookRequest(id=each))
+        args, lambda hook_id: client.write(client.control.RemoveWebhook, pb.RemoveWebhookRequest(id=hook_id))
     )

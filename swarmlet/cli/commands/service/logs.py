@@ -107,13 +107,13 @@ def write_logs(
     services: Sequence[pb.Service],
     only: Container[str] | None = None,
 ) -> None:
-    """Prints lines until the stream ends, as the flags say; prefixes are aligned to the names of `services`.
+    """Streams and prints log lines, formatted by the flags, with prefixes aligned for `services`.
 
     `only` are the ids of the services whose lines are printed. Existing lines are sorted by time across all
     tasks; with `follow`, new lines are then printed as they arrive.
 
-    When the leader that collects the lines is lost, the next one continues from there. Ends the
-    command with status 1 when lines are missing. With `follow`, those of a node that has returned are not.
+    When the leader that collects the lines is lost, the next one continues from there. Exits with status 1 if
+    lines are missing. With `follow`, the lines of a node that has reconnected do not count as missing.
     """
     prefix = _prefixes(client, given, services)
     position = LogPosition(request.options, datetime.now(UTC))
@@ -121,6 +121,7 @@ def write_logs(
     reported: set[str] = set()
 
     def send_request() -> pb.ServiceLogsRequest:
+        """Returns the request for the next attempt, which resumes after the lines already received."""
         requested = pb.ServiceLogsRequest()
         requested.CopyFrom(request)
         if has_begun:
@@ -204,6 +205,7 @@ def _service_of(client: Client, reference: str, *, raw: bool) -> pb.Service:
 def _prefixes(
     client: Client, given: Mapping[str, Any], services: Sequence[pb.Service]
 ) -> Callable[[pb.LogLine], str]:
+    """Returns a function that gives a log line its "service.slot.task@node | " prefix."""
     if given["raw"]:
         return lambda _line: ""
     names = Names() if given["no_resolve"] else Names.fetch(client)
@@ -232,14 +234,15 @@ def _prefixes(
 
 
 def _write(line: pb.LogLine, prefix: Callable[[pb.LogLine], str], given: Mapping[str, Any]) -> None:
+    """Prints a log line to stdout or stderr, with its prefix and the requested timestamp and details."""
     out = sys.stderr if line.stream == pb.LOG_STREAM_STDERR else sys.stdout
-    head = f"{_timestamp(line)} " if given["timestamps"] else ""
+    head = f"{_format_timestamp(line)} " if given["timestamps"] else ""
     head += prefix(line)
     if given["details"]:
         head += ",".join(f"{key}={value}" for key, value in sorted(line.details.items())) + " "
     click.echo(one_line(head).encode() + line.data, file=out)
 
 
-def _timestamp(line: pb.LogLine) -> str:
+def _format_timestamp(line: pb.LogLine) -> str:
     at = datetime.fromtimestamp(line.timestamp.seconds, UTC)
     return f"{at:%Y-%m-%dT%H:%M:%S}.{line.timestamp.nanos:09d}Z"

@@ -46,6 +46,7 @@ def parse_gpus(text: str) -> list[pb.DeviceRequest]:
 
 
 def _count(text: str) -> int:
+    """Parses a number of GPUs; "all" is -1."""
     if text == "all":
         return -1
     if not text.isascii() or not text.isdigit():
@@ -54,7 +55,7 @@ def _count(text: str) -> int:
 
 
 def parse_credential_spec(text: str) -> pb.CredentialSpec:
-    """Passes the text on: the cluster refuses it, since credential specs are for Windows."""
+    """Wraps the text in a CredentialSpec, which the cluster refuses: those are for Windows."""
     return pb.CredentialSpec(config=text)
 
 

@@ -1,4 +1,4 @@
-"""`swarmlet service rebalance`: asks the leader for it, and says what moves and what stays.
+"""`swarmlet service rebalance`: requests a rebalance, and reports which tasks move and which stay.
 
 Standard output has only the names of the services, for scripts.
 """
@@ -57,12 +57,12 @@ def _announce_stops(services: Sequence[pb.Service]) -> None:
     from swarmlet.client.losses import Warnings
     from swarmlet.placement.overlap import rebalance_warnings
 
-    if warnings := rebalance_warnings(each.spec for each in services):
+    if warnings := rebalance_warnings(service.spec for service in services):
         Warnings().give(warnings, asks=True)
 
 
 def _wait(client: Client, requested: Sequence[pb.Service]) -> list[str]:
-    """Prints the moves as they end, and then what stays. Returns the failures."""
+    """Waits for the rebalance, printing each move and why other tasks stay. Returns the failures."""
     if client.get(pb.Cluster).feature_level < REBALANCE_RESULTS_LEVEL:
         warn(['Until all managers are upgraded, this goes on in the background: see "swarmlet service ps".'])
         return []
@@ -80,16 +80,16 @@ def _wait(client: Client, requested: Sequence[pb.Service]) -> list[str]:
         else:
             raise CliError('the connection was lost; the rebalance goes on: see "swarmlet service ps"')
     results = progress.results()
-    warn(f"{each.reason}." for each in results if each.reason and not each.has_failed)
+    warn(f"{result.reason}." for result in results if result.reason and not result.has_failed)
     summary = f"Moved {counted(len(progress.moved), 'task')}."
-    if not any(each.reason for each in results):
+    if not any(result.reason for result in results):
         summary += " No other move of these services would make the nodes more even."
     warn([summary])
-    return [each.reason for each in results if each.has_failed]
+    return [result.reason for result in results if result.has_failed]
 
 
 class _Progress:
-    """The requested services and their tasks, as a watch shows them."""
+    """Tracks a rebalance through the watch events of its services and their tasks."""
 
     def __init__(self, requested: Sequence[pb.Service], hosts: dict[str, str]) -> None:
         self._requested = {service.id: service for service in requested}
@@ -118,7 +118,7 @@ class _Progress:
                     self._arriving[task.id] = task
 
     def new_moves(self) -> Iterator[str]:
-        """Yields a line for each task that has taken over since the last call."""
+        """Yields a line for each task move that has completed since the last call."""
         from swarmlet.api.taskstate import is_ready, is_running
 
         for task in self._arriving.values():
@@ -131,7 +131,7 @@ class _Progress:
 
     @property
     def has_ended(self) -> bool:
-        """Whether each request is met, or waits for something else than moves."""
+        """Whether the leader has finished or reported a result for every requested service."""
         return all(
             service.version.index >= self._requested[service.id].version.index
             and (service.HasField("rebalance_result") or not service.HasField("rebalance_asked"))
@@ -139,4 +139,6 @@ class _Progress:
         )
 
     def results(self) -> list[pb.RebalanceResult]:
-        return [each.rebalance_result for each in sorted(self._services.values(), key=lambda s: s.spec.name)]
+        return [
+            service.rebalance_result for service in sorted(self._services.values(), key=lambda s: s.spec.name)
+        ]

@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 
 def parse_added(text: str) -> pb.Route:
-    """Reads HOST[/PATH]:PORT, or host=, path= and port=, followed by options."""
+    """Parses a route to add: HOST[/PATH]:PORT, or host=, path= and port=, followed by options."""
     if "," not in text and "=" not in text:
         return _parsed(text, needs_port=True)
     fields = parse_fields(text)
     target = "" if "=" in fields[0] else fields.pop(0)
     for key, prefix in (("host=", ""), ("path=", ""), ("port=", ":")):
-        for field in [each for each in fields if each.startswith(key)]:
+        for field in [entry for entry in fields if entry.startswith(key)]:
             if (key == "host=" and target) or (key == "path=" and not field.startswith("path=/")):
                 raise ValueError("write HOST[/PATH]:PORT, or host=HOST,path=/PATH,port=PORT")
             target += prefix + field.removeprefix(key)
@@ -55,8 +55,8 @@ def update_routes(endpoint: pb.EndpointSpec, added: Iterable[pb.Route], removed:
         found = before.get(route_name(route))
         if found is None or route.target_port not in (0, found.target_port):
             named = route_text(route) if route.target_port else route_name(route)
-            there = ", ".join(map(route_text, endpoint.routes)) or "none"
-            raise CliError(f"the service has no route {named}; it has {there}")
+            existing = ", ".join(map(route_text, endpoint.routes)) or "none"
+            raise CliError(f"the service has no route {named}; it has {existing}")
         routes.pop(route_name(route), None)
     routes.update((route_name(route), route) for route in added)
     del endpoint.routes[:]
@@ -69,23 +69,28 @@ def update_proxies(config: pb.RouterConfig, added: Iterable[str], removed: Itera
     Raises CliError for a malformed range, and for a removed one that is not there.
     """
     try:
-        before, new, gone = (set(canonical_ranges(each)) for each in (config.trusted_proxies, added, removed))
+        before, new, gone = (
+            set(canonical_ranges(ranges)) for ranges in (config.trusted_proxies, added, removed)
+        )
     except InvalidArgument as error:
         raise CliError(error.message) from None
     if unknown := gone - before:
-        there = ", ".join(config.trusted_proxies) or "none"
-        raise CliError(f"the router has no trusted proxy {min(unknown)}; it has {there}")
+        existing = ", ".join(config.trusted_proxies) or "none"
+        raise CliError(f"the router has no trusted proxy {min(unknown)}; it has {existing}")
     config.trusted_proxies[:] = sorted(before - gone | new)
 
 
 def require_options_level(client: Client, routes: Iterable[pb.Route]) -> None:
-    """Raises CliError if the leader may be one that drops options, and so would serve the routes openly."""
+    """Raises CliError if a route has options that the swarm's feature level does not support.
+
+    An older leader would drop the options, and serve the route unprotected.
+    """
     if any(route.HasField("options") for route in routes):
         require_level(client.get(pb.Cluster, None), "a route with options")
 
 
 def require_level(cluster: pb.Cluster, what: str) -> None:
-    """Raises CliError if the feature level is too low. An older leader would not: it lacks the setting."""
+    """Raises CliError if the feature level is too low for route options, which an older leader ignores."""
     try:
         require_feature(what, ROUTE_OPTIONS_LEVEL, cluster.feature_level)
     except FailedPrecondition as error:
@@ -93,6 +98,7 @@ def require_level(cluster: pb.Cluster, what: str) -> None:
 
 
 def _parsed(text: str, *, needs_port: bool) -> pb.Route:
+    """Parses HOST[/PATH][:PORT]. Raises ValueError."""
     try:
         return parse_route(text, needs_port=needs_port)
     except InvalidArgument as error:

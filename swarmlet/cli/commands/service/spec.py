@@ -1,7 +1,7 @@
-"""From the flags of `service create` to the ServiceSpec that Docker's client would send.
+"""Builds from the flags of `service create` the ServiceSpec that Docker's client would send.
 
-`Given` is what the command line gave, by parameter name; absent flags are None or
-(). Nothing here fills in the cluster's defaults or resolves names: control does.
+`Given` holds the flags' values by parameter name; absent flags are None or (). Nothing here fills in the
+cluster's defaults or resolves names: control does.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ AUTOSCALE_REFUSAL = "autoscale can only be used with replicated mode"
 
 Given = Mapping[str, Any]
 
-# The fields that flags set as they are, by the flags' names.
+# These map a flag's name to the field that takes its value unchanged.
 _HEALTH = {
     "health_interval": "interval_ns",
     "health_timeout": "timeout_ns",
@@ -145,7 +145,7 @@ def _fill_container(container: pb.ContainerSpec, given: Given, image: str, args:
     set_health(container, given)
 
 
-def _are_given(given: Given, flags: Iterable[str]) -> bool:
+def _is_any_given(given: Given, flags: Iterable[str]) -> bool:
     return any(given[flag] is not None for flag in flags)
 
 
@@ -161,6 +161,7 @@ def set_autoscale(mode: pb.ServiceMode, autoscale: pb.Autoscale) -> None:
 
 
 def _mode(given: Given) -> pb.ServiceMode:
+    """Builds the service mode from --mode, --replicas and related flags. Raises CliError if they conflict."""
     mode = given["mode"] or "replicated"
     replicas, concurrent = given["replicas"], given["max_concurrent"]
     if mode not in ("replicated", "global", "replicated-job", "global-job"):
@@ -195,7 +196,8 @@ def _mode(given: Given) -> pb.ServiceMode:
 
 
 def set_schedule(mode: pb.ServiceMode, given: Given) -> None:
-    if not _are_given(given, _SCHEDULE):
+    """Applies the --cron* flags. Raises CliError if the service is no job, or would have no schedule."""
+    if not _is_any_given(given, _SCHEDULE):
         return
     if not is_job(mode):
         raise CliError("cron can only be used with replicated-job or global-job mode")
@@ -207,7 +209,7 @@ def set_schedule(mode: pb.ServiceMode, given: Given) -> None:
 
 
 def environment(files: Sequence[str], entries: Iterable[str]) -> list[str]:
-    """The files' variables, then the flags'; the last of a name wins. Raises CliError."""
+    """Merges env files and then `entries` into one list; the last value of a name wins. Raises CliError."""
     variables: dict[str, str] = {}
     for entry in (*_env_files(files), *entries):
         name = entry.partition("=")[0]
@@ -218,6 +220,7 @@ def environment(files: Sequence[str], entries: Iterable[str]) -> list[str]:
 
 
 def _env_files(paths: Sequence[str]) -> Iterable[str]:
+    """Yields the NAME=VALUE entries of these env files. Raises CliError."""
     if not paths:
         return
     from swarmlet.compose.diagnostics import Diagnostics
@@ -237,8 +240,9 @@ def _env_files(paths: Sequence[str]) -> Iterable[str]:
 
 
 def set_health(container: pb.ContainerSpec, given: Given) -> None:
+    """Applies --health-* and --no-healthcheck. Raises CliError if both are given."""
     health = container.healthcheck
-    is_changed = _are_given(given, ("health_cmd", *_HEALTH))
+    is_changed = _is_any_given(given, ("health_cmd", *_HEALTH))
     if given["no_healthcheck"]:
         if is_changed:
             raise CliError("--no-healthcheck conflicts with --health-* options")
@@ -259,7 +263,8 @@ def set_resources(resources: pb.ResourceRequirements, given: Given) -> None:
 
 
 def set_restart(task: pb.TaskSpec, given: Given) -> None:
-    if not _are_given(given, _RESTART):
+    """Applies the --restart-* flags, on top of the default policy if the task has none."""
+    if not _is_any_given(given, _RESTART):
         return
     policy = task.restart_policy
     if not task.HasField("restart_policy"):
@@ -273,7 +278,7 @@ def set_rollouts(spec: pb.ServiceSpec, given: Given) -> None:
     """Applies the update, rollback, canary and pre-start flags. Raises CliError for a job's rollout flags."""
     for prefix, config in (("update", spec.update_config), ("rollback", spec.rollback_config)):
         fields = {f"{prefix}_{flag}": name for flag, name in _ROLLOUT.items()}
-        if not _are_given(given, fields):
+        if not _is_any_given(given, fields):
             continue
         if is_job(spec.mode):
             raise CliError("update and rollback configuration is not supported for jobs")
@@ -305,6 +310,7 @@ def set_budget(spec: pb.ServiceSpec, given: Given) -> None:
 
 
 def set_backup(spec: pb.ServiceSpec, given: Given) -> None:
+    """Applies the --backup-* flags. A database dump and the other backup methods replace each other."""
     if given["backup_cron"] == "":
         # Most likely a variable that is not set.
         raise CliError('--backup-cron needs a schedule, or "off"')
@@ -331,6 +337,7 @@ def key_values(entries: Iterable[str]) -> dict[str, str]:
 
 
 def _distinct(references: Sequence[Any], what: str) -> Sequence[Any]:
+    """Returns the secret or config references unchanged. Raises CliError if two have the same target."""
     seen: set[str] = set()
     for reference in references:
         if reference.file.name in seen:

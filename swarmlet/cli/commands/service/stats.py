@@ -31,12 +31,12 @@ _HEADERS = {
     "BlockIO": "BLOCK I/O",
     "PIDs": "PIDS",
 }
-_SHOWN = [name for name in _HEADERS if name not in ("Container", "Service")]
+_DEFAULT_COLUMNS = [name for name in _HEADERS if name not in ("Container", "Service")]
 _CLEAR = "\x1b[2J\x1b[H"
 _REDRAW_SECONDS = 0.5
-"""Nodes answer once a second, each at its own moment."""
+"""The minimum time between redraws. Nodes report once a second, each at its own moment."""
 SILENT_TIMEOUT_SECONDS = 10.0
-"""After this time without an answer, a node's last one no longer counts."""
+"""A node's tasks leave the table after this time without a report."""
 
 
 @click.command("stats", cls=Command, usage="[OPTIONS] [SERVICE|TASK...]", completes=names("services"))
@@ -59,12 +59,12 @@ def stats(
 
     def draw() -> None:
         rows = [
-            _row(task, hosts.get(node_id, node_id), truncate=not no_trunc)
+            _stats_row(task, hosts.get(node_id, node_id), truncate=not no_trunc)
             for node_id, found in tasks.items()
             for task in found
         ]
         rows.sort(key=lambda row: natural_key(row["Name"]))
-        write_rows(rows, _HEADERS, _SHOWN, template=template)
+        write_rows(rows, _HEADERS, _DEFAULT_COLUMNS, template=template)
 
     drawn = 0.0
     heard_at: dict[str, float] = {}
@@ -86,7 +86,7 @@ def stats(
         draw()
 
 
-def _row(task: pb.TaskStats, hostname: str, *, truncate: bool) -> dict[str, str]:
+def _stats_row(task: pb.TaskStats, hostname: str, *, truncate: bool) -> dict[str, str]:
     identifier = short_id(task.task_id) if truncate else task.task_id
     limit = task.memory_limit_bytes
     return {

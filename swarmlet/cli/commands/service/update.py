@@ -40,21 +40,22 @@ from swarmlet.rules.services.privileges import ALL_CAPABILITIES, capabilities
 from swarmlet.rules.services.scaling import set_replicas
 from swarmlet.util.fields import LONG_SYNTAX, parse_fields
 
-_MAY_GO_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout", "dry_run", "exit_code", "template")
+_ALLOWED_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout", "dry_run", "exit_code", "template")
 
 
 def changed_beside_rollback(given: Given) -> bool:
-    return any(value not in (None, ()) for flag, value in given.items() if flag not in _MAY_GO_WITH_ROLLBACK)
+    """Whether a flag is given that cannot be combined with --rollback."""
+    return any(value not in (None, ()) for flag, value in given.items() if flag not in _ALLOWED_WITH_ROLLBACK)
 
 
 def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb.PortConfig] = ()) -> None:
-    """Changes `spec` in place. Raises CliError for changes that are not possible.
+    """Applies the flags of `service update` to `spec`, in place. Raises CliError for impossible changes.
 
     `assigned_ports` are the spec's ports with the numbers that the cluster chose.
     """
     task = spec.task_template
     container = task.container_spec
-    _merge(spec.labels, given, "label")
+    _update_map(spec.labels, given, "label")
     if given["force"]:
         task.force_update += 1
     _update_container(container, given)
@@ -77,7 +78,7 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
 
 
 def unmatched_removals(spec: pb.ServiceSpec, given: Given) -> Iterator[tuple[str, int]]:
-    """The removals that match nothing in `spec`, each by its flag and its position there.
+    """Yields (flag, index of the value) for each --*-rm value that matches nothing in `spec`.
 
     Leaves out those for which `apply_update` raises an error.
     """
@@ -99,16 +100,16 @@ def unmatched_removals(spec: pb.ServiceSpec, given: Given) -> Iterator[tuple[str
 
 
 def _update_container(container: pb.ContainerSpec, given: Given) -> None:
-    _merge(container.labels, given, "container_label")
-    _merge(container.sysctls, given, "sysctl")
+    _update_map(container.labels, given, "container_label")
+    _update_map(container.sysctls, given, "sysctl")
     set_given(container, given, CONTAINER)
     set_privileges(container, given)
     if _touched(given, "device"):
         _update_keyed(container.privileges.devices, given, "device", lambda d: d.path_in_container)
     if given["args_given"] is not None:
-        _replace(container.args, given["args_given"])
+        _replace_items(container.args, given["args_given"])
     if given["entrypoint"] is not None:
-        _replace(container.command, given["entrypoint"])
+        _replace_items(container.command, given["entrypoint"])
     _update_keyed(container.env, given, "env", lambda entry: entry.partition("=")[0])
     _update_keyed(container.mounts, given, "mount", lambda m: m.target, lambda m: (m.source, m.target))
     _update_keyed(container.ulimits, given, "ulimit", lambda u: u.name, lambda u: u.name)
@@ -124,16 +125,18 @@ def _update_container(container: pb.ContainerSpec, given: Given) -> None:
 
 
 def _touched(given: Given, name: str) -> bool:
+    """Whether --NAME-add or --NAME-rm is given."""
     return bool(given[f"{name}_add"] or given[f"{name}_rm"])
 
 
-def _replace(target: MutableSequence[Any], items: Iterable[Any]) -> None:
+def _replace_items(target: MutableSequence[Any], items: Iterable[Any]) -> None:
     kept = list(items)
     del target[:]
     target.extend(kept)
 
 
-def _merge(field: MutableMapping[str, str], given: Given, name: str) -> None:
+def _update_map(field: MutableMapping[str, str], given: Given, name: str) -> None:
+    """Applies --NAME-rm and then --NAME-add to a map, such as labels."""
     for key in key_values(given[f"{name}_rm"]):
         field.pop(key, None)
     field.update(key_values(given[f"{name}_add"]))
@@ -146,13 +149,13 @@ def _update_keyed(
     key: Callable[[Any], str],
     order: Callable[[Any], Any] | None = None,
 ) -> None:
-    """Removes by key, adds or replaces by key; keeps the order unless `order` sorts."""
+    """Applies --NAME-rm and --NAME-add to a list whose entries `key` identifies. `order` sorts it."""
     if not _touched(given, name):
         return
     removed = set(given[f"{name}_rm"])
     entries = {key(entry): entry for entry in field if key(entry) not in removed}
     entries.update({key(entry): entry for entry in given[f"{name}_add"]})
-    _replace(field, sorted(entries.values(), key=order) if order else entries.values())
+    _replace_items(field, sorted(entries.values(), key=order) if order else entries.values())
 
 
 def _update_files(field: MutableSequence[Any], given: Given, name: str) -> None:
@@ -161,13 +164,16 @@ def _update_files(field: MutableSequence[Any], given: Given, name: str) -> None:
         return
     name_of = attrgetter(f"{name}_name")
     kept = [reference for reference in field if name_of(reference) not in given[f"{name}_rm"]]
-    files = {(name_of(each), each.file.name): each for each in (*kept, *given[f"{name}_add"])}
-    _replace(field, files.values())
+    files = {
+        (name_of(reference), reference.file.name): reference for reference in (*kept, *given[f"{name}_add"])
+    }
+    _replace_items(field, files.values())
 
 
 def _update_set(field: MutableSequence[str], given: Given, name: str) -> None:
+    """Applies --NAME-add and --NAME-rm to a sorted list of distinct strings."""
     if _touched(given, name):
-        _replace(field, sorted({*field, *given[f"{name}_add"]} - set(given[f"{name}_rm"])))
+        _replace_items(field, sorted({*field, *given[f"{name}_add"]} - set(given[f"{name}_rm"])))
 
 
 def _update_hosts(container: pb.ContainerSpec, given: Given) -> None:
@@ -184,7 +190,7 @@ def _update_hosts(container: pb.ContainerSpec, given: Given) -> None:
         names = [n for n in names if not any(n == host and ip in ("", address) for host, ip in removals)]
         if names:
             kept.append(" ".join((address, *names)))
-    _replace(container.hosts, dict.fromkeys((*kept, *given["host_add"])))
+    _replace_items(container.hosts, dict.fromkeys((*kept, *given["host_add"])))
 
 
 def _update_capabilities(container: pb.ContainerSpec, given: Given) -> None:
@@ -201,11 +207,12 @@ def _update_capabilities(container: pb.ContainerSpec, given: Given) -> None:
     undone_adds, undone_drops = added & dropping, dropped & adding
     added = (added - undone_adds) | (adding - undone_drops)
     dropped = (dropped - undone_drops) | (dropping - undone_adds)
-    _replace(container.capability_add, _capability_list(added))
-    _replace(container.capability_drop, _capability_list(dropped))
+    _replace_items(container.capability_add, _capability_list(added))
+    _replace_items(container.capability_drop, _capability_list(dropped))
 
 
 def _capability_list(names: set[str]) -> list[str]:
+    """Returns the capabilities sorted, or only "ALL" if that is among them."""
     return [ALL_CAPABILITIES] if ALL_CAPABILITIES in names else sorted(names)
 
 
@@ -219,7 +226,7 @@ def _update_generic_resources(task: pb.TaskSpec, given: Given) -> None:
             raise CliError(f"could not find generic-resource `{kind}` to remove it")
         del kinds[kind]
     kinds.update({r.discrete.kind: r for r in given["generic_resource_add"]})
-    _replace(resources, [kinds[kind] for kind in sorted(kinds)])
+    _replace_items(resources, [kinds[kind] for kind in sorted(kinds)])
 
 
 def _update_placement(task: pb.TaskSpec, given: Given) -> None:
@@ -227,12 +234,12 @@ def _update_placement(task: pb.TaskSpec, given: Given) -> None:
         removed = set(map(_compact, given["constraint_rm"]))
         kept = {c for c in task.placement.constraints if _compact(c) not in removed}
         added = set(given["constraint_add"]) - set(given["constraint_rm"])
-        _replace(task.placement.constraints, sorted(kept | added))
+        _replace_items(task.placement.constraints, sorted(kept | added))
     set_given(task.placement, given, PLACEMENT)
     if _touched(given, "placement_pref"):
         descriptors = {p.spread.spread_descriptor for p in given["placement_pref_rm"]}
         others = [p for p in task.placement.preferences if p.spread.spread_descriptor not in descriptors]
-        _replace(task.placement.preferences, [*others, *given["placement_pref_add"]])
+        _replace_items(task.placement.preferences, [*others, *given["placement_pref_add"]])
 
 
 def _compact(constraint: str) -> str:
@@ -247,10 +254,11 @@ def _update_networks(task: pb.TaskSpec, given: Given) -> None:
     kept = [network for network in task.networks if network.target not in removed]
     # A network that is there twice is refused by the cluster, which knows its name.
     networks = (*kept, *given["network_add"])
-    _replace(task.networks, sorted(networks, key=lambda network: str(network.target)))
+    _replace_items(task.networks, sorted(networks, key=lambda network: str(network.target)))
 
 
 def _update_mode(spec: pb.ServiceSpec, given: Given) -> None:
+    """Applies --replicas, --autoscale, --max-concurrent and the --cron* flags."""
     mode = spec.mode
     kind = mode.WhichOneof("mode")
     if given["replicas"] is not None:
@@ -268,6 +276,8 @@ def _update_mode(spec: pb.ServiceSpec, given: Given) -> None:
 
 
 def _update_ports(endpoint: pb.EndpointSpec, given: Given, assigned: Sequence[pb.PortConfig]) -> None:
+    """Applies --publish-rm and --publish-add, and sorts the ports as Docker does."""
+
     def identity(port: pb.PortConfig) -> tuple[int, int, int, int]:
         return port.published_port, port.target_port, port.protocol, port.publish_mode
 
@@ -282,18 +292,21 @@ def _update_ports(endpoint: pb.EndpointSpec, given: Given, assigned: Sequence[pb
         protocol, mode = pb.PortProtocol.Name(port.protocol), pb.PublishMode.Name(port.publish_mode)
         return f"{port.published_port}:{port.target_port}/{protocol}/{mode}"
 
-    _replace(endpoint.ports, sorted(ports.values(), key=in_dockers_order))
+    _replace_items(endpoint.ports, sorted(ports.values(), key=in_dockers_order))
 
 
 class PortSelector(NamedTuple):
-    """The ports that one flag names."""
+    """The ports that one --publish-rm flag selects."""
 
     text: str
     ports: Sequence[pb.PortConfig]
     is_mode_given: bool
 
     def among(self, ports: Mapping[int, pb.PortConfig], named: pb.PortConfig) -> set[int]:
-        """The positions of the `ports` that match `named`, which is one of this flag's ports."""
+        """Returns the keys of the `ports` that match `named`, which is one of this flag's ports.
+
+        A bare number matches target ports, or published ports if no target port has it.
+        """
         found = {number for number, port in ports.items() if self._matches_port(named, port)}
         if found or named.published_port:
             return found
@@ -336,14 +349,14 @@ def without(
     for position, port in enumerate(shown):
         for number in (port.target_port, port.published_port):
             candidates.setdefault(number, {})[position] = port
-    gone: set[int] = set()
+    removed: set[int] = set()
     for removal in removals:
         for named in removal.ports:
-            meant = removal.among(candidates.get(named.published_port or named.target_port, {}), named)
-            if not meant:
+            matched = removal.among(candidates.get(named.published_port or named.target_port, {}), named)
+            if not matched:
                 raise CliError(f"port {removal.text} is not published; {_format_ports(shown)}")
-            gone |= meant
-    return [port for number, port in enumerate(ports) if number not in gone]
+            removed |= matched
+    return [port for number, port in enumerate(ports) if number not in removed]
 
 
 def _format_ports(ports: Sequence[pb.PortConfig]) -> str:

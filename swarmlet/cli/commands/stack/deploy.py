@@ -58,14 +58,14 @@ def plan_stack(client: Client, stack: Stack, given: Mapping[str, Any]) -> tuple[
 
 def roll_back_stack(client: Client, name: str, given: Mapping[str, Any]) -> None:
     check_dry_run_flags(given)
-    with CommandRecord.on_stack(client, name) as work:
+    with CommandRecord.on_stack(client, name) as record:
         steps = given["steps"]
         plan, state = result_of(plan_rollback(cluster_of(client), name, steps, force=given["force"]))
         if plan.stack.is_project:
             from swarmlet.cli.commands.stack.revived_files import revived_files
 
             attention.add(dict.fromkeys(revived_files(client, plan)))
-        carry_out(client, plan, state, given, work=work)
+        carry_out(client, plan, state, given, work=record)
 
 
 def carry_out(
@@ -77,8 +77,9 @@ def carry_out(
     *,
     work: CommandRecord | None = None,
 ) -> None:
-    """Shows what the plan loses, and carries it out. A command with --allow-data-loss refuses without it.
+    """Executes a deployment plan and waits for its services, or previews it for --dry-run.
 
+    Warns of losses first. A command that has the flag --allow-data-loss refuses data loss unless it is given.
     `given` are the command's flags; `claims` the names of new volumes with their nodes. `work` begins
     with the first change, and is finished with the last. Raises SwarmletError, and CliError for services
     that do not run.
@@ -108,22 +109,24 @@ def carry_out(
     see = f"stack ps {stack.name}"
     waiting = ServiceWaiter(client, given["wait_timeout"], see=see, awaits_start=stack.is_project)
     with may_be_left(see), waiting:
-        progress = _Terminal(client, plan, waiting, given)
+        progress = _TerminalProgress(client, plan, waiting, given)
         deployment = Deployment(plan, cluster, progress, is_edit=not plan.is_deployment)
         try:
             result_of(deployment.run())
             if work is not None and not deployment.refused:
                 work.finish()
             if not given["detach"]:
-                result_of(progress.wait(lambda: all(each.is_over for each in waiting.services.values())))
+                result_of(
+                    progress.wait(lambda: all(pending.is_over for pending in waiting.services.values()))
+                )
             waiting.conclude(deployment.refused.values(), quiet=given["quiet"])
         except (CliError, SwarmletError) as error:
-            failed = [key for key, each in waiting.services.items() if each.error is not None]
+            failed = [key for key, pending in waiting.services.items() if pending.error is not None]
             lines = [str(error), *(line for key in failed for line in _advice(client, key))]
             command = "compose rollback" if stack.is_project else f"stack rollback {stack.name}"
             with suppress(CliError, SwarmletError):
                 undo = result_of(plan_rollback(cluster, stack.name, 1, force=True))[0].services
-                if plan.is_deployment and deployment.has_revised and any(each.revision for each in undo):
+                if plan.is_deployment and deployment.has_revised and any(change.revision for change in undo):
                     lines.append(f"To undo this deployment in all services: `swarmlet {command}`")
             raise CliError("\n".join(lines)) from None
         except KeyboardInterrupt:
@@ -148,8 +151,8 @@ def _advice(client: Client, service_id: str) -> Iterator[str]:
             yield f"`swarmlet volume release {name}` gives that data up; a cache needs pin_volumes: false"
 
 
-class _Terminal:
-    """The `Progress` of a command."""
+class _TerminalProgress:
+    """Shows a deployment's progress in the terminal. Implements `Progress`."""
 
     def __init__(
         self, client: Client, plan: DeploymentPlan, waiting: ServiceWaiter, given: Mapping[str, Any]
@@ -176,6 +179,7 @@ class _Terminal:
         wait_for_former_tasks(self._client, self._plan.stack.name, names, timeout, quiet=quiet)
 
     def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
+        """Starts to track the service's convergence under `key`."""
         self._followed[key] = self._waiting.add(
             service,
             is_changed=is_changed,
@@ -184,10 +188,11 @@ class _Terminal:
         )
 
     def is_up(self, key: str) -> bool:
+        """Whether the service is tracked, and its dependents may start."""
         return key in self._followed and self._followed[key].is_ready_for_dependents
 
     def failure(self, key: str) -> str | None:
-        # The command ends with the reasons of all services.
+        """Returns "" if the service has failed, else None. The reasons are printed when the command ends."""
         return "" if key in self._followed and self._followed[key].error is not None else None
 
     async def wait(self, is_enough: Callable[[], bool]) -> None:

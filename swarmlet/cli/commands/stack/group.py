@@ -131,8 +131,8 @@ def deploy(options: GlobalOptions, /, args: tuple[str, ...], files: tuple[str, .
     finally:
         warn([*project.warnings, *_compose_hints(project, options)])
     client = options.connect()
-    with CommandRecord.on_stack(client, name) as work:
-        carry_out(client, *plan_stack(client, desired, given), given, work=work)
+    with CommandRecord.on_stack(client, name) as record:
+        carry_out(client, *plan_stack(client, desired, given), given, work=record)
 
 
 @stack.command("rollback", usage="[OPTIONS] STACK", completes=_complete, help=ROLLBACK_HELP)
@@ -221,19 +221,19 @@ def rm(options: GlobalOptions, args: tuple[str, ...], detach: bool, wait_timeout
 
     names = [_stack_name(name) for name in args]
     client = options.connect()
-    with ExitStack() as open_work:
-        # Each is finished alone: the others may have been deployed again by then.
-        work = {
-            name: open_work.enter_context(
+    with ExitStack() as open_records:
+        # Each stack's removal is resumed separately: the others may have been deployed again by then.
+        records = {
+            name: open_records.enter_context(
                 CommandRecord(client, stack_subject(name), words=("stack", "rm", name))
             )
             for name in dict.fromkeys(names)
         }
-        remove_stacks(client, work, wait_timeout, detach=detach)
+        remove_stacks(client, records, wait_timeout, detach=detach)
 
 
 def _compose_hints(project: Project, options: GlobalOptions) -> Iterator[str]:
-    """Warnings about what `compose up`, or another place in the file, would carry out."""
+    """Yields hints for settings that a stack ignores but `compose up` or the extension key supports."""
     from swarmlet.compose import EXTENSION, host_settings
     from swarmlet.compose.up.loading.support import supported_keys
 
@@ -249,13 +249,14 @@ def _compose_hints(project: Project, options: GlobalOptions) -> Iterator[str]:
 
 
 def _stack_name(text: str) -> str:
+    """Returns the name unchanged. Raises CliError if it is blank."""
     if not text.strip(" \t\n'\""):
         raise CliError(f'invalid stack name: "{text}"')
     return text
 
 
 def _sources(files: Iterable[str]) -> tuple[list[Source], Mapping[str, str], Path]:
-    """The texts, the environment, and the directory for relative paths."""
+    """Reads the Compose files; returns them, the environment, and the directory for relative paths."""
     from swarmlet.compose.limits import read_file, read_stream
     from swarmlet.compose.project import Source, read_text
 

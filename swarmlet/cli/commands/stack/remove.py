@@ -41,21 +41,21 @@ def remove_stacks(
     """
     services = [service.id for stack in stacks for service in client.find(pb.Service, stack_filter(stack))]
     Warnings().announce(losses_of(client, removed_service_ids=services))
-    unclean: dict[str, str] = {}
+    errors: dict[str, str] = {}
     networks: dict[str, Sequence[pb.Network]] = {}
-    for work in stacks.values():
-        work.begin()
-    for stack, work in stacks.items():
+    for record in stacks.values():
+        record.begin()
+    for stack, record in stacks.items():
         networks[stack] = client.find(pb.Network, stack_filter(stack))
         if not detach:
-            _remove_dependents(work.client, stack, client.find(pb.Service, stack_filter(stack)), timeout)
-        if not _remove_all_but_networks(work.client, stack, networks[stack], kept_ids):
-            unclean[stack] = f"failed to remove some resources from stack: {stack}"
+            _remove_dependents(record.client, stack, client.find(pb.Service, stack_filter(stack)), timeout)
+        if not _remove_all_but_networks(record.client, stack, networks[stack], kept_ids):
+            errors[stack] = f"failed to remove some resources from stack: {stack}"
     tasks = {stack: _ending_tasks_of(client, stack) for stack in stacks}
     lost: Sequence[pb.Task] = ()
     if not detach:
-        every = [task for found in tasks.values() for task in found]
-        lost = _wait_for_end(client, every, timeout)
+        ending = [task for found in tasks.values() for task in found]
+        lost = _wait_for_end(client, ending, timeout)
     occupied = {attachment.network.id for task in lost for attachment in task.networks_attachments}
     for stack, found in networks.items():
         if found and detach and tasks[stack]:
@@ -69,8 +69,8 @@ def remove_stacks(
             )
             found = [network for network in found if network.id not in occupied]
         if not _remove_all(stacks[stack].client, found):
-            unclean[stack] = f"failed to remove some resources from stack: {stack}"
-    fail_with(list(unclean.values()))
+            errors[stack] = f"failed to remove some resources from stack: {stack}"
+    fail_with(list(errors.values()))
 
 
 def remove_services(
@@ -86,7 +86,7 @@ def remove_services(
 def _remove_dependents(
     client: Client, stack: str, services: Sequence[pb.Service], timeout: WaitTimeout | None
 ) -> Sequence[pb.Service]:
-    """Removes services in the reverse order of their dependencies, but for the last, which it returns."""
+    """Removes services in reverse dependency order, except the last group, which it returns."""
     *dependents, last = result_of(removal_order(cluster_of(client), stack, services))
     for group in dependents:
         _remove_and_wait(client, stack, group, timeout)
@@ -106,12 +106,13 @@ def _remove_and_wait(
 def _remove_all_but_networks(
     client: Client, stack: str, networks: Sequence[pb.Network], kept_ids: AbstractSet[str]
 ) -> bool:
+    """Removes the stack's services, secrets and configs, except `kept_ids`. Returns whether all are gone."""
     kinds = (pb.Service, pb.Secret, pb.Config)
     found: list[Sequence[Any]] = [client.find(kind, stack_filter(stack)) for kind in kinds]
     if not (any(found) or networks or _ending_tasks_of(client, stack)):
         click.echo(f"Nothing found in stack: {stack}", err=True)
     outcomes = [
-        _remove_all(client, (each for each in objects if each.id not in kept_ids)) for objects in found
+        _remove_all(client, (item for item in objects if item.id not in kept_ids)) for objects in found
     ]
     return all(outcomes)
 
@@ -152,7 +153,7 @@ def _wait_for_end(
 ) -> Sequence[pb.Task]:
     """Waits until the tasks, of removed services, have ended.
 
-    Does not wait for tasks on a node that is down, of which nothing is heard, but returns them.
+    Does not wait for tasks on a node that is down, but returns them.
     """
     if not tasks:
         return ()

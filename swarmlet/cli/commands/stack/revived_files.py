@@ -24,13 +24,13 @@ _ROOT = Path("/dev/null")
 
 
 def revived_files(client: Client, plan: DeploymentPlan) -> Iterator[Notice]:
-    """Yields a notice for each folder that the rollback gives files which it lacks now. Raises CliError."""
+    """Yields a notice for each writable folder into which the rollback restores files. Raises CliError."""
     for change in plan.services:
         if change.current is None:
             continue
         present, earlier = (spec.task_template.container_spec for spec in (change.current.spec, change.spec))
         for mount in earlier.mounts:
-            parts = [_parts(each, mount.target) for each in (present, earlier)]
+            parts = [_parts(container, mount.target) for container in (present, earlier)]
             if not is_folder(mount) or mount.read_only or not all(parts) or parts[0] == parts[1]:
                 continue
             if paths := _files(client, parts[1]) - _files(client, parts[0]):
@@ -43,10 +43,13 @@ def revived_files(client: Client, plan: DeploymentPlan) -> Iterator[Notice]:
 
 def _parts(container: pb.ContainerSpec, target: str) -> list[str]:
     """The ids of the configs that hold the archive for the target."""
-    parts = (each for each in container.configs if each.file.name == target and each.file.archive_part)
-    return [each.config_id for each in sorted(parts, key=lambda each: each.file.archive_part)]
+    parts = (
+        config for config in container.configs if config.file.name == target and config.file.archive_part
+    )
+    return [config.config_id for config in sorted(parts, key=lambda config: config.file.archive_part)]
 
 
 def _files(client: Client, ids: list[str]) -> set[Path]:
-    archive = read_archive(b"".join(client.get(pb.Config, each).spec.data for each in ids), _ROOT)
+    """Returns the paths of the files in the archive that these configs hold."""
+    archive = read_archive(b"".join(client.get(pb.Config, config_id).spec.data for config_id in ids), _ROOT)
     return {path for path, member in archive.members.items() if not member.is_folder} if archive else set()

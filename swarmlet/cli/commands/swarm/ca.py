@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from swarmlet.client.client import Client
 
 POLL_SECONDS = 0.2
-"""The pause between looks at the nodes, as in Docker."""
+"""The interval at which the nodes are polled, as in Docker."""
 FILE_BYTES_MAX = 64 * 1024
 WAITING_NAMES_MAX = 5
 
@@ -95,17 +95,17 @@ def ca(
 
 
 def read_root(ca_cert: str | None, ca_key: str | None) -> tuple[bytes, bytes]:
-    """The contents of both files, empty if neither is given. Raises CliError for one without the other."""
+    """Reads the root CA's certificate and key; empty if neither is given. Raises CliError if only one is."""
     if ca_cert is None and ca_key is None:
         return b"", b""
     if ca_cert is None:
         raise CliError("the --ca-key flag requires that a --ca-cert flag be provided as well")
     if ca_key is None:
         raise CliError("the --ca-cert flag requires that a --ca-key flag be provided as well")
-    return _read(ca_cert, "certificate"), _read(ca_key, "key")
+    return _read_pem_file(ca_cert, "certificate"), _read_pem_file(ca_key, "key")
 
 
-def _read(path: str, what: str) -> bytes:
+def _read_pem_file(path: str, what: str) -> bytes:
     try:
         with Path(path).open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -125,22 +125,22 @@ def _read(path: str, what: str) -> bytes:
 
 def _show(client: Client) -> None:
     """Prints the trusted root, which can be piped, and on stderr what a rotation waits for."""
-    standing = _poll(client)
-    if not standing.trusted:
+    progress = _poll(client)
+    if not progress.trusted:
         raise CliError("No CA information available")
-    click.echo(standing.trusted.strip())
-    if standing.is_rotating:
+    click.echo(progress.trusted.strip())
+    if progress.is_rotating:
         click.echo(
-            f"a root rotation to {standing.digest} is in progress: {standing.certified}/{standing.total} "
-            f"nodes have a certificate from the new root{standing.waiting and '; waiting for '}"
-            f"{standing.waiting}",
+            f"a root rotation to {progress.digest} is in progress: {progress.certified}/{progress.total} "
+            f"nodes have a certificate from the new root{progress.waiting and '; waiting for '}"
+            f"{progress.waiting}",
             err=True,
         )
 
 
 @dataclass(frozen=True)
 class RotationProgress:
-    """How far the nodes are on the way to the desired root."""
+    """The progress of a root CA rotation across the nodes."""
 
     trusted: str
     digest: str
@@ -161,6 +161,7 @@ def _issuer(info: pb.TLSInfo) -> tuple[bytes, bytes]:
 
 
 def _names(nodes: Sequence[pb.Node]) -> str:
+    """Lists the first nodes as "hostname (state)", and counts the rest."""
     from swarmlet.api.enum_names import word_of
 
     reported = [
@@ -172,12 +173,17 @@ def _names(nodes: Sequence[pb.Node]) -> str:
 
 
 def _poll(client: Client) -> RotationProgress:
+    """Queries the cluster and its nodes once for the progress of the root rotation."""
     cluster, nodes = client.get(pb.Cluster), client.find(pb.Node)
     wanted = cluster.tls_info
     desired = cluster.desired_root_pem or wanted.trust_root
-    done = [n for n in nodes if _issuer(n.description.tls_info) == _issuer(wanted)]
-    trusting = [n for n in nodes if n.description.tls_info.trust_root == desired]
-    stuck = [n for n in nodes if n.status.state != pb.NODE_STATE_READY and not (n in done and n in trusting)]
+    done = [node for node in nodes if _issuer(node.description.tls_info) == _issuer(wanted)]
+    trusting = [node for node in nodes if node.description.tls_info.trust_root == desired]
+    stuck = [
+        node
+        for node in nodes
+        if node.status.state != pb.NODE_STATE_READY and not (node in done and node in trusting)
+    ]
     return RotationProgress(
         trusted=wanted.trust_root,
         digest="sha256:" + hashlib.sha256(desired.encode()).hexdigest(),
@@ -200,14 +206,14 @@ def _watch(client: Client, *, quiet: bool) -> None:
         display.prepare(name)
     try:
         while True:
-            standing = _poll(client)
-            display.show(_DIGEST, standing.digest)
-            for name, count in ((_CERTIFICATES, standing.certified), (_ROOTS, standing.trusting)):
-                share = count / max(1, standing.total)
-                display.show(name, f"{count}/{standing.total} nodes", share=share if has_bars else None)
-            if standing.waiting:
-                display.show(_WAITING, f"{standing.waiting}: start it again, or remove it from the swarm")
-            if standing.is_done:
+            progress = _poll(client)
+            display.show(_DIGEST, progress.digest)
+            for name, count in ((_CERTIFICATES, progress.certified), (_ROOTS, progress.trusting)):
+                share = count / max(1, progress.total)
+                display.show(name, f"{count}/{progress.total} nodes", share=share if has_bars else None)
+            if progress.waiting:
+                display.show(_WAITING, f"{progress.waiting}: start it again, or remove it from the swarm")
+            if progress.is_done:
                 return
             time.sleep(POLL_SECONDS)
     finally:

@@ -33,12 +33,12 @@ from swarmlet.migration.swarm.objects import (
 
 @dataclass
 class ImportedSpecs(Specs):
-    """What a file has."""
+    """The specs that were read from an import file."""
 
     config_networks: list[pb.NetworkSpec] = field(default_factory=list)
     """Configuration-only networks, for this node alone."""
     data_path_addr: str = ""
-    """Of the Docker node whose docker-state.json is in the input."""
+    """The data path address of the Docker node whose docker-state.json is in the input."""
 
 
 def recreate(client: Client, found: ImportedSpecs, *, with_registry_auth: bool) -> None:
@@ -73,7 +73,7 @@ def _check_data_path(client: Client, of_docker: str) -> None:
 
 def _check_secrets(found: ImportedSpecs, current: Iterable[pb.Secret]) -> None:
     """Raises CliError that names all missing secrets. Called before anything is created."""
-    used = {s.secret_name for each in found.services for s in each.task_template.container_spec.secrets}
+    used = {s.secret_name for spec in found.services for s in spec.task_template.container_spec.secrets}
     if absent := sorted(used - {secret.spec.name for secret in current}):
         raise CliError(
             f"secrets that the services use are missing: {', '.join(absent)}; "
@@ -89,13 +89,15 @@ def read(text: str) -> ImportedSpecs:
     found = ImportedSpecs()
     try:
         objects = list(_objects(text))
-        networks = [each for each in objects if "Driver" in each]
+        networks = [item for item in objects if "Driver" in item]
         names = {network["Id"]: network["Name"] for network in networks}
-        found.networks.extend(network_spec(each) for each in networks if is_made_by_users(each))
-        found.config_networks.extend(read_resource(each) for each in networks if each.get("ConfigOnly"))
-        for each in objects:
-            found.data_path_addr = each.get("DataPathAddr") or found.data_path_addr
-            spec = each.get("Spec", {})
+        found.networks.extend(network_spec(network) for network in networks if is_made_by_users(network))
+        found.config_networks.extend(
+            read_resource(network) for network in networks if network.get("ConfigOnly")
+        )
+        for item in objects:
+            found.data_path_addr = item.get("DataPathAddr") or found.data_path_addr
+            spec = item.get("Spec", {})
             if "TaskTemplate" in spec:
                 found.services.append(service_spec(spec, names))
             elif "Data" in spec:
@@ -106,13 +108,14 @@ def read(text: str) -> ImportedSpecs:
 
 
 def _objects(text: str) -> Iterator[dict[str, Any]]:
+    """Yields the objects of concatenated JSON arrays, as several runs of `docker inspect` print them."""
     decoder = json.JSONDecoder()
     while text := text.lstrip():
-        some, end = decoder.raw_decode(text)
-        if isinstance(some, dict) and "AdvertiseAddr" in some:
+        value, end = decoder.raw_decode(text)
+        if isinstance(value, dict) and "AdvertiseAddr" in value:
             # The engine's docker-state.json: no `inspect` shows the data path address.
-            some = [some]
-        if not isinstance(some, list):
+            value = [value]
+        if not isinstance(value, list):
             raise TypeError("not a list")
-        yield from some
+        yield from value
         text = text[end:]

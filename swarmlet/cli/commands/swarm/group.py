@@ -52,6 +52,7 @@ TOKEN_VARIABLE = "SWARMLET_JOIN_TOKEN"
 
 
 def _parse_election_ticks(text: str) -> int:
+    """Parses an election timeout such as "2s" into Raft ticks. Raises ValueError."""
     ticks, rest = divmod(parse_positive_duration(text), TICK_NS)
     if rest or not ELECTION_TICKS <= ticks <= ELECTION_TICKS_MAX:
         raise UnmetRequirement("must be between 1s and 10s, in steps of 100ms")
@@ -191,6 +192,7 @@ def init(
 def _init_host(
     options: GlobalOptions, text: str, request: pb.SwarmInitRequest, given: dict[str, Any]
 ) -> None:
+    """Installs Swarmlet on the ssh host `text`, creates a swarm there, and makes it the current context."""
     from swarmlet.cli.commands.context import select
     from swarmlet.migration.swarm.move import requested_move
     from swarmlet.provision.enroll import init_swarm
@@ -274,6 +276,7 @@ def join(
 
 
 def _token(token: str | None, token_file: str | None) -> str:
+    """Returns the join token from --token, stdin, --token-file or the environment. Raises CliError."""
     if token and token_file:
         raise CliError("--token and --token-file cannot be used together")
     if token == "-":
@@ -459,19 +462,21 @@ def _check_stored(cluster: pb.Cluster, given: dict[str, Any], *, url: str | None
 
 
 def _set_router(spec: pb.ClusterSpec, given: dict[str, Any]) -> None:
+    """Applies the flags for the router's image, logging, paths, metrics and constraints."""
     set_given(spec.router, given, {"router_image": "image"})
     set_given(spec.router, given, {"router_access_log": "access_log", "router_keep_paths": "keep_paths"})
     if given["router_metrics"] is not None:
         spec.router.no_metrics = not given["router_metrics"]
     if given["router_constraint_add"] or given["router_constraint_rm"]:
-        kept = {"".join(each.split()): each for each in spec.router.constraints}
-        for each in given["router_constraint_rm"]:
-            if kept.pop("".join(each.split()), None) is None:
-                raise CliError(f"the router has no constraint {each}")
+        kept = {"".join(constraint.split()): constraint for constraint in spec.router.constraints}
+        for constraint in given["router_constraint_rm"]:
+            if kept.pop("".join(constraint.split()), None) is None:
+                raise CliError(f"the router has no constraint {constraint}")
         spec.router.constraints[:] = sorted({*kept.values(), *given["router_constraint_add"]})
 
 
 def _set_proxies(cluster: pb.Cluster, given: dict[str, Any]) -> None:
+    """Applies the flags for the router's trusted proxies and the PROXY protocol."""
     added, removed = given["router_trusted_proxy_add"], given["router_trusted_proxy_rm"]
     if added or removed or given["router_proxy_protocol"]:
         from swarmlet.cli.commands.service.routes import require_level, update_proxies
@@ -483,6 +488,7 @@ def _set_proxies(cluster: pb.Cluster, given: dict[str, Any]) -> None:
 
 
 def _router_login(given: dict[str, Any]) -> bytes:
+    """Returns the registry credentials for --router-image, if --with-registry-auth is given."""
     if not given["with_registry_auth"]:
         return b""
     from swarmlet.client.registry_auth import registry_auth

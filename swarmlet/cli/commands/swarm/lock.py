@@ -56,6 +56,7 @@ def unlock_key(options: GlobalOptions, quiet: bool, rotate: bool) -> None:
     """Manage the unlock key"""
 
     def check(cluster: pb.Cluster) -> None:
+        """Raises CliError unless autolock is on."""
         if not cluster.spec.encryption_config.auto_lock_managers:
             raise CliError("cannot rotate because autolock is not turned on")
 
@@ -77,7 +78,7 @@ def unlock_key(options: GlobalOptions, quiet: bool, rotate: bool) -> None:
 
 
 def warn_of_absent_managers(client: Client) -> None:
-    """Names the managers that would miss a change of the key. Raises CliError if the user then declines."""
+    """Warns of unreachable managers, which would keep the old key. Raises CliError if the user declines."""
     unreachable = (
         n for n in client.find(pb.Node) if n.manager_status.reachability == pb.REACHABILITY_UNREACHABLE
     )
@@ -91,7 +92,7 @@ def warn_of_absent_managers(client: Client) -> None:
 
 @contextmanager
 def changing_key(is_changing: bool) -> Iterator[None]:
-    """Says how to get the key if the block, which sets a new one and reads it, ends half-way."""
+    """Wraps a change of the unlock key, and warns how to retrieve the new key if it ends half-way."""
     try:
         yield
     except (KeyboardInterrupt, CliError) as error:

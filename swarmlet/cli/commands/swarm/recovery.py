@@ -59,7 +59,7 @@ def recover(
 ) -> None:
     """Restores a swarm on the hosts from a backup repository.
 
-    Raises CliError, at the end also with all that was not brought back.
+    Raises CliError, also at the end to list whatever could not be restored.
     """
     fail_with(failures_of(Host.check, hosts))
     if twice := [name for name, count in Counter(host.hostname for host in hosts).items() if count > 1]:
@@ -79,7 +79,7 @@ def recover(
     missing = lost_images(images)
     warn(missing, "WARNING: ")
     specs = [service.spec for service in client.find(pb.Service)]
-    without_image = {name for each in images if not each.hostnames for name in each.services}
+    without_image = {name for image in images if not image.hostnames for name in image.services}
     waiting = [spec for spec in specs if spec.name in without_image and dump_command(spec.backup)]
     missing += _restore_volumes(client, recovery, settings.at, waiting)
     missing += [
@@ -103,6 +103,7 @@ def recover(
 def _restore_state(
     options: GlobalOptions, hosts: Sequence[Host], repository: Repository, settings: Settings
 ) -> None:
+    """Installs Swarmlet on the first host, and restores the cluster state there from the repository."""
     first = hosts[0]
     fail_with(failures_of(enroll.check_outside, hosts))
     first.install(kernel_settings=settings.kernel_settings)
@@ -124,7 +125,7 @@ def _restore_state(
 
 
 def _recovery_of(options: GlobalOptions, hosts: Sequence[Host]) -> pb.Recovery:
-    """Returns the plan of the first host's swarm. Raises StepFailed unless it is for these hosts."""
+    """Returns the recovery plan of the first host's swarm. Raises StepFailed unless it is for these hosts."""
     first = hosts[0]
     with first.step("check the host"):
         client = enroll.connect(options, first)
@@ -146,7 +147,7 @@ def _recovery_of(options: GlobalOptions, hosts: Sequence[Host]) -> pb.Recovery:
 
 
 def _join(options: GlobalOptions, hosts: Sequence[Host], recovery: pb.Recovery, settings: Settings) -> None:
-    """Makes each host a node with the role and labels of those that it replaces."""
+    """Joins the hosts to the restored swarm, each with the role and labels of the nodes that it replaces."""
     from swarmlet.cli.commands.network.diagnose import diagnose_new_nodes
 
     planned = {host.hostname: host for host in recovery.hosts}
@@ -185,7 +186,7 @@ def _restore_volumes(
     missing = []
     successors = {node_id: host.hostname for host in recovery.hosts for node_id in host.replaces}
     for copy in recovery.copies if recovery.holds_tasks else ():
-        request = _request(copy, at)
+        request = _restore_request(copy, at)
         request.node, request.origin = successors[copy.node_id], copy.hostname
         # No claim would keep its tasks from starting without the data, so other errors end the command.
         try:
@@ -210,7 +211,7 @@ def _restore_volumes(
             )
             continue
         try:
-            result = restore_volume(client, _request(spec, at))
+            result = restore_volume(client, _restore_request(spec, at))
             skipped |= {(name, SHARED) for name in result.volumes if name != spec.name}
         except CliError as error:
             reason = str(error).removeprefix("Error response from daemon: ").rstrip(".")
@@ -223,7 +224,7 @@ def _restore_volumes(
     return missing
 
 
-def _request(volume: pb.VolumeClaimSpec, at: datetime | None) -> pb.RestoreVolumeRequest:
+def _restore_request(volume: pb.VolumeClaimSpec, at: datetime | None) -> pb.RestoreVolumeRequest:
     request = pb.RestoreVolumeRequest(name=volume.name, replica=volume.replica)
     if at is not None:
         request.at.FromDatetime(at)
@@ -231,6 +232,7 @@ def _request(volume: pb.VolumeClaimSpec, at: datetime | None) -> pb.RestoreVolum
 
 
 def _lost_claims(client: Client) -> list[pb.VolumeClaim]:
+    """Returns the volume claims for nodes that are no longer in the swarm."""
     nodes = {node.id for node in client.find(pb.Node)}
     return [
         copy.claim for copy in client.find(pb.Volume) if copy.HasField("claim") and copy.node_id not in nodes
@@ -238,6 +240,8 @@ def _lost_claims(client: Client) -> list[pb.VolumeClaim]:
 
 
 def _start_services(client: Client, recovery: pb.Recovery) -> None:
+    """Restores the nodes' former availability, and releases the tasks that the recovery has held."""
+
     def set_availability(host: pb.RecoveryHost, node: pb.Node) -> None:
         node.spec.availability = host.spec.availability
 
@@ -252,8 +256,8 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
     click.echo("Waiting for the services to start", err=True)
     claims = _lost_claims(client)
     lost = {claim.spec.name for claim in claims}
-    without_image = {name for each in list_images(client) if not each.hostnames for name in each.services}
-    # A task names a volume without a name only once it has a node.
+    without_image = {name for image in list_images(client) if not image.hostnames for name in image.services}
+    # A task refers to an anonymous volume only once it has a node.
     cannot_start = without_image | {claim.owner.service for claim in claims}
     deadline = time.monotonic() + timeout_seconds
     shown: set[str] = set()
@@ -276,8 +280,8 @@ def _wait_for_services(client: Client, timeout_seconds: float) -> list[str]:
             return reasons
         warn(
             reason
-            for each, reason in zip(stalled, reasons, strict=True)
-            if reason not in shown and each.name not in held
+            for service, reason in zip(stalled, reasons, strict=True)
+            if reason not in shown and service.name not in held
         )
         shown.update(reasons)
         time.sleep(_POLL_SECONDS)

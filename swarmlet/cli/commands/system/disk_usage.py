@@ -93,13 +93,16 @@ def df(options: GlobalOptions, template: str | None, verbose: bool) -> None:
         response.node_id: response for response in client.stream(client.control.DiskUsage, lambda: request)
     }
     nodes = sorted(
-        ((hosts.get(i, i), response) for i, response in responses.items()), key=lambda each: each[0]
+        ((hosts.get(node_id, node_id), response) for node_id, response in responses.items()),
+        key=lambda pair: pair[0],
     )
     disks = [{"Node": name, **_disk_row(node.disk)} for name, node in nodes if node.disk.size_bytes]
     if verbose:
         _write_items([(name, kind) for name, node in nodes for kind in node.kinds])
     else:
-        rows = [_row(name, kind) | _disk_row(node.disk) for name, node in nodes for kind in node.kinds]
+        rows = [
+            _summary_row(name, kind) | _disk_row(node.disk) for name, node in nodes for kind in node.kinds
+        ]
         write_rows(rows, _HEADERS | _DISK_HEADERS, _HEADERS, template=template)
     if disks and not template:
         click.echo("Disk space:\n" if verbose else "")
@@ -114,7 +117,7 @@ def df(options: GlobalOptions, template: str | None, verbose: bool) -> None:
 
 
 def _write_items(found: Sequence[tuple[str, pb.DiskUsageKind]]) -> None:
-    """A table of each type, as Docker has them, with the nodes in front."""
+    """Prints the tables of `system df --verbose`, one per type, with the node in the first column."""
     now = datetime.now(UTC)
     for kind_name, columns in _VERBOSE.items():
         kinds = [(hostname, kind) for hostname, kind in found if kind.type == kind_name]
@@ -158,7 +161,7 @@ def _disk_row(disk: pb.Disk) -> dict[str, str]:
     }
 
 
-def _row(hostname: str, kind: pb.DiskUsageKind) -> dict[str, str]:
+def _summary_row(hostname: str, kind: pb.DiskUsageKind) -> dict[str, str]:
     reclaimable = format_size(kind.reclaimable_bytes)
     if kind.size_bytes:
         reclaimable += f" ({100 * kind.reclaimable_bytes // kind.size_bytes}%)"
@@ -233,10 +236,10 @@ def _is_confirmed(*, all_images: bool, volumes: bool, filters: Sequence[str]) ->
     images = "images without at least one container associated to them" if all_images else "dangling images"
     removed.append(f"all {images}")
     removed.append("unused build cache")
-    listed = "\n".join(f"  - {each}" for each in removed)
+    listed = "\n".join(f"  - {item}" for item in removed)
     click.echo(f"WARNING! This will remove, on every node:\n{listed}\n")
     if filters:
-        listed = "\n".join(f"  - {each}" for each in filters)
+        listed = "\n".join(f"  - {text}" for text in filters)
         click.echo(f"  Items to be pruned will be filtered with:\n{listed}\n")
     if not sys.stdin.isatty():
         raise CliError("cannot ask for confirmation without a terminal: use --force")
@@ -261,7 +264,7 @@ class Conditions:
     """The filters of a prune command. Raises CliError for filters that Docker does not have for it."""
 
     def __init__(self, texts: Iterable[str]) -> None:
-        given = {each.key: list(each.values) for each in filters_of(texts)}
+        given = {condition.key: list(condition.values) for condition in filters_of(texts)}
         self.labels = given.pop("label", [])
         self.unwanted = given.pop("label!", [])
         until = given.pop("until", [])
@@ -278,12 +281,13 @@ class Conditions:
         if self.until is not None and network.created_at.ToDatetime(tzinfo=UTC) > self.until:
             return False
         labels = network.spec.labels
-        return all(_has(labels, each) for each in self.labels) and not any(
-            _has(labels, each) for each in self.unwanted
+        return all(_has_label(labels, label) for label in self.labels) and not any(
+            _has_label(labels, label) for label in self.unwanted
         )
 
 
-def _has(labels: Mapping[str, str], condition: str) -> bool:
+def _has_label(labels: Mapping[str, str], condition: str) -> bool:
+    """Whether the labels satisfy a condition of the form KEY or KEY=VALUE."""
     key, equals, value = condition.partition("=")
     return key in labels and (not equals or labels[key] == value)
 
@@ -293,7 +297,7 @@ def remove_unused(client: Client, conditions: Conditions) -> None:
     custom = pb.Filter(key="type", values=["custom"])
     networks = client.find(pb.Network, custom)
     removed = []
-    for network in sorted(networks, key=lambda each: natural_key(each.spec.name)):
+    for network in sorted(networks, key=lambda network: natural_key(network.spec.name)):
         if network.spec.ingress or not conditions.are_met_by(network):
             continue
         try:

@@ -1,4 +1,4 @@
-"""`system events`: what happens in the swarm, with Docker's words."""
+"""`system events`: streams the swarm's events in Docker's format."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ def events(
         for event in response.events:
             request.after_index = event.index
             if parsed is not None:
-                echo_rendered(parsed.render(_fields(event)), template or "")
+                echo_rendered(parsed.render(_template_fields(event)), template or "")
             else:
-                click.echo(to_json(_json(event)) if template else _line(event))
+                click.echo(to_json(_event_json(event)) if template else _line(event))
 
 
 def _line(event: pb.Event) -> str:
@@ -70,7 +70,7 @@ def _line(event: pb.Event) -> str:
     return one_line(f"{stamp} {event.type} {event.action} {actor}")
 
 
-def _json(event: pb.Event) -> dict[str, Any]:
+def _event_json(event: pb.Event) -> dict[str, Any]:
     return {
         "Type": event.type,
         "Action": event.action,
@@ -81,7 +81,7 @@ def _json(event: pb.Event) -> dict[str, Any]:
     }
 
 
-def _fields(event: pb.Event) -> Fields:
+def _template_fields(event: pb.Event) -> Fields:
     return Fields(
         Type=event.type,
         Action=event.action,

@@ -36,7 +36,7 @@ passphrase_flag = click.option(
     "--passphrase-file", metavar="file", help=f"File that holds the passphrase (env {PASSPHRASE})"
 )
 
-_ELSEWHERE = {
+_LAZY_COMMANDS = {
     "df": Lazy("swarmlet.cli.commands.system.disk_usage", "df", "Show disk usage of every node"),
     "events": Lazy("swarmlet.cli.commands.system.events", "events", "Get real time events from the swarm"),
     "install": Lazy(
@@ -50,7 +50,7 @@ _ELSEWHERE = {
 }
 
 
-@click.group("system", cls=Group, lazy=_ELSEWHERE)
+@click.group("system", cls=Group, lazy=_LAZY_COMMANDS)
 def system() -> None:
     """Manage this daemon"""
 
@@ -81,7 +81,7 @@ def backup(
     check_output(name, overwrite=force)
     passphrase = None if insecure or unlock_key else read_passphrase(passphrase_file, is_new=True)
     client = options.connect()
-    key = _present_unlock_key(client) if unlock_key else b""
+    key = _current_unlock_key(client) if unlock_key else b""
     header, state, warnings = _fetch(client)
     with output_file(name, overwrite=force) as file:
         file.write(file_format.encode(header, state, passphrase, unlock_key=key))
@@ -156,17 +156,18 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
         client = enroll.connect(options, host)
         click.echo(f"{_FORMER_NODES}.")
     click.echo('To add hosts through ssh, run "swarmlet node add [--role manager] USER@HOST...".')
-    _name_pushed_images(client)
+    _warn_of_pushed_images(client)
 
 
-def _name_pushed_images(client: Client) -> None:
+def _warn_of_pushed_images(client: Client) -> None:
+    """Warns that the backup lacks the pushed images which services use."""
     from swarmlet.api.pushed_images import PUSH_AGAIN
     from swarmlet.cli.images.resolve import list_images
 
-    for each in list_images(client):
-        if each.services:
+    for item in list_images(client):
+        if item.services:
             click.echo(
-                f"WARNING: image {each.image.spec.name} of {', '.join(each.services)} is not in the backup. "
+                f"WARNING: image {item.image.spec.name} of {', '.join(item.services)} is not in the backup. "
                 f"Unless this host or one that joins has it, {PUSH_AGAIN}",
                 err=True,
             )
@@ -247,14 +248,14 @@ def repair(state_dir: Path, reset: bool, force_new_cluster: bool, unlock_key_fil
         raise CliError(
             "choose one: --reset if other managers have the swarm's state, --force-new-cluster if none has"
         )
-    way = repairs.reset if reset else repairs.recover_as_single_manager
+    method = repairs.reset if reset else repairs.recover_as_single_manager
     try:
-        click.echo(way(state_dir.absolute(), datetime.now(UTC), lambda: read_unlock_key(unlock_key_file)))
+        click.echo(method(state_dir.absolute(), datetime.now(UTC), lambda: read_unlock_key(unlock_key_file)))
     except OSError as error:
         raise CliError(f"cannot repair {error.filename or state_dir}: {error.strerror or error}") from None
 
 
-def _present_unlock_key(client: Client) -> bytes:
+def _current_unlock_key(client: Client) -> bytes:
     from swarmlet.ca import unlockkey
     from swarmlet.cli.commands.swarm.lock import get_unlock_key
 
@@ -331,7 +332,7 @@ def info(options: GlobalOptions, template: str | None) -> None:
 
 
 def _election_timeout(conditions: pb.RaftConditions) -> str:
-    """Returns the setting, and the present value if that is longer; empty if the daemon names none."""
+    """Formats the configured election timeout, with the adapted one if that is longer; empty if unknown."""
     configured, present = (
         round(conditions.configured_timeout_seconds, 1),
         round(conditions.timeout_seconds, 1),

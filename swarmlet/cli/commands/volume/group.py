@@ -60,31 +60,32 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
     client = options.connect()
     volumes = client.find(pb.Volume, *filters_of(filters))
     if quiet:
-        write_rows([{"ID": name} for name in sorted({each.name for each in volumes})], _HEADERS, quiet=True)
+        write_rows([{"ID": name} for name in sorted({copy.name for copy in volumes})], _HEADERS, quiet=True)
         return
-    # Engines take a while to count.
+    # Engines are slow to measure volumes, so sizes are queried only if they are shown.
     is_counted = (
         volumes and not options.stale and (template in (None, "table", "json") or "Size" in str(template))
     )
     sizes = _sizes(client) if is_counted else {}
     backups = _backups(client, volumes)
-    copies = Counter(each.name for each in volumes)
+    copies = Counter(copy.name for copy in volumes)
     rows = [
         {
-            "Name": each.name,
-            "Node": each.hostname,
-            "Size": format_size(sizes[key]) if (key := (each.node_id, each.name)) in sizes else "N/A",
-            "Claim": _claim(each),
-            "Services": _services(each),
-            "Copy": _copy(each, has_others=copies[each.name] > 1),
-            "Backup": "" if each.HasField("superseded") else backups.get(each.name, ""),
+            "Name": copy.name,
+            "Node": copy.hostname,
+            "Size": format_size(sizes[key]) if (key := (copy.node_id, copy.name)) in sizes else "N/A",
+            "Claim": _claim(copy),
+            "Services": _services(copy),
+            "Copy": _copy(copy, has_others=copies[copy.name] > 1),
+            "Backup": "" if copy.HasField("superseded") else backups.get(copy.name, ""),
         }
-        for each in volumes
+        for copy in volumes
     ]
     write_rows(rows, _HEADERS, template=template)
 
 
 def _copy(volume: pb.Volume, *, has_others: bool) -> str:
+    """Returns the COPY column: "superseded", "current" or nothing."""
     if volume.HasField("superseded"):
         return "superseded"
     # The only volume of its name may be outdated if nothing uses it: its data may live on under another name.
@@ -99,7 +100,7 @@ def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:
     services = client.find(pb.Service)
     unsaved = unsaved_volumes(services, volumes, client.find(pb.Node))
     states = {name: "none" for names in unsaved.values() for name in names}
-    for service in (each for each in services if each.spec.HasField("backup")):
+    for service in (service for service in services if service.spec.HasField("backup")):
         names = {*saved_volumes(service), *service.backup_status.volumes} - states.keys()
         state = service_job(service).state(datetime.now(UTC))
         for name in names:
@@ -121,7 +122,7 @@ def _sizes(client: Client) -> dict[tuple[str, str], int]:
 
 
 def _services(found: pb.Volume) -> str:
-    """The services that use the volume; for one without a name, whose it is or was, and where."""
+    """Returns the SERVICES column: the volume's users, or an anonymous volume's owner and mount target."""
     if not found.HasField("unnamed"):
         return ", ".join(sorted(found.services))
     owner = f"{found.unnamed.service}.{found.unnamed.slot}" if found.unnamed.slot else found.unnamed.service
@@ -131,6 +132,7 @@ def _services(found: pb.Volume) -> str:
 
 
 def _claim(found: pb.Volume) -> str:
+    """Returns the CLAIM column: whether the volume is pinned or moving, and whether its last move failed."""
     from swarmlet.rules.data.volumes import SHARED, is_moving
 
     if not found.HasField("claim"):
@@ -155,23 +157,23 @@ def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str
         listed: Sequence[pb.Volume] = client.find(pb.Volume, pb.Filter(key="name", values=[name]))
         copies = [
             {
-                "Node": each.hostname,
-                "NodeID": each.node_id,
-                "Exists": each.exists,
-                "Size": None if options.stale else sizes(client).get((each.node_id, name)),
-                "Services": sorted(each.services),
-                "Claim": to_docker(each.claim) if each.HasField("claim") else None,
-                "Unnamed": to_docker(each.unnamed) if each.HasField("unnamed") else None,
-                "Current": each.is_current,
-                "Superseded": to_docker(each.superseded) if each.HasField("superseded") else None,
+                "Node": copy.hostname,
+                "NodeID": copy.node_id,
+                "Exists": copy.exists,
+                "Size": None if options.stale else sizes(client).get((copy.node_id, name)),
+                "Services": sorted(copy.services),
+                "Claim": to_docker(copy.claim) if copy.HasField("claim") else None,
+                "Unnamed": to_docker(copy.unnamed) if copy.HasField("unnamed") else None,
+                "Current": copy.is_current,
+                "Superseded": to_docker(copy.superseded) if copy.HasField("superseded") else None,
             }
-            for each in listed
-            if each.name == name
+            for copy in listed
+            if copy.name == name
         ]
         if not copies:
             raise CliError(f"no node has a local volume {name}")
         # The one that services use comes first.
-        first, *others = sorted(copies, key=lambda each: each["Claim"] is None)
+        first, *others = sorted(copies, key=lambda copy: copy["Claim"] is None)
         return {"Name": name, "Driver": "local", **first, "OtherCopies": others}
 
     inspect(options, args, fetch, template=template)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 POLL_SECONDS = 0.25
 SETTLE_SECONDS = 1.0
-"""For the leader to learn that a call has ended: until then it may still begin the replacement."""
+"""How long the leader needs to notice that a call has ended. Until then it may still replace the data."""
 MOVE_TIMEOUT_SECONDS = 180.0
 
 at_flag = click.option(
@@ -112,13 +112,14 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
 
 
 def restore_volume(client: Client, request: pb.RestoreVolumeRequest) -> pb.RestoreVolumeResponse:
-    """Prints the progress, and returns the result. Raises CliError."""
+    """Restores a volume from a backup, prints the progress, and returns the result. Raises CliError."""
     result = _follow(client, _restore_responses(client, request))
     _conclude(result)
     return result
 
 
 def _check_flags(given: Mapping[str, Any]) -> None:
+    """Raises CliError for flags of `volume restore` that are empty or cannot be combined."""
     if given["into"] == "" or given["file"] == "":
         # Most likely a variable that is not set. Without the flag, the original would be replaced.
         raise CliError("--into and --file need a name")
@@ -143,10 +144,12 @@ def _confirm_target(client: Client, name: str, source: str) -> None:
 
 
 def _restore_responses(client: Client, request: pb.RestoreVolumeRequest) -> Responses:
+    """Streams the responses of a RestoreVolume call."""
     return _once(client, client.control.RestoreVolume, lambda: request)
 
 
 def _load_responses(client: Client, backup: pb.RestoreVolumeRequest, given: Mapping[str, Any]) -> Responses:
+    """Streams the responses of a LoadVolume call, for a backup (--into) or an uploaded dump (--file)."""
     request = pb.LoadVolumeRequest(
         name=given["into"] or backup.name,
         node=backup.node,
@@ -176,7 +179,10 @@ def _once(client: Client, method: Callable[..., Any], send_request: Callable[[],
 
 
 def _follow(client: Client, responses: Responses) -> pb.RestoreVolumeResponse:
-    """Prints the plan, and returns the result. Raises CliError, which says what data the volumes have."""
+    """Consumes a restore's responses, prints its plan, and returns the final one.
+
+    Raises CliError, which says what data the volumes have.
+    """
     plan, reason = None, ""
     try:
         with closing(responses):
@@ -207,6 +213,7 @@ def _follow(client: Client, responses: Responses) -> pb.RestoreVolumeResponse:
 
 
 def _source(snapshot: pb.BackupSnapshot) -> str:
+    """Describes what is restored: a dump or backup with its time and size, or "the file"."""
     if not snapshot.id:
         return "the file"
     return (
@@ -216,7 +223,7 @@ def _source(snapshot: pb.BackupSnapshot) -> str:
 
 
 def _live_data(client: Client, plan: pb.RestoreVolumeResponse) -> str:
-    """Says which data the volumes have, after a restore that has given no result."""
+    """Returns a message on which data the volumes hold after an interrupted restore."""
     # Without a move, as for a node's own copy, the swarm has no record of the replacement.
     if plan.move_id:
         with suppress(CliError):
@@ -229,7 +236,10 @@ def _live_data(client: Client, plan: pb.RestoreVolumeResponse) -> str:
 
 
 def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb.VolumeMove]:
-    """Returns the restore's moves by volume, once they have ended: any leader finishes one that has begun."""
+    """Waits until the restore's moves have ended, and returns them by volume name.
+
+    Any leader finishes a move that has begun. Raises CliError on timeout.
+    """
     from swarmlet.rules.data.volumes import is_moving
 
     started_at = time.monotonic()
@@ -245,6 +255,7 @@ def _ended_moves(client: Client, plan: pb.RestoreVolumeResponse) -> dict[str, pb
 
 
 def _describe_data(name: str, move: pb.VolumeMove | None, hostname: str) -> str:
+    """Returns a sentence on whether the volume is unchanged, restored, or failed to be replaced."""
     if move is None:
         return f"Volume {name} is unchanged."
     if move.state != pb.VOLUME_MOVE_STATE_DONE:
@@ -255,6 +266,7 @@ def _describe_data(name: str, move: pb.VolumeMove | None, hostname: str) -> str:
 
 
 def _conclude(result: pb.RestoreVolumeResponse) -> None:
+    """Prints a restore's result. Raises CliError if the database does not respond on the restored data."""
     _print_result(result, is_serving=not result.is_unanswered)
     if result.is_unanswered:
         raise CliError('the database does not answer on the restored data: see "swarmlet service logs"')
@@ -280,8 +292,9 @@ def _print_result(result: pb.RestoreVolumeResponse, *, is_serving: bool) -> None
 
 
 def _return_command(copy: pb.Volume, result: pb.RestoreVolumeResponse) -> str:
+    """Returns the `volume` subcommand that undoes the restore by switching back to the kept copy."""
     if copy.name in result.volumes:
         return f"claim --force {copy.name} {copy.hostname}"
     shortened = copy.name.rpartition(".")[0]
-    name = min((each for each in result.volumes if each.startswith(shortened)), key=len)
+    name = min((volume for volume in result.volumes if volume.startswith(shortened)), key=len)
     return f"restore --from {copy.name} {name}"

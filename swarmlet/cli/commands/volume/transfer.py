@@ -33,6 +33,7 @@ replica_flag = click.option(
 
 
 def node_flag(text: str) -> Flags:
+    """Returns a --node option with this help text."""
     return click.option(
         "--node", metavar="node", default="", shell_complete=for_flag(names("nodes")), help=text
     )
@@ -141,7 +142,7 @@ def move(
 
 
 def _begin_move(client: Client, request: pb.MoveVolumeRequest) -> pb.MoveVolumeResponse:
-    """Sends the request, and again once the user knows what else it does. Raises CliError."""
+    """Starts or cancels a volume move, after the user has confirmed its side effects. Raises CliError."""
     from swarmlet.client.losses import Warnings
 
     warnings = Warnings()
@@ -162,7 +163,7 @@ def _begin_move(client: Client, request: pb.MoveVolumeRequest) -> pb.MoveVolumeR
 
 
 def _report_move(claims: Sequence[pb.VolumeClaim]) -> None:
-    """Says where the volumes of a move that has ended are. Raises CliError if one was not moved."""
+    """Prints where the volumes are after a move. Raises CliError if one was not moved."""
     old = claims[0].move.source_hostname
     moved = [claim for claim in claims if claim.move.state == pb.VOLUME_MOVE_STATE_DONE]
     failed = [claim for claim in claims if claim.move.state != pb.VOLUME_MOVE_STATE_DONE]

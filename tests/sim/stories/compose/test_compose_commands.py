@@ -465,7 +465,7 @@ async def test_up_awaits_a_slow_start_and_tells_it_from_one_that_never_ends(shop
             return [], {} if is_listening else {"nothing listens": pb.NetworkFinding(kind="unserved-port")}
 
         shop.services["api"] = {"ports": ["8000:80"], "restart": "always"}
-        with mock.patch.object(published_ports, "_send_request", probe):
+        with mock.patch.object(published_ports, "_probe_ports", probe):
             return await shop.up("api", api=version, status=status)
 
     loop = asyncio.get_running_loop()
