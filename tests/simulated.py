@@ -22,7 +22,7 @@ from swarmlet.rules.tasks.stop_settings import grace_period_ns
 from swarmlet.runtime.base import Execution, LogRecord, TaskFailed, TaskRejected, TaskResources, Usage
 from swarmlet.runtime.container_state import exit_message
 from swarmlet.runtime.kernel_memory import MemorySample
-from swarmlet.runtime.process.execution import NEWS, Attachment
+from swarmlet.runtime.process.execution import FOLLOW_NEW_LINES, Attachment
 
 _KILLED_EXIT_CODE = 137
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -363,7 +363,9 @@ class SimulatedController:
         async def echo() -> AsyncIterator[LogRecord]:
             yield LogRecord(_EPOCH, pb.LOG_STREAM_STDOUT, " ".join(spec.command).encode())
 
-        return Attachment(echo() if spec.command else self.logs(NEWS), lambda: task.exit_code or 0)
+        return Attachment(
+            echo() if spec.command else self.logs(FOLLOW_NEW_LINES), lambda: task.exit_code or 0
+        )
 
     async def connect(self, spec: pb.ExecSpec) -> Execution:
         task = self._existing()

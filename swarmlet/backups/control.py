@@ -25,7 +25,7 @@ from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import CHANGES_MAX, Transaction
 
 SERVICES_MAX = CHANGES_MAX - 1
-"""In one request."""
+"""The most services that one request may name."""
 
 
 class Backups(Control):
@@ -56,6 +56,7 @@ class Backups(Control):
         return self._collected(export_backup(self.store.view, self.restic, request))
 
     async def start_backup(self, request: pb.StartBackupRequest) -> pb.StartBackupResponse:
+        """Queues a run of each requested job, and returns the run numbers for the client to wait for."""
         view = self.store.view
         if len(request.services) > SERVICES_MAX:
             raise InvalidArgument(f"name at most {SERVICES_MAX} services, or none for all")
@@ -66,16 +67,19 @@ class Backups(Control):
                 with editing_status(transaction, key) as status:
                     queue_run(status, self.now())
 
-        def queue_first(transaction: Transaction) -> None:
-            keys[:] = _keys(transaction.view, request)
+        def queue_first_batch(transaction: Transaction) -> None:
+            keys[:] = _requested_job_keys(transaction.view, request)
             queue(transaction, keys[:SERVICES_MAX])
 
-        index = await self._commit(request.operation_id, queue_first)
-        keys = keys or _keys(view, request)
+        index = await self._commit(request.operation_id, queue_first_batch)
+        keys = keys or _requested_job_keys(view, request)
         for start in range(SERVICES_MAX, len(keys), SERVICES_MAX):
             index = await self._commit("", partial(queue, batch=keys[start : start + SERVICES_MAX]))
         statuses = {key: job.status for key in keys if (job := job_of(view, key))}
-        runs = {k: s.runs + s.HasField("started_at") + s.HasField("queued_at") for k, s in statuses.items()}
+        runs = {
+            key: status.runs + status.HasField("started_at") + status.HasField("queued_at")
+            for key, status in statuses.items()
+        }
         return pb.StartBackupResponse(index=index, runs=runs)
 
 
@@ -88,8 +92,8 @@ async def list_snapshots(
     )
 
 
-def _keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
-    """The jobs to run. Raises NotFound, and FailedPrecondition if one cannot run."""
+def _requested_job_keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
+    """Returns the keys of the jobs to run. Raises NotFound, and FailedPrecondition if one cannot run."""
     repository_of(view)
     cluster = require_cluster(view)
     check_not_paused(view)
@@ -111,4 +115,6 @@ def _keys(view: Tables, request: pb.StartBackupRequest) -> list[str]:
         if not services:
             raise FailedPrecondition("no service has backups")
         return [service.id + REHEARSAL for service in services]
-    return [s.id for s in services] or [j.key for j in backup_jobs(cluster, view.services) if j.key != CHECK]
+    return [service.id for service in services] or [
+        job.key for job in backup_jobs(cluster, view.services) if job.key != CHECK
+    ]

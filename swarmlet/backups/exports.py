@@ -22,34 +22,41 @@ from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.store.tables import Tables
 
 PATH_LENGTH_MAX = 4096
-# restic gives modes as Go has them.
+# restic reports modes as Go's FileMode.
 _SPECIAL_MODES = {1 << 23: stat.S_ISUID, 1 << 22: stat.S_ISGID, 1 << 20: stat.S_ISVTX}
 
 
 async def export_backup(
     view: Tables, restic: Restic, request: pb.ExportDumpRequest
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-    """Yields the newest backup up to that time. Raises NotFound, InvalidArgument and FailedPrecondition."""
+    """Streams the newest backup up to `request.at`, as a dump or a tar archive.
+
+    Raises NotFound, InvalidArgument and FailedPrecondition.
+    """
     if len(request.path) > PATH_LENGTH_MAX or "\0" in request.path:
         raise InvalidArgument(f"a path must be text of at most {PATH_LENGTH_MAX} characters")
-    snapshot = _choose(view, await restic.snapshots("--host", require_cluster(view).id), request)
+    snapshot = _choose_snapshot(view, await restic.snapshots("--host", require_cluster(view).id), request)
     if snapshot.kind == DUMP:
         yield pb.VolumeAnswer(warning=" ".join(_dump_warning(snapshot)))
-    chunks = _dump(restic, snapshot) if snapshot.kind == DUMP else _archive(restic, snapshot, request.path)
+    chunks = (
+        _stream_dump(restic, snapshot)
+        if snapshot.kind == DUMP
+        else _stream_archive(restic, snapshot, request.path)
+    )
     async with aclosing(chunks):
         async for chunk in chunks:
             yield pb.VolumeAnswer(data=chunk)
     yield pb.VolumeAnswer(is_done=True)
 
 
-def _choose(
+def _choose_snapshot(
     view: Tables, snapshots: Sequence[pb.BackupSnapshot], request: pb.ExportDumpRequest
 ) -> pb.BackupSnapshot:
     source = pb.RestoreVolumeRequest(name=request.service, replica=request.replica, origin=request.origin)
     if request.HasField("at"):
         source.at.CopyFrom(request.at)
     # A service's dump comes before the files of a volume with the same name.
-    dumps = [each for each in snapshots_of(view, snapshots, request.service) if each.kind == DUMP]
+    dumps = [snapshot for snapshot in snapshots_of(view, snapshots, request.service) if snapshot.kind == DUMP]
     snapshot = (
         newest_dump(dumps, source) if dumps and not request.path else choose_source(view, snapshots, source)
     )
@@ -61,7 +68,7 @@ def _choose(
 
 
 def _dump_warning(snapshot: pb.BackupSnapshot) -> list[str]:
-    """Returns the lines of a warning."""
+    """Returns the lines that warn against loading the dump into a server that is in use."""
     at = format_time(snapshot)
     return [
         f"this is the dump of {snapshot.service} of {at}. Do not pipe it into a server that is in use.",
@@ -73,7 +80,8 @@ def _dump_warning(snapshot: pb.BackupSnapshot) -> list[str]:
     ]
 
 
-async def _dump(restic: Restic, snapshot: pb.BackupSnapshot) -> AsyncGenerator[bytes, None]:
+async def _stream_dump(restic: Restic, snapshot: pb.BackupSnapshot) -> AsyncGenerator[bytes, None]:
+    """Yields the snapshot's dump. Plain SQL is preceded by a warning in comments."""
     async with aclosing(SavedDump(restic, snapshot).chunks()) as chunks:
         head = await read_head(chunks)
         if is_plain_sql(head):
@@ -83,7 +91,9 @@ async def _dump(restic: Restic, snapshot: pb.BackupSnapshot) -> AsyncGenerator[b
             yield chunk
 
 
-async def _archive(restic: Restic, snapshot: pb.BackupSnapshot, path: str) -> AsyncGenerator[bytes, None]:
+async def _stream_archive(
+    restic: Restic, snapshot: pb.BackupSnapshot, path: str
+) -> AsyncGenerator[bytes, None]:
     """Yields a tar archive with names relative to the volume.
 
     restic gives a file bare, and a folder as an archive of what is in it. So the first entry is made here.
@@ -126,7 +136,7 @@ def _tar_entry(name: str, node: dict[str, Any]) -> tarfile.TarInfo:
     entry, mode = tarfile.TarInfo(name), node.get("mode", 0)
     entry.type = tarfile.REGTYPE if node["type"] == "file" else tarfile.DIRTYPE
     entry.size = node.get("size", 0) if entry.isfile() else 0
-    entry.mode = mode & 0o777 | sum(bit for of_go, bit in _SPECIAL_MODES.items() if mode & of_go)
+    entry.mode = mode & 0o777 | sum(bit for go_bit, bit in _SPECIAL_MODES.items() if mode & go_bit)
     entry.uid, entry.gid = node["uid"], node["gid"]
     entry.mtime = int(datetime.fromisoformat(node["mtime"]).timestamp())
     return entry

@@ -42,7 +42,10 @@ class ResticError(FailedPrecondition):
 
 
 class Restic:
-    """All methods raise ResticError if restic fails, and FailedPrecondition if it cannot run."""
+    """Runs restic against the swarm's repository.
+
+    All methods raise ResticError if restic fails, and FailedPrecondition if it cannot run.
+    """
 
     def __init__(
         self, view: Tables, runs: Runs, *, own_id: Callable[[], str], now: Callable[[], datetime]
@@ -98,8 +101,8 @@ class Restic:
                     yield message
 
         def make_task(view: Tables, task_id: str) -> pb.Task:
-            task = _task(config, args, mounts)
-            task.id, task.node_id = task_id, node_id or _any_node(view, self._own_id())
+            task = _restic_task(config, args, mounts)
+            task.id, task.node_id = task_id, node_id or _choose_node(view, self._own_id())
             task.status.timestamp.FromDatetime(self._now())
             return task
 
@@ -113,7 +116,7 @@ class Restic:
                     errors.add(output.stderr)
                 elif output.HasField("exit_code"):
                     exit_code = output.exit_code
-        if exit_code != 0 and not (exit_code == INCOMPLETE and errors.are_of_vanished_files):
+        if exit_code != 0 and not (exit_code == INCOMPLETE and errors.has_only_vanished_files):
             raise errors.error(exit_code or 1)
 
 
@@ -129,7 +132,8 @@ class _ErrorOutput:
         """For each kind of error about a file that has occurred, whether that file no longer exists."""
 
     @property
-    def are_of_vanished_files(self) -> bool:
+    def has_only_vanished_files(self) -> bool:
+        """Whether there were file errors, and all of them concern files that no longer exist."""
         return self._file_errors == {True}
 
     def add(self, data: bytes) -> None:
@@ -137,10 +141,10 @@ class _ErrorOutput:
         *lines, rest = (self._rest + data).split(b"\n")
         self._rest = rest[: 16 * _LINE_LENGTH_MAX]
         now = asyncio.get_running_loop().time()
-        about_files = [line for line in lines if line.startswith(b'{"message_type":"error"')]
-        vanished = {line for line in about_files if _VANISHED.search(line)}
-        self._file_errors.update(line in vanished for line in about_files)
-        for line in filter(None, (_text_of(each) for each in lines if each not in vanished)):
+        file_errors = [line for line in lines if line.startswith(b'{"message_type":"error"')]
+        vanished = {line for line in file_errors if _VANISHED.search(line)}
+        self._file_errors.update(line in vanished for line in file_errors)
+        for line in filter(None, (_text_of(raw) for raw in lines if raw not in vanished)):
             if refusal := _NOT_SAVED.match(line):
                 raise ResticError(
                     f"the repository {self._config.repository} takes no more data: {refusal[1]}"
@@ -151,31 +155,33 @@ class _ErrorOutput:
                 if self._retrying_since is None:
                     self._retrying_since = now
                 elif now - self._retrying_since > RETRYING_SECONDS_MAX:
-                    reason = retry[1] + self._advice(retry[1])
+                    reason = retry[1] + self._certificate_advice(retry[1])
                     raise ResticError(f"the repository {self._config.repository} keeps failing: {reason}")
             elif line not in self._lines:
                 self._lines.append(line)
 
-    def _advice(self, reason: str) -> str:
+    def _certificate_advice(self, reason: str) -> str:
+        """Returns a hint to append if the reason is an unknown CA, else an empty string."""
         if "certificate signed by unknown authority" not in reason:
             return ""
         return f". Add the certificate of the server's CA to the secret {self._config.secret}"
 
     def error(self, exit_code: int) -> ResticError:
-        repository, said = self._config.repository, "; ".join(self._lines) or _text_of(self._rest)
+        """Returns the error that explains restic's exit code to the user."""
+        repository, stderr = self._config.repository, "; ".join(self._lines) or _text_of(self._rest)
         message = {
-            INCOMPLETE: f"restic could not read everything: {said}",
+            INCOMPLETE: f"restic could not read everything: {stderr}",
             NO_REPOSITORY: f'there is no repository at {repository} yet: "swarmlet backup now" creates it',
             LOCKED: f"the repository {repository} is locked by another run of restic; "
             "the lock of one that was killed expires after 30 minutes",
             WRONG_PASSWORD: f"RESTIC_PASSWORD in the secret {self._config.secret} is not the password of "
             f'{repository}: correct it with "swarmlet secret update"',
-        }.get(exit_code, f"restic exited with status {exit_code}: {said or 'it gave no reason'}")
+        }.get(exit_code, f"restic exited with status {exit_code}: {stderr or 'it gave no reason'}")
         return ResticError(message, exit_code)
 
 
 def _text_of(line: bytes) -> str:
-    """A line of text or, with --json, its message; printable, on one line."""
+    """Returns a line of restic's output, or its message if it is JSON, as one short printable line."""
     text = line.decode(errors="replace")
     with suppress(ValueError, KeyError, TypeError, AttributeError):
         parsed = json.loads(text)
@@ -184,7 +190,7 @@ def _text_of(line: bytes) -> str:
     return "".join(filter(str.isprintable, text[:_LINE_LENGTH_MAX]))
 
 
-def _task(config: pb.BackupConfig, args: Sequence[str], mounts: Sequence[pb.Mount]) -> pb.Task:
+def _restic_task(config: pb.BackupConfig, args: Sequence[str], mounts: Sequence[pb.Mount]) -> pb.Task:
     container = pb.ContainerSpec(
         image=config.image or layout.DEFAULT_IMAGE,
         command=ENTRYPOINT,
@@ -211,8 +217,8 @@ def _task(config: pb.BackupConfig, args: Sequence[str], mounts: Sequence[pb.Moun
     )
 
 
-def _any_node(view: Tables, own_id: str) -> str:
-    """A node with an engine; a manager if possible, as it gets the credentials."""
+def _choose_node(view: Tables, own_id: str) -> str:
+    """Returns the id of a Ready node with a Docker Engine. Prefers managers, as it gets the credentials."""
     nodes = [
         node
         for node in view.nodes
@@ -221,4 +227,4 @@ def _any_node(view: Tables, own_id: str) -> str:
     if not nodes:
         raise FailedPrecondition("restic runs in a container, and no node with a Docker Engine is ready")
     # The leader is certainly up; an earlier one may still count as ready.
-    return min(nodes, key=lambda n: (n.id != own_id, not n.HasField("manager_status"), n.id)).id
+    return min(nodes, key=lambda node: (node.id != own_id, not node.HasField("manager_status"), node.id)).id

@@ -26,7 +26,7 @@ def repository_of(view: Tables) -> pb.BackupConfig:
 
 
 def credentials_of(view: Tables, config: pb.BackupConfig, data: bytes | None = None) -> Credentials:
-    """The content of the repository's secret, or of `data` for it. Raises InvalidArgument."""
+    """Parses the repository's secret, or `data` in its place. Raises InvalidArgument."""
     secret = view.secrets.by_name(config.secret)
     if secret is None:
         raise InvalidArgument(f'secret {config.secret} not found: create it with "swarmlet secret create"')
@@ -49,7 +49,7 @@ def job_of(view: Tables, key: str) -> BackupJob | None:
 
 @contextmanager
 def editing_status(tx: Transaction, key: str) -> Iterator[pb.BackupStatus]:
-    """The status of a job, to be changed. Changes are dropped if its service was removed."""
+    """Yields the job's status for editing. Changes are dropped if its service was removed."""
     if key in CLUSTER_JOBS:
         cluster = tx.get(pb.Cluster, (tx.view.cluster() or pb.Cluster()).id)
         assert cluster is not None

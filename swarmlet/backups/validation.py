@@ -30,7 +30,10 @@ _REPOSITORY = re.compile(
 
 
 def check_config(view: Tables, spec: pb.ClusterSpec) -> None:
-    """Raises InvalidArgument or FailedPrecondition for new settings of the swarm; never with the URL."""
+    """Validates a change of the swarm's backup settings.
+
+    Raises InvalidArgument or FailedPrecondition. Errors never quote the URL.
+    """
     config, before = spec.backup, (view.cluster() or pb.Cluster()).spec.backup
     if config == before:
         return
@@ -53,7 +56,7 @@ def check_config(view: Tables, spec: pb.ClusterSpec) -> None:
         check_no_comments(config.secret, (view.secrets.by_name(config.secret) or pb.Secret()).spec.data)
     for version in view.secrets.find("name", config.secret):
         for user in view.services.find("secret", version.id):
-            raise _shared_secret(config.secret, user.spec.name)
+            raise _shared_secret_error(config.secret, user.spec.name)
 
 
 def try_new_config(
@@ -74,7 +77,7 @@ def validate_repository(url: str, flag: str) -> None:
 
 
 def check_secret_change(view: Tables, name: str, data: bytes | None) -> None:
-    """Raises InvalidArgument if backups could not go on with this data in a secret; None: without it."""
+    """Raises InvalidArgument if the secret's new data, or its removal (None), would break backups."""
     config = (view.cluster() or pb.Cluster()).spec.backup
     if name != config.secret:
         return
@@ -89,14 +92,16 @@ def check_service(view: Tables, spec: pb.ServiceSpec) -> None:
     if spec.HasField("backup"):
         repository_of(view)
     # A service that an earlier version has accepted can still be changed.
-    if _loads_nowhere(spec) and not _loads_nowhere((view.services.by_name(spec.name) or pb.Service()).spec):
+    if _lacks_restore_volume(spec) and not _lacks_restore_volume(
+        (view.services.by_name(spec.name) or pb.Service()).spec
+    ):
         raise FailedPrecondition(
             f"service {spec.name} has no named local volume that its dump could be restored into: keep its "
             'data in one. Or give it only a backup command, and get the dumps with "swarmlet backup export"'
         )
     name = (view.cluster() or pb.Cluster()).spec.backup.secret
     if name and any(secret.secret_name == name for secret in spec.task_template.container_spec.secrets):
-        raise _shared_secret(name, spec.name)
+        raise _shared_secret_error(name, spec.name)
 
 
 def validate_policy(spec: pb.ServiceSpec) -> None:
@@ -112,6 +117,7 @@ def validate_policy(spec: pb.ServiceSpec) -> None:
 
 
 def _refusal(spec: pb.ServiceSpec, policy: pb.BackupPolicy) -> str:
+    """Returns why the backup policy is invalid; empty if it is valid."""
     if policy.database and policy.database not in DATABASES:
         return f"the database must be one of {', '.join(DATABASES)}"
     if policy.database and (policy.command or policy.restore_command or policy.stop):
@@ -131,11 +137,12 @@ def _refusal(spec: pb.ServiceSpec, policy: pb.BackupPolicy) -> str:
     return ""
 
 
-def _loads_nowhere(spec: pb.ServiceSpec) -> bool:
+def _lacks_restore_volume(spec: pb.ServiceSpec) -> bool:
+    """Whether the service can load a dump, but writes to no named local volume to load it into."""
     return can_load(spec.backup) and not written_volumes(spec.task_template)
 
 
-def _shared_secret(secret: str, service: str) -> FailedPrecondition:
+def _shared_secret_error(secret: str, service: str) -> FailedPrecondition:
     return FailedPrecondition(
         f"service {service} cannot share the secret {secret} with the swarm's backups: "
         "it has the passphrase of the swarm's state, which must not reach workers"

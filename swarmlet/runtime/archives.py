@@ -27,14 +27,14 @@ from swarmlet.api.wire import TRANSFER_CHUNK_BYTES
 from swarmlet.util.task_set import cancel
 
 TRANSFERS_MAX = 8
-"""Each has up to two threads at a time."""
+"""The limit of concurrent transfers. Each uses up to two threads."""
 WRITEBACK_BYTES = 32 << 20
-"""After so much of an archive the disk begins to write, so that the last sync has little left to do."""
+"""A background sync starts after this many unpacked bytes, so that the final sync is short."""
 
 _KEEP_ALL = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--xattrs-exclude=security.selinux")
 _END_OF_ARCHIVE = bytes(1024)
 _BLOCK_BYTES = 512 << 10
-"""Of the checksum, which nodes of different versions compare."""
+"""The checksum's block size. Nodes of different versions compare checksums, so it must not change."""
 _ZEROS = bytes(_BLOCK_BYTES)
 _MESSAGE_BYTES_MAX = 600
 _LINE_BYTES_MAX = 64 << 10
@@ -91,7 +91,7 @@ async def unpack(chunks: AsyncIterator[bytes], directory: Path) -> str:
     """
     async with (
         _tar(directory, "--extract", "--same-owner", "--same-permissions") as (tar, messages),
-        _writeback(directory) as wrote,
+        _writeback(directory) as count_written,
     ):
         assert tar.stdin is not None
         tail = b""
@@ -100,7 +100,7 @@ async def unpack(chunks: AsyncIterator[bytes], directory: Path) -> str:
             async for chunk in chunks:
                 tail = (tail + chunk[-len(_END_OF_ARCHIVE) :])[-len(_END_OF_ARCHIVE) :]
                 await _in_thread(tar.stdin.write, chunk)
-                wrote(len(chunk))
+                count_written(len(chunk))
             await _in_thread(tar.stdin.close)
         status = await _in_thread(tar.wait)
         # Also what tar only warns of: an absolute path, an attribute that the disk cannot store.
@@ -124,19 +124,19 @@ async def check_links(directory: Path) -> None:
                     "volume; if that is meant, use --allow-outside-links"
                 )
 
-    await _walking(directory, check)
+    await _walk_in_thread(directory, check)
 
 
 async def used_bytes(directory: Path) -> int:
     """Returns the bytes used on disk: holes are not counted, and hard-linked files only once."""
-    return await _walking(
+    return await _walk_in_thread(
         directory, lambda entries: sum({s.st_ino: s.st_blocks for _, s in entries}.values()) * 512
     )
 
 
 async def has_newer_file(directory: Path, since_ns: int) -> bool:
     """Whether anything but a directory was created or changed after that time."""
-    return await _walking(
+    return await _walk_in_thread(
         directory,
         lambda entries: any(not stat.S_ISDIR(s.st_mode) and s.st_ctime_ns > since_ns for _, s in entries),
     )
@@ -150,23 +150,23 @@ async def checksum(directory: Path) -> str:
         first_names: dict[int, str] = {}
         for name, status in entries:
             path = f"{directory}/{name}"
-            facts: list[object] = [name, status.st_mode, status.st_uid, status.st_gid, int(status.st_mtime)]
+            fields: list[object] = [name, status.st_mode, status.st_uid, status.st_gid, int(status.st_mtime)]
             if stat.S_ISSOCK(status.st_mode):
                 # No archive has one.
                 continue
             if stat.S_ISLNK(status.st_mode):
-                facts.append(os.readlink(path))  # noqa: PTH115 - a Path would normalize the target
+                fields.append(os.readlink(path))  # noqa: PTH115 - a Path would normalize the target
             elif stat.S_ISREG(status.st_mode):
                 first = first_names.setdefault(status.st_ino, name) if status.st_nlink > 1 else name
-                facts += [
+                fields += [
                     first,
                     status.st_size,
                     _content_checksum(path, status.st_size) if first == name else 0,
                 ]
-            total.update(ascii([*facts, _attributes(path)]).encode())
+            total.update(ascii([*fields, _attributes(path)]).encode())
         return total.hexdigest()
 
-    return await _walking(directory, digest)
+    return await _walk_in_thread(directory, digest)
 
 
 async def sync(directory: Path) -> None:
@@ -179,14 +179,14 @@ async def sync(directory: Path) -> None:
 
 @asynccontextmanager
 async def _writeback(directory: Path) -> AsyncIterator[Callable[[int], None]]:
-    """Syncs in the background, as the yielded function is told of written bytes. Raises like `sync`.
+    """Yields a callback that counts written bytes, and syncs in the background. Raises like `sync`.
 
     No error is dropped: the kernel reports a failed write to one sync only.
     """
     syncing: asyncio.Task[None] | None = None
     unsynced_bytes = 0
 
-    def wrote(count: int) -> None:
+    def count_written(count: int) -> None:
         nonlocal syncing, unsynced_bytes
         unsynced_bytes += count
         if unsynced_bytes >= WRITEBACK_BYTES and (syncing is None or syncing.done()):
@@ -195,7 +195,7 @@ async def _writeback(directory: Path) -> AsyncIterator[Callable[[int], None]]:
             syncing, unsynced_bytes = asyncio.create_task(sync(directory)), 0
 
     try:
-        yield wrote
+        yield count_written
         if syncing is not None:
             await syncing
     finally:
@@ -206,6 +206,7 @@ async def _writeback(directory: Path) -> AsyncIterator[Callable[[int], None]]:
 async def _tar(
     directory: Path, mode: str, *options: str
 ) -> AsyncIterator[tuple[subprocess.Popen[bytes], IO[bytes]]]:
+    """Starts tar in the directory, yields the process and the file with its stderr, and kills it on exit."""
     is_packing = mode == "--create"
     quiet = ("--warning=no-file-ignored", "--warning=no-timestamp", "--warning=no-unknown-keyword")
     with tempfile.TemporaryFile() as messages:
@@ -253,38 +254,39 @@ def _read_messages(messages: IO[bytes]) -> tuple[str, str]:
             skipped = skipped or foreign[1]
             continue
         line = line[:_MESSAGE_BYTES_MAX]
-        reasons = (found.expand(text) for words, text in _REFUSALS if (found := re.match(words, line)))
+        reasons = (found.expand(text) for pattern, text in _REFUSALS if (found := re.match(pattern, line)))
         return next(reasons, line), skipped
     return "", skipped
 
 
 def _first_lines(messages: IO[bytes]) -> str:
+    """Returns the first two lines of tar's stderr as one error message."""
     messages.seek(0)
     lines = messages.read(_MESSAGE_BYTES_MAX).decode(errors="replace").splitlines()
     return "; ".join(line.removeprefix("tar: ") for line in lines[:2]) or "tar was killed"
 
 
-async def _in_thread(work: Callable[..., T], *arguments: object) -> T:
-    return await asyncio.get_running_loop().run_in_executor(_threads, work, *arguments)
+async def _in_thread(function: Callable[..., T], *arguments: object) -> T:
+    return await asyncio.get_running_loop().run_in_executor(_threads, function, *arguments)
 
 
-async def _walking(directory: Path, work: Callable[[Iterator[tuple[str, os.stat_result]]], T]) -> T:
-    """Runs `work` in a thread, on all entries in a fixed order. Raises FailedPrecondition."""
+async def _walk_in_thread(directory: Path, consume: Callable[[Iterator[tuple[str, os.stat_result]]], T]) -> T:
+    """Runs `consume` in a thread on the tree's entries, in a fixed order. Raises FailedPrecondition."""
     is_cancelled = threading.Event()
 
     def entries() -> Iterator[tuple[str, os.stat_result]]:
-        waiting = ["."]
-        while waiting and not is_cancelled.is_set():
-            name = waiting.pop()
+        pending = ["."]
+        while pending and not is_cancelled.is_set():
+            name = pending.pop()
             # A running task may remove files meanwhile.
             with suppress(FileNotFoundError):
                 status = os.lstat(f"{directory}/{name}")
                 if stat.S_ISDIR(status.st_mode):
-                    waiting += sorted(f"{name}/{each}" for each in os.listdir(f"{directory}/{name}"))  # noqa: PTH208
+                    pending += sorted(f"{name}/{child}" for child in os.listdir(f"{directory}/{name}"))  # noqa: PTH208
                 yield name, status
 
     try:
-        return await _in_thread(work, entries())
+        return await _in_thread(consume, entries())
     except OSError as error:
         raise FailedPrecondition(f"cannot read {error.filename}: {error.strerror}") from error
     finally:
@@ -292,7 +294,7 @@ async def _walking(directory: Path, work: Callable[[Iterator[tuple[str, os.stat_
 
 
 def _content_checksum(path: str, size_bytes: int) -> int:
-    """Skips blocks of zeros, whether they are holes or not: file systems differ in that."""
+    """Returns a CRC-32 of the file. Skips blocks of zeros, as file systems differ in which are holes."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     crc = offset = 0
     try:

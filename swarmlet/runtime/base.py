@@ -53,7 +53,7 @@ class TaskFailed(Exception):
 
 
 class TaskInterrupted(TaskFailed):
-    """The engine or the host went away. The task has not done its work, but its service is not to blame."""
+    """The engine or the host stopped. The task has not completed, but its service is not at fault."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class LogRecord:
     details: Mapping[str, str] = field(default_factory=dict)
     """Attributes that the logging driver was told to add, if requested."""
     has_carriage_return: bool = False
-    """Whether one came after `data`, as on a terminal."""
+    """Whether a carriage return followed `data`, as on a terminal."""
 
 
 @dataclass(frozen=True)
@@ -110,7 +110,7 @@ class Execution(Protocol):
         """The next output, always stdout if there is a terminal; None when the command has ended."""
 
     async def write(self, data: bytes) -> None:
-        """Waits while the command does not read. Input after the command's end is dropped."""
+        """Writes to the command's stdin, waiting while it does not read. Input after its end is dropped."""
 
     async def end_input(self) -> None:
         """Lets the command read an end of file."""
@@ -172,7 +172,7 @@ class TaskController(Protocol):
         """Removes every trace from the node, ending the task first if need be."""
 
     async def is_alive(self) -> bool:
-        """Asks the runtime now; False if the task has ended. Raises TaskFailed.
+        """Queries the runtime, and returns False if the task has ended. Raises TaskFailed.
 
         May be called beside any other method. A task that has not started yet is alive.
         """
@@ -181,7 +181,7 @@ class TaskController(Protocol):
         """Checks the disk that the task needs, within seconds. Returns a `Disk.fault`, or an empty text."""
 
     def wait_reason(self) -> str:
-        """What the call that is being awaited waits for, in words for users; empty if there is none."""
+        """Returns what the pending call is waiting for, as text for users; empty if nothing."""
 
     def container_status(self) -> pb.ContainerStatus | None:
         """Id, pid and (once ended) exit code; None before the task exists."""
@@ -225,7 +225,7 @@ class Runtime(Protocol):
         """The present hostname, platform, resources and engine of this node."""
 
     async def ping(self) -> None:
-        """Returns at once unless the runtime hangs. Raises SwarmletError if it is not running."""
+        """Waits until the runtime responds. Raises SwarmletError if it is not running."""
 
     def controller(
         self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]

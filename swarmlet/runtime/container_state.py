@@ -44,11 +44,13 @@ class ContainerState:
         return not self.ended.is_set()
 
     def end(self, exit_code: int) -> None:
+        """Records that the container has ended. The first exit code wins."""
         if self.exit_code is None:
             self.exit_code = exit_code
         self.ended.set()
 
     def became(self, health: str) -> None:
+        """Records a new health status, and updates the health events. Ignores unknown values."""
         if health not in ("starting", "healthy", "unhealthy"):
             return
         self.health = health
@@ -76,9 +78,9 @@ class Controller:
         """When the wait for the first health check began, by the loop's clock."""
 
     async def confirm_health(self, listens: asyncio.Event) -> None:
-        life = await self._state()
-        if life.health and life.is_alive and (check := await self._early_check()):
-            await self._until_passed(life, check.until_confirmed(self.execute, listens, self._checked_since))
+        state = await self._state()
+        if state.health and state.is_alive and (check := await self._early_check()):
+            await self._until_passed(state, check.until_confirmed(self.execute, listens, self._checked_since))
 
     async def until_unhealthy(self) -> str:
         await (await self._state()).unhealthy.wait()
@@ -92,7 +94,7 @@ class Controller:
 
     @contextmanager
     def _waiting_for(self, what: str) -> Iterator[None]:
-        """Names what the block waits for, unless a block within it names something else."""
+        """Sets the task's wait reason during the block. That of an inner block takes precedence."""
         reason = f"waits for {what}"
         self._wait_reasons.append(reason)
         try:
@@ -101,6 +103,7 @@ class Controller:
             self._wait_reasons.remove(reason)
 
     def _waiting_for_exit(self) -> AbstractContextManager[None]:
+        """Sets the wait reason to the program's exit within its grace period."""
         period = format_duration(grace_period_ns(self._task))
         return self._waiting_for(f"its program to exit, for up to {period}")
 
@@ -126,28 +129,28 @@ class Controller:
         """What the last health check has written."""
         raise NotImplementedError
 
-    async def _until_healthy(self, life: ContainerState) -> None:
+    async def _until_healthy(self, state: ContainerState) -> None:
         if self._was_running:
             return
         self._checked_since = asyncio.get_running_loop().time()
-        await self._until_passed(life, life.healthy.wait())
+        await self._until_passed(state, state.healthy.wait())
 
-    async def _until_passed(self, life: ContainerState, passed: Coroutine[Any, Any, object]) -> None:
+    async def _until_passed(self, state: ContainerState, passed: Coroutine[Any, Any, object]) -> None:
         """Waits for `passed`. Raises TaskFailed if the task fails, is stopped or turns unhealthy before."""
         with self._waiting_for("its health check to pass"):
-            events = (life.unhealthy, life.ended, self._stopping)
+            events = (state.unhealthy, state.ended, self._stopping)
             await first_of(passed, *(event.wait() for event in events))
-        if life.ended.is_set():
+        if state.ended.is_set():
             await self._raise_for_end()
         elif self._stopping.is_set():
             raise TaskFailed("task: stopped before it was healthy")
-        elif life.unhealthy.is_set():
+        elif state.unhealthy.is_set():
             error = await self._health_error(_SLOW_START)
             await self.shutdown()
-            raise TaskFailed(error, life.exit_code)
+            raise TaskFailed(error, state.exit_code)
 
-    async def _until_ended(self, life: ContainerState) -> None:
-        await life.ended.wait()
+    async def _until_ended(self, state: ContainerState) -> None:
+        await state.ended.wait()
         await self._raise_for_end()
 
     async def _health_error(self, advice: str = "") -> str:
@@ -164,6 +167,6 @@ def exit_message(exit_code: int, cause: str = "") -> str:
 
 
 def _one_line(output: str) -> str:
-    """The end of a program's output, where the reason usually is, without what controls a terminal."""
+    """Returns the tail of a program's output, where the reason usually is, as one printable line."""
     text = " ".join("".join(c if c.isprintable() else " " for c in output).split())
     return text if len(text) <= _HEALTH_OUTPUT_LENGTH_MAX else f"...{text[-_HEALTH_OUTPUT_LENGTH_MAX:]}"

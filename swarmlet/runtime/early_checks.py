@@ -52,6 +52,7 @@ class EarlyCheck:
                 await asyncio.sleep(START_INTERVAL_NS / 1e9)
 
     async def _passes(self, execute: Callable[[pb.ExecSpec], Awaitable[Execution]]) -> bool:
+        """Runs the check once, and returns whether it exited with 0 in time."""
         with suppress(TaskFailed, SwarmletError, TimeoutError):
             execution = await execute(pb.ExecSpec(command=self.command))
             try:

@@ -10,9 +10,9 @@ DEFAULT_URL: Final = "unix:///var/run/docker.sock"
 
 
 def engine_url(url: str | None = None) -> str:
-    """Applies Docker's own rule if no address is given: DOCKER_HOST, or else the default socket.
+    """Returns the engine's URL: the given one, else DOCKER_HOST, else the default socket.
 
-    Adds what Docker lets one leave out, as in `127.0.0.1:2375` and `unix:/run/docker.sock`.
+    Completes the short forms that Docker accepts, such as `127.0.0.1:2375` and `unix:/run/docker.sock`.
     """
     found = url or os.environ.get("DOCKER_HOST") or DEFAULT_URL
     if "://" in found:

@@ -18,7 +18,7 @@ from swarmlet.rules.data.project_files import BYTECODE
 from swarmlet.runtime.folder_files import Folder
 
 KEPT_MAX = 20
-"""Copies of one service. The smallest go first: a restart loop must not displace the real data."""
+"""The most copies of one service. The smallest go first: a restart loop must not displace real data."""
 
 
 def keep(copy: Path, target: str, kept: Path, unpacked_ns: range, mount_points: Collection[str]) -> None:
@@ -44,9 +44,9 @@ def keep(copy: Path, target: str, kept: Path, unpacked_ns: range, mount_points: 
                     path.rmdir()
     if size_bytes:
         # The name begins with the size, so that sorting by name finds the smallest.
-        place = kept / f"{size_bytes:020}-{copy.parent.name}-{copy.name}" / target.lstrip("/")
-        place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        copy.rename(place)
+        kept_path = kept / f"{size_bytes:020}-{copy.parent.name}-{copy.name}" / target.lstrip("/")
+        kept_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        copy.rename(kept_path)
         for smallest in sorted(kept.iterdir())[:-KEPT_MAX]:
             shutil.rmtree(smallest)
 
@@ -56,24 +56,24 @@ def keep_file(copy: Path, target: str, kept: Path, created_ns: int) -> None:
 
     Only the last task counts: it has started with the project's version, not with an earlier task's.
     """
-    place = _file_place(kept, target)
+    kept_path = _kept_file_path(kept, target)
     if copy.stat().st_mtime_ns > created_ns:
-        place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        copy.rename(place)
+        kept_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        copy.rename(kept_path)
     else:
-        place.unlink(missing_ok=True)
+        kept_path.unlink(missing_ok=True)
 
 
 def hand_over_file(kept: Path, target: str, folder: Folder, name: str) -> None:
     """Moves the file that was kept for that path of the container into the folder."""
-    place = _file_place(kept, target)
-    if place.is_file():
-        folder.adopt_file(place, name)
-        place.unlink()
+    kept_path = _kept_file_path(kept, target)
+    if kept_path.is_file():
+        folder.adopt_file(kept_path, name)
+        kept_path.unlink()
 
 
 def hand_over(kept: Path, target: str, folder: Folder) -> list[Path]:
-    """Moves what was kept at that path of the container into the folder. Returns what had no place there."""
+    """Moves the files kept for the container path `target` into the folder. Returns conflicting copies."""
     left = []
     for copy in sorted(kept.resolve().iterdir(), reverse=True) if kept.is_dir() else ():
         source = copy / target.lstrip("/")
@@ -88,6 +88,7 @@ def hand_over(kept: Path, target: str, folder: Folder) -> list[Path]:
     return left
 
 
-def _file_place(kept: Path, target: str) -> Path:
+def _kept_file_path(kept: Path, target: str) -> Path:
+    """Returns where the copy of the single file mounted at `target` is kept."""
     digest = hashlib.sha256(os.fsencode(target)).hexdigest()[:16]
     return kept.parent.with_name("kept-files") / f"{kept.name}-{digest}"

@@ -1,4 +1,4 @@
-"""Lays a project's files over a folder that tasks write to, and tells the project's files from theirs.
+"""Syncs a project's files into a folder that tasks write to, and tracks which files are the project's.
 
 What a task has made or changed is never replaced or removed. A record in the folder says which entries are
 the project's, so it follows moves, backups and restores; it has digests for names, as a server may serve it.
@@ -66,7 +66,7 @@ class Folder:
     def report(self, name: str) -> pb.ProjectFolder:
         """Says whether tasks have written to the folder; a folder that cannot be read counts as written."""
         report = pb.ProjectFolder(name=name, is_written=True)
-        with self._lock, suppress(OSError, RecursionError), _opened(self._directory) as root:
+        with self._lock, suppress(OSError, RecursionError), _open_dir(self._directory) as root:
             record, began_ns = _read_record(root), time.time_ns()
             report.has_files = record.has_files
             report.conflicts.extend(path[-200:] for path in record.conflicts[:CONFLICTS_MAX])
@@ -74,7 +74,7 @@ class Folder:
             report.kept.extend(path[-200:] for path in record.kept[:KEPT_NAMES_MAX])
             report.conflict_count, report.kept_count = record.conflict_count, record.kept_count
             own = {version[_FINGERPRINT] for version in (*record.laid, *record.pending)}
-            keys, mount_points = {each[_KEY] for each in own}, set(record.mount_points)
+            keys, mount_points = {known[_KEY] for known in own}, set(record.mount_points)
             for parent, entry, path, found in _files(root):
                 if path_key(path) in mount_points and not found.st_size:
                     continue
@@ -94,14 +94,14 @@ class Folder:
         origin: pb.FolderRecord | None = None,
         mounted_file: str = "",
     ) -> None:
-        """Makes the project's entries those of the directory `files`, by default with its owner.
+        """Syncs the project's files from `files`, keeping tasks' changes. `owner` defaults to theirs.
 
         `origin` has their generation and what git tracked. `mounted_file` is set if tasks mount only that
         entry. Can be repeated after a crash, also with other files.
         """
         is_for_root = owner is None
         owner = owner or (files.stat().st_uid, files.stat().st_gid)
-        with self._lock, _opened(self._directory) as root, self._staged():
+        with self._lock, _open_dir(self._directory) as root, self._staged():
             before = _read_record(root)
             if mounted_file and not _fingerprint(root, mounted_file, ""):
                 before = pb.FolderRecord()
@@ -119,7 +119,7 @@ class Folder:
 
     def adopt_file(self, source: Path, name: str) -> None:
         """Puts a task's version in place of the project's file, unless tasks have changed that too."""
-        with self._lock, _opened(self._directory) as root, self._staged() as staging:
+        with self._lock, _open_dir(self._directory) as root, self._staged() as staging:
             own = {version[_FINGERPRINT] for version in _read_record(root).laid}
             if _fingerprint(root, name, f"/{name}") in own:
                 _run("cp", "--archive", source, staging / "saved")
@@ -128,12 +128,12 @@ class Folder:
     def adopt(self, source: Path, below: PurePosixPath) -> bool:
         """Moves in what tasks have written at `below` in `source`, on the same file system.
 
-        An empty folder also takes that subfolder's owner and mode, so that tasks can go on writing.
+        An empty folder also takes that subfolder's owner and mode, so that tasks can continue writing.
         Returns False if something stays there, because tasks have written to its path here too.
         """
-        with self._lock, _opened(self._directory) as root:
+        with self._lock, _open_dir(self._directory) as root:
             try:
-                with _opened(source, *below.parts) as origin:
+                with _open_dir(source, *below.parts) as origin:
                     if below.parts:
                         _take_owner(origin, root, engine_uid=source.parent.stat().st_uid)
                     own = {version[_FINGERPRINT] for version in _read_record(root).laid}
@@ -142,9 +142,9 @@ class Folder:
                 return True
 
     def take_over(self, source: Path, below: PurePosixPath) -> None:
-        """Like `adopt`, but leaves nothing behind: of two different files, the moved one is renamed."""
-        with self._lock, _opened(self._directory) as root, suppress(FileNotFoundError, NotADirectoryError):
-            with _opened(source, *below.parts) as origin:
+        """Moves everything at `below` in `source` into this folder. A conflicting file gets a suffix."""
+        with self._lock, _open_dir(self._directory) as root, suppress(FileNotFoundError, NotADirectoryError):
+            with _open_dir(source, *below.parts) as origin:
                 _take_owner(origin, root, engine_uid=source.parent.stat().st_uid)
                 own = {version[_FINGERPRINT] for version in _read_record(root).laid}
                 _move_entries(origin, root, "", own)
@@ -154,18 +154,18 @@ class Folder:
         """Makes the subfolder with its parent's owner. In a read-only mount, the engine cannot make it."""
         for depth, name in enumerate(below.parts):
             with suppress(FileExistsError, NotADirectoryError):
-                with _opened(self._directory, *below.parts[:depth]) as parent:
+                with _open_dir(self._directory, *below.parts[:depth]) as parent:
                     os.mkdir(name, 0o755, dir_fd=parent)
                     found = os.fstat(parent)
                     os.chown(name, found.st_uid, found.st_gid, dir_fd=parent, follow_symlinks=False)
 
     def is_new(self) -> bool:
         """Whether it has no files, and the owner and mode that the engine gives a volume."""
-        with _opened(self._directory) as root:
-            return _is_as_made(root, self._directory.parent.stat().st_uid) and not any(_files(root))
+        with _open_dir(self._directory) as root:
+            return _has_default_owner(root, self._directory.parent.stat().st_uid) and not any(_files(root))
 
     def adopt_copy(self, source: Path) -> bool:
-        """Like `adopt`, for a directory that no task uses, on any file system. It is left as it is."""
+        """Copies in a directory that no task uses, from any file system. Returns False on a conflict."""
         with self._staged("swarmlet-incoming") as incoming:
             _run("cp", "--archive", "--reflink=auto", "--no-target-directory", source, incoming)
             _run("sync", "--file-system", incoming)
@@ -181,6 +181,7 @@ class Folder:
 
     @contextmanager
     def _staged(self, name: str = "") -> Iterator[Path]:
+        """Yields an empty staging directory beside the folder, and removes it afterwards."""
         staging = self._staging.with_name(name or self._staging.name)
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir(mode=0o700)
@@ -225,7 +226,7 @@ class _Overlay:
         self._before, self._staging = before, staging
         self._laid = {version[_KEY]: version for version in before.laid}
         self._own = {version[_FINGERPRINT] for version in (*before.laid, *before.pending)}
-        self._known = {each[_KEY] for each in self._own}
+        self._known = {known[_KEY] for known in self._own}
         self._own |= {version[_FINGERPRINT] for version in before.left}
         self._removable = self._known if origin.generation == before.generation else set(before.tracked)
         self._present_mount_points = set(map(path_key, mounts))
@@ -236,7 +237,7 @@ class _Overlay:
             uid=self.owner[0], gid=self.owner[1], mount_points=sorted(self._mount_points)
         )
         self.record.MergeFrom(origin)
-        self._project[""]["."] = self._read(files, "")
+        self._project[""]["."] = self._scan(files, "")
         versions = {entry.version for entries in self._project.values() for entry in entries.values()}
         self.changed = versions if before.pending else versions - set(before.laid)
         is_same = (before.uid, before.gid) == self.owner and before.mount_points == self.record.mount_points
@@ -244,15 +245,17 @@ class _Overlay:
         self._is_repeated = versions == set(before.laid) or bool(before.conflicts)
         self.is_done = is_same and versions == set(before.laid) and not (before.pending or before.conflicts)
 
-    def _read(self, source: Path, path: str) -> _Entry:
+    def _scan(self, source: Path, path: str) -> _Entry:
+        """Indexes the project's tree at `source` recursively, and returns its entry."""
         mode = source.lstat().st_mode
         for child in source.iterdir() if stat.S_ISDIR(mode) else ():
             if child.name != RECORD:
-                self._project[f"{path}/"][child.name] = self._read(child, f"{path}/{child.name}")
+                self._project[f"{path}/"][child.name] = self._scan(child, f"{path}/{child.name}")
         self.record.has_files |= not stat.S_ISDIR(mode) and source.name not in PLACEHOLDERS
         return _Entry(source, f"{_fingerprint(None, str(source), path)}{mode:o}", mode)
 
     def stage(self) -> None:
+        """Copies the project's changed files into the staging directory."""
         for entry in (entry for entries in self._project.values() for entry in entries.values()):
             if entry.version in self.changed and not stat.S_ISDIR(entry.mode):
                 shutil.copy(entry.source, self._staging / entry.version, follow_symlinks=False)
@@ -269,14 +272,14 @@ class _Overlay:
         return self.record
 
     def merge(self, folder: int, path: str, entry: _Entry | None = None) -> None:
-        """Brings the open directory up to date; `entry` is the project's, unless it has dropped it."""
+        """Syncs the open directory recursively. `entry` is the project's; None if the project dropped it."""
         if (entry := entry if path else self._project[""]["."]) is not None:
             is_new = path_key(path) not in self._laid
             is_of_a_task = (
-                bool(path) and is_new and not _is_as_made(folder, self._staging.parent.stat().st_uid)
+                bool(path) and is_new and not _has_default_owner(folder, self._staging.parent.stat().st_uid)
             )
             if not is_of_a_task and path_key(path) not in self._before.imported:
-                self._give(folder, ".", is_new=is_new)
+                self._set_owner(folder, ".", is_new=is_new)
                 if entry.version != self._laid.get(path_key(path)):
                     os.fchmod(folder, stat.S_IMODE(entry.mode))
             self.record.laid.append(entry.version)
@@ -288,11 +291,12 @@ class _Overlay:
                 self._merge_entry(folder, name, f"{path}/{name}", wanted.get(name), has_log=has_log)
 
     def _merge_entry(self, parent: int, name: str, path: str, new: _Entry | None, *, has_log: bool) -> None:
+        """Creates, updates or removes one entry to match `new`. A task's change stays, as a conflict."""
         found, last = _fingerprint(parent, name, path), self._laid.get(path_key(path), "")
         is_own, wants_folder = found in self._own and not has_log, new is not None and stat.S_ISDIR(new.mode)
         is_folder = found == fingerprint(path)
         if is_folder and not wants_folder:
-            with _opened(name, parent=parent) as folder:
+            with _open_dir(name, parent=parent) as folder:
                 self.merge(folder, path)
             # Removing a mount point would take the mount from a running container.
             if is_own and path_key(path) not in self._mount_points:
@@ -305,7 +309,7 @@ class _Overlay:
                 self.record.laid.extend(filter(None, [last]))
                 return
             if new is None and path_key(path) not in self._removable:
-                self._keep(path, found)
+                self._record_kept(path, found)
                 return
             os.unlink(name, dir_fd=parent)
             found = ""
@@ -316,7 +320,7 @@ class _Overlay:
         if wants_folder and (is_folder or not found):
             with suppress(FileExistsError):
                 os.mkdir(name, stat.S_IMODE(new.mode), dir_fd=parent)
-            with _opened(name, parent=parent) as folder:
+            with _open_dir(name, parent=parent) as folder:
                 if not found:
                     os.fchown(folder, *self._owner_in(parent))
                     os.fchmod(folder, stat.S_IMODE(new.mode))
@@ -329,11 +333,11 @@ class _Overlay:
         if not wants_folder and new.version in self.changed and (is_own or self._is_removed(found, path)):
             self._install(self._staging / new.version, parent, name)
         elif wants_folder or (new.version != last and found != new.version[_FINGERPRINT]):
-            self._hold_back(path, is_recorded=bool(last))
+            self._record_conflict(path, is_recorded=bool(last))
             self.record.laid.extend(filter(None, [last]))
             return
         elif found:
-            self._give(parent, name, is_new=False)
+            self._set_owner(parent, name, is_new=False)
         self.record.laid.append(new.version)
 
     def _stays_removed(self, path: str, folder: _Entry) -> bool:
@@ -342,11 +346,11 @@ class _Overlay:
         As with `git pull`, an empty folder is not made again: that of an installer may be all that counts.
         """
         entries = {path: folder}
-        for parent in (each for each in self._project if each.startswith(f"{path}/")):
+        for parent in (directory for directory in self._project if directory.startswith(f"{path}/")):
             entries |= {parent + name: entry for name, entry in self._project[parent].items()}
         files = [p for p, entry in entries.items() if not stat.S_ISDIR(entry.mode)]
         # A folder without files of its own is there because a program or a mount needs it.
-        if all(PurePosixPath(each).name in PLACEHOLDERS for each in files):
+        if all(PurePosixPath(file).name in PLACEHOLDERS for file in files):
             return False
         if any(e.version in self.changed or path_key(p) in self._mount_points for p, e in entries.items()):
             return False
@@ -354,9 +358,11 @@ class _Overlay:
         return True
 
     def _is_removed(self, found: str, path: str) -> bool:
+        """Whether the fingerprint `found` means that the file is absent from the folder."""
         return not found
 
     def _install(self, staged: Path, parent: int, name: str) -> None:
+        """Renames a staged file into the open directory, with the owner of new entries."""
         os.chown(staged, *self._owner_in(parent), follow_symlinks=False)
         os.rename(staged, name, dst_dir_fd=parent)
 
@@ -365,20 +371,21 @@ class _Overlay:
         found = os.fstat(parent)
         return (found.st_uid, found.st_gid) if self.inherits_owners else self.owner
 
-    def _keep(self, path: str, found: str) -> None:
+    def _record_kept(self, path: str, found: str) -> None:
+        """Records that a file stays in the folder although the project no longer has it."""
         self.record.left.append(found)
         self.record.kept_count += 1
         if len(self.record.kept) < KEPT_NAMES_MAX:
-            self.record.kept.append(_shown(path))
+            self.record.kept.append(_display_path(path))
 
-    def _hold_back(self, path: str, *, is_recorded: bool) -> None:
+    def _record_conflict(self, path: str, *, is_recorded: bool) -> None:
         self.record.conflict_count += 1
         if len(self.record.conflicts) < CONFLICTS_MAX:
-            self.record.conflicts.append(_shown(path))
+            self.record.conflicts.append(_display_path(path))
             if not is_recorded:
-                self.record.unrecorded.append(_shown(path))
+                self.record.unrecorded.append(_display_path(path))
 
-    def _give(self, parent: int, name: str, *, is_new: bool) -> None:
+    def _set_owner(self, parent: int, name: str, *, is_new: bool) -> None:
         """Gives the entry to the project's owner, unless a task has chosen another."""
         found = os.stat(name, dir_fd=parent, follow_symlinks=False)
         owner = (found.st_uid, found.st_gid)
@@ -390,7 +397,7 @@ class _FileOverlay(_Overlay):
     """For a folder whose only file is mounted by itself."""
 
     def _is_removed(self, found: str, path: str) -> bool:
-        """A task cannot remove a mounted file, so it empties it to get the project's version."""
+        """Whether the file is absent or empty. A task cannot remove a mounted file, so it empties it."""
         return found in ("", fingerprint(path, hashlib.sha256().hexdigest()))
 
     def _install(self, staged: Path, parent: int, name: str) -> None:
@@ -423,15 +430,17 @@ def _replace_mounted(staged: Path, parent: int, name: str) -> None:
 
 
 def _is_program(path: Path) -> bool:
+    """Whether the file begins like a script or an ELF binary."""
     with path.open("rb") as file:
         return file.read(4).startswith((b"#!", b"\x7fELF"))
 
 
-def _shown(path: str) -> str:
+def _display_path(path: str) -> str:
+    """Returns the path for reports: without its leading slash, and as valid UTF-8."""
     return os.fsencode(path[1:]).decode(errors="replace")
 
 
-def _is_as_made(folder: int, engine_uid: int) -> bool:
+def _has_default_owner(folder: int, engine_uid: int) -> bool:
     """Whether the open directory has the owner and mode of a new volume or mount point."""
     found = os.fstat(folder)
     return found.st_uid == engine_uid and stat.S_IMODE(found.st_mode) == 0o755
@@ -443,19 +452,20 @@ def _take_owner(origin: int, target: int, *, engine_uid: int) -> None:
     An empty `origin` may be only a mount point, so it does not displace an owner that was chosen.
     """
     found = os.fstat(origin)
-    is_offered = found.st_uid != engine_uid and _is_as_made(target, engine_uid)
+    is_offered = found.st_uid != engine_uid and _has_default_owner(target, engine_uid)
     if (os.listdir(origin) or is_offered) and not os.listdir(target):
         os.fchown(target, found.st_uid, found.st_gid)
         os.fchmod(target, stat.S_IMODE(found.st_mode))
 
 
 def _move_entries(origin: int, target: int, path: str, own: Collection[str]) -> bool:
+    """Moves the entries that `target` lacks, or has only from the project. Returns False on a conflict."""
     is_whole = True
     for name in os.listdir(origin):
         below = f"{path}/{name}"
         found, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
         if found == moved == fingerprint(below):
-            with _opened(name, parent=origin) as source, _opened(name, parent=target) as destination:
+            with _open_dir(name, parent=origin) as source, _open_dir(name, parent=target) as destination:
                 is_whole &= _move_entries(source, destination, below, own)
         elif not found or (found in own and fingerprint(below) not in (found, moved)):
             os.rename(name, name, src_dir_fd=origin, dst_dir_fd=target)
@@ -465,12 +475,12 @@ def _move_entries(origin: int, target: int, path: str, own: Collection[str]) -> 
 
 
 def _move_rest(origin: int, target: int, path: str) -> None:
-    """Empties `origin` after `_move_entries`."""
+    """Empties `origin` after `_move_entries`: deletes duplicates, and moves conflicts under a new name."""
     for name in os.listdir(origin):
         below = f"{path}/{name}"
         found, moved = _fingerprint(target, name, below), _fingerprint(origin, name, below)
         if found == moved == fingerprint(below):
-            with _opened(name, parent=origin) as source, _opened(name, parent=target) as destination:
+            with _open_dir(name, parent=origin) as source, _open_dir(name, parent=target) as destination:
                 _move_rest(source, destination, below)
             os.rmdir(name, dir_fd=origin)
         elif found == moved and len(found) == FINGERPRINT_LENGTH:
@@ -489,7 +499,7 @@ def _files(folder: int, path: str = "") -> Iterator[tuple[int, str, str, os.stat
             with suppress(FileNotFoundError):
                 found = entry.stat(follow_symlinks=False)
                 if stat.S_ISDIR(found.st_mode):
-                    with _opened(entry.name, parent=folder) as inner:
+                    with _open_dir(entry.name, parent=folder) as inner:
                         yield from _files(inner, f"{path}/{entry.name}")
                 elif stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
                     yield folder, entry.name, f"{path}/{entry.name}", found
@@ -512,7 +522,7 @@ def _fingerprint(parent: int | None, name: str, path: str) -> str:
 
 
 def _read_record(root: int) -> pb.FolderRecord:
-    """Without a valid record, everything counts as written by tasks."""
+    """Reads the folder's record; an empty one if it is missing or invalid, so all files count as tasks'."""
     with suppress(FileNotFoundError, DecodeError), _regular_file(root, RECORD, _RECORD_BYTES_MAX) as file:
         return pb.FolderRecord.FromString(file.read(_RECORD_BYTES_MAX) if file else b"")
     return pb.FolderRecord()
@@ -534,12 +544,12 @@ def _regular_file(parent: int | None, name: str, bytes_max: int) -> Iterator[Bin
 
 
 @contextmanager
-def _opened(name: str | Path, *inner: str, parent: int | None = None) -> Iterator[int]:
+def _open_dir(name: str | Path, *inner: str, parent: int | None = None) -> Iterator[int]:
     """Opens a directory, and then the `inner` ones below it in turn, through no link."""
     folder = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
     try:
         if inner:
-            with _opened(*inner, parent=folder) as innermost:
+            with _open_dir(*inner, parent=folder) as innermost:
                 yield innermost
         else:
             yield folder
@@ -548,6 +558,7 @@ def _opened(name: str | Path, *inner: str, parent: int | None = None) -> Iterato
 
 
 def _run(*command: str | Path) -> None:
+    """Runs a command, and raises OSError with its stderr if it fails."""
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise OSError(done.stderr.strip()[:600])

@@ -129,7 +129,7 @@ def _processes_of(pid: int, container_id: str) -> list[Path]:
 
 @lru_cache(1024)
 def _group_and_parent(_root: Path, pid: int, container_id: str) -> tuple[str, Path]:
-    """Cached: a container keeps its group, and finding it takes longer than reading it."""
+    """Returns the container's cgroup directory and its parent. Cached: finding costs more than reading."""
     group = _container_group(pid, container_id)
     return str(group), group.parent
 

@@ -38,6 +38,7 @@ def oom_score_adj(protection: float, largest_protected_bytes: float, total_bytes
 
 
 def _mounts_data(task: pb.Task) -> bool:
+    """Whether the task may write to a volume, a project's folder or a data directory of the host."""
     mounts = task.spec.container_spec.mounts
     writes_volume = any(mount.type == pb.MOUNT_TYPE_VOLUME and not mount.read_only for mount in mounts)
     return writes_volume or bool(data_of(task))

@@ -128,7 +128,7 @@ class ProcessTable:
         self._next: asyncio.Task[list[ProcessRecord]] | None = None
 
     async def snapshot(self) -> list[ProcessRecord]:
-        """A scan that began after this call."""
+        """Returns the living processes, from a scan that began after this call."""
         if self._next is None:
             self._next = asyncio.create_task(self._scan_after(self._running))
         return await asyncio.shield(self._next)

@@ -30,7 +30,7 @@ _TAR_BYTES_MAX = UNPACKED_BYTES_MAX + ENTRIES_MAX * 4096
 
 
 def unpack(data: bytes, destination: Path, owner_ids: tuple[int, int] | None) -> pb.FolderRecord:
-    """Makes `destination` the archive's file or folder, and returns its generation and what git tracked.
+    """Unpacks the archive as `destination`, and returns its generation and the paths that git tracked.
 
     Raises ValueError if it is invalid, and OSError.
     """
@@ -43,7 +43,7 @@ def unpack(data: bytes, destination: Path, owner_ids: tuple[int, int] | None) ->
         raise ValueError(f"it is no compressed tar archive: {error}") from None
     if not os.path.lexists(destination):
         raise ValueError("it is empty")
-    tracked = (each.name for each in members if each.pax_headers.get(GIT_HEADER) == TRACKED)
+    tracked = (member.name for member in members if member.pax_headers.get(GIT_HEADER) == TRACKED)
     return pb.FolderRecord(
         generation=members[0].pax_headers.get(GENERATION_HEADER, "")[:64],
         tracked=sorted(path_key(name.removeprefix(str(ARCHIVE_ROOT))) for name in tracked),
@@ -62,6 +62,7 @@ def _check_size(data: bytes) -> None:
 
 
 def _extract(archive: tarfile.TarFile, destination: Path, owner_ids: tuple[int, int] | None) -> None:
+    """Extracts the archive's folders, files and links. Raises ValueError for an unsafe or surplus entry."""
     folders: set[PurePosixPath] = set()
     for number, member in enumerate(archive):
         name = PurePosixPath(member.name)

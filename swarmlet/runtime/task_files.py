@@ -70,23 +70,23 @@ class TaskFiles:
         relative: bool = False,
         address: str | None = None,
     ) -> list[TaskFile]:
-        """Writes the files anew. Raises TaskRejected for data the node was not given, or without a tmpfs.
+        """Writes the task's secrets and configs as files, replacing earlier ones, and returns them.
 
         `owner_ids` (uid, gid) own the files whose reference names no owner. `root_ids` are those of the
         task's root on this host, where its other ids follow. `relative` keeps the target's path below the
         directory, for tasks that have no file system of their own. `address` is the task's own, for
-        templates.
+        templates. Raises TaskRejected for data that the node was not given, or without a tmpfs.
         """
         spec = task.spec.container_spec
         if not spec.secrets and not spec.configs and not is_router(task):
             return []
-        is_for_another = owner_ids is not None or root_ids != (0, 0)
+        is_for_other_user = owner_ids is not None or root_ids != (0, 0)
         with self._lock:
             root = self._directory()
             directory = root / task.id
             shutil.rmtree(directory, ignore_errors=True)
             self._remove_from_disk(task.id)
-            if is_for_another and os.getuid() == 0:
+            if is_for_other_user and os.getuid() == 0:
                 root.chmod(0o711)  # that user must be able to pass, not to list
             directory.mkdir(mode=0o700)
         files = []
@@ -96,16 +96,16 @@ class TaskFiles:
             (directory / ROUTER_DIRECTORY).chmod(0o755)
             files.append(TaskFile(directory / ROUTER_DIRECTORY, PurePosixPath(CONFIG_DIRECTORY)))
         payloads, saved = _Payloads(task, resources, address), saved_files(spec)
-        for number, (word, reference, target) in enumerate(_wanted(spec)):
+        for number, (kind, reference, target) in enumerate(_file_references(spec)):
             path = directory / str(number)
             if relative:
-                path = directory / f"{word}s" / (target.name if word == "secret" else target.relative_to("/"))
+                path = directory / f"{kind}s" / (target.name if kind == "secret" else target.relative_to("/"))
             elif self.on_disk is not None and is_project_file(reference.file):
                 self.on_disk.mkdir(mode=0o700, parents=True, exist_ok=True)
                 path = self.on_disk / task.id / str(number)
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
             ids = _host_ids(reference.file, owner_ids or (0, 0), root_ids)
-            is_saved = word == "config" and reference.file.name in saved
+            is_saved = kind == "config" and reference.file.name in saved
             if is_saved:
                 path = _in_own_folder(path, saved[reference.file.name], ids)
             try:
@@ -114,14 +114,14 @@ class TaskFiles:
                     if not (relative or is_saved):
                         path.with_suffix(_ORIGIN_SUFFIX).write_bytes(origin.SerializeToString())
                 else:
-                    _write(path, payloads.data(word, reference), reference.file.mode, ids)
+                    _write(path, payloads.data(kind, reference), reference.file.mode, ids)
             except FileExistsError:
                 raise TaskRejected(
-                    f"two {word}s would both be {path.name} in $SWARMLET_{word.upper()}S_DIR: "
+                    f"two {kind}s would both be {path.name} in $SWARMLET_{kind.upper()}S_DIR: "
                     "give one of them another file name as its target"
                 ) from None
             files.append(TaskFile(path, target, reference.file.writable))
-        if is_for_another and os.getuid() == 0:
+        if is_for_other_user and os.getuid() == 0:
             os.chown(directory, *(owner_ids or root_ids))
         return files
 
@@ -140,8 +140,8 @@ class TaskFiles:
     def path_of(self, task: pb.Task, target: str) -> Path | None:
         """Where the project's file or folder for this target was put; None if the task has no such config."""
         directory = self.on_disk / task.id if self.on_disk is not None else self.directory_of(task.id)
-        for number, (word, reference, _) in enumerate(_wanted(task.spec.container_spec)):
-            if directory is not None and word == "config" and reference.file.name == target:
+        for number, (kind, reference, _) in enumerate(_file_references(task.spec.container_spec)):
+            if directory is not None and kind == "config" and reference.file.name == target:
                 return directory / str(number)
         return None
 
@@ -186,7 +186,7 @@ class TaskFiles:
 
 
 def origin_of(copy: Path) -> pb.FolderRecord:
-    """What `unpack` has returned for that result of `copy_of`; empty if an older daemon has made it."""
+    """Returns the generation and tracked paths saved beside an unpacked folder; empty from older daemons."""
     with contextlib.suppress(FileNotFoundError):
         return pb.FolderRecord.FromString(copy.with_suffix(_ORIGIN_SUFFIX).read_bytes())
     return pb.FolderRecord()
@@ -239,26 +239,26 @@ def is_in_memory(path: Path) -> bool:
 
 
 class _Payloads:
-    """The data of the secrets and configs that one task may read; `word` is "secret" or "config"."""
+    """The data of the secrets and configs that one task may read; `kind` is "secret" or "config"."""
 
     def __init__(self, task: pb.Task, resources: TaskResources, address: str | None) -> None:
         self._container = task.spec.container_spec
         self._resources = resources
         self._context = resources.template_context(task, address)
 
-    def data(self, word: str, reference: pb.SecretReference | pb.ConfigReference) -> bytes:
+    def data(self, kind: str, reference: pb.SecretReference | pb.ConfigReference) -> bytes:
         """Returns the data of a secret or config, with its template expanded.
 
         Raises TaskRejected when this node has not received it, or its template fails.
         """
-        spec = self._spec(word, reference)
+        spec = self._spec(kind, reference)
         if not spec.HasField("templating"):
             return bytes(spec.data)
-        failed = f"expanding {word} {spec.name} failed"
+        failed = f"expanding {kind} {spec.name} failed"
         if spec.templating.name != _TEMPLATE_DRIVER:
             raise TaskRejected(f"{failed}: unrecognized template type {spec.templating.name}")
         # Errors may quote the template and what it read: they are shown only if neither is secret.
-        secrets_read: list[str] = [spec.name] if word == "secret" else []
+        secrets_read: list[str] = [spec.name] if kind == "secret" else []
         try:
             # Data may be binary: bytes that are not text come out unchanged.
             template = Template(spec.data.decode(errors="surrogateescape"), self._functions(secrets_read))
@@ -273,20 +273,24 @@ class _Payloads:
         ordered = sorted(parts, key=lambda config: config.file.archive_part)
         return b"".join(self.data("config", config) for config in ordered)
 
-    def _spec(self, word: str, reference: pb.SecretReference | pb.ConfigReference) -> Any:
-        found = getattr(self._resources, f"{word}s").get(getattr(reference, f"{word}_id"))
+    def _spec(self, kind: str, reference: pb.SecretReference | pb.ConfigReference) -> Any:
+        """Returns the spec of the referenced secret or config. Raises TaskRejected if the node lacks it."""
+        found = getattr(self._resources, f"{kind}s").get(getattr(reference, f"{kind}_id"))
         if found is None:
-            raise TaskRejected(f"{word} {getattr(reference, f'{word}_name')} was not given to this node")
+            raise TaskRejected(f"{kind} {getattr(reference, f'{kind}_name')} was not given to this node")
         return found.spec
 
     def _functions(self, secrets_read: list[str]) -> Functions:
-        def read(word: str, target: str) -> str:
-            for reference in getattr(self._container, f"{word}s"):
+        """Returns the template functions, with `secret`, `config` and `env`. They add to `secrets_read`."""
+
+        def read(kind: str, target: str) -> str:
+            """Returns the text of the task's secret or config with this target. Raises LookupError."""
+            for reference in getattr(self._container, f"{kind}s"):
                 if reference.HasField("file") and reference.file.name == target:
-                    if word == "secret":
+                    if kind == "secret":
                         secrets_read.append(target)
-                    return str(self._spec(word, reference).data.decode(errors="surrogateescape"))
-            raise LookupError(f"{word} target {target} not found")
+                    return str(self._spec(kind, reference).data.decode(errors="surrogateescape"))
+            raise LookupError(f"{kind} target {target} not found")
 
         def env(name: str) -> str:
             """The variable's value in the task; of several with one name, the last counts."""
@@ -297,19 +301,21 @@ class _Payloads:
         return {**FUNCTIONS, "secret": partial(read, "secret"), "config": partial(read, "config"), "env": env}
 
 
-def _wanted(
+def _file_references(
     spec: pb.ContainerSpec,
 ) -> Iterator[tuple[str, pb.SecretReference | pb.ConfigReference, PurePosixPath]]:
+    """Yields the kind, reference and container path of each secret and config that becomes a file."""
     for secret in spec.secrets:
-        yield "secret", secret, _checked(secret_target(secret))
+        yield "secret", secret, _checked_target(secret_target(secret))
     for config in spec.configs:
         # A config with `runtime` is meant for the task's runtime, not for the task.
         if not config.HasField("runtime") and config.file.archive_part <= 1:
             target = PurePosixPath("/") / (config.file.name or config.config_name)
-            yield "config", config, _checked(target)
+            yield "config", config, _checked_target(target)
 
 
-def _checked(target: PurePosixPath) -> PurePosixPath:
+def _checked_target(target: PurePosixPath) -> PurePosixPath:
+    """Returns the target. Raises TaskRejected if it contains ".."."""
     if ".." in target.parts:
         raise TaskRejected(f"invalid target {target} of a secret or config: it must not contain '..'")
     return target
@@ -318,10 +324,10 @@ def _checked(target: PurePosixPath) -> PurePosixPath:
 def _host_ids(
     file: pb.FileTarget, owner_ids: tuple[int, int], root_ids: tuple[int, int]
 ) -> tuple[int, int] | None:
-    """The file's owner on this host; None if the daemon cannot give files away."""
+    """The file's owner on this host; None if the daemon cannot change owners."""
     if os.getuid() != 0:
         return None
-    return root_ids[0] + _number(file.uid, owner_ids[0]), root_ids[1] + _number(file.gid, owner_ids[1])
+    return root_ids[0] + _parse_id(file.uid, owner_ids[0]), root_ids[1] + _parse_id(file.gid, owner_ids[1])
 
 
 def _in_own_folder(folder: Path, name: str, ids: tuple[int, int] | None) -> Path:
@@ -335,6 +341,7 @@ def _in_own_folder(folder: Path, name: str, ids: tuple[int, int] | None) -> Path
 
 
 def _unpack(path: Path, data: bytes, target: PurePosixPath, ids: tuple[int, int] | None) -> pb.FolderRecord:
+    """Unpacks a project's archive at `path`. Raises TaskRejected if it is invalid."""
     from swarmlet.runtime.project_files import unpack
 
     try:
@@ -344,6 +351,7 @@ def _unpack(path: Path, data: bytes, target: PurePosixPath, ids: tuple[int, int]
 
 
 def _write(path: Path, data: bytes, mode: int, ids: tuple[int, int] | None) -> None:
+    """Creates a new file with this data, mode and owner. Raises FileExistsError."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "wb") as stream:
         stream.write(data)
@@ -352,7 +360,8 @@ def _write(path: Path, data: bytes, mode: int, ids: tuple[int, int] | None) -> N
         os.fchmod(stream.fileno(), (mode & 0o7777) or _DEFAULT_MODE)
 
 
-def _number(text: str, default: int) -> int:
+def _parse_id(text: str, default: int) -> int:
+    """Parses a numeric uid or gid; `default` if the text is empty. Raises TaskRejected."""
     if not text:
         return default
     if not text.isdecimal():

@@ -21,8 +21,8 @@ def keep_only(owner: str, state: Path) -> None:
     """Links the daemon's state directory to this owner's files, and removes those of an earlier owner."""
     name = TaskFiles(owner).name
     for base in memory_directories():
-        link = base / _name_of(state)
-        if _noted(link) == name:
+        link = base / _link_name(state)
+        if _own_link_target(link) == name:
             continue
         _remove(link)
         with contextlib.suppress(OSError):  # files cannot be created there either
@@ -32,25 +32,26 @@ def keep_only(owner: str, state: Path) -> None:
 def remove_all(state: Path) -> None:
     """Removes all files of the daemon with this state directory."""
     for base in memory_directories():
-        _remove(base / _name_of(state))
+        _remove(base / _link_name(state))
 
 
 def remove_dangling_links(state: Path) -> None:
     """Removes links without files, when the daemon ends."""
     for base in memory_directories():
-        link = base / _name_of(state)
-        if _noted(link) and not link.exists():
+        link = base / _link_name(state)
+        if _own_link_target(link) and not link.exists():
             link.unlink(missing_ok=True)
 
 
 def _remove(link: Path) -> None:
-    if name := _noted(link):
+    """Removes one of our links, and the directory that it points to."""
+    if name := _own_link_target(link):
         if is_own_directory(link.parent / name):
             shutil.rmtree(link.parent / name, ignore_errors=True)
         link.unlink(missing_ok=True)
 
 
-def _noted(link: Path) -> str:
+def _own_link_target(link: Path) -> str:
     """The link's target if the link is ours: all users may write to these directories."""
     try:
         name = str(link.readlink())
@@ -60,5 +61,6 @@ def _noted(link: Path) -> str:
     return name if is_ours and re.fullmatch(rf"swarmlet-{os.getuid()}-[0-9a-f]+", name) else ""
 
 
-def _name_of(state: Path) -> str:
+def _link_name(state: Path) -> str:
+    """Returns the name of the link for this state directory."""
     return f".swarmlet-{os.getuid()}-{hashlib.sha256(os.fsencode(state.resolve())).hexdigest()[:16]}"

@@ -28,11 +28,11 @@ class Account(NamedTuple):
     password: str
     """The hash, in hexadecimal."""
     is_of_variables: bool
-    """Whether the image's variables have made it, and no init script."""
+    """Whether the image's environment variables created the account, as opposed to an init script."""
 
 
 Accounts = Mapping[str, Account]
-"""By their names, in hexadecimal."""
+"""Accounts by their hex-encoded names."""
 
 
 def parse_accounts(output: bytes) -> Accounts:
@@ -46,23 +46,25 @@ def parse_accounts(output: bytes) -> Accounts:
 def kept_passwords(running: Accounts, new: Accounts, *, is_copy: bool) -> Accounts:
     """Returns the accounts whose passwords replace the dump's. `new` are those of the new, empty server.
 
-    Init scripts run only once, so few people keep them current: the service's own backup knows better.
+    Init scripts run only once, so few people keep them current: the service's own backup overrides them.
     """
     initial = {
-        name: each for name, each in new.items() if each.password and (is_copy or each.is_of_variables)
+        name: account
+        for name, account in new.items()
+        if account.password and (is_copy or account.is_of_variables)
     }
     return {**initial, **running}
 
 
 def load_input(kept: Accounts) -> bytes:
     """Returns what a `load` script reads before the dump."""
-    return "".join(f"{name} {each.password}\n" for name, each in kept.items()).encode() + b"\n"
+    return "".join(f"{name} {account.password}\n" for name, account in kept.items()).encode() + b"\n"
 
 
 def account_warnings(
     *, dumped: Accounts, restored: Accounts, running: Accounts, kept: Accounts, is_copy: bool
 ) -> list[str]:
-    """Names the accounts that log in otherwise than the dump, or the running server, would suggest."""
+    """Returns warnings about accounts that the restore removed, or whose password the user may not expect."""
     differing = {name for name in dumped.keys() & kept.keys() if dumped[name].password != kept[name].password}
     removed = running.keys() - restored.keys()
     taken_over = {name for name in dumped.keys() - kept.keys() if dumped[name].password}
@@ -73,9 +75,9 @@ def account_warnings(
     else:
         findings[_PRESENT] = differing & set(running)
         findings[_INITIAL] = differing - set(running)
-    return [text.format(_describe(names)) for text, names in findings.items() if names]
+    return [text.format(_format_account_names(names)) for text, names in findings.items() if names]
 
 
-def _describe(names: Collection[str]) -> str:
+def _format_account_names(names: Collection[str]) -> str:
     decoded = sorted(bytes.fromhex(name).decode(errors="replace") for name in names)
     return f"{plural(len(names), 'account')} {first_few(decoded, _NAMES_MAX)}"

@@ -23,7 +23,7 @@ class Database(NamedTuple):
     family: str
     client: str
     """The program that the scripts need."""
-    last_words: bytes
+    end_marker: bytes
     """Near the end of a complete dump."""
     dump: str
     query: str
@@ -72,14 +72,16 @@ _AS_COPY = "is_copy=1\n"
 _AS_ORIGINAL = "is_copy=\n"
 
 
-def _scripts(start: str, scripts: dict[str, str]) -> dict[str, str]:
+def _with_preamble(start: str, scripts: dict[str, str]) -> dict[str, str]:
+    """Prefixes each script with the common shell functions and with `start`."""
     return {name: _COMMON + start + text for name, text in scripts.items()}
 
 
 def _mysql_family(title: str, client: str, dump_command: str) -> Database:
+    """Builds the Database for MariaDB or MySQL, which share their scripts."""
     start = f"client={client} dump_command='{dump_command}'\n{mysql_scripts.START}"
-    last_words = b"\n-- The dump is complete.\n"
-    return Database(title, MYSQL, client, last_words, **_scripts(start, mysql_scripts.SCRIPTS))
+    end_marker = b"\n-- The dump is complete.\n"
+    return Database(title, MYSQL, client, end_marker, **_with_preamble(start, mysql_scripts.SCRIPTS))
 
 
 DATABASES = {
@@ -88,7 +90,7 @@ DATABASES = {
         POSTGRES,
         "psql",
         b"\n-- PostgreSQL database cluster dump complete\n",
-        **_scripts(postgres_scripts.START, postgres_scripts.SCRIPTS),
+        **_with_preamble(postgres_scripts.START, postgres_scripts.SCRIPTS),
     ),
     "mariadb": _mysql_family("MariaDB", "mariadb", "mariadb-dump"),
     "mysql": _mysql_family("MySQL", "mysql", "mysqldump"),
@@ -106,11 +108,12 @@ def can_load(policy: pb.BackupPolicy) -> bool:
 
 
 def for_target(script: str, *, is_copy: bool) -> str:
-    """Tells a script whether the dump is another service's, whose logins are not taken over."""
+    """Prefixes the script with `is_copy`: whether the dump is another service's, whose logins are ignored."""
     return (_AS_COPY if is_copy else _AS_ORIGINAL) + script
 
 
 def reported_warnings(output: bytes) -> list[str]:
+    """Returns the text of each "warning TEXT" line in a script's output."""
     lines = output.decode(errors="replace").splitlines()
     return [line.removeprefix("warning ") for line in lines if line.startswith("warning ")]
 

@@ -1,4 +1,4 @@
-"""Tells from a dump's own text which program has made it, and whether it is whole.
+"""Detects from a dump's text which program made it, and whether it is complete.
 
 A database's client loads an empty file, or half of a dump, without an error. So a restore checks the dump's
 beginning before it starts a server, and its end before it closes the client's input.
@@ -14,10 +14,10 @@ from swarmlet.backups.databases.databases import DATABASES, MYSQL, POSTGRES
 from swarmlet.util.textfile import encoding_of
 
 HEAD_BYTES = 256 << 10
-"""So much of a dump's start is searched for its settings, and for its kind."""
+"""How much of a dump's start is searched for its settings and its format."""
 _BINARY_TEST_BYTES = 512
 _OVERLAP_BYTES = 100
-"""More than any line that is looked for, which may lie in two chunks."""
+"""Longer than any marker line, which may span two chunks."""
 _NO_STATEMENT = re.compile(rb"(?:[\s\0]++|--[^\r\n]*+|/\*M!999999[^\r\n]*+|USE mysql;)*+")
 _TABLE = re.compile(rb"\n(?:CREATE (?:[A-Z]+ ){0,3}TABLE|COPY|INSERT INTO|REPLACE INTO|LOCK TABLES) ")
 _OF_MARIADB = re.compile(rb"^-- (MariaDB dump |Server version\t.*MariaDB)", re.MULTILINE)
@@ -37,9 +37,9 @@ class Format(NamedTuple):
     family: str
     """The databases that can load it, as `Database.family` names them."""
     start: re.Pattern[bytes]
-    """Found in its head."""
+    """Matches somewhere in the head of a dump of this format."""
     sections: tuple[Section, ...] = ()
-    """The dump's own, and those that it may contain. An archive has none: its reader notices a cut."""
+    """The dump's own, and those that it may contain. An archive has none: its reader detects truncation."""
     name: str = ""
     reader: str = ""
     """The command that loads it, if `database` cannot. `name` says what it is then."""
@@ -49,9 +49,9 @@ class Format(NamedTuple):
         return bool(self.sections)
 
 
-_PG_DUMPALL = Section((b"\n-- PostgreSQL database cluster dump\n",), (DATABASES["postgres"].last_words,))
+_PG_DUMPALL = Section((b"\n-- PostgreSQL database cluster dump\n",), (DATABASES["postgres"].end_marker,))
 _PG_DUMP = Section((b"\n-- PostgreSQL database dump\n",), (b"\n-- PostgreSQL database dump complete\n",))
-# Its comments can be turned off, so the statements count that save and restore the session's settings.
+# Its comments can be turned off, so the markers are the statements that save and restore session settings.
 _MYSQLDUMP = Section(
     (b" SET @OLD_CHARACTER_SET_CLIENT=", b" SET @OLD_SQL_MODE="),
     (b"=@OLD_CHARACTER_SET_CLIENT", b"=@OLD_SQL_MODE", b"=IFNULL(@OLD_SQL_MODE,"),
@@ -63,7 +63,7 @@ _ARCHIVE = Format(
     name="an archive of pg_dump, in its custom or tar format",
     reader=f"pg_restore {_LOGIN} --clean --if-exists --no-owner --no-acl --exit-on-error",
 )
-_TEXTS = (
+_TEXT_FORMATS = (
     Format(POSTGRES, re.compile(rb"(?m)^-- PostgreSQL database cluster dump\r?$"), (_PG_DUMPALL, _PG_DUMP)),
     Format(
         POSTGRES,
@@ -84,13 +84,13 @@ _TEXTS = (
 
 
 class DumpReader:
-    """Checks one dump as it passes by, and undoes what Windows has added to it.
+    """Validates a streamed dump, and removes the byte order mark and CRLF line ends that Windows adds.
 
     Only SQL of a known program is changed, or checked for its end: other dumps may be binary.
     """
 
     def __init__(self, head: bytes) -> None:
-        """`head` is the dump's first HEAD_BYTES or more, or all of it."""
+        """Detects the format and encoding from `head`: the dump's first HEAD_BYTES or more, or all of it."""
         mark, self._encoding = encoding_of(head)
         self._is_binary = b"\0" in head[:_BINARY_TEST_BYTES]
         text = head.removeprefix(mark)
@@ -101,12 +101,12 @@ class DumpReader:
         self._is_empty = is_whole and not self.format and bool(_NO_STATEMENT.fullmatch(text))
         self._is_text = self.format is not None and self.format.is_text
         self._has_crlf = self.format is not None and self._is_text and _has_crlf(text, self.format)
-        self._mark = mark
+        self._bom = mark
         """What is still to be skipped of its byte order mark."""
         self.head = text.replace(b"\r\n", b"\n") if self._has_crlf else text
-        self._held = b""
+        self._pending_cr = b""
         self._overlap = b""
-        self._open = set(self.format.sections[:1] if self.format else ())
+        self._open_sections = set(self.format.sections[:1] if self.format else ())
         """The sections that have not ended."""
         self._has_table = False
 
@@ -123,7 +123,7 @@ class DumpReader:
     @property
     def is_truncated(self) -> bool:
         """After the last chunk: whether the dump lacks the lines with which its program ends it."""
-        return bool(self._open)
+        return bool(self._open_sections)
 
     @property
     def has_no_table(self) -> bool:
@@ -151,7 +151,7 @@ class DumpReader:
                 f"this is a dump of {self.database}, which cannot be loaded into {target.title}. "
                 "Check the names of the dump and of the service, and --database if you gave it"
             )
-        is_marked_archive = self.format is _ARCHIVE and bool(self._mark)
+        is_marked_archive = self.format is _ARCHIVE and bool(self._bom)
         if is_marked_archive or (self.format is not None and self._encoding != "utf-8"):
             raise FailedPrecondition(self._describe_encoding())
         if is_loaded_by_command or target is None:
@@ -166,25 +166,26 @@ class DumpReader:
             )
 
     def take(self, chunk: bytes) -> bytes:
-        """Returns the next chunk as the database is to get it."""
+        """Scans the next chunk, and returns it without byte order mark and CRLF if the dump is known SQL."""
         if not self._is_text:
             return chunk
-        data = self._held + chunk
-        self._held = b""
-        if self._mark:
+        data = self._pending_cr + chunk
+        self._pending_cr = b""
+        if self._bom:
             # The first chunks may be shorter than the mark.
-            skipped = min(len(self._mark), len(data))
-            self._mark = self._mark[skipped:]
+            skipped = min(len(self._bom), len(data))
+            self._bom = self._bom[skipped:]
             data = data[skipped:]
         if self._has_crlf:
             # It may be the first half of a line's end.
             if data.endswith(b"\r"):
-                self._held = b"\r"
-            data = data.removesuffix(self._held).replace(b"\r\n", b"\n")
+                self._pending_cr = b"\r"
+            data = data.removesuffix(self._pending_cr).replace(b"\r\n", b"\n")
         self._scan(data)
         return data
 
     def _scan(self, data: bytes) -> None:
+        """Records which sections the data opens or closes, and whether it contains a table."""
         assert self.format is not None
         text = self._overlap + data
         self._overlap = text[-_OVERLAP_BYTES:]
@@ -193,12 +194,13 @@ class DumpReader:
             opened_at = max(map(text.rfind, section.openings))
             closed_at = max(map(text.rfind, section.closings))
             if opened_at > closed_at:
-                self._open.add(section)
+                self._open_sections.add(section)
             elif closed_at > opened_at:
-                self._open.discard(section)
+                self._open_sections.discard(section)
         self._has_table = self._has_table or bool(_TABLE.search(text))
 
     def _describe_encoding(self) -> str:
+        """Returns the error message for a dump that PowerShell has re-encoded."""
         # It is not converted: PowerShell has read the dump in the console's code page, not as UTF-8.
         encoding = self._encoding.removesuffix("-le").removesuffix("-be").upper()
         cause = (
@@ -215,7 +217,7 @@ class DumpReader:
 
 
 def is_plain_sql(head: bytes) -> bool:
-    """Whether a dump that begins so is the text of a known program, to which comments can be added."""
+    """Whether `head` begins an SQL dump of a known program, to which comments can be prepended."""
     found = _format_of(head)
     return found is not None and found.is_text and head.startswith((b"--", b"/*", b"USE mysql;"))
 
@@ -227,7 +229,9 @@ def _format_of(head: bytes) -> Format | None:
     if b"\0" in head[:_BINARY_TEST_BYTES]:
         return None
     # The first one counts: a dump of pg_dumpall has those of pg_dump inside, and a row may have any text.
-    starts = {found.start(): each for each in _TEXTS if (found := each.start.search(head))}
+    starts = {
+        found.start(): candidate for candidate in _TEXT_FORMATS if (found := candidate.start.search(head))
+    }
     return starts[min(starts)] if starts else None
 
 

@@ -1,4 +1,4 @@
-"""Reads a database's dump, and what its client says, as they pass by: a restore is checked against both."""
+"""Streaming parsers for a database's dump and its client's errors. A restore is checked against both."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NAME = rb'(?:"[^"]*"|[^ "])+'
 _COPY = re.compile(rb"COPY (%b) .*FROM stdin;" % _NAME)
 _MYSQL_TABLE = re.compile(rb"-- Dumping data for table (`.*`)")
 _SQL_ERROR = re.compile(rb"(psql:\S* )?(ERROR|FEHLER|ERREUR|ERRORE)\b")
-# What a new server has already: the dump goes on to set them up all the same.
+# Errors about objects that a new server already has. The rest of the dump still configures them.
 _HARMLESS = re.compile(rb'ERROR: +((role|database) ".*" already exists|current user cannot be dropped)$')
 
 
@@ -24,19 +24,20 @@ def leading_comments(head: bytes) -> bytes:
     return found[0] if found else b""
 
 
-class _Lines:
+class _LineParser:
     def __init__(self) -> None:
-        self._rest = b""
+        self._partial_line = b""
 
     def feed(self, data: bytes) -> None:
+        """Parses each complete line, and buffers the unfinished one."""
         *lines, rest = data.split(b"\n")
         for line in lines:
-            self._take(self._rest + line)
-            self._rest = b""
-        if len(self._rest) < LINE_BYTES_MAX:
-            self._rest += rest
+            self._parse_line(self._partial_line + line)
+            self._partial_line = b""
+        if len(self._partial_line) < LINE_BYTES_MAX:
+            self._partial_line += rest
 
-    def _take(self, line: bytes) -> None:
+    def _parse_line(self, line: bytes) -> None:
         raise NotImplementedError
 
 
@@ -51,7 +52,7 @@ class Table:
     rows: int = 0
 
 
-class DumpContents(_Lines):
+class DumpContents(_LineParser):
     """The tables in a dump of `databases.databases`, with their numbers of rows."""
 
     def __init__(self, database: str) -> None:
@@ -79,16 +80,18 @@ class DumpContents(_Lines):
             lines.append(b"SELECT COUNT(*) FROM %b%b;" % (table.name, versions))
         return b"\n".join([*lines, b""])
 
-    def _take(self, line: bytes) -> None:
+    def _parse_line(self, line: bytes) -> None:
+        """Counts the line's rows for the current table. Outside of table data, parses it as a statement."""
         if self._table is None:
-            self._take_statement(line)
+            self._parse_statement(line)
         elif line == b"\\." if self._is_postgres else line.startswith((b"UNLOCK TABLES;", b"-- ")):
             self._table = None
-            self._take_statement(line)
+            self._parse_statement(line)
         else:
             self._table.rows += 1 if self._is_postgres else _inserted_rows(line)
 
-    def _take_statement(self, line: bytes) -> None:
+    def _parse_statement(self, line: bytes) -> None:
+        """Records a change of database, a table's versioning, or the start of a table's data."""
         if line.startswith(b"\\connect " if self._is_postgres else b"USE `"):
             self._selection = line
         elif line.startswith(b"-- Data for Name: "):
@@ -103,16 +106,17 @@ class DumpContents(_Lines):
                 self.tables.append(self._table)
 
 
-class ClientErrors(_Lines):
+class ClientErrors(_LineParser):
     """The standard error of a restore command. psql exits with 0 after errors in SQL, unless told not to."""
 
     def __init__(self) -> None:
         super().__init__()
         self.first_error = b""
         self.end = b""
-        """Without the harmless errors."""
+        """The tail of the output, without the harmless errors."""
 
-    def _take(self, line: bytes) -> None:
+    def _parse_line(self, line: bytes) -> None:
+        """Keeps the line unless it is blank or harmless, and records the first SQL error."""
         if line.strip() and not _HARMLESS.search(line):
             self.end = (self.end + line + b"\n")[-_END_BYTES:]
             if not self.first_error and _SQL_ERROR.match(line):

@@ -44,7 +44,7 @@ _SSH_OPTIONS = (
 class Credentials:
     variables: dict[str, str] = field(default_factory=dict)
     passphrase: str = ""
-    """Of the swarm's state."""
+    """Encrypts the backup of the swarm's state."""
     private_key: str = ""
     known_hosts: str = ""
     ca_certificates: str = ""
@@ -53,7 +53,7 @@ class Credentials:
 def parse_credentials(data: bytes, repository: str) -> Credentials:
     """Parses the secret of a backup repository.
 
-    Raises InvalidArgument unless the data has all that the repository needs; never with a value.
+    Raises InvalidArgument unless the data has all that the repository needs. Errors never quote a value.
     """
     if len(data) > SIZE_BYTES_MAX:
         raise InvalidArgument(f"it is larger than {SIZE_BYTES_MAX >> 10} KiB")
@@ -61,12 +61,12 @@ def parse_credentials(data: bytes, repository: str) -> Credentials:
         text = textfile.decode(data, "line")
     except ValueError as error:
         raise InvalidArgument(str(error)) from None
-    found = Credentials()
+    credentials = Credentials()
     for block in _PEM.finditer(text):
         if block[1] == "CERTIFICATE":
-            found.ca_certificates += block[0] + "\n"
+            credentials.ca_certificates += block[0] + "\n"
         elif block[1].endswith("PRIVATE KEY"):
-            found.private_key = block[0] + "\n"
+            credentials.private_key = block[0] + "\n"
     lines = _PEM.sub(lambda block: "\n" * block[0].count("\n"), text).split("\n")
     for number, line in enumerate(map(str.strip, lines), start=1):
         if not line or line.startswith("#"):
@@ -77,17 +77,17 @@ def parse_credentials(data: bytes, repository: str) -> Credentials:
                 "its -----BEGIN"
             )
         if (variable := _VARIABLE.fullmatch(line)) and _KNOWN.fullmatch(variable[1]) and "\0" not in line:
-            found.variables[variable[1]] = _unquoted(variable[2])
+            credentials.variables[variable[1]] = _unquoted(variable[2])
         elif _HOST_KEY.fullmatch(line):
-            found.known_hosts += line + "\n"
+            credentials.known_hosts += line + "\n"
         else:
             raise InvalidArgument(
                 f"line {number} is neither {PASSWORD}=, {PASSPHRASE}=, a variable AWS_...=, "
                 "a private key without a passphrase, a certificate nor a line of ssh-keyscan"
             )
-    found.passphrase = found.variables.pop(PASSPHRASE, "")
-    _check_complete(found, repository)
-    return found
+    credentials.passphrase = credentials.variables.pop(PASSPHRASE, "")
+    _check_complete(credentials, repository)
+    return credentials
 
 
 def check_no_comments(name: str, data: bytes) -> None:
@@ -108,14 +108,16 @@ def check_no_comments(name: str, data: bytes) -> None:
 
 
 def setup_line(repository: str, credentials: Credentials) -> bytes:
-    """The first line of the input of a container with ENTRYPOINT."""
+    """Returns the line of shell that sets up restic's variables and key files. ENTRYPOINT evaluates it."""
     variables = {**credentials.variables, "RESTIC_REPOSITORY": repository}
     files = {"key": credentials.private_key, "known_hosts": credentials.known_hosts}
     if credentials.ca_certificates:
         files["ca.pem"] = credentials.ca_certificates
         variables["RESTIC_CACERT"] = f"{DIRECTORY}/ca.pem"
     script = [f"export {name}={shlex.quote(value)}" for name, value in variables.items()]
-    script += [f"(umask 077; printf %s {shlex.quote(text)} >{DIRECTORY}/{n})" for n, text in files.items()]
+    script += [
+        f"(umask 077; printf %s {shlex.quote(text)} >{DIRECTORY}/{name})" for name, text in files.items()
+    ]
     if repository.startswith("sftp:"):
         script.append(f'set -- -o {shlex.quote(f"sftp.args={_SSH_OPTIONS}")} "$@"')
     return "\n".join(script).replace("\\", "\\\\").replace("\n", "\\n").encode() + b"\n"
@@ -126,13 +128,14 @@ def _unquoted(value: str) -> str:
     return value[1:-1] if is_quoted else value
 
 
-def _check_complete(found: Credentials, repository: str) -> None:
-    password = found.variables.get(PASSWORD)
-    if not password or not found.passphrase:
+def _check_complete(credentials: Credentials, repository: str) -> None:
+    """Raises InvalidArgument if a required credential is missing, or password and passphrase are equal."""
+    password = credentials.variables.get(PASSWORD)
+    if not password or not credentials.passphrase:
         raise InvalidArgument(f"it has no line {PASSPHRASE if password else PASSWORD}=...")
-    if password == found.passphrase:
+    if password == credentials.passphrase:
         raise InvalidArgument(f"{PASSPHRASE} must differ from {PASSWORD}, which workers get")
-    if repository.startswith("sftp:") and not found.private_key:
+    if repository.startswith("sftp:") and not credentials.private_key:
         raise InvalidArgument("it has no private key, which SFTP needs: add the content of the key's file")
-    if repository.startswith("sftp:") and not found.known_hosts:
+    if repository.startswith("sftp:") and not credentials.known_hosts:
         raise InvalidArgument('it has no host key, which SFTP needs: add the output of "ssh-keyscan HOST"')

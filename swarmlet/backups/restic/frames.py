@@ -21,8 +21,10 @@ def backup_arguments(path: str) -> list[str]:
 
 
 def frame(data: bytes | bytearray) -> bytes:
+    """Prefixes the data with its length. Empty data gives no frame, as the length 0 ends the stream."""
     return b"%d\n" % len(data) + data if data else b""
 
 
 def failure(message: str) -> bytes:
+    """Returns the frame that makes the backup fail with this message."""
     return " ".join(message.split()).encode() + b"\n"

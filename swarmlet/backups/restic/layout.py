@@ -17,15 +17,17 @@ STATE_PATH = "/swarm.backup"
 FILLED_SUFFIX = ".swarmlet-restore"
 SCRATCH_SUFFIX = ".swarmlet-rehearsal"
 TEMPORARY_SUFFIXES = (FILLED_SUFFIX, SCRATCH_SUFFIX)
-"""Of the names of the volumes that a restore and a rehearsal fill."""
+"""The name suffixes of the temporary volumes of a restore and of a restore test."""
 _VOLUMES = "/volumes/"
 
 
 def volume_path(name: str) -> str:
+    """Returns the path of a volume's files in a snapshot."""
     return _VOLUMES + name
 
 
 def dump_path(service: str) -> str:
+    """Returns the path of a service's dump in a snapshot."""
     return f"/{service}.dump"
 
 
@@ -60,6 +62,6 @@ def format_time(snapshot: pb.BackupSnapshot) -> str:
 
 
 def newest(snapshots: Iterable[pb.BackupSnapshot], at: datetime | None) -> pb.BackupSnapshot | None:
-    """Returns the last snapshot that began up to that time, in whole seconds as lists show it."""
-    old_enough = (each for each in snapshots if at is None or each.time.seconds <= at.timestamp())
-    return max(old_enough, key=lambda each: each.time.ToNanoseconds(), default=None)
+    """Returns the last snapshot that began at or before `at`, in whole seconds as lists show it."""
+    old_enough = (snapshot for snapshot in snapshots if at is None or snapshot.time.seconds <= at.timestamp())
+    return max(old_enough, key=lambda snapshot: snapshot.time.ToNanoseconds(), default=None)

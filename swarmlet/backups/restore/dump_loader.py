@@ -50,16 +50,16 @@ from swarmlet.store.tables import Tables
 from swarmlet.util.task_set import first_of
 
 READY_TIMEOUT_SECONDS = 120.0
-"""After that the command runs anyway: not every program listens."""
+"""How long to wait for the program to listen. Then the command runs anyway: not every program listens."""
 INIT_TIMEOUT_SECONDS = 900.0
-"""Instead, for a `database`, whose init scripts may take long."""
+"""The same for a `database`, whose init scripts may take long."""
 ACCOUNTS_TIMEOUT_SECONDS = 30.0
 """For the running server, which may be in any state when somebody restores it."""
 STOP_GRACE_PERIOD_NS = 60 * 10**9
 OUTPUT_BYTES_MAX = 1000
 _UNREAD_STATUS = 213
 # The input ends only once its source has succeeded. pg_restore does not wait for that.
-_THEN_THE_REST = f'"$@" || exit; if IFS= read -r rest || [ -n "$rest" ]; then exit {_UNREAD_STATUS}; fi'
+_RUN_AND_EXPECT_EOF = f'"$@" || exit; if IFS= read -r rest || [ -n "$rest" ]; then exit {_UNREAD_STATUS}; fi'
 _PRINT_MISSING = 'for each; do command -v "$each" >/dev/null || echo "$each"; done'
 _HAS_NO_FILE = 'command -v find >/dev/null && ! find "$@" | read -r _ && echo none'
 # The images of PostgreSQL, MySQL and MongoDB first run a temporary server, which listens on loopback at most.
@@ -85,7 +85,7 @@ class _ProgramEnded(FailedPrecondition):
 
 @dataclass
 class DumpLoader:
-    """For one dump. `filled` has the new volumes by the present ones."""
+    """Loads one dump. `filled` maps each present volume's name to that of its new volume."""
 
     store: Store
     agents: AgentCaller
@@ -103,44 +103,44 @@ class DumpLoader:
     is_copy: bool
     """Whether the dump is not the service's own."""
     unnamed_volumes: set[str] = field(default_factory=set)
-    """Those that the program's tasks have made."""
+    """The anonymous volumes that the program's tasks have created."""
     _task: pb.Task = field(default_factory=pb.Task)
     _warnings: list[str] = field(default_factory=list)
     _reader: DumpReader = field(init=False)
     _comments: bytes = b""
     """The dump's first lines."""
-    _has_begun: bool = False
+    _is_dump_consumed: bool = False
     """Whether the dump is being read, which is possible only once."""
 
     async def load(self) -> Loaded:
-        """Raises FailedPrecondition."""
+        """Loads the dump into the new volumes, and verifies the result. Raises FailedPrecondition."""
         database = DATABASES.get(self.policy.database)
         self._reader = DumpReader(await self.dump.head())
         target = self.policy.database or self.service.spec.backup.database
         self._reader.check_head(target, is_loaded_by_command=database is None)
         if database is None:
-            return await self._beside_program(self._load_by_command())
+            return await self._with_program_running(self._load_by_command())
         if database.configure:
             self._comments = leading_comments(self._reader.head)
-        if loaded := await self._beside_program(self._configure_or_load(database)):
+        if loaded := await self._with_program_running(self._configure_or_load(database)):
             return loaded
         # The load may need the settings, such as a preloaded library. And a server that does not start with
         # them must be found now, while the present data is still in use.
         await self.scratch.until_unused(self.filled.values())
         try:
-            return await self._beside_program(self._load_database(database))
+            return await self._with_program_running(self._load_database(database))
         except _ProgramEnded as error:
-            if self._has_begun:
+            if self._is_dump_consumed:
                 raise
             self._warnings[:] = [
                 "the settings in the dump's first lines are left out, because the server does not start with "
                 f"them: {error.message}"
             ]
         await self.scratch.remove(self.filled.values(), self.node_id)
-        return await self._beside_program(self._initialize_and_load(database))
+        return await self._with_program_running(self._initialize_and_load(database))
 
-    async def _beside_program(self, work: Coroutine[Any, Any, T]) -> T:
-        """Starts the program, does the work once it runs, and stops it. Raises _ProgramEnded."""
+    async def _with_program_running(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Starts the service's program, awaits the coroutine, and stops the program. Raises _ProgramEnded."""
         started = asyncio.Event()
 
         async def once_started() -> T:
@@ -148,18 +148,20 @@ class DumpLoader:
             while not self._task.status.container_status.container_id:
                 await asyncio.sleep(PROBE_SECONDS)
                 self._task = self.store.view.tasks.get(self._task.id) or self._task
-            self.unnamed_volumes |= {each.name for each in self._task.status.container_status.unnamed_volumes}
-            return await work
+            self.unnamed_volumes |= {
+                volume.name for volume in self._task.status.container_status.unnamed_volumes
+            }
+            return await coroutine
 
         try:
             ended = await first_of(self._run_program(started), once_started())
         finally:
-            work.close()
-        result: T = [each.result() for each in ended][-1]
+            coroutine.close()
+        result: T = [task.result() for task in ended][-1]
         return result
 
     async def _run_program(self, started: asyncio.Event) -> None:
-        """Runs until it is cancelled."""
+        """Runs the service's program as a one-off task until cancelled. Raises _ProgramEnded if it exits."""
 
         def make_task(view: Tables, task_id: str) -> pb.Task:
             self._task = _loading_task(view, self.service, task_id, self.node_id, self.filled, self.now())
@@ -177,6 +179,7 @@ class DumpLoader:
         return TaskCommands(self.store.view, self.agents, self._task)
 
     async def _load_by_command(self) -> Loaded:
+        """Waits for the program, pipes the dump into `restore_command`, and checks the volumes for data."""
         kind, *test = self.service.spec.task_template.container_spec.healthcheck.test or ["NONE"]
         checks = {"CMD": [test], "CMD-SHELL": [["sh", "-c", *test]]}.get(kind, [])
         await self._commands.until_passed([["sh", "-c", _LISTENS], *checks], READY_TIMEOUT_SECONDS)
@@ -191,7 +194,7 @@ class DumpLoader:
         return Loaded(self._warnings)
 
     async def _configure_or_load(self, database: Database) -> Loaded | None:
-        """Returns None if the server has got settings, and must start again before the loading."""
+        """Applies the dump's settings and loads it. Returns None instead if the server must restart first."""
         await self._until_initialized(database)
         if self._comments:
             output = await self._commands.query(database.configure, self._comments)
@@ -214,17 +217,18 @@ class DumpLoader:
 
     async def _check_client(self, database: Database) -> None:
         """Raises FailedPrecondition if the image lacks the database's client."""
-        clients = [each.client for each in DATABASES.values()]
+        clients = [known.client for known in DATABASES.values()]
         lookup = await self._commands.run(["sh", "-c", _PRINT_MISSING, "sh", *clients])
         missing = lookup.output.decode(errors="replace").split()
         if database.client in missing:
-            others = [each.title for each in DATABASES.values() if each.client not in missing]
+            others = [known.title for known in DATABASES.values() if known.client not in missing]
             raise FailedPrecondition(
                 f"service {self.service.spec.name} cannot load a dump of {database.title}: its image has "
                 f"no {database.client}" + (f", but the programs of {others[0]}" if others else "")
             )
 
     async def _load_database(self, database: Database) -> Loaded:
+        """Empties the new server, loads the dump with the kept passwords, and verifies its end and rows."""
         commands = self._commands
         contents = DumpContents(self.policy.database)
         await commands.until_passed([in_shell(database.query)], READY_TIMEOUT_SECONDS)
@@ -235,10 +239,10 @@ class DumpLoader:
         output = await self._pipe_dump(
             for_target(database.load, is_copy=self.is_copy), load_input(kept), contents
         )
-        if database.last_words not in contents.end:
+        if database.end_marker not in contents.end:
             raise FailedPrecondition(
                 f'the dump is truncated, or was not made as "database: {self.policy.database}" makes it. '
-                f"{self._way_out()}"
+                f"{self._recovery_advice()}"
             )
         await self._check_rows(database, contents)
         restored = parse_accounts(await commands.query(database.accounts))
@@ -267,13 +271,15 @@ class DumpLoader:
         return {}
 
     async def _check_rows(self, database: Database, contents: DumpContents) -> None:
+        """Raises FailedPrecondition if a loaded table has fewer rows than the dump."""
         counts = (await self._commands.query(database.query, contents.count_queries())).split()
         # A table of an extension may have rows that no dump has.
         for table, count in zip(contents.tables, counts, strict=True):
             if int(count) < table.rows:
                 raise FailedPrecondition(
                     f"table {table.name.decode(errors='replace')} of {self.service.spec.name} has "
-                    f"{int(count)} rows after the loading, and {table.rows} in the dump. {self._way_out()}"
+                    f"{int(count)} rows after the loading, and {table.rows} in the dump. "
+                    f"{self._recovery_advice()}"
                 )
 
     async def _pipe_dump(
@@ -282,7 +288,7 @@ class DumpLoader:
         """Pipes `first` and the dump into the script, and the dump into `contents`. Returns the output."""
         inputs = InputPipe()
         is_sent = False
-        self._has_begun = True
+        self._is_dump_consumed = True
 
         async def send() -> None:
             nonlocal is_sent
@@ -297,28 +303,30 @@ class DumpLoader:
             await inputs.put(pb.ExecInput(stdin_closed=True))
             await asyncio.Future()
 
-        command = ["sh", "-c", _THEN_THE_REST, "sh", *in_shell(script)]
+        command = ["sh", "-c", _RUN_AND_EXPECT_EOF, "sh", *in_shell(script)]
         ended = await first_of(send(), self._commands.run(command, inputs))
-        status, output, errors = [each.result() for each in ended][-1]
-        what = f"the restore command of {self.service.spec.name}"
-        said = quoted(errors.end)
+        status, output, errors = [task.result() for task in ended][-1]
+        subject = f"the restore command of {self.service.spec.name}"
+        stderr = quoted(errors.end)
         if status not in (0, _UNREAD_STATUS):
-            raise FailedPrecondition(f"{what} failed with status {status}{said}\n{self._way_out()}")
+            raise FailedPrecondition(
+                f"{subject} failed with status {status}{stderr}\n{self._recovery_advice()}"
+            )
         if status or not is_sent:
             raise FailedPrecondition(
-                f"{what} ended before it had read the whole dump{said}\n{self._way_out()}"
+                f"{subject} ended before it had read the whole dump{stderr}\n{self._recovery_advice()}"
             )
         if errors.first_error:
             raise FailedPrecondition(
-                f"{what} went on after an error, so data may be missing{quoted(errors.first_error)}\n"
-                f"{self._way_out()}"
+                f"{subject} went on after an error, so data may be missing{quoted(errors.first_error)}\n"
+                f"{self._recovery_advice()}"
             )
-        if said:
-            self._warnings.append(f"{what} succeeded, but wrote to standard error{said}")
+        if stderr:
+            self._warnings.append(f"{subject} succeeded, but wrote to standard error{stderr}")
         return bytes(output)
 
     async def _checked_chunks(self) -> AsyncGenerator[bytes, None]:
-        """Yields the dump. Raises FailedPrecondition instead of ending if it is cut or has no data."""
+        """Yields the dump. Raises FailedPrecondition instead of ending if it is truncated or has no data."""
         async with aclosing(self.dump.chunks()) as chunks:
             async for chunk in chunks:
                 if data := self._reader.take(chunk):
@@ -334,8 +342,8 @@ class DumpLoader:
                 "the dump has no tables and no rows: check which database it was made of"
             )
 
-    def _way_out(self) -> str:
-        """Says how to go on with a dump that does not load."""
+    def _recovery_advice(self) -> str:
+        """Returns what the user can do about a dump that does not load."""
         database = DATABASES.get(self.policy.database)
         if database is not None and self._reader.database not in ("", database.title, database.family):
             return (
@@ -359,7 +367,7 @@ class DumpLoader:
     def _check_directory(self, directory: str) -> None:
         """Raises FailedPrecondition unless the database's data directory is in a new volume."""
         unnamed = [
-            pb.Mount(target=each.target) for each in self._task.status.container_status.unnamed_volumes
+            pb.Mount(target=volume.target) for volume in self._task.status.container_status.unnamed_volumes
         ]
         mounts = [*unnamed, *self._task.spec.container_spec.mounts]
         if mount_with(mounts, directory).source not in self.filled.values():
@@ -433,5 +441,6 @@ def _local_name(task: pb.Task, mount: pb.Mount) -> str:
 
 
 async def _no_input() -> AsyncIterator[pb.ExecInput]:
+    """An input stream that stays open and never sends anything."""
     await asyncio.Future()
     yield pb.ExecInput()

@@ -27,7 +27,7 @@ class DumpSource(Protocol):
 
 
 class SavedDump:
-    """A snapshot, which restic reads on that node."""
+    """A dump in a snapshot, which restic reads on the given node."""
 
     replacement = "Check the service's backup command, and choose an earlier backup with --at"
 
@@ -48,7 +48,7 @@ class SavedDump:
 
 
 class UploadedDump:
-    """The data in a call's later requests."""
+    """A dump that the client streams in the requests after its first."""
 
     correction = "correct the file"
     replacement = "Make or copy it again, and check that this succeeds"
@@ -76,7 +76,7 @@ class UploadedDump:
 
 
 async def read_head(chunks: AsyncIterator[bytes]) -> bytes:
-    """Reads at least HEAD_BYTES, or all."""
+    """Reads and returns at least HEAD_BYTES of the stream, or all of a shorter one."""
     head = bytearray()
     while len(head) < HEAD_BYTES and (chunk := await anext(chunks, None)) is not None:
         head += chunk

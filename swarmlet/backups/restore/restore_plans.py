@@ -31,7 +31,7 @@ class RestorePlan:
     keys: list[VolumeKey]
     """The volumes that are replaced: a dump fills all that belong to its service alone."""
     service: pb.Service | None
-    """Whose program loads a dump."""
+    """The service whose program loads the dump."""
     is_claimed: bool
     """False for a volume that each node has for itself, as the tasks of a global service do."""
     policy: pb.BackupPolicy = field(default_factory=pb.BackupPolicy)
@@ -39,7 +39,7 @@ class RestorePlan:
     is_copy: bool = False
     """Whether the data comes from another service's backup or from a file, not from the service's own."""
     stands_for: str = ""
-    """The service's volume in whose place its program fills a volume that no service has."""
+    """If no service mounts the target: the volume of `service` that the target replaces during the load."""
     originals: list[VolumeKey] = field(default_factory=list)
     """The volumes whose present size tells how much a dump takes once it is loaded."""
     kept_name: str = ""
@@ -48,6 +48,7 @@ class RestorePlan:
 
     @property
     def filled_names(self) -> list[str]:
+        """The names of the scratch volumes that the restore fills."""
         return [self.filled(key) for key in self.keys]
 
     def filled(self, key: VolumeKey) -> str:
@@ -62,8 +63,8 @@ class RestorePlan:
 def plan_restore(
     view: Tables, key: VolumeKey, snapshot: pb.BackupSnapshot, node: pb.Node | None, origin: str
 ) -> RestorePlan:
-    """Plans to give a volume its own backup."""
-    service = _maker(view, snapshot)
+    """Plans the restore of a volume from its own backup."""
+    service = _source_service(view, snapshot)
     keys = [key]
     if snapshot.kind == DUMP:
         if service is None:
@@ -92,10 +93,10 @@ def plan_load(
 ) -> RestorePlan:
     """Plans to give a volume the backup of another, or a dump from a file. The original is never touched."""
     key = _target_key(view, request.name)
-    maker = _maker(view, snapshot)
+    source_service = _source_service(view, snapshot)
     writers = writers_of(view, key)
     if snapshot.id:
-        _check_is_other(key, snapshot, maker)
+        _check_not_original(key, snapshot, source_service)
     is_claimed = claim_of(view, key) is not None or not any(map(_is_global, writers))
     _check_node_is_known(key, node, is_claimed=is_claimed)
     if snapshot.kind != DUMP:
@@ -107,24 +108,31 @@ def plan_load(
         )
     # A dump is loaded by a database. That is the target's own service if it has one, and else the original's
     # program, started on the new volume.
-    originals = written_keys(maker) if maker is not None else []
+    originals = written_keys(source_service) if source_service is not None else []
     if writers:
         service = _loading_service(key, writers)
         keys = _filled_together(view, service, key)
-        policy = _loading_policy(request, service, maker)
+        policy = _loading_policy(request, service, source_service)
         node = node or _choose_node(view, key, service)
         return RestorePlan(
             snapshot, node, keys, service, is_claimed, policy, is_copy=True, originals=originals or keys
         )
-    if maker is None or len(originals) != 1:
+    if source_service is None or len(originals) != 1:
         raise FailedPrecondition(
             f"a dump needs a database to load it: first create a service that writes to volume {key.name}"
         )
-    policy = _loading_policy(request, maker, None)
+    policy = _loading_policy(request, source_service, None)
     # A new volume is best made where the original is, because that node has the image.
-    node = node or _choose_node(view, key if copies_of(view, key.name) else originals[0], maker)
+    node = node or _choose_node(view, key if copies_of(view, key.name) else originals[0], source_service)
     return RestorePlan(
-        snapshot, node, [key], maker, is_claimed, policy, stands_for=originals[0].name, originals=originals
+        snapshot,
+        node,
+        [key],
+        source_service,
+        is_claimed,
+        policy,
+        stands_for=originals[0].name,
+        originals=originals,
     )
 
 
@@ -165,13 +173,13 @@ def _tasks_to_run(view: Tables, key: VolumeKey, service: pb.Service | None) -> l
     """The tasks that will follow the volume, and one of each of its services that has none at the moment."""
     tasks = following_tasks(view, key)
     followers = (
-        each
-        for each in writers_of(view, key)
-        if not (_is_global(each) or ignores_claims(each.spec.task_template.placement))
+        writer
+        for writer in writers_of(view, key)
+        if not (_is_global(writer) or ignores_claims(writer.spec.task_template.placement))
     )
-    services = {each.id: each for each in (*followers, service) if each is not None}
-    idle = (each for each in services.values() if all(task.service_id != each.id for task in tasks))
-    tasks += (model_task(each, (1, ""), view.networks.get) for each in idle)
+    services = {writer.id: writer for writer in (*followers, service) if writer is not None}
+    idle = (writer for writer in services.values() if all(task.service_id != writer.id for task in tasks))
+    tasks += (model_task(writer, (1, ""), view.networks.get) for writer in idle)
     # Without any service, it still has to be a node that takes tasks.
     return tasks or [pb.Task(service_name=BACKUP_SERVICE)]
 
@@ -198,23 +206,25 @@ def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None
             any(task.node_id == node.id for task in users),
             node.id in with_others,
             node.description.hostname in successors,
-            room_for(node, tasks, (t for t in view.tasks.find("node", node.id) if t.id not in user_ids)),
+            room_for(
+                node, tasks, (task for task in view.tasks.find("node", node.id) if task.id not in user_ids)
+            ),
             key.name in node.description.volumes.names,
             node.description.hostname,
         ),
     )
 
 
-def _maker(view: Tables, snapshot: pb.BackupSnapshot) -> pb.Service | None:
+def _source_service(view: Tables, snapshot: pb.BackupSnapshot) -> pb.Service | None:
     """Returns the service that has made the snapshot, or has inherited that dump."""
     heirs = (service for service in view.services if is_dump_of(view, snapshot, service))
     return view.services.by_name(snapshot.service) or next(heirs, None)
 
 
 def _filled_together(view: Tables, service: pb.Service, key: VolumeKey) -> list[VolumeKey]:
-    """A dump has all of a database, so it replaces all the service's volumes, except those of others too."""
-    shared = {each for other in view.services if other.id != service.id for each in written_keys(other)}
-    return [key, *(each for each in written_keys(service) if each != key and each not in shared)]
+    """Returns the volumes that a dump replaces: `key`, and those that only this service writes to."""
+    shared = {volume for other in view.services if other.id != service.id for volume in written_keys(other)}
+    return [key, *(volume for volume in written_keys(service) if volume != key and volume not in shared)]
 
 
 def _is_global(service: pb.Service | None) -> bool:
@@ -222,6 +232,7 @@ def _is_global(service: pb.Service | None) -> bool:
 
 
 def _check_node_is_known(key: VolumeKey, node: pb.Node | None, *, is_claimed: bool) -> None:
+    """Raises InvalidArgument if the volume exists per node and the user has chosen no node."""
     if node is None and not is_claimed:
         raise InvalidArgument(f"each node has its own volume {key.name}: choose one with --node")
 
@@ -239,16 +250,18 @@ def _target_key(view: Tables, name: str) -> VolumeKey:
                 f"service {name} writes to no named local volume that could get the data"
             )
         if len(keys) > 1:
-            names = ", ".join(each.name for each in keys)
+            names = ", ".join(volume.name for volume in keys)
             raise InvalidArgument(f"service {name} has several volumes: name one of {names}")
         return keys[0]
     return key
 
 
-def _check_is_other(key: VolumeKey, snapshot: pb.BackupSnapshot, maker: pb.Service | None) -> None:
+def _check_not_original(
+    key: VolumeKey, snapshot: pb.BackupSnapshot, source_service: pb.Service | None
+) -> None:
     """Raises InvalidArgument if the target is the original, which a user of `--into` expects to stay."""
     if snapshot.kind == DUMP:
-        is_original = maker is not None and key in written_keys(maker)
+        is_original = source_service is not None and key in written_keys(source_service)
     else:
         is_original = key.name == snapshot.volume
     if is_original:
@@ -259,23 +272,24 @@ def _check_is_other(key: VolumeKey, snapshot: pb.BackupSnapshot, maker: pb.Servi
 
 
 def _loading_service(key: VolumeKey, writers: list[pb.Service]) -> pb.Service:
-    able = [service for service in writers if can_load(service.spec.backup)] or writers
-    if len(able) > 1:
-        names = ", ".join(sorted(service.spec.name for service in able))
+    """Returns the writer of the volume that loads the dump. Raises FailedPrecondition if ambiguous."""
+    loaders = [service for service in writers if can_load(service.spec.backup)] or writers
+    if len(loaders) > 1:
+        names = ", ".join(sorted(service.spec.name for service in loaders))
         raise FailedPrecondition(
             f"several services write to volume {key.name} ({names}): let only the database write to it"
         )
-    return able[0]
+    return loaders[0]
 
 
 def _loading_policy(
-    request: pb.LoadVolumeRequest, service: pb.Service, maker: pb.Service | None
+    request: pb.LoadVolumeRequest, service: pb.Service, source_service: pb.Service | None
 ) -> pb.BackupPolicy:
     """Returns how the dump is loaded: as the request says, or the target's service, or the original's."""
     given = pb.BackupPolicy(database=request.database, restore_command=request.restore_command)
     if given.database and (given.restore_command or given.database not in DATABASES):
         raise InvalidArgument(f"give either --command, or --database with one of {', '.join(DATABASES)}")
-    policies = (given, service.spec.backup, (maker or pb.Service()).spec.backup)
+    policies = (given, service.spec.backup, (source_service or pb.Service()).spec.backup)
     policy = next(filter(can_load, policies), None)
     if policy is None:
         raise FailedPrecondition(

@@ -32,7 +32,7 @@ class ScratchVolumes:
 
     @asynccontextmanager
     async def reserved(self, names: Collection[str]) -> AsyncIterator[None]:
-        """Waits until nobody else fills or removes these volumes, and keeps it so."""
+        """Locks the volume names for the block, so that nobody else fills or removes these volumes."""
         async with AsyncExitStack() as held:
             for name in sorted(set(names)):
                 await held.enter_async_context(self._locks[name])
@@ -86,10 +86,12 @@ class ScratchVolumes:
             await complete_call(view, self._agents, node_id, pb.VolumeCall(name=name, remove=True))
 
     def _holders(self, name: str) -> list[str]:
+        """Returns the ids of the Ready nodes that report the volume."""
         nodes = self._store.view.nodes.find("volume", name)
         return [node.id for node in nodes if node.status.state == pb.NODE_STATE_READY]
 
     def _is_used(self, name: str) -> bool:
+        """Whether a task on a node that is not Down still uses the volume."""
         view = self._store.view
         tasks = filter(is_occupying, view.tasks.find("local_volume", name))
         nodes = filter(None, (view.nodes.get(task.node_id) for task in tasks))
@@ -101,4 +103,5 @@ def _is_scratch(name: str) -> bool:
 
 
 def _reports_scratch(change: ObjectChange) -> bool:
+    """Whether the change is of a node that reports a scratch volume."""
     return isinstance(change.new, pb.Node) and any(map(_is_scratch, change.new.description.volumes.names))

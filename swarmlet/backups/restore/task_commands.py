@@ -88,8 +88,8 @@ def serving_tasks(view: Tables, service_id: str) -> list[pb.Task]:
 async def until_database_answers(
     view: Tables, agents: AgentCaller, service_id: str, database: Database
 ) -> str:
-    """Waits until the service's server answers. Returns nothing then, and the reason if the time is up."""
-    said = ""
+    """Waits until the service's database responds. Returns "" then, or the reason on a timeout."""
+    stderr = ""
     with suppress(TimeoutError):
         async with asyncio.timeout(ANSWER_TIMEOUT_SECONDS):
             while view.services.get(service_id) is not None:
@@ -97,21 +97,22 @@ async def until_database_answers(
                     status, _, errors = await TaskCommands(view, agents, task).run(in_shell(database.query))
                     if not status:
                         return ""
-                    said = errors.end.decode(errors="replace").strip()
+                    stderr = errors.end.decode(errors="replace").strip()
                 await asyncio.sleep(PROBE_SECONDS)
     tasks = sorted(view.tasks.find("service", service_id), key=lambda task: task.created_at.ToNanoseconds())
-    # The newest task may be waiting for its turn, after the one that has failed.
+    # The newest task may still be waiting to start, after the one that has failed.
     failures = [task.status.err for task in tasks[-2:] if task.status.err]
-    return failures[-1] if failures else said or "its task has not started"
+    return failures[-1] if failures else stderr or "its task has not started"
 
 
 def quoted(output: bytes) -> str:
-    """Returns a program's output as the end of a message."""
+    """Formats a program's output as a message's suffix, after a colon and a line break; empty if blank."""
     text = output.decode(errors="replace").strip()
     return f":\n{text}" if text else ""
 
 
 async def _input(data: bytes) -> AsyncIterator[pb.ExecInput]:
+    """Yields the data as chunks of stdin, closes stdin, and keeps the stream open."""
     for start in range(0, len(data), CHUNK_BYTES):
         yield pb.ExecInput(stdin=data[start : start + CHUNK_BYTES])
     yield pb.ExecInput(stdin_closed=True)

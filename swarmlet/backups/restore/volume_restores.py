@@ -83,7 +83,10 @@ class Restores:
     async def restore(
         self, request: pb.RestoreVolumeRequest, *, own_id: str
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
-        """Yields the plan, and then the result. Raises NotFound, InvalidArgument, FailedPrecondition."""
+        """Restores a volume from its backup or from kept data. Yields the plan, and then the result.
+
+        With kept data, only the result is yielded. Raises NotFound, InvalidArgument and FailedPrecondition.
+        """
         view = self.store.view
         is_import = request.kept_name == import_name(request.name)
         key = (claim_key if is_import else key_of)(request.name, request.replica)
@@ -93,7 +96,7 @@ class Restores:
         node = find_node(view, request.node, own_id=own_id) if request.node else None
         snapshot = choose_snapshot(view, key, await self._snapshots(), request, node)
         async with aclosing(
-            self._carry_out(plan_restore(view, key, snapshot, node, request.origin))
+            self._execute_plan(plan_restore(view, key, snapshot, node, request.origin))
         ) as responses:
             async for response in responses:
                 yield response
@@ -101,7 +104,7 @@ class Restores:
     async def load(
         self, requests: AsyncIterator[pb.LoadVolumeRequest], *, own_id: str
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
-        """As `restore`, but with another volume's backup, or with the dump in the later requests."""
+        """Fills a volume from another volume's backup or an uploaded dump. Yields like `restore`."""
         view = self.store.view
         first = await anext(requests, pb.LoadVolumeRequest())
         node = find_node(view, first.node, own_id=own_id) if first.node else None
@@ -111,7 +114,7 @@ class Restores:
         else:
             snapshot = pb.BackupSnapshot(kind=DUMP, size_bytes=first.size_bytes)
             upload = UploadedDump(requests)
-        async with aclosing(self._carry_out(plan_load(view, first, snapshot, node), upload)) as responses:
+        async with aclosing(self._execute_plan(plan_load(view, first, snapshot, node), upload)) as responses:
             async for response in responses:
                 yield response
 
@@ -139,7 +142,7 @@ class Restores:
                     await run_to_completion(self._clean_up(plan, *unnamed))
 
     async def misplaced_data(self, service: pb.Service) -> list[str]:
-        """Says where running tasks have data in their image's own volume, inside a named one."""
+        """Describes each anonymous volume with data that a running task has inside a named one."""
         view = self.store.view
         return [
             reason
@@ -151,15 +154,15 @@ class Restores:
     async def _snapshots(self) -> list[pb.BackupSnapshot]:
         return await self.restic.snapshots("--host", require_cluster(self.store.view).id)
 
-    async def _carry_out(
+    async def _execute_plan(
         self, plan: RestorePlan, upload: DumpSource | None = None
     ) -> AsyncGenerator[pb.RestoreVolumeResponse, None]:
-        """Yields the plan once it is checked, and the result once the new data is in place.
+        """Runs a restore. Yields the plan once it is checked, and the result once the data is in place.
 
         Until `_put_in_place`, only scratch volumes are written. So a backup that is damaged, a dump that does
         not load, or a client that leaves costs no present data, and the service keeps running meanwhile.
         """
-        names = {each.name for each in plan.keys}
+        names = {key.name for key in plan.keys}
         if busy := names & self._filling:
             raise FailedPrecondition(f"volume {min(busy)} is being restored already")
         response = pb.RestoreVolumeResponse(
@@ -231,7 +234,7 @@ class Restores:
                 result.warnings.append(f"the database of {service.spec.name} does not answer: {reason}")
 
     async def _prepare(self, plan: RestorePlan) -> None:
-        """Checks all that can be known before the data is read."""
+        """Checks the restore's preconditions, including free space, and removes leftover scratch volumes."""
         view = self.store.view
         for key in plan.keys:
             if plan.is_claimed:
@@ -240,7 +243,7 @@ class Restores:
             else:
                 _check_unused(view, key, plan.node)
         if plan.snapshot.kind == VOLUME and plan.service is not None:
-            # The service would go on with the data in its image's own volume, whatever is restored around it.
+            # The service would keep using its image's own volume, whatever is restored around it.
             misplaced = await self.misplaced_data(plan.service)
             if misplaced:
                 raise FailedPrecondition(f"a restore would not bring the data back: {misplaced[0]}")
@@ -268,7 +271,9 @@ class Restores:
             patterns = file_patterns(volume_path(snapshot.volume))
             arguments = ["find", "--no-lock", "--json", "--snapshot", snapshot.id, *patterns]
             output = await self.restic.run(arguments, node_id=plan.node.id)
-            found = families_with(match["path"] for each in json.loads(output) for match in each["matches"])
+            found = families_with(
+                match["path"] for result in json.loads(output) for match in result["matches"]
+            )
             if directory.family not in found:
                 contents = f"those of {found[0]}" if found else "no files of a database"
                 raise FailedPrecondition(
@@ -277,7 +282,7 @@ class Restores:
                 )
 
     async def _needed_bytes(self, plan: RestorePlan) -> int:
-        """Returns the room that the filling needs, on a disk that it shares with services in use."""
+        """Estimates the disk space that the restore needs, with a reserve for the services in use."""
         view = self.store.view
         size_bytes = plan.snapshot.size_bytes
         if plan.snapshot.kind != DUMP:
@@ -285,10 +290,10 @@ class Restores:
         # A loaded dump also needs indexes and a log. The present data is the best guide to those.
         present_bytes = 0
         for key in plan.originals:
-            existing = (each for each in copies_of(view, key.name) if each.exists)
-            unmarked = (each for each in existing if not each.HasField("superseded"))
-            ready = [each for each in unmarked if _is_ready(view, each.node_id)]
-            if present := max(ready, key=lambda each: each.is_current, default=None):
+            existing = (copy for copy in copies_of(view, key.name) if copy.exists)
+            unmarked = (copy for copy in existing if not copy.HasField("superseded"))
+            ready = [copy for copy in unmarked if _is_node_ready(view, copy.node_id)]
+            if present := max(ready, key=lambda copy: copy.is_current, default=None):
                 # A node that has just failed still counts as ready, and may be the reason for the restore.
                 with suppress(FailedPrecondition):
                     present_bytes += (await self._inspect(present.node_id, key.name)).size_bytes
@@ -296,7 +301,7 @@ class Restores:
         return 2 * size_bytes + max(present_bytes, least_bytes) + SPARE_BYTES
 
     async def _fill(self, plan: RestorePlan, upload: DumpSource | None, unnamed: set[str]) -> Loaded:
-        """Adds to `unnamed` the volumes without a name that it makes on the way."""
+        """Fills the scratch volumes from the snapshot or upload. Adds new anonymous volumes to `unnamed`."""
         snapshot = plan.snapshot
         node_id = plan.node.id
         key = plan.keys[0]
@@ -312,7 +317,7 @@ class Restores:
                 policy=plan.policy,
                 dump=upload or SavedDump(self.restic, snapshot, node_id),
                 node_id=node_id,
-                filled={plan.stands_for or each.name: plan.filled(each) for each in plan.keys},
+                filled={plan.stands_for or volume.name: plan.filled(volume) for volume in plan.keys},
                 target=key.name,
                 is_copy=plan.is_copy,
                 unnamed_volumes=unnamed,
@@ -332,7 +337,7 @@ class Restores:
         return Loaded()
 
     async def _replace(self, plan: RestorePlan, move_id: str) -> list[pb.Volume]:
-        """Moves the claims. Returns the volumes that keep the former data, as superseded."""
+        """Replaces claimed volumes through a move. Returns the superseded volumes with the former data."""
         view = self.store.view
         before = {key: claim_of(view, key) for key in plan.keys}
 
@@ -361,15 +366,15 @@ class Restores:
                 raise FailedPrecondition(
                     f"volume {key.name} was not replaced: {move.error or 'it was moved'}"
                 )
-            # On another node, the former data keeps its name. On this one, it had to make way.
+            # On another node, the former data keeps its name. On this one, it was renamed.
             was_here = old is None or old.spec.node_id == plan.node.id
             if old is not None and not was_here and view.nodes.get(old.spec.node_id):
                 kept.append(pb.Volume(name=key.name, hostname=old.spec.hostname, is_current=True))
-            kept += await self._kept(plan.node.id, move.kept_as, was_current=was_here)
+            kept += await self._kept_volume(plan.node.id, move.kept_as, was_current=was_here)
         return kept
 
     async def _install(self, plan: RestorePlan) -> list[pb.Volume]:
-        """Replaces volumes that one node has for itself, without a claim. Returns as `_replace` does."""
+        """Replaces unclaimed, per-node volumes. Returns the volumes that keep the former data."""
         view = self.store.view
         kept = []
         for key in plan.keys:
@@ -380,10 +385,11 @@ class Restores:
             install = pb.VolumeInstall(filled=plan.source(key), kept_as=kept_as, mark=mark)
             call = pb.VolumeCall(name=name, install=install)
             await run_to_completion(complete_call(view, self.agents, plan.node.id, call))
-            kept += await self._kept(plan.node.id, install.kept_as, was_current=True)
+            kept += await self._kept_volume(plan.node.id, install.kept_as, was_current=True)
         return kept
 
-    async def _kept(self, node_id: str, name: str, *, was_current: bool) -> list[pb.Volume]:
+    async def _kept_volume(self, node_id: str, name: str, *, was_current: bool) -> list[pb.Volume]:
+        """Returns a list of the volume that keeps the former data; empty if the node has no such volume."""
         exists = bool(name) and (await self._inspect(node_id, name)).exists
         hostname = self.store.view.hostname(node_id)
         return [pb.Volume(name=name, hostname=hostname, is_current=was_current)] if exists else []
@@ -398,11 +404,12 @@ class Restores:
         return await inspect_volume(self.store.view, self.agents, node_id, name)
 
 
-def _is_ready(view: Tables, node_id: str) -> bool:
+def _is_node_ready(view: Tables, node_id: str) -> bool:
     return (view.nodes.get(node_id) or pb.Node()).status.state == pb.NODE_STATE_READY
 
 
 def _check_unused(view: Tables, key: VolumeKey, node: pb.Node) -> None:
+    """Raises FailedPrecondition if the volume is being moved, or a task on the node uses it."""
     check_not_moving(view, key.name)
     for task in view.tasks.find("local_volume", key.name):
         if task.node_id == node.id and is_occupying(task):

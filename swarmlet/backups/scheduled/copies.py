@@ -24,7 +24,7 @@ class VolumeCopy(NamedTuple):
     node_id: str
     """Empty if it is not known which node has the data."""
     is_mounted: bool
-    """By a running task. A node reports a new volume only a little later."""
+    """Whether a running task mounts it. A node reports a new volume only a little later."""
     node_tag: str = ""
     """The node's hostname, if the service uses this volume on several nodes."""
 
@@ -56,7 +56,7 @@ def dump_task(view: Tables, service: pb.Service) -> pb.Task | None:
     """The task in which the service's backup command runs; None if no task serves."""
     tasks = view.tasks.find("service", service.id)
     serving = (task for task in tasks if is_desired_up(task) and is_serving(view, task))
-    return min(serving, key=lambda each: (each.slot, each.node_id), default=None)
+    return min(serving, key=lambda task: (task.slot, task.node_id), default=None)
 
 
 def is_in_transition(view: Tables, service: pb.Service, now: datetime) -> bool:
@@ -99,6 +99,7 @@ def check_readable(view: Tables, copy: VolumeCopy) -> None:
 
 
 def _node_with(view: Tables, task: pb.Task, key: VolumeKey) -> str:
+    """Returns the id of the node with the volume: by claim, by task, or as its only holder; else empty."""
     if key in claimed_keys(view, task) and (claim := claim_of(view, key)) is not None:
         return claim.spec.node_id
     if task.node_id:

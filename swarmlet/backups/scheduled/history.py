@@ -31,14 +31,17 @@ log = structlog.get_logger(__name__)
 
 
 async def recall_backups(store: Store, restic: Restic) -> None:
-    """Runs until cancelled. Each leader asks the repository once about a service."""
+    """Sets the last success of new services from their earlier snapshots. Runs until cancelled.
+
+    Each leader queries the repository once about a service.
+    """
     view = store.view
-    asked: set[str] = set()
+    queried: set[str] = set()
     with acting_as(controller("backups")), store.watching(_is_relevant) as watcher:
         while True:
             waiting = _without_success(view)
-            asked &= waiting
-            if waiting <= asked:
+            queried &= waiting
+            if waiting <= queried:
                 await watcher.changed()
                 continue
             cluster = require_cluster(view)
@@ -49,8 +52,10 @@ async def recall_backups(store: Store, restic: Restic) -> None:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             repository = cluster.spec.backup.repository
-            await store.batch(partial(_recall, key, snapshots, repository) for key in sorted(waiting - asked))
-            asked = waiting
+            await store.batch(
+                partial(_recall, key, snapshots, repository) for key in sorted(waiting - queried)
+            )
+            queried = waiting
 
 
 def _without_success(view: Tables) -> set[str]:
@@ -61,10 +66,12 @@ def _without_success(view: Tables) -> set[str]:
 
 
 def _lacks_success(service: pb.Service) -> bool:
+    """Whether the service has a backup policy, but no successful backup on record."""
     return service.spec.HasField("backup") and not service.backup_status.HasField("last_success")
 
 
 def _is_relevant(change: ObjectChange) -> bool:
+    """Whether the change may add a service whose earlier backups must be looked up."""
     if isinstance(change.new, pb.Cluster):
         return change.differs(lambda cluster: cluster.backups.state.HasField("last_success"))
     return isinstance(change.new, pb.Service) and _lacks_success(change.new)
@@ -73,6 +80,7 @@ def _is_relevant(change: ObjectChange) -> bool:
 def _recall(
     service_id: str, snapshots: Sequence[pb.BackupSnapshot], repository: str, tx: Transaction
 ) -> None:
+    """Records the service's newest snapshots as its last success, if it has none yet."""
     service = tx.get(pb.Service, service_id)
     if service is None or not _lacks_success(service):
         return
@@ -80,17 +88,23 @@ def _recall(
     volumes = saved_volumes(service)
     if dump_command(service.spec.backup):
         # The dump of an earlier service with this name, but other volumes, is of other data.
-        dumps = [each for each in found if each.kind == DUMP and each.volume in ("", dumped_volumes(service))]
+        dumps = [
+            snapshot
+            for snapshot in found
+            if snapshot.kind == DUMP and snapshot.volume in ("", dumped_volumes(service))
+        ]
         newest = dumps[-1:]
     else:
-        of_files = (each for each in found if each.kind == VOLUME and each.volume in volumes)
-        newest = list({(each.volume, each.replica, each.node): each for each in of_files}.values())
-        volumes = {each.volume for each in newest}
+        of_files = (snapshot for snapshot in found if snapshot.kind == VOLUME and snapshot.volume in volumes)
+        newest = list(
+            {(snapshot.volume, snapshot.replica, snapshot.node): snapshot for snapshot in of_files}.values()
+        )
+        volumes = {snapshot.volume for snapshot in newest}
     if not newest:
         return
     with editing_status(tx, service_id) as status:
         # A service's data is saved only as recently as the volume whose last backup is the oldest.
-        status.last_success.FromNanoseconds(min(each.time.ToNanoseconds() for each in newest))
-        status.size_bytes = sum(each.size_bytes for each in newest)
+        status.last_success.FromNanoseconds(min(snapshot.time.ToNanoseconds() for snapshot in newest))
+        status.size_bytes = sum(snapshot.size_bytes for snapshot in newest)
         status.volumes[:] = sorted(volumes)[:VOLUMES_SHOWN_MAX]
         status.repository = repository

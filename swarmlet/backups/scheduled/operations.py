@@ -42,7 +42,7 @@ StateSource = Callable[[str], Awaitable[bytes]]
 TRANSITION_SECONDS_MAX = 120.0
 """How long a backup waits for a move, or for a task to start. All other backups wait behind it."""
 CHECKED_SHARE = "5%"
-"""Of the data, chosen at random; the repository's structure is checked completely."""
+"""The random share of the data that a check reads. The repository's structure is checked completely."""
 _MOVE_ADVICE = (
     '. That does not move the data: restore a dump afterwards, or use "swarmlet volume export" first'
 )
@@ -59,7 +59,7 @@ class _TaskReplaced(TransientError):
 
 
 class Operations:
-    """All methods raise SwarmletError."""
+    """Runs each kind of backup job. All methods raise SwarmletError."""
 
     def __init__(
         self,
@@ -104,7 +104,8 @@ class Operations:
         size_bytes = 0
         for copy in copies:
             snapshot = layout.newest(
-                (each for each in listed if _is_of(self._view, each, copy, service)), None
+                (candidate for candidate in listed if _is_backup_of(self._view, candidate, copy, service)),
+                None,
             )
             if snapshot is None:
                 raise FailedPrecondition(
@@ -120,6 +121,7 @@ class Operations:
         return Outcome(size_bytes, summary=summary)
 
     async def _back_up_data(self, service: pb.Service, deadline: datetime) -> Outcome:
+        """Backs up the service's dump, or else its volumes, for which its policy may stop it first."""
         if dump_command(service.spec.backup):
             try:
                 return await self._back_up_dump(service)
@@ -151,6 +153,7 @@ class Operations:
         return Outcome(size_bytes, sorted({copy.key.name for copy in copies})[:VOLUMES_SHOWN_MAX])
 
     async def back_up_state(self) -> Outcome:
+        """Saves the swarm's encrypted state as a snapshot."""
         passphrase = credentials_of(self._view, repository_of(self._view)).passphrase
         state = await self._state_source(passphrase)
 
@@ -168,16 +171,18 @@ class Operations:
         keep = repository_of(self._view).keep.ListFields() or DEFAULT_RETENTION.ListFields()
         options = [f"--keep-{field.name}={count}" for field, count in keep]
         # A service's dumps are one series, whichever volumes their tags name. The path has its name.
-        dumps = ["--tag", layout.DUMP, *self._own_snapshots("host,paths")]
+        dumps = ["--tag", layout.DUMP, *self._grouping_flags("host,paths")]
         await self._run(["forget", "--quiet", *dumps, *options])
-        await self._run(["forget", "--quiet", "--prune", *self._own_snapshots(), *options])
+        await self._run(["forget", "--quiet", "--prune", *self._grouping_flags(), *options])
         return Outcome()
 
     async def check(self) -> Outcome:
+        """Verifies the repository's structure and a sample of its data."""
         await self._run(["check", "--quiet", f"--read-data-subset={CHECKED_SHARE}"])
         return Outcome()
 
     async def _until_settled(self, service: pb.Service) -> None:
+        """Waits, for a limited time, until no volume move or task start blocks the service's backup."""
         with suppress(TimeoutError):
             async with asyncio.timeout(TRANSITION_SECONDS_MAX):
                 await self._store.until(
@@ -185,6 +190,7 @@ class Operations:
                 )
 
     async def _back_up_volume(self, service: pb.Service, copy: VolumeCopy) -> int:
+        """Saves the volume's files as a snapshot, and returns its size in bytes."""
         check_readable(self._view, copy)
         path = layout.volume_path(copy.key.name)
         mount = pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source=copy.key.name, target=path, read_only=True)
@@ -218,12 +224,14 @@ class Operations:
             raise _TaskReplaced(f"{name} was stopped during its backup command") from error
         return Outcome(size_bytes, [key.name for key in volume_keys(task, task.spec.placement)])
 
-    async def _save(self, tags: str, what: Sequence[str], **how: Any) -> int:
-        """Makes a snapshot, and returns its size. `how` is for `_run`."""
-        args = ["backup", "--json", "--quiet", *self._own_snapshots(), "--tag", tags, *what]
+    async def _save(self, tags: str, source_args: Sequence[str], **run_options: Any) -> int:
+        """Runs `restic backup`, and returns the snapshot's size in bytes."""
+        args = ["backup", "--json", "--quiet", *self._grouping_flags(), "--tag", tags, *source_args]
         try:
             return int(
-                _summary(await self._run(args, creates_repository=True, **how))["total_bytes_processed"]
+                _summary(await self._run(args, creates_repository=True, **run_options))[
+                    "total_bytes_processed"
+                ]
             )
         except ResticError as error:
             if error.exit_code == INCOMPLETE and (snapshot_id := _summary(error.output).get("snapshot_id")):
@@ -231,7 +239,7 @@ class Operations:
                 await self._run(["tag", "--set", "incomplete", snapshot_id])
             raise
 
-    def _own_snapshots(self, group_by: str = "host,paths,tags") -> list[str]:
+    def _grouping_flags(self, group_by: str = "host,paths,tags") -> list[str]:
         """Returns restic's flags that group this swarm's snapshots.
 
         Without a fixed host, restic would find no earlier snapshot, and read every file again.
@@ -265,7 +273,8 @@ class Operations:
         return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
 
 
-def _is_of(view: Tables, snapshot: pb.BackupSnapshot, copy: VolumeCopy, service: pb.Service) -> bool:
+def _is_backup_of(view: Tables, snapshot: pb.BackupSnapshot, copy: VolumeCopy, service: pb.Service) -> bool:
+    """Whether the snapshot is the service's dump or, if it makes none, its backup of this volume copy."""
     if dump_command(service.spec.backup):
         return is_dump_of(view, snapshot, service)
     saved = (snapshot.kind, snapshot.service, VolumeKey(snapshot.volume, snapshot.replica), snapshot.node)

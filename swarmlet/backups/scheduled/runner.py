@@ -46,7 +46,7 @@ REHEARSAL_PERIOD = timedelta(days=6, hours=12)
 """A rehearsal follows the first backup after this time: once a week, however long it takes."""
 REHEARSAL_RETRY_DELAY = timedelta(hours=12)
 REHEARSAL_PRECEDENCE = timedelta(minutes=10)
-"""Other jobs go first, unless they were queued so much later."""
+"""Other jobs run before a rehearsal, unless they were queued this much later."""
 ERROR_LENGTH_MAX = 1_000
 
 log = structlog.get_logger(__name__)
@@ -66,7 +66,10 @@ class BackupRunner:
         self._now = now
 
     async def run(self) -> None:
-        """Runs until cancelled. Raises SwarmletError if the store refuses a write."""
+        """Requeues interrupted jobs, then runs queued jobs one at a time until cancelled.
+
+        Raises SwarmletError if the store refuses a write.
+        """
         with acting_as(controller("backups")):
             interrupted = [job.key for job in self._jobs() if job.status.HasField("started_at")]
             await self._store.batch(partial(_requeue, key) for key in interrupted)
@@ -74,11 +77,13 @@ class BackupRunner:
                 await self._run_job(await self._next_job())
 
     def _jobs(self) -> list[BackupJob]:
+        """Returns all backup jobs, including the services' restore tests."""
         view = self._store.view
         jobs = list(backup_jobs(view.cluster(), view.services))
         return [*jobs, *(rehearsal_job(service) for job in jobs if (service := view.services.get(job.key)))]
 
     async def _next_job(self) -> BackupJob:
+        """Waits until a queued job is due and schedules are not paused, and returns that job."""
         with self._store.watching(_concerns_backups) as watcher:
             while True:
                 queued = [job for job in self._jobs() if job.status.HasField("queued_at")]
@@ -86,25 +91,29 @@ class BackupRunner:
                 wait_seconds = None
                 if job is not None and not are_paused(self._store.view):
                     wait = job.status.queued_at.ToDatetime(UTC) - self._now()
-                    # No run is put off for longer: the clock of an earlier leader was ahead.
+                    # No run is postponed for longer: the clock of an earlier leader was ahead.
                     if not timedelta(0) < wait <= RETRY_DELAY:
                         return job
                     wait_seconds = min(wait.total_seconds(), WAIT_SECONDS_MAX)
                 await watcher.changed(wait_seconds)
 
     async def _run_job(self, job: BackupJob) -> None:
+        """Records the job's start, runs it until it ends or is removed, and records the outcome."""
         started_at = self._now()
         repository = repository_of(self._store.view).repository
-        await self._store.update(partial(_start, job.key, started_at))
-        finished = (await first_of(self._outcome(job), self._until_removed(job.key)))[0]
+        await self._store.update(partial(_record_start, job.key, started_at))
+        finished = (await first_of(self._execute(job), self._until_removed(job.key)))[0]
         outcome = finished.result()
         if isinstance(outcome, SwarmletError):
             log.warning("backup job failed", job=job.title, error=outcome.message)
         elif outcome is not None:
             log.info("backup job succeeded", job=job.title, bytes=outcome.size_bytes)
-        await self._store.update(partial(_finish, job.key, outcome, repository, started_at, self._now()))
+        await self._store.update(
+            partial(_record_outcome, job.key, outcome, repository, started_at, self._now())
+        )
 
-    async def _outcome(self, job: BackupJob) -> Outcome | SwarmletError:
+    async def _execute(self, job: BackupJob) -> Outcome | SwarmletError:
+        """Runs the job's operation with its timeout. Returns the outcome or the error."""
         service = self._store.view.services.get(service_id_of(job.key)) or pb.Service()
         policy = service.spec.backup
         default = STOPPED_TIMEOUT if policy.stop else TIMEOUT
@@ -143,13 +152,15 @@ class BackupRunner:
 
 
 def _place_in_queue(now: datetime, job: BackupJob) -> tuple[bool, datetime]:
+    """Returns the job's sort key: due jobs first, then by queue time, with a penalty for restore tests."""
     queued_at = job.status.queued_at.ToDatetime(UTC)
     return queued_at > now, queued_at + REHEARSAL_PRECEDENCE if job.is_rehearsal else queued_at
 
 
 def _concerns_backups(change: ObjectChange) -> bool:
     return isinstance(change.current, pb.Cluster) or any(
-        isinstance(each, pb.Service) and each.HasField("backup_status") for each in (change.old, change.new)
+        isinstance(version, pb.Service) and version.HasField("backup_status")
+        for version in (change.old, change.new)
     )
 
 
@@ -161,13 +172,13 @@ def _requeue(key: str, tx: Transaction) -> None:
         status.ClearField("stopped_until")
 
 
-def _start(key: str, now: datetime, tx: Transaction) -> None:
+def _record_start(key: str, now: datetime, tx: Transaction) -> None:
     with editing_status(tx, key) as status:
         status.ClearField("queued_at")
         status.started_at.FromDatetime(now)
 
 
-def _finish(
+def _record_outcome(
     key: str,
     outcome: Outcome | SwarmletError | None,
     repository: str,
@@ -175,6 +186,7 @@ def _finish(
     now: datetime,
     tx: Transaction,
 ) -> None:
+    """Stores a run's outcome in the job's status, and queues a retry or the follow-up jobs."""
     job = job_of(tx.view, key)
     if job is None or outcome is None:
         return

@@ -24,12 +24,15 @@ class BackupSchedules:
     name = "backup-schedules"
 
     def keys(self, change: ObjectChange) -> Iterable[Key]:
+        """Returns the keys of the jobs to reconcile after the change."""
         match change.new:
             case pb.Service() as service if service.spec.HasField("backup") or service.HasField(
                 "backup_status"
             ):
                 return [service.id]
-            case pb.Cluster() if change.differs(lambda c: (c.spec.backup, c.HasField("recovery"))):
+            case pb.Cluster() if change.differs(
+                lambda cluster: (cluster.spec.backup, cluster.HasField("recovery"))
+            ):
                 return [_CLUSTER]
             case pb.Cluster() if change.differs(lambda cluster: cluster.backups):
                 return CLUSTER_JOBS
@@ -39,6 +42,7 @@ class BackupSchedules:
         return [_CLUSTER, *(service.id for service in view.services if service.HasField("backup_status"))]
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
+        """Plans to queue the job if it is due, or to clear a status that no longer applies."""
         if key == _CLUSTER:
             cluster = view.cluster() or pb.Cluster()
             if cluster.HasField("backups") and not cluster.spec.backup.repository:
@@ -60,7 +64,7 @@ class BackupSchedules:
 
 
 def _advanced(job: BackupJob, now: datetime) -> pb.BackupStatus:
-    """The status as it should be by now. One run makes up for all that were missed."""
+    """Returns the job's status with a due run queued and the next run set. Missed runs become one."""
     status = deepcopy(job.status)
     due = status.next_run.ToDatetime(UTC)
     if status.schedule != job.schedule:
@@ -79,6 +83,7 @@ def _advanced(job: BackupJob, now: datetime) -> pb.BackupStatus:
 
 @edit
 def _advance(tx: Transaction, key: str, now: datetime) -> None:
+    """Queues the job if it is due, and stores the time of its next run."""
     if (job := job_of(tx.view, key)) is not None:
         with editing_status(tx, key) as status:
             status.CopyFrom(_advanced(job._replace(status=status), now))
@@ -99,6 +104,7 @@ def _forget_outcome(tx: Transaction, key: str, repository: str) -> None:
 
 @edit
 def _forget(tx: Transaction, service_id: str) -> None:
+    """Clears the backup statuses of a service that no longer has a backup policy."""
     service = tx.get(pb.Service, service_id)
     if service is not None and not service.spec.HasField("backup"):
         with tx.edit(service) as changed:
@@ -107,6 +113,7 @@ def _forget(tx: Transaction, service_id: str) -> None:
 
 
 def _forget_cluster_jobs(tx: Transaction) -> None:
+    """Clears the statuses of the cluster's jobs if the swarm no longer has a repository."""
     cluster = tx.view.cluster()
     if cluster is not None and not cluster.spec.backup.repository:
         with tx.edit(cluster) as changed:

@@ -27,7 +27,7 @@ MARGIN = timedelta(seconds=30)
 async def stop_service(
     store: Store, service_id: str, deadline: datetime, now: Callable[[], datetime]
 ) -> None:
-    """Returns when no task of the service runs. Raises FailedPrecondition."""
+    """Stops the service's tasks until the deadline, and waits for their end. Raises FailedPrecondition."""
     view = store.view
 
     def mark_stopped(tx: Transaction) -> None:
@@ -35,12 +35,12 @@ async def stop_service(
         with editing_status(tx, service_id) as status:
             status.stopped_until.FromDatetime(deadline + MARGIN)
 
-    def concerns(change: ObjectChange) -> bool:
+    def concerns_service_or_node(change: ObjectChange) -> bool:
         found = change.current
         return isinstance(found, pb.Node) or service_id in (found.id, getattr(found, "service_id", ""))
 
     await store.update(mark_stopped)
-    with store.watching(concerns) as watcher:
+    with store.watching(concerns_service_or_node) as watcher:
         while (service := view.services.get(service_id)) and (active := _active_tasks(view, service_id)):
             context = PlanContext(view, service, now())
             await store.batch(
@@ -64,6 +64,7 @@ def _active_tasks(view: Tables, service_id: str) -> list[pb.Task]:
 
 
 def _check_nodes(view: Tables, tasks: list[pb.Task]) -> None:
+    """Raises FailedPrecondition if a task could not restart, because its node accepts no new tasks."""
     for task in tasks:
         node = view.nodes.get(task.node_id)
         if node is not None and is_desired_up(task) and not takes_tasks(node):

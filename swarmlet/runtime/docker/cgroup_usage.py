@@ -28,13 +28,15 @@ def read_usage(inspected: Mapping[str, Any]) -> Usage | None:
         if traffic is None or settings["Runtime"] not in ("runc", "crun", "io.containerd.runc.v2"):
             return None
         groups = _groups(process, inspected["Id"])
-        return _read_v1(groups, *traffic) if "memory" in groups else _read_v2(groups[""], *traffic)
+        return (
+            _read_usage_v1(groups, *traffic) if "memory" in groups else _read_usage_v2(groups[""], *traffic)
+        )
     except (OSError, LookupError, ValueError):
         return None
 
 
 def without_cache(used_bytes: int, inactive_file_bytes: int) -> int:
-    """Returns the memory as Docker's CLI counts it."""
+    """Returns the used memory without the inactive page cache, as Docker's CLI counts it."""
     return used_bytes - inactive_file_bytes if inactive_file_bytes < used_bytes else used_bytes
 
 
@@ -50,25 +52,25 @@ def _groups(process: str, container_id: str) -> dict[str, str]:
     return groups
 
 
-def _read_v2(group: str, received_bytes: int, sent_bytes: int) -> Usage:
+def _read_usage_v2(group: str, received_bytes: int, sent_bytes: int) -> Usage:
     io = read_kernel_file(f"{group}/io.stat")
-    cache = _sum(rb"\ninactive_file (\d+)", read_kernel_file(f"{group}/memory.stat"))
+    cache = _sum_matches(rb"\ninactive_file (\d+)", read_kernel_file(f"{group}/memory.stat"))
     return Usage(
-        cpu_seconds=_sum(rb"^usage_usec (\d+)", read_kernel_file(f"{group}/cpu.stat")) / 1e6,
+        cpu_seconds=_sum_matches(rb"^usage_usec (\d+)", read_kernel_file(f"{group}/cpu.stat")) / 1e6,
         memory_bytes=without_cache(int(read_kernel_file(f"{group}/memory.current")), cache),
         memory_limit_bytes=_limit(f"{group}/memory.max"),
         pids=int(read_kernel_file(f"{group}/pids.current")),
         received_bytes=received_bytes,
         sent_bytes=sent_bytes,
-        read_bytes=_sum(rb" rbytes=(\d+)", io),
-        written_bytes=_sum(rb" wbytes=(\d+)", io),
+        read_bytes=_sum_matches(rb" rbytes=(\d+)", io),
+        written_bytes=_sum_matches(rb" wbytes=(\d+)", io),
     )
 
 
-def _read_v1(groups: Mapping[str, str], received_bytes: int, sent_bytes: int) -> Usage:
+def _read_usage_v1(groups: Mapping[str, str], received_bytes: int, sent_bytes: int) -> Usage:
     memory = groups["memory"]
     io = read_kernel_file(f"{groups['blkio']}/blkio.throttle.io_service_bytes_recursive")
-    cache = _sum(rb"\ntotal_inactive_file (\d+)", read_kernel_file(f"{memory}/memory.stat"))
+    cache = _sum_matches(rb"\ntotal_inactive_file (\d+)", read_kernel_file(f"{memory}/memory.stat"))
     return Usage(
         cpu_seconds=int(read_kernel_file(f"{groups['cpuacct']}/cpuacct.usage")) / 1e9,
         memory_bytes=without_cache(int(read_kernel_file(f"{memory}/memory.usage_in_bytes")), cache),
@@ -76,8 +78,8 @@ def _read_v1(groups: Mapping[str, str], received_bytes: int, sent_bytes: int) ->
         pids=int(read_kernel_file(f"{groups['pids']}/pids.current")),
         received_bytes=received_bytes,
         sent_bytes=sent_bytes,
-        read_bytes=_sum(rb" Read (\d+)", io),
-        written_bytes=_sum(rb" Write (\d+)", io),
+        read_bytes=_sum_matches(rb" Read (\d+)", io),
+        written_bytes=_sum_matches(rb" Write (\d+)", io),
     )
 
 
@@ -100,5 +102,5 @@ def _traffic(process: str) -> tuple[int, int] | None:
     return received, sent
 
 
-def _sum(pattern: bytes, text: bytes) -> int:
+def _sum_matches(pattern: bytes, text: bytes) -> int:
     return sum(map(int, re.findall(pattern, text)))

@@ -50,8 +50,8 @@ def container_config(
         "Image": spec.image,
         "Env": _environment(task_variables(task, resources) | secrets, spec.env),
         "Labels": {**spec.labels, **system_labels(task, owner)},
-        "HostConfig": _host_config(task, spec) | _bound(spec, files, with_labels=with_labels),
-        "ExposedPorts": {_port(port): {} for port in _ports(task)},
+        "HostConfig": _host_config(task, spec) | _mount_settings(spec, files, with_labels=with_labels),
+        "ExposedPorts": {_port_key(port): {} for port in _ports(task)},
     }
     optional: Json = {
         "Entrypoint": list(spec.command),
@@ -75,6 +75,7 @@ def container_config(
 
 
 def _environment(ours: Mapping[str, str], users: Sequence[str]) -> list[str]:
+    """Merges the variables into NAME=VALUE entries. The user's entries override ours."""
     named = {entry.partition("=")[0] for entry in users}
     return [*(f"{name}={value}" for name, value in ours.items() if name not in named), *users]
 
@@ -128,9 +129,9 @@ def _host_ports(task: pb.Task, inspected: Mapping[str, Any]) -> list[pb.PortConf
     Without its userland proxy, an engine publishes nothing on IPv6 for a container that has only IPv4.
     """
     published = list((port_status(task, inspected) or pb.PortStatus()).ports)
-    known = {(_port(port), port.host_ip) for port in published}
+    known = {(_port_key(port), port.host_ip) for port in published}
     requested = (p for p in _ports(task) if p.publish_mode == pb.PUBLISH_MODE_HOST and is_ipv6_only(p))
-    return published + [port for port in requested if (_port(port), port.host_ip) not in known]
+    return published + [port for port in requested if (_port_key(port), port.host_ip) not in known]
 
 
 def port_status(task: pb.Task, inspected: Mapping[str, Any]) -> pb.PortStatus | None:
@@ -138,18 +139,18 @@ def port_status(task: pb.Task, inspected: Mapping[str, Any]) -> pb.PortStatus | 
     published = inspected.get("NetworkSettings", {}).get("Ports") or {}
     desired = [port for port in _ports(task) if port.publish_mode == pb.PUBLISH_MODE_HOST]
     # Several may lead to one port of the container: each is reported with a number of its own.
-    taken = {(_port(port), port.published_port) for port in desired}
+    taken = {(_port_key(port), port.published_port) for port in desired}
     ports = []
     for port in desired:
-        numbers = [int(binding["HostPort"]) for binding in published.get(_port(port)) or []]
+        numbers = [int(binding["HostPort"]) for binding in published.get(_port_key(port)) or []]
         if not port.published_port:
-            numbers = [number for number in numbers if (_port(port), number) not in taken]
+            numbers = [number for number in numbers if (_port_key(port), number) not in taken]
         elif port.published_port in numbers:
             numbers = [port.published_port]
         else:
             numbers = []
         if numbers:
-            taken.add((_port(port), numbers[0]))
+            taken.add((_port_key(port), numbers[0]))
             found = pb.PortConfig()
             found.CopyFrom(port)
             found.published_port = numbers[0]
@@ -161,23 +162,24 @@ def _port_bindings(task: pb.Task) -> Json:
     bindings: dict[str, list[Json]] = {}
     for port in _ports(task):
         if port.publish_mode == pb.PUBLISH_MODE_HOST:
-            bindings.setdefault(_port(port), []).append(_binding(task, port))
+            bindings.setdefault(_port_key(port), []).append(_binding(task, port))
     return bindings
 
 
 def _binding(task: pb.Task, port: pb.PortConfig) -> Json:
+    """Returns the engine's HostPort and HostIp for a host-mode port."""
     binding = {"HostPort": str(port.published_port) if port.published_port else ""}
     # The daemon serves the router's IPv6 clients: the engine's userland proxy would hide their addresses.
     host_ip = port.host_ip or ("0.0.0.0" if task.endpoint.spec.is_router else "")
     return binding | ({"HostIp": host_ip} if host_ip else {})
 
 
-def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bool) -> Json:
-    """The spec's mounts, and the files."""
-    # The files for a project's folder are laid into its volume.
+def _mount_settings(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bool) -> Json:
+    """Returns the Mounts, Tmpfs and Binds of the HostConfig, for the spec's mounts and the task's files."""
+    # The files for a project's folder are copied into its volume.
     folders = {PurePosixPath(mount.target) for mount in spec.mounts if is_folder(mount)}
     files = [file for file in files if file.target not in folders]
-    # Only the older form of a mount can ask for a label; it cannot name a path with a colon.
+    # Only the legacy `Binds` can ask for a label; it cannot name a path with a colon.
     labelled = [file for file in files if with_labels and ":" not in str(file.target)]
     mounts = [docker_json.to_docker(mount) for mount in spec.mounts if not _has_tmpfs_options(mount)]
     mounts += [
@@ -190,19 +192,19 @@ def _bound(spec: pb.ContainerSpec, files: Sequence[TaskFile], *, with_labels: bo
         for file in files
         if file not in labelled
     ]
-    bound: Json = {"Mounts": mounts}
-    # In the older form, since engines before 27 ignore the options of the newer one.
+    settings: Json = {"Mounts": mounts}
+    # In the legacy `Tmpfs`, since engines before 27 ignore these options in `Mounts`.
     if tmpfs := {mount.target: _tmpfs_options(mount) for mount in spec.mounts if _has_tmpfs_options(mount)}:
-        bound["Tmpfs"] = tmpfs
+        settings["Tmpfs"] = tmpfs
     if labelled:
-        bound["Binds"] = [
+        settings["Binds"] = [
             f"{file.path}:{file.target}:{'rw' if file.is_writable else 'ro'},z" for file in labelled
         ]
-    return bound
+    return settings
 
 
 def with_older_binds(config: Json) -> Json:
-    """Gives mounts whose source is to be created the older form, in which engines before 23 create it."""
+    """Moves mounts with CreateMountpoint to `Binds`, where engines before 23 create a missing source."""
     host = config["HostConfig"]
     mounts, binds = [], list(host.get("Binds", ()))
     for mount in host["Mounts"]:
@@ -272,10 +274,12 @@ def _host_config(task: pb.Task, spec: pb.ContainerSpec) -> Json:
 
 
 def _ports(task: pb.Task) -> Sequence[pb.PortConfig]:
+    """Returns the task's allocated ports, or else those of its endpoint spec."""
     return task.endpoint.ports or task.endpoint.spec.ports
 
 
-def _port(port: pb.PortConfig) -> str:
+def _port_key(port: pb.PortConfig) -> str:
+    """Returns the engine's key for the target port, such as "80/tcp"."""
     return f"{port.target_port}/{word_of(pb.PortProtocol, port.protocol)}"
 
 
@@ -321,6 +325,7 @@ def _security_options(privileges: pb.Privileges) -> list[str]:
 
 
 def _address(inspected: Mapping[str, Any]) -> str:
+    """Returns the inspected container's first IP address; empty if it has none."""
     settings = inspected.get("NetworkSettings", {})
     if settings.get("IPAddress"):
         return str(settings["IPAddress"])

@@ -45,7 +45,7 @@ _log = structlog.get_logger(__name__)
 _VANISHED_EXIT_CODE = 137
 _ALIVE = ("running", "paused")
 _RETRY_SECONDS = 5.0
-_UNSURE_MAX = 10_000
+_UNCERTAIN_MAX = 10_000
 
 
 @dataclass
@@ -59,9 +59,9 @@ class Container(ContainerState):
     gone: asyncio.Event = field(default_factory=asyncio.Event)
     """The engine no longer has the container."""
     signals: set[int] = field(default_factory=set)
-    """Those that the engine has sent to it, by its events."""
+    """The signals that the engine has sent to the container, according to its events."""
     is_watched: bool = False
-    """Whether the engine's events have come without a gap since it was last known not to have ended."""
+    """Whether the event stream has been uninterrupted since the container was last seen alive."""
     oom: OomWatch = field(default_factory=OomWatch)
 
     @property
@@ -90,6 +90,7 @@ class Container(ContainerState):
             self.is_watched = True
 
     def vanished(self) -> None:
+        """Marks the container as removed from the engine, and as killed unless it had already ended."""
         self.end(_VANISHED_EXIT_CODE)
         self.gone.set()
 
@@ -112,10 +113,10 @@ class Containers:
         self.files = TaskFiles(owner)
         self.folders = ProjectFolders(self.engine, self.inventory, self.files, self.confinement)
         self.images = Images(self.engine)
-        self.disk = EngineDisk(self._described)
+        self.disk = EngineDisk(self._engine_info)
         self.write_check = WriteCheck(self.engine, self.disk, owner=owner)
         self.ended = EndedContainers(
-            self.engine, self._described, owner=owner, remove_task=partial(self.remove, keep_volumes=True)
+            self.engine, self._engine_info, owner=owner, remove_task=partial(self.remove, keep_volumes=True)
         )
         self.cleanup = ImageCleanup(self.engine, self.disk, self.ended, owner=owner, remove_task=self.remove)
         self.pushed_images = PushedImages(self.engine, self.disk, self.cleanup)
@@ -126,7 +127,7 @@ class Containers:
         self._info: Mapping[str, Any] | None = None
         """The engine's last description."""
         # Tasks whose container the engine may still create, because its answer was lost; True: to be removed.
-        self._unsure: dict[str, bool] = {}
+        self._uncertain: dict[str, bool] = {}
         self._background = TaskSet()
         self._listing = asyncio.Lock()
         self._listed = False
@@ -137,7 +138,7 @@ class Containers:
         await self.engine.close()
 
     async def ready(self) -> None:
-        """Returns when events arrive and a predecessor's containers are known."""
+        """Waits until the event stream is connected and the containers of an earlier daemon are listed."""
         async with self._listing:
             await self.engine.watch()
             if self._listed:
@@ -150,15 +151,15 @@ class Containers:
 
     async def confinement(self) -> Confinement:
         """The restrictions from the engine's last description. Raises EngineUnavailable."""
-        return confinement_of(await self._described())
+        return confinement_of(await self._engine_info())
 
     async def hosts_file(self, container: Container) -> Path:
         """Where the engine writes the container's /etc/hosts when it starts. Raises EngineUnavailable."""
-        return Path((await self._described()).get("DockerRootDir", ""), "containers", container.id, "hosts")
+        return Path((await self._engine_info()).get("DockerRootDir", ""), "containers", container.id, "hosts")
 
     async def memory_settings(self, task: pb.Task) -> Json:
         """Returns a new container's control group and OOM score adjustment. Raises the engine's errors."""
-        parent = await self.task_slice.parent_for(await self._described())
+        parent = await self.task_slice.parent_for(await self._engine_info())
         return {"CgroupParent": parent, "OomScoreAdj": task.spec.container_spec.oom_score_adj}
 
     async def measure_memory(self) -> kernel_memory.MemorySample:
@@ -189,7 +190,8 @@ class Containers:
                 container.oom.note_sample(group, host_kills, nested[group.parent])
         return kernel_memory.MemorySample(host.total_bytes, host.spare_bytes, used)
 
-    async def _described(self) -> Mapping[str, Any]:
+    async def _engine_info(self) -> Mapping[str, Any]:
+        """Returns the engine's `info`, which is cached."""
         if self._info is None:
             self._info = await self.engine.call(APIClient.info)
         return self._info
@@ -198,20 +200,21 @@ class Containers:
         return self._containers.get(task_id)
 
     def keep(self, task_id: str, container_id: str) -> Container:
+        """Starts tracking the task's container, unless one is tracked already, and returns its state."""
         return self._containers.setdefault(task_id, Container(container_id))
 
     def mark_uncertain(self, task_id: str) -> None:
         """Records that the engine may or may not have created the task's container."""
-        self._unsure[task_id] = False
-        if len(self._unsure) > _UNSURE_MAX:
-            del self._unsure[next(iter(self._unsure))]
+        self._uncertain[task_id] = False
+        if len(self._uncertain) > _UNCERTAIN_MAX:
+            del self._uncertain[next(iter(self._uncertain))]
 
     async def remove(self, task_id: str, *, keep_volumes: bool = False) -> None:
         """Kills and removes the container, with its files, and its unnamed volumes unless they hold data."""
-        if task_id in self._unsure:
+        if task_id in self._uncertain:
             await self._resolve_uncertain()
-            if task_id in self._unsure:
-                self._unsure[task_id] = True
+            if task_id in self._uncertain:
+                self._uncertain[task_id] = True
         await self.remove_container(task_id, keep_volumes=keep_volumes)
         await asyncio.to_thread(self.files.remove, task_id)
         self.ended.task_ids.discard(task_id)
@@ -247,12 +250,13 @@ class Containers:
 
     async def _resolve_uncertain(self) -> None:
         """Adds containers that were created although the engine's answer was lost."""
-        if self._unsure:
+        if self._uncertain:
             for entry in await self.engine.containers():
-                self._appeared(entry["Labels"].get(TASK_ID_LABEL, ""), entry["Id"])
+                self._on_created(entry["Labels"].get(TASK_ID_LABEL, ""), entry["Id"])
 
-    def _appeared(self, task_id: str, container_id: str) -> None:
-        is_unwanted = self._unsure.pop(task_id, None)
+    def _on_created(self, task_id: str, container_id: str) -> None:
+        """Tracks a container whose creation was uncertain, and removes it if its task is already gone."""
+        is_unwanted = self._uncertain.pop(task_id, None)
         if is_unwanted is None:
             return
         self.keep(task_id, container_id)
@@ -260,6 +264,7 @@ class Containers:
             self._background.spawn(self._remove_late(task_id))
 
     async def _remove_late(self, task_id: str) -> None:
+        """Removes a container that was created after its task's removal. A failure is retried later."""
         try:
             await self.remove(task_id)
         except SwarmletError as error:
@@ -267,19 +272,20 @@ class Containers:
                 "cannot remove a container that was created too late", task=task_id, error=str(error)
             )
             self._containers.pop(task_id, None)
-            self._unsure[task_id] = True
+            self._uncertain[task_id] = True
 
     def _on_event(self, event: Mapping[str, Any]) -> None:
+        """Updates a container's state from an event of the engine."""
         attributes = event["Actor"]["Attributes"]
         if event["Action"] == "create":
-            self._appeared(attributes.get(TASK_ID_LABEL, ""), event["Actor"]["ID"])
+            self._on_created(attributes.get(TASK_ID_LABEL, ""), event["Actor"]["ID"])
             return
         container = self._containers.get(attributes.get(TASK_ID_LABEL, ""))
         if container is None or container.id != event["Actor"]["ID"]:
             return
         action = str(event["Action"])
         if action == "start":
-            self._started(container)
+            self._stop_if_unwanted(container)
         elif action == "kill" and not container.ended.is_set():
             container.signals.add(int(attributes.get("signal", 0)))
         elif action == "oom":
@@ -293,7 +299,8 @@ class Containers:
         elif action.startswith("health_status: "):
             container.became(action.removeprefix("health_status: "))
 
-    def _started(self, container: Container) -> None:
+    def _stop_if_unwanted(self, container: Container) -> None:
+        """Stops a started container in the background if its task must not run."""
         if container.may_run and not container.ended.is_set():
             return
         _log.warning(
@@ -310,37 +317,35 @@ class Containers:
                 _log.warning("cannot stop a container that must not run, trying again", error=str(error))
             await asyncio.sleep(_RETRY_SECONDS)
 
-    def _on_connected(self, is_there: bool) -> None:
+    def _on_connected(self, is_connected: bool) -> None:
+        """Handles the loss or return of the event stream. On its return, refreshes the containers' states."""
         self.engine_changed()
         self.log_limit.engine_changed()
         for container in self._containers.values():
             container.is_watched &= container.ended.is_set()
         if self._refreshing is not None:
             self._refreshing.cancel()
-        if is_there:
+        if is_connected:
             self._refreshing = self._background.spawn(self._refresh())
 
     async def _refresh(self) -> None:
         """Inspects the containers that run, and stops those that should not: events may have been missed."""
         living = [container for container in self._containers.values() if not container.ended.is_set()]
-        unseen = await self._refresh_states(living)
+        uninspected = await self._refresh_states(living)
         try:
             for entry in await self.engine.containers():
                 known = self._containers.get(entry["Labels"].get(TASK_ID_LABEL, ""))
                 if known is not None and known.id == entry["Id"] and entry["State"] in _ALIVE:
-                    self._started(known)
+                    self._stop_if_unwanted(known)
             await self._resolve_uncertain()
         except SwarmletError as error:
             _log.warning("cannot list containers after reconnecting to the engine", error=str(error))
-        while unseen:
+        while uninspected:
             await asyncio.sleep(_RETRY_SECONDS)
-            unseen = await self._refresh_states(unseen)
+            uninspected = await self._refresh_states(uninspected)
 
     async def _refresh_states(self, containers: Sequence[Container]) -> list[Container]:
-        """Inspects the containers anew.
-
-        Returns those that the engine cannot inspect now; that may be just one.
-        """
+        """Inspects the containers again, and returns the live ones whose inspection failed."""
 
         async def refresh_one(container: Container) -> str:
             try:
@@ -350,11 +355,11 @@ class Containers:
             return ""
 
         errors = await asyncio.gather(*map(refresh_one, containers))
-        unseen = [container for container, error in zip(containers, errors, strict=True) if error]
-        if unseen:
+        uninspected = [container for container, error in zip(containers, errors, strict=True) if error]
+        if uninspected:
             _log.warning(
                 "cannot inspect containers after reconnecting to the engine",
-                ids=[container.id for container in unseen],
+                ids=[container.id for container in uninspected],
                 error=next(filter(None, errors)),
             )
-        return [container for container in unseen if not container.ended.is_set()]
+        return [container for container in uninspected if not container.ended.is_set()]

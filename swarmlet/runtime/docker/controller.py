@@ -68,7 +68,7 @@ _OTHER_WRITER_POLL_SECONDS = 0.5
 _CREATIONS_MAX = 4
 """One prune may remove a task's container, its network and its image, one after the other."""
 _KILL_SECONDS = 10.0
-"""How long a killed container may take to end before it is looked at and killed again."""
+"""How long a killed container may take to end before it is inspected and killed again."""
 
 
 class DockerController(Controller):
@@ -84,9 +84,9 @@ class DockerController(Controller):
         super().__init__(task, resources)
         self._runtime = runtime
         self._progress = progress
-        self._grace_ends: float | None = None
+        self._grace_deadline: float | None = None
         """In the loop's time; None until the container was told to stop."""
-        self._acting: asyncio.Task[Any] | None = None
+        self._shielded: asyncio.Task[Any] | None = None
         self._renewed = inside_project_files(task)
         """The targets of unnamed volumes that are not passed on."""
         self._image_fingerprint = task.status.container_status.image_fingerprint
@@ -96,9 +96,9 @@ class DockerController(Controller):
 
     async def prepare(self) -> None:
         with self._waiting_for("the Docker Engine to create its container"):
-            await self._surviving_prunes(self._prepare)
+            await self._retry_if_pruned(self._prepare)
 
-    async def _surviving_prunes(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_if_pruned(self, step: Callable[[], Awaitable[T]]) -> T:
         """Runs a step that precedes the program's start, with a new container if the first is unusable.
 
         To the engine, a container that has not started is unused, and so are its networks.
@@ -106,7 +106,7 @@ class DockerController(Controller):
         for attempt in range(1, _CREATIONS_MAX + 1):
             try:
                 if attempt > 1 or self._has_vanished():
-                    await self._create_again()
+                    await self._recreate_container()
                 return await step()
             except (TaskFailed, TaskRejected) as error:
                 is_missing = isinstance(error.__cause__, EngineRefused) and error.__cause__.status in (
@@ -124,7 +124,7 @@ class DockerController(Controller):
         container = self._runtime.container(self._task.id)
         return self._is_replaceable and container is not None and container.gone.is_set()
 
-    async def _create_again(self) -> None:
+    async def _recreate_container(self) -> None:
         if self._stopping.is_set():
             raise TaskFailed("task: stopped before it was started")
         _log.info(
@@ -136,6 +136,7 @@ class DockerController(Controller):
         self._progress("created its container again")
 
     async def _prepare(self) -> None:
+        """Adopts the task's container or creates it, and connects it to its networks."""
         with _engine_errors(TaskFailed):
             await self._runtime.ready()
             container = self._runtime.container(self._task.id)
@@ -155,7 +156,7 @@ class DockerController(Controller):
                 self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
             if len(endpoints) > 1:
                 async with self._start_permit():
-                    await self._act(self._runtime.networks.connect(container.id, endpoints))
+                    await self._run_shielded(self._runtime.networks.connect(container.id, endpoints))
 
     @contextlib.asynccontextmanager
     async def _start_permit(self) -> AsyncIterator[None]:
@@ -172,8 +173,9 @@ class DockerController(Controller):
             await self._start()
 
     async def _start(self) -> None:
+        """Starts the container, records its address and image, and waits until it is healthy."""
         try:
-            container = await self._surviving_prunes(self._start_container)
+            container = await self._retry_if_pruned(self._start_container)
         finally:
             self._begun.set()
         with _engine_errors(TaskFailed):
@@ -191,7 +193,8 @@ class DockerController(Controller):
             await self._until_healthy(container)
 
     async def _start_container(self) -> Container:
-        container = await self._known()
+        """Checks the volumes, copies project files, and starts the container unless it has started before."""
+        container = await self._require_container()
         if self._stopping.is_set():
             raise TaskFailed("task: stopped before it was started")
         container.may_run = True
@@ -206,13 +209,14 @@ class DockerController(Controller):
                     with self._waiting_for("its project's files to be copied"):
                         await self._runtime.folders.start(self._task, container.inspected)
                 with _engine_errors(TaskFailed, START_FAILED):
-                    await self._act(self._started(container))
+                    await self._run_shielded(self._start_on_engine(container))
         elif container.is_running:
             with _engine_errors(TaskFailed):
                 await self._runtime.folders.start(self._task, container.inspected)
         return container
 
     async def _until_only_writer(self) -> None:
+        """For a single-writer task, waits until no other container writes to its volumes."""
         if not self._task.spec.placement.single_writer or self._task.one_off:
             return
         while name := await other_writer(self._runtime.engine, self._task):
@@ -224,18 +228,18 @@ class DockerController(Controller):
                         await asyncio.wait_for(self._stopping.wait(), _OTHER_WRITER_POLL_SECONDS)
                         raise TaskFailed("task: stopped before it was started")
 
-    async def _started(self, container: Container) -> None:
-        async with contextlib.AsyncExitStack() as meanwhile:
+    async def _start_on_engine(self, container: Container) -> None:
+        async with contextlib.AsyncExitStack() as stack:
             if address := self._runtime.networks.address_to_hide(self._task):
                 hosts_file = await self._runtime.hosts_file(container)
-                await meanwhile.enter_async_context(hidden(address, hosts_file))
+                await stack.enter_async_context(hidden(address, hosts_file))
             # A predecessor outside the slice may have freed its memory only just now.
             await self._runtime.task_slice.adjust()
             await self._runtime.engine.call_long(APIClient.start, container.id)
             self._is_replaceable = False
 
     async def wait(self) -> None:
-        container = await self._known()
+        container = await self._require_container()
         # A task that is taken over from an earlier daemon is not started.
         await self._runtime.oom_adjuster.add(self._task, container.id, container.inspected)
         if await self._has_lost_its_socket(container):
@@ -258,18 +262,19 @@ class DockerController(Controller):
             await self._shut_down()
 
     async def _shut_down(self) -> None:
-        container = await self._stop_requested()
+        """Sends the stop signal, waits for the grace period, and then kills the container."""
+        container = await self._begin_stop()
         if container is None:
             return
         signal = (
             stop_signal(self._task) or container.inspected.get("Config", {}).get("StopSignal") or "SIGTERM"
         )
-        # It may have been told already, because it is unhealthy.
-        if self._grace_ends is None and await self._kill(container, signal):
-            self._grace_ends = asyncio.get_running_loop().time() + grace_period_ns(self._task) / 1e9
-        if self._grace_ends is not None:
+        # It may have been signalled already, because it is unhealthy.
+        if self._grace_deadline is None and await self._kill(container, signal):
+            self._grace_deadline = asyncio.get_running_loop().time() + grace_period_ns(self._task) / 1e9
+        if self._grace_deadline is not None:
             with self._waiting_for_exit(), contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(self._grace_ends):
+                async with asyncio.timeout_at(self._grace_deadline):
                     await container.ended.wait()
         await self._kill_until_ended(container)
 
@@ -278,7 +283,7 @@ class DockerController(Controller):
             await self._terminate()
 
     async def _terminate(self) -> None:
-        container = await self._stop_requested()
+        container = await self._begin_stop()
         if container is not None:
             await self._kill_until_ended(container)
         elif (ended := self._runtime.container(self._task.id)) is not None:
@@ -299,7 +304,7 @@ class DockerController(Controller):
         await asyncio.to_thread(self._runtime.files.remove, self._task.id)
 
     async def remove(self) -> None:
-        await self._no_more_starts()
+        await self._prevent_starts()
         with _engine_errors(TaskFailed):
             await self._runtime.ready()
             await self._runtime.remove(self._task.id)
@@ -373,7 +378,7 @@ class DockerController(Controller):
                     raise
 
     async def execute(self, spec: pb.ExecSpec) -> Execution:
-        container = await self._running()
+        container = await self._require_running()
         engine = self._runtime.engine
         with _engine_errors(TaskFailed):
             if spec.command:
@@ -382,13 +387,13 @@ class DockerController(Controller):
             return await attach(engine, container, tty=tty, stdin=spec.stdin)
 
     async def connect(self, spec: pb.ExecSpec) -> Execution:
-        container = await self._surviving_prunes(self._known)
+        container = await self._retry_if_pruned(self._require_container)
         self._is_replaceable = False
         with _engine_errors(TaskFailed):
             return await attach(self._runtime.engine, container, tty=spec.tty, stdin=spec.stdin)
 
     async def execute_detached(self, spec: pb.ExecSpec) -> None:
-        container = await self._running()
+        container = await self._require_running()
         with _engine_errors(TaskFailed):
             await begin_command(self._runtime.engine, container, spec)
 
@@ -400,28 +405,29 @@ class DockerController(Controller):
             return await docker_usage.container_usage(self._runtime.engine, container.id, container.inspected)
 
     async def _raise_for_end(self) -> None:
-        container = await self._known()
+        container = await self._require_container()
         with _engine_errors(TaskFailed):
             await docker_exits.raise_for_end(self._runtime.engine, container)
 
     async def _state(self) -> Container:
-        return await self._known()
+        return await self._require_container()
 
     async def _early_check(self) -> EarlyCheck | None:
-        container = await self._known()
+        container = await self._require_container()
         with _engine_errors(TaskFailed):
             return await early_check_of(self._runtime.engine, container.inspected, self._task)
 
     async def _health_output(self) -> str:
-        return await docker_exits.health_output(self._runtime.engine, await self._known())
+        return await docker_exits.health_output(self._runtime.engine, await self._require_container())
 
-    async def _running(self) -> Container:
-        container = await self._known()
+    async def _require_running(self) -> Container:
+        container = await self._require_container()
         if not container.is_running:
             raise TaskFailed(f"Container {container.id} is not running")
         return container
 
     async def _create(self, endpoints: Sequence[NetworkEndpoint]) -> Container:
+        """Writes the task's files, pulls its image if needed, and creates its container."""
         api_version = await self._runtime.engine.version()
         for option in newer_options(self._task.spec.container_spec):
             if api_version >= option.api_version:
@@ -463,39 +469,44 @@ class DockerController(Controller):
             await self._runtime.cleanup.provide(self._task, config["Image"], pull)
         try:
             async with self._start_permit():
-                return await self._act(self._created(config))
+                return await self._run_shielded(self._create_on_engine(config))
         except EngineRefused as error:
             if not lacks_image(error):
                 raise
         with self._waiting_for(awaited):
             await images.replace(config["Image"], pull_auth, self._progress)
         async with self._start_permit():
-            return await self._act(self._created(config))
+            return await self._run_shielded(self._create_on_engine(config))
 
-    async def _created(self, config: Json) -> Container:
+    async def _create_on_engine(self, config: Json) -> Container:
         name = container_name(self._task)
         config = await self._runtime.log_limit.applied_to(config)
         config["HostConfig"] |= await self._runtime.memory_settings(self._task)
         config = await with_health_check(self._runtime.engine, config, self._task)
         try:
-            made = await self._runtime.engine.call_long(APIClient.create_container_from_config, config, name)
+            created = await self._runtime.engine.call_long(
+                APIClient.create_container_from_config, config, name
+            )
         except EngineUnavailable:
             self._runtime.mark_uncertain(self._task.id)
             raise
         except EngineRefused as error:
             if error.status != 409:
                 raise
-            container_id = await self._adopted_by_name(name, error)
+            container_id = await self._adopt_by_name(name, error)
         else:
-            container_id = str(made["Id"])
-            for warning in made.get("Warnings") or ():
+            container_id = str(created["Id"])
+            for warning in created.get("Warnings") or ():
                 _log.warning("the engine warned about a container", task=self._task.id, warning=warning)
         container = self._runtime.keep(self._task.id, container_id)
         container.may_run, container.is_watched = False, True
         return container
 
-    async def _adopted_by_name(self, name: str, conflict: EngineRefused) -> str:
-        """The id of our container if the answer to its creation was lost; else raises `conflict`."""
+    async def _adopt_by_name(self, name: str, conflict: EngineRefused) -> str:
+        """Returns the id of the container with this name if it is this task's; else raises `conflict`.
+
+        It is this task's if the response to an earlier creation was lost.
+        """
         found = await self._runtime.engine.inspect(name)
         labels = found["Config"]["Labels"] or {} if found else {}
         ours = {OWNER_LABEL: self._runtime.owner, TASK_ID_LABEL: self._task.id}
@@ -503,22 +514,23 @@ class DockerController(Controller):
             raise conflict
         return str(found["Id"])
 
-    async def _act(self, action: Coroutine[Any, Any, T]) -> T:
+    async def _run_shielded(self, action: Coroutine[Any, Any, T]) -> T:
         """Runs `action` to its end even if the caller is cancelled; stopping the task waits for it."""
-        acting = asyncio.create_task(action)
-        self._acting = acting
+        shielded = asyncio.create_task(action)
+        self._shielded = shielded
         try:
-            return await asyncio.shield(acting)
+            return await asyncio.shield(shielded)
         except asyncio.CancelledError:
-            acting.add_done_callback(_log_abandoned)
+            shielded.add_done_callback(_log_abandoned)
             raise
 
-    async def _no_more_starts(self) -> None:
+    async def _prevent_starts(self) -> None:
+        """Marks the task as stopping, and waits for a creation or start that is in flight."""
         self._stopping.set()
-        if self._acting is not None:
-            await asyncio.wait([self._acting])
+        if self._shielded is not None:
+            await asyncio.wait([self._shielded])
 
-    async def _known(self) -> Container:
+    async def _require_container(self) -> Container:
         with _engine_errors(TaskFailed):
             await self._runtime.ready()
         container = self._runtime.container(self._task.id)
@@ -526,9 +538,9 @@ class DockerController(Controller):
             raise TaskFailed(f"No such container: {container_name(self._task)}")
         return container
 
-    async def _stop_requested(self) -> Container | None:
+    async def _begin_stop(self) -> Container | None:
         """Prevents further starts. Returns the container if it may be running."""
-        await self._no_more_starts()
+        await self._prevent_starts()
         with _engine_errors(TaskFailed):
             await self._runtime.ready()
             container = self._runtime.container(self._task.id)

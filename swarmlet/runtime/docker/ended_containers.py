@@ -31,7 +31,7 @@ class SizedContainer(NamedTuple):
 
 
 class EndedContainers:
-    """All methods raise the engine's errors."""
+    """Measures and removes the containers of ended tasks. All methods raise the engine's errors."""
 
     def __init__(
         self,
@@ -83,6 +83,7 @@ class EndedContainers:
         return pb.Consumer(name=name, size_bytes=size_bytes)
 
     async def _measure(self, *labels: str) -> list[SizedContainer]:
+        """Returns this node's containers that have these labels, with their disk usage."""
         filters: Json = {"label": [f"{OWNER_LABEL}={self._owner}", *labels]}
         entries = await self._engine.call_long(
             APIClient.containers, all=True, size=True, filters=dict(filters)
@@ -92,6 +93,7 @@ class EndedContainers:
 
 
 def _with_size(entry: Json, directory: Path) -> SizedContainer:
+    """Pairs a listed container with the size of its writable layer and log files."""
     size_bytes = max(0, entry.get("SizeRw", 0))
     with suppress(OSError):
         for pattern in ("*.log*", "local-logs/*"):

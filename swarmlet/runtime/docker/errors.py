@@ -1,6 +1,6 @@
 """Rewrites an engine's error so that it begins with the cause, and shows no password.
 
-Each program between a task and the kernel puts words of its own before the error that it received.
+Each program between a task and the kernel adds its own prefix to the error that it received.
 """
 
 from __future__ import annotations
@@ -44,13 +44,14 @@ def without_passwords(text: str) -> str:
 
 
 def _masked(match: re.Match[str]) -> str:
+    """Replaces a matched password with asterisks, and keeps the error's cause if that follows it."""
     # After the last option comes the cause.
     _, separator, cause = match[0].rpartition(": ")
     return f"{match[1]}=********{separator}{cause if separator else ''}"
 
 
 def cause_first(text: str) -> str:
-    """The innermost cause, followed by the outer programs' words; unchanged if none is found."""
+    """Reorders an error so that its innermost cause comes first, and the wrapping prefixes in parentheses."""
     cause = text
     while True:
         if match := _WRAPPINGS.match(cause):

@@ -43,7 +43,7 @@ class Attachment:
         *,
         tty: bool,
     ) -> None:
-        """`target_id` is the engine's id of the container or command."""
+        """Wraps the hijacked streams. `target_id` is the engine's id of the container or command."""
         self._engine = engine
         self._id = target_id
         self._container = container
@@ -105,7 +105,7 @@ class Command(Attachment):
         return int(state["ExitCode"] or 0)
 
     async def close(self) -> None:
-        """Closes the streams and kills the command, which the engine would otherwise let run on."""
+        """Closes the streams and kills the command, which the engine would otherwise leave running."""
         await super().close()
         try:
             state = await self._inspect()
@@ -130,6 +130,7 @@ async def begin_command(engine: Engine, container: Container, spec: pb.ExecSpec)
 
 
 async def run_command(engine: Engine, container: Container, spec: pb.ExecSpec) -> Command:
+    """Starts a command in the container, and returns the connection to its streams."""
     exec_id = await _create(engine, container, spec)
     streams = await engine.hijack(f"/exec/{exec_id}/start", {"Detach": False, "Tty": spec.tty})
     command = Command(engine, exec_id, streams, container, tty=spec.tty)

@@ -23,13 +23,13 @@ from swarmlet.runtime.docker.containers import Container
 from swarmlet.runtime.docker.oom_watch import KILLED_EXIT_CODE
 
 _DETAILS_TIMEOUT_SECONDS = 2.0
-"""The task's replacement waits meanwhile."""
+"""For inspecting a failed container. Short, because the task's replacement waits meanwhile."""
 _POWER_LOSS = "ended when its node lost power or crashed"
 _SIGRTMIN = 34
 
 
 async def raise_for_end(engine: Engine, container: Container) -> None:
-    """Returns if the container has exited with 0 by itself. Raises TaskFailed, and the engine's errors."""
+    """Raises TaskFailed unless the container exited with 0 by itself. Also raises the engine's errors."""
     code = container.exit_code or 0
     if not container.is_watched and (
         reason := await _restart_since(engine, container.inspected.get("State", {}))
@@ -55,14 +55,14 @@ def _memory_cause(container: Container, state: Json) -> str:
     if container.oom.exit_cause or signal.SIGKILL in container.signals:
         return container.oom.exit_cause
     limit = container.inspected.get("HostConfig", {}).get("Memory")
-    is_of_node = not limit or container.oom.was_killed_below_its_limit()
+    is_host_oom = not limit or container.oom.was_killed_below_its_limit()
     if container.oom.explains(container.exit_code or 0, is_flagged=bool(state.get("OOMKilled"))):
-        return memory.NODE_OUT_OF_MEMORY if is_of_node else memory.OUT_OF_MEMORY
+        return memory.NODE_OUT_OF_MEMORY if is_host_oom else memory.OUT_OF_MEMORY
     # containerd misses the kernel's notice now and then, most often right after the start. With control
-    # groups v1 it never hears of a kill for the whole host's lack of memory.
+    # groups v1 it is never notified of a host-wide OOM kill.
     if state.get("ExitCode") == KILLED_EXIT_CODE and container.oom.has_host_just_killed():
-        is_of_node = is_of_node or 0 < container.oom.used_bytes() < limit / 2
-        return memory.PROBABLY_NODE_OUT_OF_MEMORY if is_of_node else memory.PROBABLY_OUT_OF_MEMORY
+        is_host_oom = is_host_oom or 0 < container.oom.used_bytes() < limit / 2
+        return memory.PROBABLY_NODE_OUT_OF_MEMORY if is_host_oom else memory.PROBABLY_OUT_OF_MEMORY
     return ""
 
 
@@ -75,7 +75,7 @@ async def _state(engine: Engine, container: Container) -> Json:
 
 
 async def _restart_since(engine: Engine, state: Json) -> str:
-    """The restart of the host or the engine that has ended a container; empty if there was none.
+    """Returns a message if a restart of the host or the engine has ended the container; else empty.
 
     The engine does not record that it stopped a container. One that ended by itself while no daemon was
     watching, before such a restart, therefore counts as stopped: to run twice is better than never.

@@ -13,7 +13,7 @@ from swarmlet.runtime.base import TaskFailed
 from swarmlet.util.listeners import own_inodes, program_of, sockets_at
 
 _REFUSALS = ("address already in use", "port is already allocated")
-"""The engine's words for the port of a program, and for that of another container."""
+"""The engine's errors for a port in use by a program, and by another container."""
 
 
 @asynccontextmanager
@@ -22,24 +22,25 @@ async def naming_programs(task: pb.Task) -> AsyncIterator[None]:
     try:
         yield
     except TaskFailed as error:
-        is_of_port = any(words in str(error) for words in _REFUSALS)
-        if is_of_port and (conflict := await asyncio.to_thread(_conflict, task)):
+        is_port_conflict = any(refusal in str(error) for refusal in _REFUSALS)
+        if is_port_conflict and (conflict := await asyncio.to_thread(_conflict, task)):
             raise TaskFailed(f"{conflict}: {error}") from error
         raise
 
 
 def _conflict(task: pb.Task) -> str:
+    """Returns a message that names the program listening on one of the task's host ports; else empty."""
     addresses = {
         (word_of(pb.PortProtocol, port.protocol), port.published_port): port.host_ip or "0.0.0.0"
         for port in task.endpoint.ports or task.endpoint.spec.ports
         if port.publish_mode == pb.PUBLISH_MODE_HOST and not is_ipv6_only(port)
     }
     own = own_inodes()
-    for each in sockets_at(addresses):
+    for socket in sockets_at(addresses):
         if (
-            each.is_listener
-            and each.inode not in own
-            and each.overlaps(addresses[each.protocol, each.number])
+            socket.is_listener
+            and socket.inode not in own
+            and socket.overlaps(addresses[socket.protocol, socket.number])
         ):
-            return f"port {each.number}/{each.protocol} is {in_use_by(program_of(each))}"
+            return f"port {socket.number}/{socket.protocol} is {in_use_by(program_of(socket))}"
     return ""

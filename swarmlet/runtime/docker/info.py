@@ -32,6 +32,7 @@ class Confinement:
 
 
 def confinement_of(info: Mapping[str, Any]) -> Confinement:
+    """Reads user namespace remapping and SELinux labelling from the engine's info."""
     options = [str(option).split(",")[0] for option in info.get("SecurityOptions") or ()]
     # With `userns-remap`, the name of the engine's data directory ends in UID.GID.
     remapped = _REMAPPED_ROOT.search(str(info.get("DockerRootDir", "")))

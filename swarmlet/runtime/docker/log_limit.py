@@ -29,6 +29,7 @@ class LogLimit:
         self._probing = asyncio.Lock()
 
     def engine_changed(self) -> None:
+        """Drops the cached log defaults of the engine."""
         self._defaults = None
 
     async def applied_to(self, config: Json) -> Json:

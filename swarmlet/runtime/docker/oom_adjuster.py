@@ -60,6 +60,7 @@ class OomAdjuster:
                 await asyncio.to_thread(self._measure_and_write, list(self._entries.values()))
 
     def _measure_and_write(self, entries: list[_Entry]) -> None:
+        """Finds the size of the largest protected process, and writes the resulting adjustments. Blocking."""
         sizes = (
             min(entry.protection_bytes, kernel_memory.largest_process_bytes(entry.pid, entry.container_id))
             for entry in entries
@@ -69,6 +70,7 @@ class OomAdjuster:
         self._write(entries)
 
     def _write(self, entries: list[_Entry]) -> None:
+        """Computes each container's OOM score adjustment, and writes those that have changed. Blocking."""
         with suppress(OSError):
             host = kernel_memory.host_memory()
             total = host.total_bytes + host.total_swap_bytes

@@ -37,6 +37,7 @@ class OomWatch:
         self._samples: deque[_Sample] = deque(maxlen=2)
 
     def note_event(self) -> None:
+        """Records the time of an `oom` event from the engine."""
         self._event_at = time.monotonic()
 
     def note_sample(self, group: GroupMemory, host_kills: int, siblings: NestedOoms | None) -> None:
@@ -85,6 +86,7 @@ class OomWatch:
         return time.monotonic() - self._event_at < CAUSE_SECONDS
 
     def _count(self, kills: int) -> None:
+        """Raises the kill count to `kills` if it is lower, and records the time and memory use."""
         if kills > self._kills.count:
             self._kills.count = kills
             self._kills.used_bytes = self.used_bytes()

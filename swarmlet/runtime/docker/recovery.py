@@ -1,11 +1,10 @@
-"""Brings containers back onto the cluster's networks, and clears away what an earlier swarm left.
+"""Reconnects containers to the cluster's networks, and removes what an earlier swarm left.
 
-Runs on nodes with overlay networks. It compares what should be with what is, and can do so at any time:
+Runs on nodes with overlay networks, and may reconcile at any time:
 
-    earlier identities   their tasks and networks are removed, since they occupy subnets
-    stopped standalone containers       follow a network that was created again, and start if the engine could
-    not start them tasks                one that was disconnected by hand is connected again at its own
-    address
+- The tasks and networks of this host's earlier node ids are removed, since they occupy subnets.
+- Stopped standalone containers follow a recreated network, and start if the engine could not restart them.
+- A task that was disconnected by hand is reconnected at its own address.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ _log = structlog.get_logger(__name__)
 
 
 class NetworkRecovery:
-    """All methods on one event loop. `start`, then `close`."""
+    """Repairs containers' network attachments in the background, between `start` and `close`."""
 
     def __init__(self, containers: Containers) -> None:
         self._containers = containers
@@ -80,16 +79,15 @@ class NetworkRecovery:
             if known != before:
                 self._containers.engine_changed()
 
-    # ---- earlier identities, and standalone containers
-
     async def _watch_engine(self) -> None:
+        """After each `check_engine`, removes earlier nodes' leftovers and restores standalone containers."""
         while True:
             self._is_due.clear()
             try:
                 # Without tasks, nothing else would notice a restart of the engine.
                 await self._containers.ready()
                 await self._networks.remove_former()
-                is_done = await self._restore_guests()
+                is_done = await self._restore_standalone_containers()
             except SwarmletError as error:
                 _log.info("cannot check the engine's networks, trying again", error=str(error))
                 is_done = False
@@ -97,7 +95,7 @@ class NetworkRecovery:
                 async with asyncio.timeout(None if is_done else RETRY_SECONDS):
                     await self._is_due.wait()
 
-    async def _restore_guests(self) -> bool:
+    async def _restore_standalone_containers(self) -> bool:
         """Restarts standalone containers that the engine could not. Returns False if one is to be retried."""
         engine_ids = await self._networks.offered_ids()
         if not engine_ids:
@@ -114,7 +112,7 @@ class NetworkRecovery:
         async def restore(entry: Json) -> bool:
             try:
                 async with starting:
-                    await self._restore_guest(entry["Id"], engine_ids)
+                    await self._restore_standalone(entry["Id"], engine_ids)
             except SwarmletError as error:
                 _log.warning("cannot restore a container", container=entry["Names"], error=str(error))
                 self._attempts[entry["Id"]] += isinstance(error, EngineRefused)
@@ -122,11 +120,12 @@ class NetworkRecovery:
             return True
 
         # Those with a fixed address first, before another container gets it.
-        fixed = await asyncio.gather(*(restore(each) for each in stopped if _has_fixed_address(each)))
-        others = await asyncio.gather(*(restore(each) for each in stopped if not _has_fixed_address(each)))
+        fixed = await asyncio.gather(*(restore(entry) for entry in stopped if _has_fixed_address(entry)))
+        others = await asyncio.gather(*(restore(entry) for entry in stopped if not _has_fixed_address(entry)))
         return all(fixed) and all(others)
 
-    async def _restore_guest(self, container: str, engine_ids: Mapping[str, str]) -> None:
+    async def _restore_standalone(self, container: str, engine_ids: Mapping[str, str]) -> None:
+        """Reconnects a stopped container to recreated networks, and starts it if its restart had failed."""
         inspected = await self._engine.inspect(container)
         if inspected is None or inspected["State"]["Running"]:
             return
@@ -138,9 +137,8 @@ class NetworkRecovery:
             await self._engine.call_long(APIClient.start, container)
             _log.info("started a container that the engine could not restart", container=inspected["Name"])
 
-    # ---- tasks
-
     async def _watch_tasks(self, attached: Attached) -> None:
+        """Polls for running tasks that are detached from an overlay network, and reconnects them."""
         suspects: set[str] = set()
         last: object = None
         while True:
@@ -157,9 +155,9 @@ class NetworkRecovery:
             detached = [
                 (task, container)
                 for task, container in running
-                if any(place not in current for place in self._networks.overlay_addresses(task))
+                if any(address not in current for address in self._networks.overlay_addresses(task))
             ]
-            # Not at first sight: the container may be ending, or a user about to connect it again.
+            # Only at the second poll: the container may be ending, or a user about to connect it again.
             for task, container in detached:
                 if task.id in suspects:
                     try:
@@ -169,13 +167,14 @@ class NetworkRecovery:
             suspects = {task.id for task, _ in detached}
 
     async def _reconnect(self, task: pb.Task, container: Container) -> None:
+        """Connects the container to the overlay networks on which it lacks its task's endpoint."""
         inspected = await self._engine.inspect(container.id)
         if inspected is None or not inspected["State"]["Running"]:
             return
         connected = _endpoints(inspected)
         for endpoint in await self._networks.endpoints(task):
             found = connected.get(endpoint.network)
-            if not endpoint.is_overlay or (found is not None and _is_of_task(found, task.id)):
+            if not endpoint.is_overlay or (found is not None and _is_endpoint_of_task(found, task.id)):
                 continue
             if found is not None:
                 await self._engine.call(
@@ -190,14 +189,15 @@ class NetworkRecovery:
 
 
 def _endpoints(inspected: Json) -> Mapping[str, Json]:
+    """Returns the container's endpoint settings by network name."""
     return (inspected.get("NetworkSettings") or {}).get("Networks") or {}
 
 
 def _has_fixed_address(entry: Json) -> bool:
-    return any(any((each.get("IPAMConfig") or {}).values()) for each in _endpoints(entry).values())
+    return any(any((endpoint.get("IPAMConfig") or {}).values()) for endpoint in _endpoints(entry).values())
 
 
-def _is_of_task(settings: Json, task_id: str) -> bool:
+def _is_endpoint_of_task(settings: Json, task_id: str) -> bool:
     return bool((settings.get("DriverOpts") or {}).get(networks.ENGINE_TASK_OPTION) == task_id)
 
 

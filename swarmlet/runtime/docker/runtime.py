@@ -137,13 +137,14 @@ class DockerRuntime(Containers):
         )
 
     async def _subnets(self, listed: Sequence[Mapping[str, Any]]) -> list[str]:
+        """Returns the subnets that the host and its engine use; none on a node without overlay networks."""
         if self.networks.why_no_overlays:
             return []
         return described_subnets(await asyncio.to_thread(routed_subnets), listed)
 
-    def _on_connected(self, is_there: bool) -> None:
-        super()._on_connected(is_there)
-        if is_there:
+    def _on_connected(self, is_connected: bool) -> None:
+        super()._on_connected(is_connected)
+        if is_connected:
             self.recovery.check_engine()
 
     def controller(

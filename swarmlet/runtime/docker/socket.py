@@ -32,7 +32,11 @@ class ApiSockets:
     """The daemon's socket for tasks."""
 
     def redirected(self, config: Json) -> Json:
-        """The container's configuration with the right socket. Raises TaskRejected or OSError."""
+        """Returns the configuration with its Docker socket mounts pointed at the socket that its label
+        selects.
+
+        Raises TaskRejected or OSError.
+        """
         choice = config["Labels"].get(SOCKET_LABEL, "swarm")
         if choice not in ("swarm", "engine"):
             raise TaskRejected(f'invalid label {SOCKET_LABEL}={choice}: want "swarm" or "engine"')
@@ -40,7 +44,7 @@ class ApiSockets:
         if not desired.is_socket():
             return config
         given = config["HostConfig"]["Mounts"]
-        mounts = [each for mount in given for each in self._redirected(mount, desired, given)]
+        mounts = [replacement for mount in given for replacement in self._redirected(mount, desired, given)]
         if mounts != given and desired == self.for_tasks:
             # Whoever could use the engine's socket in the container can use this one, and nobody else.
             engine = self.engine.stat()
@@ -60,6 +64,7 @@ class ApiSockets:
         return False
 
     def _redirected(self, mount: Json, desired: Path, given: list[Json]) -> list[Json]:
+        """Returns the mounts that replace `mount`, so that a Docker socket in it becomes `desired`."""
         if mount.get("Type", "bind") != "bind":
             return [mount]
         source = Path(os.path.realpath(mount.get("Source") or "/"))
@@ -71,6 +76,6 @@ class ApiSockets:
             return [mount]
         inside = sorted(path.name for path in sockets if path.parent == source and path.is_socket())
         targets = [PurePosixPath(mount["Target"], name) for name in inside]
-        taken = {PurePosixPath(each["Target"]) for each in given}
+        taken = {PurePosixPath(other["Target"]) for other in given}
         added = {"Type": "bind", "Source": str(desired), "ReadOnly": True}
         return [mount, *(added | {"Target": str(target)} for target in targets if target not in taken)]

@@ -33,14 +33,14 @@ async def examine(url: str) -> tuple[Mapping[str, Any], str]:
     connection = Connection(url)
     try:
         await agreed_version(url)
-        version, info = await _get(connection, "/version"), await _get(connection, "/info")
+        version, info = await _get_json(connection, "/version"), await _get_json(connection, "/info")
     finally:
         await connection.close()
     is_podman = any("Podman" in str(part.get("Name")) for part in version.get("Components") or ())
     return info, _PODMAN if is_podman else why_unsupported(info)
 
 
-async def _get(connection: Connection, path: str) -> Mapping[str, Any]:
+async def _get_json(connection: Connection, path: str) -> Mapping[str, Any]:
     try:
         async with connection.request("GET", path, seconds_max=REQUEST_TIMEOUT_SECONDS) as response:
             document = json.loads(await response.read()) if response.ok else {}

@@ -28,7 +28,7 @@ _log = structlog.get_logger(__name__)
 
 
 class TaskSlice:
-    """Inactive on a host where `system install` has not made the slice, or that has control groups v1."""
+    """The systemd slice of all tasks. Inactive if `system install` has not made it, or with cgroups v1."""
 
     def __init__(self) -> None:
         self._adjusting = asyncio.Lock()
@@ -68,26 +68,28 @@ def next_limit(current: int | None, *, used: int, spare: int) -> int:
     return max(used + spare, floor)
 
 
-def _directory() -> Path:
+def _slice_cgroup_path() -> Path:
     return kernel_memory.CGROUPS / _ENGINE_SLICE / TASK_SLICE
 
 
-def _is_writable() -> bool:
-    return os.access(_directory() / "memory.max", os.W_OK)
+def _is_limit_writable() -> bool:
+    return os.access(_slice_cgroup_path() / "memory.max", os.W_OK)
 
 
 def _can_hold_containers() -> bool:
-    return _is_writable() and EngineSettings().cgroup_parent() in ("", _ENGINE_SLICE)
+    """Whether the slice's limit is writable, and the engine has no custom `cgroup-parent`."""
+    return _is_limit_writable() and EngineSettings().cgroup_parent() in ("", _ENGINE_SLICE)
 
 
 def _write_limit() -> None:
-    """Writes the control group's file directly: systemd would keep a drop-in, and log each change.
+    """Computes the slice's memory limit, and writes it to `memory.max`.
 
-    `systemctl daemon-reload` removes the limit, until the next call.
+    Not through systemd, which would keep a drop-in and log each change. `systemctl daemon-reload` removes the
+    limit, until the next call.
     """
-    if not _is_writable():
+    if not _is_limit_writable():
         return
-    group = _directory()
+    group = _slice_cgroup_path()
     before = kernel_memory.unreclaimable_bytes(group)
     host = kernel_memory.host_memory()
     # A task that starts or ends between two readings must not make the limit too low.

@@ -36,10 +36,10 @@ async def container_usage(engine: Engine, container_id: str, inspected: Json | N
     details = memory.get("stats") or {}
     cache = details.get("total_inactive_file", details.get("inactive_file", 0))
     networks = (stats.get("networks") or {}).values()
-    moved = (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ()
+    io_entries = (stats.get("blkio_stats") or {}).get("io_service_bytes_recursive") or ()
 
-    def bytes_moved(way: str) -> int:
-        return sum(entry["value"] for entry in moved if entry["op"].lower() == way)
+    def block_io_bytes(operation: str) -> int:
+        return sum(entry["value"] for entry in io_entries if entry["op"].lower() == operation)
 
     return Usage(
         cpu_seconds=stats["cpu_stats"]["cpu_usage"]["total_usage"] / 1e9,
@@ -48,8 +48,8 @@ async def container_usage(engine: Engine, container_id: str, inspected: Json | N
         pids=(stats.get("pids_stats") or {}).get("current", 0),
         received_bytes=sum(network["rx_bytes"] for network in networks),
         sent_bytes=sum(network["tx_bytes"] for network in networks),
-        read_bytes=bytes_moved("read"),
-        written_bytes=bytes_moved("write"),
+        read_bytes=block_io_bytes("read"),
+        written_bytes=block_io_bytes("write"),
     )
 
 
@@ -61,21 +61,21 @@ async def disk_usage(engine: Engine) -> list[pb.DiskUsageKind]:
     usage = await engine.call_long(APIClient.df)
     images = usage.get("Images") or ()
     shared = usage.get("LayersSize") or 0
-    unique = sum(i["Size"] - max(i["SharedSize"], 0) for i in images if i["Containers"] > 0)
+    unique = sum(image["Size"] - max(image["SharedSize"], 0) for image in images if image["Containers"] > 0)
     images_kind = pb.DiskUsageKind(
         type="Images",
         total=len(images),
         active=sum(image["Containers"] > 0 for image in images),
         size_bytes=shared,
         reclaimable_bytes=max(0, shared - unique),
-        items=map(_image, images),
+        items=map(_image_item, images),
     )
     containers = [
-        (_container(each), each["State"] in ("running", "paused", "restarting"))
-        for each in usage.get("Containers") or ()
+        (_container_item(entry), entry["State"] in ("running", "paused", "restarting"))
+        for entry in usage.get("Containers") or ()
     ]
-    volumes = [(item, item.uses > 0) for item in map(_volume, usage.get("Volumes") or ())]
-    cache = [(_cache(each), each["InUse"]) for each in usage.get("BuildCache") or ()]
+    volumes = [(item, item.uses > 0) for item in map(_volume_item, usage.get("Volumes") or ())]
+    cache = [(_build_cache_item(entry), entry["InUse"]) for entry in usage.get("BuildCache") or ()]
     return [
         images_kind,
         _kind("Containers", containers),
@@ -95,7 +95,7 @@ def _kind(name: str, items: Sequence[tuple[pb.DiskUsageItem, bool]]) -> pb.DiskU
     return kind
 
 
-def _image(image: Json) -> pb.DiskUsageItem:
+def _image_item(image: Json) -> pb.DiskUsageItem:
     digests = [digest.partition("@")[0] + ":<none>" for digest in image.get("RepoDigests") or ()]
     item = pb.DiskUsageItem(
         id=image["Id"],
@@ -108,7 +108,7 @@ def _image(image: Json) -> pb.DiskUsageItem:
     return item
 
 
-def _container(container: Json) -> pb.DiskUsageItem:
+def _container_item(container: Json) -> pb.DiskUsageItem:
     item = pb.DiskUsageItem(
         id=container["Id"],
         name=",".join(name.removeprefix("/") for name in container.get("Names") or ()),
@@ -122,14 +122,14 @@ def _container(container: Json) -> pb.DiskUsageItem:
     return item
 
 
-def _volume(volume: Json) -> pb.DiskUsageItem:
+def _volume_item(volume: Json) -> pb.DiskUsageItem:
     usage = volume.get("UsageData") or {}
     return pb.DiskUsageItem(
         name=volume["Name"], size_bytes=max(0, usage.get("Size", 0)), uses=max(0, usage.get("RefCount", 0))
     )
 
 
-def _cache(record: Json) -> pb.DiskUsageItem:
+def _build_cache_item(record: Json) -> pb.DiskUsageItem:
     item = pb.DiskUsageItem(
         id=record["ID"],
         name=record["Type"],
@@ -160,7 +160,7 @@ async def prune(
         await _prune_volumes(engine, options, pruned)
     # After the volumes, so that those of these containers still count as used.
     for container in await ended.largest_first():
-        if _is_selected(container.listed, options) and await ended.remove(container):
+        if _matches_prune_filters(container.listed, options) and await ended.remove(container):
             pruned.containers.append(container.listed["Id"])
             pruned.reclaimed_bytes += container.size_bytes
     dangling = ["false" if options.all_images else "true"]
@@ -168,8 +168,8 @@ async def prune(
     async with protect_images():
         images = await engine.call_long(APIClient.prune_images, filters)
     for image in images.get("ImagesDeleted") or ():
-        pruned.images.extend(f"{what.lower()}: {name}" for what, name in image.items())
-    # What was cached while images were built has no labels, and its age is given as a duration.
+        pruned.images.extend(f"{action.lower()}: {name}" for action, name in image.items())
+    # The build cache has no labels, and its age is given as a duration.
     age: Any = {"until": [f"{max(0, int(time.time()) - options.until.seconds)}s"]} if by_age else {}
     builds = {} if by_label else await engine.call_long(APIClient.prune_builds, age)
     pruned.reclaimed_bytes += sum(int(response.get("SpaceReclaimed") or 0) for response in (images, builds))
@@ -183,7 +183,7 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
     """
     stopped: dict[str, Any] = {"status": ["created", "exited", "dead"]}
     for container in await engine.call_long(APIClient.containers, all=True, size=True, filters=stopped):
-        if TASK_ID_LABEL in (container.get("Labels") or {}) or not _is_selected(container, options):
+        if TASK_ID_LABEL in (container.get("Labels") or {}) or not _matches_prune_filters(container, options):
             continue
         try:
             await engine.call_long(APIClient.remove_container, container["Id"])
@@ -196,17 +196,19 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
             pruned.reclaimed_bytes += container.get("SizeRw", 0)
 
 
-def _is_selected(container: Json, options: pb.PruneOptions) -> bool:
+def _matches_prune_filters(container: Json, options: pb.PruneOptions) -> bool:
     is_young = options.HasField("until") and container["Created"] > options.until.seconds
     return not is_young and _matches_labels(container.get("Labels") or {}, options)
 
 
 def _matches_labels(labels: Mapping[str, str], options: pb.PruneOptions) -> bool:
-    def has(condition: str) -> bool:
+    def has_label(condition: str) -> bool:
         key, equals, value = condition.partition("=")
         return key in labels and (not equals or labels[key] == value)
 
-    return all(map(has, options.labels)) and not (options.without_label and has(options.without_label))
+    return all(map(has_label, options.labels)) and not (
+        options.without_label and has_label(options.without_label)
+    )
 
 
 async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.NodePruned) -> None:
@@ -217,9 +219,9 @@ async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.No
     for volume in (await engine.call_long(APIClient.df)).get("Volumes") or ():
         usage = volume.get("UsageData") or {}
         is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])
-        is_meant = is_unused and _matches_labels(volume.get("Labels") or {}, options)
+        is_selected = is_unused and _matches_labels(volume.get("Labels") or {}, options)
         # No container uses the volume of a pinned service between two tasks, or while it is stopped.
-        if is_meant and not await asyncio.to_thread(is_pinned, volume):
+        if is_selected and not await asyncio.to_thread(is_pinned, volume):
             await engine.call_long(APIClient.remove_volume, volume["Name"])
             pruned.volumes.append(volume["Name"])
             pruned.reclaimed_bytes += max(0, usage.get("Size", 0))

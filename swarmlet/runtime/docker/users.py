@@ -31,6 +31,7 @@ async def user_ids(engine: Engine, container: Mapping[str, Any]) -> tuple[int, i
 
 
 def _read_accounts(api: APIClient, container_id: str) -> list[str]:
+    """Returns the lines of the container's /etc/passwd."""
     with closing(api.get_archive(container_id, "/etc/passwd", _CHUNK_BYTES)[0]) as chunks:
         data = b"".join(islice(chunks, _CHUNKS_MAX))
     with tarfile.open(fileobj=io.BytesIO(data), mode="r:") as archive:

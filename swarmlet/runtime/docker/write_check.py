@@ -24,7 +24,7 @@ from swarmlet.runtime.docker.images.disk import EngineDisk
 
 CHECK_SECONDS = 10.0
 RECHECK_SECONDS = 1.0
-"""While the disk has a fault: tasks wait for its end."""
+"""The interval while the disk has a fault, because tasks wait for it to clear."""
 WRITE_BYTES = 1 << 20
 """More than the engine writes for a new container."""
 _TIMEOUT_SECONDS = 3.0
@@ -41,7 +41,7 @@ _log = structlog.get_logger(__name__)
 
 
 class WriteCheck:
-    """Finds no fault until `run` is called."""
+    """Tests periodically that the engine's disk is writable. Finds no fault until `run` is called."""
 
     def __init__(self, engine: Engine, disk: EngineDisk, *, owner: str) -> None:
         self._engine = engine
@@ -78,6 +78,7 @@ class WriteCheck:
         return self._disk.fault
 
     async def _check(self, changed: Callable[[], None]) -> None:
+        """Tests the disk once. If its fault has changed, records and logs that, and calls `changed`."""
         async with self._checking:
             try:
                 fault, write_error = await self._find_fault()
@@ -106,7 +107,10 @@ class WriteCheck:
         return "", ""
 
     async def _is_read_only_for_engine(self) -> bool:
-        """Lets the engine write: this process may have mounts of its own, as under `ProtectSystem=`."""
+        """Whether the disk is read-only for the engine too, tested by creating a volume.
+
+        This process may have mounts of its own, as under `ProtectSystem=`.
+        """
         if self._is_view_read_only:
             return False
         try:
@@ -119,7 +123,7 @@ class WriteCheck:
 
 
 def try_writing(directory: str) -> int:
-    """Returns the number of the error that a new file in the directory meets; 0 if none is known. Blocks.
+    """Writes a temporary file in the directory, and returns the errno; 0 if no error is known. Blocks.
 
     The file has no name and is not synced, so nothing is left of it, and its data never reaches the disk.
     """
@@ -134,7 +138,7 @@ def try_writing(directory: str) -> int:
 
 
 def _error_by_statistics(directory: str) -> int:
-    """Like `try_writing`, for a daemon that is not root."""
+    """Predicts the errno of a write from `statvfs`, for a daemon that is not root; 0 if it would succeed."""
     try:
         found = os.statvfs(directory)
     except OSError as error:

@@ -23,7 +23,7 @@ _CPU_QUOTA_MICROSECONDS_MIN = 1_000
 
 
 class ControlGroups:
-    """One per runtime. Blocking calls: use it in a thread."""
+    """Creates and removes the control groups of one runtime's tasks. Blocking: use it in a thread."""
 
     def __init__(self, owner: str, root: Path = _ROOT) -> None:
         self._owner = owner
@@ -36,7 +36,7 @@ class ControlGroups:
         groups: list[Path] = []
         try:
             for controller, values in settings.items():
-                group = self._group(controller, task_id)
+                group = self._group_path(controller, task_id)
                 group.mkdir(parents=True, exist_ok=True)
                 for name, value in values.items():
                     (group / name).write_text(value)
@@ -52,17 +52,17 @@ class ControlGroups:
 
     def ran_out_of_memory(self, task_id: str) -> bool:
         """Whether the kernel has killed one of the task's processes for lack of memory."""
-        name = "memory.events" if self._version == 2 else "memory.oom_control"
+        name = "memory.events" if self._cgroup_version == 2 else "memory.oom_control"
         try:
-            lines = (self._group("memory", task_id) / name).read_text().splitlines()
+            lines = (self._group_path("memory", task_id) / name).read_text().splitlines()
         except OSError:
             return False
         return any(line.startswith("oom_kill ") and line != "oom_kill 0" for line in lines)
 
     def remove(self, task_id: str) -> None:
         """Removes the task's groups, whose processes must have ended, and empty parents."""
-        for controller in ("memory", "cpu", "pids") if self._version == 1 else ("",):
-            group = self._group(controller, task_id)
+        for controller in ("memory", "cpu", "pids") if self._cgroup_version == 1 else ("",):
+            group = self._group_path(controller, task_id)
             for directory in (group, group.parent, group.parent.parent):
                 try:
                     directory.rmdir()
@@ -73,16 +73,17 @@ class ControlGroups:
                         break
 
     @property
-    def _version(self) -> int:
+    def _cgroup_version(self) -> int:
         return 2 if (self._root / "cgroup.controllers").exists() else 1
 
-    def _group(self, controller: str, task_id: str) -> Path:
-        hierarchy = self._root if self._version == 2 else self._root / controller
+    def _group_path(self, controller: str, task_id: str) -> Path:
+        hierarchy = self._root if self._cgroup_version == 2 else self._root / controller
         return hierarchy / _PARENT / self._owner / task_id
 
     def _settings(self, limits: pb.Resources) -> dict[str, dict[str, str]]:
+        """Returns the cgroup files and values for the limits, by controller. On v2, enables those too."""
         quota = str(max(_CPU_QUOTA_MICROSECONDS_MIN, limits.nano_cpus * _CPU_PERIOD_MICROSECONDS // 10**9))
-        if self._version == 2:
+        if self._cgroup_version == 2:
             self._delegate()
             chosen = {
                 "memory": {"memory.max": str(limits.memory_bytes)},
@@ -101,7 +102,7 @@ class ControlGroups:
     def _delegate(self) -> None:
         """Enables the memory, cpu and pids controllers.
 
-        Version 2 offers a controller to children only when every parent was told to.
+        Version 2 offers a controller to children only when every parent enables it.
         """
         owner = self._root / _PARENT / self._owner
         try:

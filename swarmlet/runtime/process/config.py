@@ -49,7 +49,7 @@ def plan_program(
     cgroups: Sequence[Path],
     environment: Mapping[str, str],
 ) -> Program:
-    """What to run for `task`, or what runs already. Raises TaskRejected. Blocking: it looks up users.
+    """Builds the task's command, environment and user. Raises TaskRejected. Blocking: it looks up users.
 
     `scratch` is where the program runs when the spec names no directory, `files` where its secrets are.
     """
@@ -60,7 +60,7 @@ def plan_program(
         entrypoint = () if spec.command == [""] else spec.command
         command = [expand(word, context, "command") for word in (*entrypoint, *spec.args)]
     _refuse_mounts(spec)
-    ignored = [name for name in _WITHOUT_EFFECT if _asks_for(spec, name)]
+    ignored = [name for name in _WITHOUT_EFFECT if _is_set(spec, name)]
     if ignored and not task.one_off:
         _log.warning("fields without effect in the process runtime", task_id=task.id, fields=ignored)
     if not command:
@@ -158,20 +158,21 @@ def credentials_of(user: str, groups: Sequence[str]) -> Credentials | None:
     if not user and not groups:
         return None
     name, _, group = user.partition(":")
-    uid, gid, login_groups = _user(name or str(os.getuid()))
+    uid, gid, login_groups = _resolve_user(name or str(os.getuid()))
     if group:
-        gid = _group(group)
+        gid = _resolve_gid(group)
     if uid == os.getuid() and gid == os.getgid() and not groups:
         return None
     if os.getuid() == 0:
-        return Credentials(uid, gid, tuple(sorted({gid, *login_groups, *map(_group, groups)})))
+        return Credentials(uid, gid, tuple(sorted({gid, *login_groups, *map(_resolve_gid, groups)})))
     raise TaskRejected(
         f"cannot run as user {user or name!r}: this node's daemon runs without root; "
         "run it as root or leave out --user and --group"
     )
 
 
-def _user(name: str) -> tuple[int, int, list[int]]:
+def _resolve_user(name: str) -> tuple[int, int, list[int]]:
+    """Resolves a user name or number to its uid, gid and supplementary groups. Raises TaskRejected."""
     try:
         entry = pwd.getpwuid(int(name)) if name.isdecimal() else pwd.getpwnam(name)
     except KeyError:
@@ -181,7 +182,7 @@ def _user(name: str) -> tuple[int, int, list[int]]:
     return entry.pw_uid, entry.pw_gid, os.getgrouplist(entry.pw_name, entry.pw_gid)
 
 
-def _group(name: str) -> int:
+def _resolve_gid(name: str) -> int:
     if name.isdecimal():
         return int(name)
     try:
@@ -202,6 +203,7 @@ class _NotExecutable(TaskRejected):
 
 
 def _executable(name: str, path: str, directory: Path) -> str:
+    """Resolves a command through `path`, or checks it relative to `directory`. Raises TaskRejected."""
     if "/" not in name:
         if found := shutil.which(name, path=path):
             return found
@@ -227,8 +229,8 @@ def _refuse_mounts(spec: pb.ContainerSpec) -> None:
         )
 
 
-def _asks_for(spec: pb.ContainerSpec, name: str) -> bool:
-    """Whether the field asks for something: Docker's client sends Init: false and an empty DNSConfig."""
+def _is_set(spec: pb.ContainerSpec, name: str) -> bool:
+    """Whether the field has a non-empty value. Docker's client sends Init: false and an empty DNSConfig."""
     value = getattr(spec, name)
     return value.ByteSize() > 0 if isinstance(value, Message) else bool(value)
 

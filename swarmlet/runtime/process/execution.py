@@ -41,26 +41,26 @@ class _Streams:
         self._outputs = outputs
         self._input = stdin
         self.has_terminal = stdin in outputs.values()
-        self._is_over = False
-        self._sleepers: set[asyncio.Event] = set()
+        self._has_ended = False
+        self._waiters: set[asyncio.Event] = set()
         """For coroutines that wait until a file is ready; all are set when the command ends."""
         self._chunks: asyncio.Queue[tuple[pb.LogStream.ValueType, bytes] | None] = asyncio.Queue(
             _CHUNKS_AHEAD_MAX
         )
         self._loop = asyncio.get_running_loop()
-        self._life: asyncio.Task[None] | None = None
+        self._pump: asyncio.Task[None] | None = None
 
     async def read(self) -> tuple[pb.LogStream.ValueType, bytes] | None:
         return await self._chunks.get()
 
     async def write(self, data: bytes) -> None:
-        while data and self._input is not None and not self._is_over:
+        while data and self._input is not None and not self._has_ended:
             try:
                 written = self._input.write(data)
             except OSError:
                 return  # it does not read any more
             if written is None:
-                await self._ready(self._input, self._loop.add_writer, self._loop.remove_writer)
+                await self._until_ready(self._input, self._loop.add_writer, self._loop.remove_writer)
             else:
                 data = data[written:]
 
@@ -76,13 +76,13 @@ class _Streams:
             _resize(self._input, size)
 
     async def close(self) -> None:
-        await cancel(self._life)
+        await cancel(self._pump)
         for file in (self._input, *self._outputs.values()):
             if file is not None:
                 file.close()
         self._input = None
 
-    async def _live(self, ended: Callable[[], Awaitable[object]]) -> None:
+    async def _pump_output(self, ended: Callable[[], Awaitable[object]]) -> None:
         """Passes the output on until the process has `ended`."""
         copies = [asyncio.create_task(self._copy(*output)) for output in self._outputs.items()]
         try:
@@ -95,11 +95,13 @@ class _Streams:
             await cancel(*copies)
 
     def _mark_ended(self) -> None:
-        self._is_over = True
-        for sleeper in self._sleepers:
-            sleeper.set()
+        """Records the command's end, and wakes the coroutines that wait for its files."""
+        self._has_ended = True
+        for waiter in self._waiters:
+            waiter.set()
 
     async def _copy(self, stream: pb.LogStream.ValueType, output: FileIO) -> None:
+        """Queues the chunks of one output, until its end or until it is drained after the command's end."""
         while True:
             try:
                 chunk = output.read(_CHUNK_BYTES)
@@ -109,22 +111,23 @@ class _Streams:
                 return
             if chunk:
                 await self._chunks.put((stream, chunk))
-            elif chunk is not None or self._is_over:
+            elif chunk is not None or self._has_ended:
                 return
             else:
-                await self._ready(output, self._loop.add_reader, self._loop.remove_reader)
+                await self._until_ready(output, self._loop.add_reader, self._loop.remove_reader)
 
-    async def _ready(
+    async def _until_ready(
         self, file: FileIO, watch: Callable[..., object], unwatch: Callable[[int], object]
     ) -> None:
+        """Waits until the event loop reports the file as ready, or the command ends."""
         woken = asyncio.Event()
-        self._sleepers.add(woken)
+        self._waiters.add(woken)
         watch(file.fileno(), woken.set)
         try:
             await woken.wait()
         finally:
             unwatch(file.fileno())
-            self._sleepers.discard(woken)
+            self._waiters.discard(woken)
 
 
 class ProcessExecution(_Streams):
@@ -134,18 +137,19 @@ class ProcessExecution(_Streams):
         super().__init__(started.outputs, started.input)
         self._process = started.process
         self._table = table
-        self._life = asyncio.create_task(self._live(partial(self._until_ended, task_ended)))
+        self._pump = asyncio.create_task(self._pump_output(partial(self._until_ended, task_ended)))
 
     async def exit_code(self) -> int:
         code = self._process.wait()
         return 128 - code if code < 0 else code
 
     async def close(self) -> None:
-        await cancel(self._life)
+        await cancel(self._pump)
         await self._end()
         await super().close()
 
     async def _until_ended(self, task_ended: asyncio.Event) -> None:
+        """Waits until the command or its task ends, and then kills the rest of its session."""
         if (record := procfs.read_record(self._process.pid)) is not None:
             await first_of(procfs.has_ended(record), task_ended.wait())
         await self._end()
@@ -164,7 +168,7 @@ class ProgramConnection(_Streams):
     """Implements `runtime.base.Execution` for a task's own program, from before its start. Raises OSError."""
 
     def __init__(self, spec: pb.ExecSpec, credentials: Credentials | None) -> None:
-        self._theirs = contextlib.ExitStack()
+        self._child_ends = contextlib.ExitStack()
         self._program: SupervisedProgram | None = None
         self._is_closed = False
         if spec.tty:
@@ -184,8 +188,9 @@ class ProgramConnection(_Streams):
         super().__init__({pb.LOG_STREAM_STDOUT: stdout, pb.LOG_STREAM_STDERR: stderr}, stdin)
 
     def _open(self, ends: tuple[int, ...], mode: str, credentials: Credentials | None) -> tuple[FileIO, int]:
+        """Returns our end of a pipe or terminal as a non-blocking file, and the program's as a descriptor."""
         ours, theirs = FileIO(ends[0], mode), ends[1]
-        self._theirs.callback(os.close, theirs)
+        self._child_ends.callback(os.close, theirs)
         os.set_blocking(ours.fileno(), False)
         if credentials is not None:
             os.fchown(theirs, credentials.uid, -1)
@@ -200,11 +205,11 @@ class ProgramConnection(_Streams):
         """
         if self._is_closed:
             raise TaskFailed("task: stopped before it was started")
-        # Not for `close` any more: the descriptors must stay what they are until the supervisor has them.
-        with self._theirs.pop_all():
+        # Taken away from `close`: the descriptors must stay open until the supervisor has them.
+        with self._child_ends.pop_all():
             self._program = await launch(self._redirection)
         if not self._is_closed:
-            self._life = asyncio.create_task(self._live(self._program.ended.wait))
+            self._pump = asyncio.create_task(self._pump_output(self._program.ended.wait))
         return self._program
 
     async def exit_code(self) -> int:
@@ -213,20 +218,18 @@ class ProgramConnection(_Streams):
 
     async def close(self) -> None:
         self._is_closed = True
-        self._theirs.close()
-        await cancel(self._life)
+        self._child_ends.close()
+        await cancel(self._pump)
         self._mark_ended()
         await super().close()
 
 
-NEWS = pb.LogOptions(stdout=True, stderr=True, follow=True, tail=0)
+FOLLOW_NEW_LINES = pb.LogOptions(stdout=True, stderr=True, follow=True, tail=0)
 """Options for the logs that an Attachment shows."""
 
 
 class Attachment:
-    """Implements `runtime.base.Execution` without a connection to the program: shows what it writes from now
-    on.
-    """
+    """Implements `runtime.base.Execution` by following the program's log, without a connection to it."""
 
     has_terminal = False
 
@@ -283,6 +286,7 @@ class _Started:
 
 
 def _start(program: Program, spec: pb.ExecSpec) -> _Started:
+    """Starts the command on a new terminal or on pipes, as `spec` says. Blocking."""
     script, words = '{place}cd "$0" || exit 126\nexec "$@"\n', program.shell_words()
     if spec.tty:
         ours, theirs = os.openpty()

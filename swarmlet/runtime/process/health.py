@@ -18,7 +18,7 @@ from swarmlet.runtime.early_checks import EarlyCheck, with_early_checks
 
 @dataclass(frozen=True)
 class HealthCheck:
-    """Without settings, Docker's defaults."""
+    """A health check's command and timing. The defaults are Docker's."""
 
     command: tuple[str, ...]
     interval_seconds: float = 30.0
@@ -62,18 +62,18 @@ def early_check_of(config: pb.HealthConfig) -> EarlyCheck | None:
 
 
 async def monitor_health(
-    check: HealthCheck, probe: Callable[[float], Awaitable[bool]], life: ContainerState
+    check: HealthCheck, probe: Callable[[float], Awaitable[bool]], state: ContainerState
 ) -> None:
     """Probes the task until cancelled. An unhealthy task may recover.
 
-    `probe` is given the timeout in seconds and returns whether the task answered well in time. Failures
+    `probe` is given the timeout in seconds and returns whether the check passed in time. Failures
     within the start period do not count until the first success.
     """
     loop = asyncio.get_running_loop()
     started = loop.time()
 
     def is_in_start_period() -> bool:
-        return life.health == "starting" and loop.time() - started < check.start_period_seconds
+        return state.health == "starting" and loop.time() - started < check.start_period_seconds
 
     failing_streak = 0
     while True:
@@ -81,11 +81,11 @@ async def monitor_health(
         await asyncio.sleep(
             min(check.start_interval_seconds, pause_seconds) if is_in_start_period() else pause_seconds
         )
-        was_young = is_in_start_period()
+        was_in_start_period = is_in_start_period()
         if await probe(check.timeout_seconds):
             failing_streak = 0
-            life.became("healthy")
-        elif not was_young:
+            state.became("healthy")
+        elif not was_in_start_period:
             failing_streak += 1
             if failing_streak >= check.retries:
-                life.became("unhealthy")
+                state.became("unhealthy")

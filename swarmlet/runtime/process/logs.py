@@ -47,7 +47,7 @@ class LogClock:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._noting = threading.Lock()
+        self._lock = threading.Lock()
         self._notes: dict[int, list[tuple[int, float]]] | None = None
         """Size and time; None: not read from the directory yet."""
 
@@ -65,7 +65,7 @@ class LogClock:
 
     def record_size(self, stream: int, status: os.stat_result) -> None:
         """Records a file's size from its `status`."""
-        with self._noting:
+        with self._lock:
             notes = self._known()
             if not _add(notes[stream], status.st_size, status.st_mtime):
                 return
@@ -82,7 +82,7 @@ class LogClock:
 
     def time_of(self, stream: int, line_start: int) -> datetime:
         """The time of a line that starts at this offset, by the recorded sizes."""
-        with self._noting:
+        with self._lock:
             notes = self._known()[stream]
             index = bisect.bisect_right(notes, line_start, key=lambda note: note[0])
             return datetime.fromtimestamp(notes[min(index, len(notes) - 1)][1], UTC)
@@ -152,20 +152,22 @@ class LogFile:
                     if starts_torn:  # the end of a line whose beginning was dropped
                         starts_torn = False
                         continue
-                    yield from self._records(time, line)
+                    yield from self._split_line(time, line)
 
     def rest(self) -> Iterator[LogRecord]:
         """The last line, when it has no newline."""
         rest, self._rest = self._rest, b""
         if rest:
-            yield from self._records(self._clock.time_of(self._stream, self._offset - 1), rest)
+            yield from self._split_line(self._clock.time_of(self._stream, self._offset - 1), rest)
 
-    def _records(self, time: datetime, line: bytes) -> Iterator[LogRecord]:
+    def _split_line(self, time: datetime, line: bytes) -> Iterator[LogRecord]:
+        """Splits a line into records of at most LINE_BYTES_MAX."""
         for start in range(0, len(line) or 1, LINE_BYTES_MAX):
             yield LogRecord(time, self._stream, line[start : start + LINE_BYTES_MAX])
 
     @staticmethod
     def _first_byte(descriptor: int, size: int) -> int:
+        """Returns the offset of the first data after the hole that trimming has left; 0 if unknown."""
         try:
             return os.lseek(descriptor, 0, os.SEEK_DATA) if size else 0
         except OSError:
@@ -226,6 +228,7 @@ def _read(file: LogFile, *, until_eof: bool) -> Iterator[LogRecord]:
 
 
 def _drop_older_half(path: Path, size: int, keep_bytes: int) -> None:
+    """Punches a hole over all but the file's last `keep_bytes`, or empties the file if that fails."""
     descriptor = os.open(path, os.O_RDWR)
     try:
         mode = _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE

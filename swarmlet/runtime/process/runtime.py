@@ -51,11 +51,7 @@ from swarmlet.runtime.base import (
     TaskResources,
     Usage,
 )
-from swarmlet.runtime.container_state import (
-    HOST_SHUTDOWN,
-    Controller,
-    exit_message,
-)
+from swarmlet.runtime.container_state import HOST_SHUTDOWN, Controller, exit_message
 from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.runtime.process import supervisor
 from swarmlet.runtime.process.cgroups import ControlGroups
@@ -66,7 +62,7 @@ from swarmlet.runtime.process.config import (
     startable,
     stop_signal_of,
 )
-from swarmlet.runtime.process.execution import NEWS, Attachment, ProgramConnection, execute
+from swarmlet.runtime.process.execution import FOLLOW_NEW_LINES, Attachment, ProgramConnection, execute
 from swarmlet.runtime.process.health import HealthCheck, early_check_of, monitor_health
 from swarmlet.runtime.process.logs import LogClock, read_logs
 from swarmlet.runtime.process.supervisor import Program, Redirection, SupervisedProgram, run_briefly
@@ -153,7 +149,7 @@ class ProcessRuntime:
         return ProcessController(self, task, resources)
 
     async def leftovers(self) -> Sequence[str]:
-        return await self.in_thread(lambda: sorted(each.name for each in self._tasks_directory.glob("*")))
+        return await self.in_thread(lambda: sorted(path.name for path in self._tasks_directory.glob("*")))
 
     async def remove_leftover(self, task_id: str) -> None:
         program, record = self.program(task_id), self.record(task_id)
@@ -195,6 +191,7 @@ class ProcessRuntime:
         return self._tasks_directory / task_id
 
     def record(self, task_id: str) -> TaskRecord | None:
+        """Returns the task's stored record; None if the task has not been prepared."""
         if task_id not in self._records:
             try:
                 values = json.loads((self.directory_of(task_id) / "task.json").read_text())
@@ -204,7 +201,7 @@ class ProcessRuntime:
         return self._records[task_id]
 
     def program(self, task_id: str) -> SupervisedProgram | None:
-        """The task's program, running or ended; adopted when a predecessor started it."""
+        """The task's program, running or ended; adopted when an earlier daemon started it."""
         if task_id not in self._programs:
             record = self.record(task_id)
             if record is None:
@@ -336,7 +333,7 @@ class ProcessController(Controller):
 
     async def prepare(self) -> None:
         if self._runtime.program(self._task.id) is None:
-            plan, hostname = await self._planned(), self._resources.node_hostname
+            plan, hostname = await self._ensure_plan(), self._resources.node_hostname
             self._plan = await self._runtime.in_thread(lambda: startable(plan, hostname))
 
     async def start(self) -> None:
@@ -345,10 +342,10 @@ class ProcessController(Controller):
             if self._stopping.is_set():
                 raise TaskFailed("task: stopped before it was started")
             if self._launching is None:
-                plan = await self._planned()
+                plan = await self._ensure_plan()
                 self._launching = asyncio.create_task(self._launch(plan))
             try:
-                # If this is cancelled, the start goes on, and `shutdown` finds the program.
+                # If this is cancelled, the start continues, and `shutdown` finds the program.
                 with self._waiting_for("its program to be started"):
                     program = await asyncio.shield(self._launching)
             finally:
@@ -356,7 +353,7 @@ class ProcessController(Controller):
         check = HealthCheck.from_spec(self._task.spec.container_spec.healthcheck)
         if check is not None and not program.ended.is_set():
             if self._checking is None:
-                await self._begin_checking(check, program)
+                await self._start_health_checks(check, program)
             await self._until_healthy(program)
             (self._directory / "healthy").touch()
 
@@ -366,16 +363,16 @@ class ProcessController(Controller):
         return await self._connection.launch(partial(self._runtime.launch, self._task.id, plan))
 
     async def wait(self) -> None:
-        await self._until_ended(self._existing())
+        await self._until_ended(self._require_program())
 
     async def shutdown(self) -> None:
-        program = await self._stop_requested()
+        program = await self._begin_stop()
         if program is not None:
             with self._waiting_for_exit():
                 await program.stop(stop_signal_of(self._task), grace_period_ns(self._task) / 1e9)
 
     async def terminate(self) -> None:
-        program = await self._stop_requested()
+        program = await self._begin_stop()
         if program is not None:
             with self._waiting_for("its killed program to end"):
                 await program.kill()
@@ -385,7 +382,7 @@ class ProcessController(Controller):
         await self._runtime.in_thread(lambda: self._runtime.files.remove(self._task.id))
 
     async def remove(self) -> None:
-        await self._stop_requested()
+        await self._begin_stop()
         await self._runtime.forget(self._task.id)
 
     async def is_alive(self) -> bool:
@@ -393,7 +390,7 @@ class ProcessController(Controller):
         return program is None or program.is_alive
 
     async def disk_fault(self) -> str:
-        """Finds none: only an engine's disk is checked."""
+        """Returns no fault: only an engine's disk is checked."""
         return ""
 
     def container_status(self) -> pb.ContainerStatus | None:
@@ -446,20 +443,20 @@ class ProcessController(Controller):
             yield record
 
     async def execute(self, spec: pb.ExecSpec) -> Execution:
-        program = self._existing()
+        program = self._require_program()
         if program.ended.is_set():
             raise TaskFailed("task: is not running")
         if not spec.command:
-            return Attachment(self.logs(NEWS), lambda: program.exit_code or 0)
+            return Attachment(self.logs(FOLLOW_NEW_LINES), lambda: program.exit_code or 0)
         try:
-            plan = await self._planned()
+            plan = await self._ensure_plan()
             command = await self._runtime.in_thread(lambda: plan_command(plan, spec))
             return await execute(command, spec, table=self._runtime.table, task_ended=program.ended)
         except (OSError, TaskRejected) as error:
             raise TaskFailed(f"cannot run a command in the task: {error}") from error
 
     async def connect(self, spec: pb.ExecSpec) -> Execution:
-        credentials = (await self._planned()).credentials
+        credentials = (await self._ensure_plan()).credentials
         try:
             self._connection = ProgramConnection(spec, credentials)
         except OSError as error:
@@ -467,8 +464,8 @@ class ProcessController(Controller):
         return self._connection
 
     async def execute_detached(self, spec: pb.ExecSpec) -> None:
-        """Starts a child of the daemon: it also ends with the daemon."""
-        self._runtime.background.spawn(_run_out(await self.execute(spec)))
+        """Starts a command in the background, without its output. It ends with the task or the daemon."""
+        self._runtime.background.spawn(_drain(await self.execute(spec)))
 
     async def usage(self) -> Usage | None:
         program = self._runtime.program(self._task.id)
@@ -478,7 +475,8 @@ class ProcessController(Controller):
         limit = self._task.spec.resources.limits.memory_bytes
         return await self._runtime.in_thread(lambda: usage_of([m.pid for m in members], limit))
 
-    async def _planned(self) -> Program:
+    async def _ensure_plan(self) -> Program:
+        """Returns the program to run, and prepares its files on the first call. Raises TaskFailed."""
         if self._plan is not None:
             return self._plan
         try:
@@ -493,7 +491,7 @@ class ProcessController(Controller):
         return plan
 
     async def _raise_for_end(self) -> None:
-        code, record = self._existing().exit_code or 0, self._runtime.record(self._task.id)
+        code, record = self._require_program().exit_code or 0, self._runtime.record(self._task.id)
         if record is not None and record.boot_id != self._runtime.boot_id:
             has_exited = (self._directory / "exit").exists()
             raise TaskInterrupted(
@@ -507,7 +505,7 @@ class ProcessController(Controller):
             raise TaskFailed(exit_message(code, OUT_OF_MEMORY if is_killed else ""), code)
 
     async def _state(self) -> SupervisedProgram:
-        return self._existing()
+        return self._require_program()
 
     async def _early_check(self) -> EarlyCheck | None:
         return early_check_of(self._task.spec.container_spec.healthcheck)
@@ -515,13 +513,13 @@ class ProcessController(Controller):
     async def _health_output(self) -> str:
         return self._check_output.decode(errors="replace")
 
-    def _existing(self) -> SupervisedProgram:
+    def _require_program(self) -> SupervisedProgram:
         program = self._runtime.program(self._task.id)
         if program is None:
             raise TaskFailed(f"task: was not started on node {self._runtime.hostname}, or was removed")
         return program
 
-    async def _stop_requested(self) -> SupervisedProgram | None:
+    async def _begin_stop(self) -> SupervisedProgram | None:
         """Prevents further starts and health checks. Returns the program if it was ever started."""
         self._stopping.set()
         if self._checking is not None:
@@ -531,8 +529,8 @@ class ProcessController(Controller):
             await asyncio.wait([self._launching])
         return self._runtime.program(self._task.id)
 
-    async def _begin_checking(self, check: HealthCheck, program: SupervisedProgram) -> None:
-        plan = await self._planned()
+    async def _start_health_checks(self, check: HealthCheck, program: SupervisedProgram) -> None:
+        plan = await self._ensure_plan()
         probe = replace(plan, command=check.command, resource_limits={}, cgroups=())
 
         async def run_check(timeout_seconds: float) -> bool:
@@ -553,7 +551,7 @@ class ProcessController(Controller):
         self._checking = self._runtime.background.spawn(checking)
 
 
-async def _run_out(execution: Execution) -> None:
+async def _drain(execution: Execution) -> None:
     """Waits until the command has ended, and drops its output."""
     try:
         while await execution.read() is not None:

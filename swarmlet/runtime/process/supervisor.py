@@ -103,7 +103,7 @@ class Program:
     oom_score_adjustment: int = 0
 
     def shell_lines(self) -> str:
-        """Moves the program's shell out of the daemon's control groups and resets the daemon's privileges.
+        """Returns shell lines that set the program's control groups, OOM score and limit of open files.
 
         A program is less protected than the daemon when memory runs out, and may open fewer files. What the
         shell then executes as "$@" has the whole environment.
@@ -113,8 +113,8 @@ class Program:
         lines.append(f"{{ echo {self.oom_score_adjustment} >/proc/self/oom_score_adj; }} 2>/dev/null")
         if resource.RLIMIT_NOFILE not in self.resource_limits:
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-            lines.append(f"ulimit -S -n {_least(soft, _SOFT_FILES_MAX)}")
-            lines.append(f"ulimit -H -n {_least(hard, _HARD_FILES_MAX)}")
+            lines.append(f"ulimit -S -n {_cap_rlimit(soft, _SOFT_FILES_MAX)}")
+            lines.append(f"ulimit -H -n {_cap_rlimit(hard, _HARD_FILES_MAX)}")
         if renamed := self._renamed():
             # The values are not put into the shell's arguments, which every user of the machine may read.
             given = " ".join(
@@ -139,11 +139,14 @@ class Program:
         )
 
     def shell_words(self) -> list[str]:
+        """Returns the command line, wrapped in a helper that sets the user and resource limits if needed."""
         words = list(self.command)
         if self.credentials is not None or self.resource_limits:
             limits = ",".join(f"{n}:{soft}:{hard}" for n, (soft, hard) in self.resource_limits.items())
-            who = self.credentials
-            identity = (str(who.uid), str(who.gid), ",".join(map(str, who.groups))) if who else ("", "", "")
+            user = self.credentials
+            identity = (
+                (str(user.uid), str(user.gid), ",".join(map(str, user.groups))) if user else ("", "", "")
+            )
             words = [sys.executable, "-I", "-S", "-c", _DROP_ROOT, *identity, limits, *words]
         return words
 
@@ -159,7 +162,7 @@ class Redirection:
 
     shell_words: str = ">>stdout.log 2>>stderr.log"
     descriptors: Sequence[int] = ()
-    """Those that the words name, which the supervisor inherits."""
+    """The descriptors that `shell_words` names, which the supervisor inherits."""
     terminal: str = ""
     """The path of a terminal, which is descriptor 3 for the words."""
 
@@ -173,7 +176,7 @@ class SupervisedProgram(ContainerState):
         self._directory = directory
         self._supervisor = supervisor
         self._watch: asyncio.Task[None] | None = None
-        self._grace_ends: float | None = None
+        self._grace_deadline: float | None = None
         """The loop's time; None until the program was told to stop."""
 
     @property
@@ -189,6 +192,7 @@ class SupervisedProgram(ContainerState):
         return self._program
 
     def watch(self, table: ProcessTable) -> None:
+        """Starts a background task that waits for the program's end and records its exit code."""
         self._watch = asyncio.create_task(self._until_ended(table))
 
     def unwatch(self) -> None:
@@ -205,11 +209,11 @@ class SupervisedProgram(ContainerState):
 
         If called again, it only waits for the rest of that period.
         """
-        if self._grace_ends is None:
+        if self._grace_deadline is None:
             self.signal(stop_signal)
-            self._grace_ends = asyncio.get_running_loop().time() + grace_seconds
+            self._grace_deadline = asyncio.get_running_loop().time() + grace_seconds
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(self._grace_ends):
+            async with asyncio.timeout_at(self._grace_deadline):
                 await self.ended.wait()
         await self.kill()
 
@@ -231,6 +235,7 @@ class SupervisedProgram(ContainerState):
                 await asyncio.sleep(_RETRY_SECONDS)
 
     async def _wait_for_exit(self, table: ProcessTable) -> None:
+        """Waits for the supervisor's end, kills the remaining processes, and records the exit code."""
         await procfs.has_ended(self._supervisor)
         reaped = _reap(self._supervisor.pid)
         exit_code = _read_exit_code(self._directory)
@@ -306,19 +311,20 @@ async def run_briefly(
     kept = bytearray() if output is None else output
 
     def spawn() -> subprocess.Popen[bytes]:
-        who = program.credentials
+        user = program.credentials
         return program.start(
             '{place}exec "$@"',
             program.command,
             cwd=program.working_directory,
-            user=who.uid if who else None,
-            group=who.gid if who else None,
-            extra_groups=who.groups if who else None,
+            user=user.uid if user else None,
+            group=user.gid if user else None,
+            extra_groups=user.groups if user else None,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
         )
 
     def read() -> None:
+        """Reads the available output, and keeps its tail."""
         with contextlib.suppress(BlockingIOError):
             if not (chunk := os.read(pipe.fileno(), _PIPE_BYTES)):
                 loop.remove_reader(pipe.fileno())
@@ -355,8 +361,8 @@ async def run_briefly(
     return process.returncode
 
 
-def _least(limit: int, most: int) -> int:
-    return most if limit == resource.RLIM_INFINITY else min(limit, most)
+def _cap_rlimit(limit: int, maximum: int) -> int:
+    return maximum if limit == resource.RLIM_INFINITY else min(limit, maximum)
 
 
 def _reap(pid: int) -> int | None:
@@ -369,6 +375,7 @@ def _reap(pid: int) -> int | None:
 
 
 def _read_recorded(path: Path) -> ProcessRecord | None:
+    """Parses a saved line of /proc/PID/stat; None if the file is missing or incomplete."""
     try:
         return procfs.parse_stat(path.read_text(errors="replace"))
     except FileNotFoundError:

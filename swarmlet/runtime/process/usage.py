@@ -33,9 +33,9 @@ def usage_of(pids: Sequence[int], memory_limit_bytes: int) -> Usage:
                 cpu_seconds += times.user + times.system + times.children_user + times.children_system
                 memory_bytes += process.memory_info().rss
                 threads += process.num_threads()
-            moved = process.io_counters()
-            read_bytes += moved.read_bytes
-            written_bytes += moved.write_bytes
+            io = process.io_counters()
+            read_bytes += io.read_bytes
+            written_bytes += io.write_bytes
         except psutil.Error:
             continue  # it has just ended, or is another user's
     return Usage(

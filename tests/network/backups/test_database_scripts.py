@@ -335,7 +335,7 @@ def test_the_history_of_rows_comes_back(new_server):
         """CREATE TABLE shop.exact (n int, a BIGINT UNSIGNED AS ROW START, b BIGINT UNSIGNED AS ROW END,
         PERIOD FOR SYSTEM_TIME(a, b)) WITH SYSTEM VERSIONING"""
     )
-    assert live.script("dump").endswith(DATABASES["mariadb"].last_words)
+    assert live.script("dump").endswith(DATABASES["mariadb"].end_marker)
 
 
 @pytest.mark.parametrize("name", ["mariadb", "mysql"])

@@ -23,10 +23,10 @@ from swarmlet.runtime.engine_address import socket_path
 
 
 class Client(APIClient):
-    """For one operation, so that the engine cannot close an idle connection just when it is used again."""
+    """A client for a single operation, so that the engine cannot close an idle connection as it is reused."""
 
     def __init__(self, url: str, version: Version | None, timeout_seconds: float) -> None:
-        """Without a version the engine's newest is used. `timeout_seconds` is the longest silence."""
+        """Sets up a client for the API version (None: the engine's newest), with an idle timeout."""
         # Not APIClient's constructor, which reads ~/.docker/config.json: it would fail for an entry that
         # it does not understand, and give tasks root's own headers, proxies and credentials.
         requests.Session.__init__(self)
@@ -41,7 +41,7 @@ class Client(APIClient):
 
     @contextmanager
     def operation(self) -> Iterator[APIClient]:
-        """Closes the client at the end. Raises EngineUnavailable and EngineRefused."""
+        """Yields the client, translates its errors to EngineUnavailable or EngineRefused, and closes it."""
         try:
             self._version = self._version or self.version(api_version=False)["ApiVersion"]
             yield self
@@ -56,7 +56,7 @@ class Client(APIClient):
             self.close()
 
     def abort(self) -> None:
-        """Ends the operation from any thread. The engine notices, and gives up a pull, for example."""
+        """Ends the operation from any thread. The engine notices, and abandons a pull, for example."""
         self._adapter.abort()
 
 
@@ -95,11 +95,12 @@ class _Adapter(HTTPAdapter):
         self._is_aborted = False
 
     def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
-        # The package would wait without end for a pull that has stalled.
+        # The package would wait forever for a pull that has stalled.
         options["timeout"] = options.get("timeout") or self._timeout_seconds
         return super().send(request, *args, **options)
 
     def get_connection_with_tls_context(self, *args: Any, **options: Any) -> Any:
+        """Returns a connection pool whose connections are opened by `_connect`."""
         pool: Any = super().get_connection_with_tls_context(*args, **options)
         # urllib3 closes a pool's connections when nothing refers to it, so the function must not.
         make = type(pool).ConnectionCls
@@ -107,6 +108,7 @@ class _Adapter(HTTPAdapter):
         return pool
 
     def _connect(self, connection: Any) -> Any:
+        """Connects to the engine, and registers the socket so that `abort` can shut it down."""
         if self._path is not None:
             connection = UnixHTTPConnection("", str(self._path))
         connection.timeout = self._timeout_seconds

@@ -1,4 +1,4 @@
-"""The event loop's client of a Docker Engine: API versions, lasting streams, and errors for the user.
+"""The event loop's client of a Docker Engine: API versions, long-lived streams, and errors for the user.
 
 Called by the docker runtime for events, logs and attachments, by the API for Docker's clients for what it
 passes through, and earlier by code that checks whether this host has an engine. All other requests go
@@ -27,7 +27,7 @@ API_VERSION_MIN: Final[Version] = (1, 41)
 API_VERSION_MAX: Final[Version] = (1, 51)
 """The newest version that this code supports; newer engines still support it, unless they say otherwise."""
 REQUEST_TIMEOUT_SECONDS: Final = 20.0
-"""The timeout for asking the version: an engine that has just started is slow."""
+"""The timeout for querying the version: an engine that has just started is slow."""
 CONNECT_TIMEOUT_SECONDS: Final = 5.0
 HEADER_BYTES_MAX: Final = 64 * 1024
 _REFUSAL_LENGTH_MAX = 300
@@ -49,13 +49,13 @@ class EngineUnusable(EngineUnavailable):
 class EngineRefused(FailedPrecondition):
     """The engine answered with an error; the text is its own."""
 
-    def __init__(self, status: int, words: str) -> None:
-        super().__init__(words)
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
         self.status = status
 
 
 def origin_of(url: str) -> str:
-    """What the URLs of requests to the engine begin with. Raises EngineUnusable for an invalid address."""
+    """Returns the base URL for requests to the engine. Raises EngineUnusable for an invalid address."""
     scheme, _, address = url.partition("://")
     if scheme == "unix":
         return "http://docker"
@@ -100,7 +100,7 @@ class Connection:
         data: Any = None,
         seconds_max: float | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Yields any response, including errors. Without a limit it waits as long as the caller does."""
+        """Sends a request and yields the response, whatever its status. `seconds_max` limits its duration."""
         timeout = aiohttp.ClientTimeout(
             total=seconds_max, sock_connect=seconds_max or CONNECT_TIMEOUT_SECONDS
         )
@@ -155,6 +155,7 @@ class _DrainingReader(asyncio.StreamReader):
     """
 
     def set_exception(self, exc: Exception) -> None:
+        """Treats a connection error as the end of the stream, so that buffered data stays readable."""
         self.feed_eof()
 
 
@@ -167,7 +168,7 @@ def message_of(body: bytes) -> str:
 
 
 async def documents(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
-    """The JSON objects of a stream as they come: one a line, of any length."""
+    """Yields the objects of a stream of JSON lines, which may have any length."""
     unfinished = b""
     async for chunk in response.content.iter_any():
         *lines, unfinished = (unfinished + chunk).split(b"\n")
@@ -198,8 +199,8 @@ async def supported_versions(url: str) -> ApiVersions:
     finally:
         await connection.close()
     if response.status != 200:
-        words = " ".join((text or response.reason or "").split())[:_REFUSAL_LENGTH_MAX]
-        raise EngineUnavailable(f"the Docker Engine at {url} answers with an error: {words}")
+        message = " ".join((text or response.reason or "").split())[:_REFUSAL_LENGTH_MAX]
+        raise EngineUnavailable(f"the Docker Engine at {url} answers with an error: {message}")
     if response.headers.get("Server", "").startswith("Swarmlet/"):
         raise EngineUnusable(
             f"the server at {url} is a swarmlet daemon, not a Docker Engine; unset DOCKER_HOST, "
@@ -208,7 +209,7 @@ async def supported_versions(url: str) -> ApiVersions:
     try:
         reported: dict[str, Any] = json.loads(text)
         oldest = reported.get("MinAPIVersion") or written(API_VERSION_MIN)
-        return ApiVersions(_numbers(oldest), _numbers(reported["ApiVersion"]))
+        return ApiVersions(_parse_version(oldest), _parse_version(reported["ApiVersion"]))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise EngineUnusable(
             f"the server at {url} is not a Docker Engine; name its address with --docker-host"
@@ -221,7 +222,7 @@ def unavailable(url: str, error: Exception, waited_seconds: float) -> EngineUnav
     if any(isinstance(cause, PermissionError) for cause in causes):
         return EngineUnusable(
             f"the Docker Engine at {url} refuses this user: permission denied on its socket; "
-            + _how_to_enter(url)
+            + _permission_advice(url)
         )
     if any(isinstance(cause, TimeoutError) for cause in causes):
         return EngineUnavailable(f"the Docker Engine at {url} did not answer within {waited_seconds:.0f} s")
@@ -236,7 +237,8 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-def _how_to_enter(url: str) -> str:
+def _permission_advice(url: str) -> str:
+    """Returns advice on how the daemon can get access to the engine's socket."""
     path = socket_path(url)
     try:
         group = grp.getgrgid(path.stat().st_gid).gr_name if path is not None else ""
@@ -247,10 +249,11 @@ def _how_to_enter(url: str) -> str:
     return f"run the swarmlet daemon as root, or add its user to the group {group} and start it again"
 
 
-def _numbers(version: str) -> Version:
+def _parse_version(version: str) -> Version:
     major, minor = version.split(".")
     return int(major), int(minor)
 
 
 def written(version: Version) -> str:
+    """Formats an API version, such as "1.41"."""
     return "{}.{}".format(*version)

@@ -43,7 +43,7 @@ from swarmlet.util.backoff import Backoff
 from swarmlet.util.task_set import cancel
 
 CALLS_MAX: Final = 8
-"""How many run at once, each in a thread; the others wait."""
+"""How many calls run at once, each in a thread; the others wait."""
 LONG_CALLS_MAX: Final = 16
 PULLS_MAX: Final = 32
 STATS_MAX: Final = 16
@@ -58,7 +58,7 @@ _REASON_BYTES_MAX = 4096
 Json = Mapping[str, Any]
 P = ParamSpec("P")
 Method = Callable[Concatenate[APIClient, P], Any]
-"""Of the package's client, such as `APIClient.start`, or a function that takes the client."""
+"""A method of the `docker` client, such as `APIClient.start`, or a function that takes the client."""
 _log = structlog.get_logger(__name__)
 
 
@@ -86,7 +86,7 @@ class Engine:
         event: Callable[[Json], None] = lambda _: None,
         connected: Callable[[bool], None] = lambda _: None,
     ) -> None:
-        """`labels` select the containers that are listed, and whose events are wanted."""
+        """Sets up the client. `labels` select the containers that are listed, and whose events are wanted."""
         self.url = engine_url(url)
         self._labels = [f"{name}={value}" for name, value in labels.items()]
         self._event = event
@@ -98,7 +98,7 @@ class Engine:
         self._pulls = ThreadPoolExecutor(PULLS_MAX, "engine-pull")
         self._stats = ThreadPoolExecutor(STATS_MAX, "engine-stats")
         self._clients: set[Client] = set()
-        """Of the calls that run or wait."""
+        """The clients of running and queued calls."""
         self._image_lookups: WeakValueDictionary[str, _Lookup] = WeakValueDictionary()
         self._is_closed = False
         self._reading_events: asyncio.Task[None] | None = None
@@ -107,17 +107,20 @@ class Engine:
         """Whether the stream of events has ended, and no new one has begun."""
 
     async def call(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
-        """The method's result: `await engine.call(APIClient.kill, container_id, "SIGTERM")`."""
+        """Runs a method of the `docker` client in a thread, and returns its result.
+
+        For example: `await engine.call(APIClient.kill, container_id, "SIGTERM")`.
+        """
         return await self._run(self._calls, CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
 
     async def call_long(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
-        """Like `call`, for requests that may take minutes: no other call waits for them."""
+        """Runs a client method that may take minutes, in a separate pool so that it delays no short call."""
         return await self._run(
             self._long_calls, LONG_CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options)
         )
 
     async def call_unless_done(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
-        """Like `call_long`, but ignores that the object is gone, or that the same is already being done."""
+        """Runs a slow client method, ignoring 404 (the object is gone) and 409 (already in progress)."""
         try:
             await self.call_long(method, *args, **options)
         except EngineRefused as error:
@@ -223,7 +226,7 @@ class Engine:
         async with self._stream("/images/get", {"names": image}) as response:
             try:
                 while True:
-                    # In full messages, of which each costs three daemons some time.
+                    # In full chunks, because each message has a fixed cost in three daemons.
                     yield await response.content.readexactly(TRANSFER_CHUNK_BYTES)
             except asyncio.IncompleteReadError as end:
                 yield end.partial
@@ -259,22 +262,22 @@ class Engine:
                 yield record
 
     async def hijack(self, path: str, body: Json) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """A request whose connection then carries a container's own streams."""
+        """Sends a POST that upgrades the connection, and returns the raw streams of the attach or exec."""
         target = f"/v{written(await self.version())}{path}"
         headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": "application/json"}
         reader, writer = await self._streams.upgrade(
             "POST", target, headers.items(), json.dumps(body).encode()
         )
-        with ExitStack() as unless_taken:
-            unless_taken.callback(writer.close)
+        with ExitStack() as on_error:
+            on_error.callback(writer.close)
             try:
                 response = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
             except (OSError, EOFError, asyncio.LimitOverrunError) as error:
                 raise unavailable(self.url, error, CALL_TIMEOUT_SECONDS) from error
             status = int(response[0].split()[1])
             if status not in (101, 200):
-                raise EngineRefused(status, await _refused(reader, response))
-            unless_taken.pop_all()
+                raise EngineRefused(status, await _read_error_message(reader, response))
+            on_error.pop_all()
         return reader, writer
 
     async def close(self) -> None:
@@ -287,27 +290,29 @@ class Engine:
         await self._streams.close()
 
     async def _run(
-        self, threads: ThreadPoolExecutor, timeout_seconds: float, work: Callable[[APIClient], Any]
+        self, threads: ThreadPoolExecutor, timeout_seconds: float, function: Callable[[APIClient], Any]
     ) -> Any:
+        """Calls the function with a client in a thread. Retries once if the API version is refused."""
         try:
-            return await self._run_once(threads, timeout_seconds, work)
+            return await self._run_once(threads, timeout_seconds, function)
         except EngineRefused as error:
             if error.status != 400 or "client version" not in str(error):
                 raise
         # The engine was replaced by one with other API versions.
         self._version = None
-        return await self._run_once(threads, timeout_seconds, work)
+        return await self._run_once(threads, timeout_seconds, function)
 
     async def _run_once(
-        self, threads: ThreadPoolExecutor, timeout_seconds: float, work: Callable[[APIClient], Any]
+        self, threads: ThreadPoolExecutor, timeout_seconds: float, function: Callable[[APIClient], Any]
     ) -> Any:
+        """Calls the function with a new client in a thread, and aborts the request if cancelled."""
         client = Client(self.url, await self.version(), timeout_seconds)
         if self._is_closed:
             raise EngineUnavailable(f"the connection to the Docker Engine at {self.url} is closed")
 
         def run() -> Any:
             with client.operation() as api:
-                return work(api)
+                return function(api)
 
         self._clients.add(client)
         try:
@@ -320,7 +325,7 @@ class Engine:
     async def _stream(
         self, path: str, parameters: Mapping[str, str | int], body: AsyncIterator[bytes] | None = None
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Yields a response that may last, and so must not take a thread."""
+        """Sends a request on the event loop, without a thread, and yields its streaming response."""
         target = f"/v{written(await self.version())}{path}?{urlencode(parameters)}"
         try:
             async with self._streams.request("POST" if body else "GET", target, data=body) as response:
@@ -333,6 +338,7 @@ class Engine:
             raise unavailable(self.url, error, CONNECT_TIMEOUT_SECONDS) from error
 
     async def _read_events(self) -> None:
+        """Passes container events and connection changes to the callbacks, reconnecting with backoff."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(_RECONNECT_SECONDS, _RECONNECT_SECONDS_MAX)
         kinds = ["create", "start", "kill", "oom", "die", "destroy", "health_status"]
@@ -373,7 +379,7 @@ def _log_parameters(options: pb.LogOptions) -> dict[str, str | int]:
     return parameters
 
 
-async def _refused(reader: asyncio.StreamReader, head: list[bytes]) -> str:
+async def _read_error_message(reader: asyncio.StreamReader, head: list[bytes]) -> str:
     """The engine's error message, read from the body that follows `head`."""
     lengths = [line.partition(b":")[2] for line in head if line.lower().startswith(b"content-length:")]
     length = min(int(lengths[0]), _REASON_BYTES_MAX) if lengths else _REASON_BYTES_MAX

@@ -27,7 +27,7 @@ LINE_BYTES_MAX: Final = 64 * PART_BYTES
 """Longer lines are split."""
 _FRAME_HEADER_BYTES = 8
 _STREAMS = {1: pb.LOG_STREAM_STDOUT, 2: pb.LOG_STREAM_STDERR}
-# Engines before 25 may tell the times of the `local` log driver in their own time zone.
+# Engines before 25 may report the times of the `local` log driver in their own time zone.
 _TIME = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d) ")
 
 
@@ -46,7 +46,7 @@ async def framed_records(raw: aiohttp.StreamReader, *, with_details: bool) -> As
             break
         if header[0] not in _STREAMS:
             raise EngineRefused(500, payload.decode(errors="replace").strip())
-        part = _Line.begun(payload, with_details)
+        part = _Line.parse(payload, with_details)
         if part is None:
             continue
         line = lines.setdefault(header[0], part)
@@ -61,9 +61,9 @@ async def framed_records(raw: aiohttp.StreamReader, *, with_details: bool) -> As
 async def terminal_records(raw: aiohttp.StreamReader, *, with_details: bool) -> AsyncIterator[LogRecord]:
     """Yields the log records of a container with a terminal: no frames; each part of a line has its time."""
     async for text in _terminal_lines(raw, with_details):
-        line = _Line.begun(text, with_details)
+        line = _Line.parse(text, with_details)
         if line is not None:
-            line.data = _joined(text, len(text) - len(line.data))
+            line.data = _join_parts(text, len(text) - len(line.data))
             yield line.record(pb.LOG_STREAM_STDOUT)
 
 
@@ -74,7 +74,7 @@ class _Line:
     data: bytearray
 
     @classmethod
-    def begun(cls, message: bytes, with_details: bool) -> _Line | None:
+    def parse(cls, message: bytes, with_details: bool) -> _Line | None:
         """Parses the start of a line: time, details if requested, and text.
 
         Details are `a=b,c=d`, escaped as in a URL, or nothing.
@@ -93,6 +93,7 @@ class _Line:
         return cls(timestamp, details, bytearray(data))
 
     def record(self, stream: pb.LogStream.ValueType) -> LogRecord:
+        """Returns the line as a LogRecord, without its line ending."""
         line = bytes(self.data.removesuffix(b"\n"))
         return LogRecord(self.timestamp, stream, line.removesuffix(b"\r"), self.details, line.endswith(b"\r"))
 
@@ -108,7 +109,7 @@ async def _terminal_lines(raw: aiohttp.StreamReader, with_details: bool) -> Asyn
             start = end + 1
         unfinished += chunk[start:]
         while len(unfinished) > 2 * LINE_BYTES_MAX:
-            line = _Line.begun(bytes(unfinished), with_details)
+            line = _Line.parse(bytes(unfinished), with_details)
             before = 0 if line is None else len(unfinished) - len(line.data)
             cut_at = LINE_BYTES_MAX // PART_BYTES * (before + PART_BYTES)
             yield bytes(unfinished[:cut_at])
@@ -120,7 +121,7 @@ async def _terminal_lines(raw: aiohttp.StreamReader, with_details: bool) -> Asyn
         yield bytes(unfinished)
 
 
-def _joined(text: bytes, before: int) -> bytearray:
+def _join_parts(text: bytes, before: int) -> bytearray:
     """Joins the parts of a line, without the `before` bytes (a time and more) that precede each part."""
     step = before + PART_BYTES
     starts = range(0, len(text), step)
@@ -144,7 +145,7 @@ async def whole_lines(
         last: collections.deque[int] = collections.deque(maxlen=options.tail)
         lines = parts = 0
         async for record in read(requested):
-            last.append(_weight(record))
+            last.append(_part_count(record))
             lines += 1
             parts += last[-1]
         if lines > options.tail or parts < requested.tail:
@@ -155,6 +156,6 @@ async def whole_lines(
     return requested
 
 
-def _weight(record: LogRecord) -> int:
+def _part_count(record: LogRecord) -> int:
     """The number of parts in which the engine sent the record."""
     return 1 + len(record.data) // PART_BYTES

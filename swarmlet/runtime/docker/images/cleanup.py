@@ -2,8 +2,8 @@
 
 Only images that this node has pulled for a task are removed. An image stays while a container uses it, if
 somebody has tagged it, and if a service that has a task here needs it for a restart or a rollback.
-Containers of ended tasks give way only if the disk is still too full without all other images: the large
-ones, largest first, and then those that hold an image which may go.
+Containers of ended tasks are removed only if the disk is still too full without all other images: the large
+ones, largest first, and then those that hold a removable image.
 The leader decides on pushed images, since it knows where their other copies are.
 """
 
@@ -40,7 +40,7 @@ _log = structlog.get_logger(__name__)
 
 
 class ImageCleanup:
-    """Does nothing until `run` is called."""
+    """Records which images tasks use, and frees disk space. Inactive until `load` and `run` are called."""
 
     def __init__(
         self,
@@ -67,6 +67,7 @@ class ImageCleanup:
         self.removed_images = 0
 
     def load(self, path: Path) -> None:
+        """Reads the image records from the file, to which they are also saved from now on."""
         self._path, self._records = path, ImageRecords.load(path)
         self._saved = self._records.dump()
 
@@ -92,7 +93,7 @@ class ImageCleanup:
                     disk_changed()
             except SwarmletError as error:
                 _log.debug("cannot check the engine's disk", error=str(error))
-            await self._save()
+            await self._save_records()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._wake.wait(), CHECK_SECONDS)
 
@@ -106,7 +107,7 @@ class ImageCleanup:
             self._preparing -= Counter([(service_id, image)])
 
     async def provide(self, task: pb.Task, image: str, pull: Callable[[], Awaitable[None]]) -> None:
-        """Calls `pull`, with room for the image if that can be made, and records what it has brought."""
+        """Calls `pull`, freeing disk space if needed, and records the image as pulled and used."""
         if self._path is None:
             await pull()
             return
@@ -138,7 +139,7 @@ class ImageCleanup:
             if "@" not in image and with_tag(image) not in tags:
                 tags.append(with_tag(image))
             self._wake.set()
-        await self._save()
+        await self._save_records()
 
     @asynccontextmanager
     async def protected(self, *, with_tagged: bool) -> AsyncIterator[None]:
@@ -151,6 +152,7 @@ class ImageCleanup:
         async with AsyncExitStack() as containers:
 
             async def hold(name: str) -> None:
+                """Creates a temporary container of the image, so that the prune skips it."""
                 config = {"Image": name, "Cmd": ["none"], "HostConfig": {"NetworkMode": "none"}}
                 created = await self._engine.call_long(APIClient.create_container_from_config, config)
                 containers.push_async_callback(
@@ -170,39 +172,42 @@ class ImageCleanup:
             yield
 
     def task_ended(self, task_id: str, image_id: str) -> None:
+        """Marks the task's container as removable, and its image as just used."""
         self._ended.task_ids.add(task_id)
         if self._disk.fault:
             self._wake.set()
         self._records.used(image_id)
 
     async def clean(self, *, everything: bool = False) -> bool:
-        """Frees space if the disk is too full, or all that may go. Returns whether it removed anything."""
+        """Frees space if the disk is too full, or all it can with `everything`. Returns whether it did."""
         if self._records.settings.disabled:
             return False
         high, low = (-1, -1) if everything else thresholds(self._records.settings)
         async with self._cleaning:
             before = self.removed_images
-            if self._records.pulled and await self._is_above(high):
+            if self._records.pulled and await self._is_disk_above(high):
                 await self._clean_down_to(low, with_ended_tasks=False)
-            has_removed = await self._is_above(high) and await self._remove_ended_down_to(low)
-            if self._records.pulled and await self._is_above(high):
+            has_removed = await self._is_disk_above(high) and await self._remove_ended_down_to(low)
+            if self._records.pulled and await self._is_disk_above(high):
                 await self._clean_down_to(low, with_ended_tasks=True)
             return has_removed or self.removed_images > before
 
     async def _remove_ended_down_to(self, percent: int) -> bool:
+        """Removes ended containers until disk usage is down to `percent`. Returns whether it removed any."""
         has_removed = False
         for container in await self._ended.largest_first():
-            if self._records.settings.disabled or not await self._is_above(percent):
+            if self._records.settings.disabled or not await self._is_disk_above(percent):
                 break
             has_removed |= await self._ended.remove(container)
         return has_removed
 
     async def _clean_down_to(self, percent: int, *, with_ended_tasks: bool) -> None:
+        """Removes unneeded images, least recently used first, until disk usage is down to `percent`."""
         # One at a time, from a new list: tasks come and go meanwhile.
         tried: set[str] = set()
-        while not self._records.settings.disabled and await self._is_above(percent):
+        while not self._records.settings.disabled and await self._is_disk_above(percent):
             unneeded = await self._unneeded(with_ended_tasks=with_ended_tasks)
-            image_id = next((each for each in unneeded if each not in tried), None)
+            image_id = next((candidate for candidate in unneeded if candidate not in tried), None)
             if image_id is None:
                 return
             tried.add(image_id)
@@ -212,9 +217,11 @@ class ImageCleanup:
                 _log.debug("cannot remove an image", image=image_id, error=str(error))
 
     async def _unneeded(self, *, with_ended_tasks: bool) -> dict[str, list[str]]:
-        """The images that may go, least recently used first, each with the ended tasks that hold it."""
+        """Returns the removable images, least recently used first, each with the ended tasks that hold it."""
         needed, holders = await self._in_use(with_ended_tasks=with_ended_tasks)
-        return {each: holders.get(each, []) for each in self._records.pulled if each not in needed}
+        return {
+            image_id: holders.get(image_id, []) for image_id in self._records.pulled if image_id not in needed
+        }
 
     async def _in_use(self, *, with_ended_tasks: bool) -> tuple[set[str], dict[str, list[str]]]:
         """Returns the ids of the images that containers, starting tasks, restarts and rollbacks need.
@@ -239,6 +246,7 @@ class ImageCleanup:
         return needed | self._records.needed_by(service_ids), holders
 
     async def _remove(self, image_id: str, ended_tasks: list[str]) -> None:
+        """Removes the image and its ended tasks, unless somebody has tagged it, and drops its record."""
         image = await self._engine.find(APIClient.inspect_image, image_id)
         if image is not None and _tags(image) <= set(self._records.pulled.get(image_id, ())):
             for task_id in ended_tasks:
@@ -253,22 +261,22 @@ class ImageCleanup:
         self._records.pulled.pop(image_id, None)
 
     async def _forget(self) -> None:
-        """Drops the records of what others have removed."""
+        """Drops the records of images and services that no longer exist on the engine."""
         known = set(self._records.pulled)
         if not known and not self._records.services:
             return
         current = await self._engine.call(APIClient.images, quiet=True, all=True)
         service_ids = {service_id for service_id, _ in self._preparing}
         service_ids.update(
-            each["Labels"].get(SERVICE_ID_LABEL, "") for each in await self._engine.containers()
+            container["Labels"].get(SERVICE_ID_LABEL, "") for container in await self._engine.containers()
         )
         self._records.keep_only({*current, *(self._records.pulled.keys() - known)}, service_ids)
 
-    async def _is_above(self, percent: int) -> bool:
+    async def _is_disk_above(self, percent: int) -> bool:
         disk = await self._disk.measure_images()
         return disk is not None and used_percent(disk) > percent
 
-    async def _save(self) -> None:
+    async def _save_records(self) -> None:
         async with self._saving:
             content = self._records.dump()
             if self._path is None or content == self._saved:

@@ -34,6 +34,7 @@ class EngineDisk:
         self._examined: pb.Disk | None = None
 
     def describe(self) -> pb.Disk | None:
+        """Returns the disk's state for the node's description, and sets `is_described`."""
         self.is_described.set()
         return self.reported
 
@@ -49,6 +50,7 @@ class EngineDisk:
         self.is_described.clear()
 
     def _with_fault(self, disk: pb.Disk | None) -> pb.Disk | None:
+        """Adds the current write fault to a measurement; None if there is neither."""
         if disk is None and not self.fault:
             return None
         disk = disk or pb.Disk()
@@ -60,7 +62,7 @@ class EngineDisk:
 
         Raises EngineUnavailable.
         """
-        disks = [await self._measure(each) for each in await self.directories()]
+        disks = [await self._measure(directory) for directory in await self.directories()]
         return self._with_fault(max(filter(None, disks), key=used_percent, default=None))
 
     async def measure_images(self) -> pb.Disk | None:
@@ -75,6 +77,7 @@ class EngineDisk:
         return self._located[1]
 
     async def _measure(self, directory: str) -> pb.Disk | None:
+        """Returns the size and free space of the directory's file system; None if it cannot be read."""
         try:
             found = await asyncio.to_thread(os.statvfs, directory)
         except OSError as error:

@@ -21,7 +21,7 @@ from swarmlet.registry.image_layout import LayerFile, archive_end, header, paddi
 
 FILES_MAX = 10_000
 METADATA_BYTES_MAX = 8 << 20
-"""Of a configuration, and of all else that is not a layer."""
+"""The size limit of an image configuration, and of anything else that is not a layer."""
 
 
 class ImageMismatch(FailedPrecondition):
@@ -31,7 +31,10 @@ class ImageMismatch(FailedPrecondition):
 async def checked_archive(
     name: str, expected: pb.ImageVariant, chunks: AsyncIterator[bytes]
 ) -> AsyncIterator[bytes]:
-    """Yields the archive for the engine. Raises ImageMismatch, or EOFError if `chunks` end early."""
+    """Yields the archive, rebuilt for the engine, while verifying its digests against `expected`.
+
+    Raises ImageMismatch, or EOFError if `chunks` end early.
+    """
     reader = _Reader(chunks, bytes_max=expected.size_bytes + 4 * METADATA_BYTES_MAX)
     files: dict[str, LayerFile] = {}
     config = b""
@@ -84,6 +87,7 @@ class _Reader:
         self._buffer = bytearray()
 
     async def read(self, size_bytes: int) -> bytes:
+        """Reads exactly `size_bytes`. Raises EOFError, and ImageMismatch beyond the archive's size limit."""
         self._left_bytes -= size_bytes
         if self._left_bytes < 0:
             raise ImageMismatch("it is larger than the image that was pushed")

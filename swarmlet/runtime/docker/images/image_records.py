@@ -28,6 +28,7 @@ class ImageRecords:
     """By service id: the ids of the image that a rollback needs, and of its latest one on this node."""
 
     def used(self, image_id: str) -> None:
+        """Marks a pulled image as the most recently used."""
         if image_id in self.pulled:
             self.pulled[image_id] = self.pulled.pop(image_id)
 
@@ -39,7 +40,7 @@ class ImageRecords:
         self.used(image_id)
         earlier = self.services.get(service_id, [])
         if rollback_id is None:
-            others = [each for each in earlier if each != image_id]
+            others = [other_id for other_id in earlier if other_id != image_id]
             self.services[service_id] = [*others[-1:], image_id]
         elif rollback_id not in ("", image_id):
             self.services[service_id] = [rollback_id, image_id]
@@ -52,11 +53,11 @@ class ImageRecords:
 
     def keep_only(self, image_ids: Collection[str], service_ids: Collection[str]) -> None:
         """Forgets the images that are gone, and other services unless they have used a pulled image."""
-        self.pulled = {each: tags for each, tags in self.pulled.items() if each in image_ids}
+        self.pulled = {image_id: tags for image_id, tags in self.pulled.items() if image_id in image_ids}
         self.services = {
-            each: images
-            for each, images in self.services.items()
-            if each in service_ids or not self.pulled.keys().isdisjoint(images)
+            service_id: images
+            for service_id, images in self.services.items()
+            if service_id in service_ids or not self.pulled.keys().isdisjoint(images)
         }
 
     def dump(self) -> bytes:

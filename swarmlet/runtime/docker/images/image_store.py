@@ -41,17 +41,18 @@ def image_directory(info: Mapping[str, Any]) -> str:
         return data_root
     # A host may run several, such as that of Kubernetes. Before API 1.46, engines do not name theirs.
     named = (info.get("Containerd") or {}).get("Address")
-    roots = {os.path.realpath(each.address): each.root for each in _running()}
+    roots = {os.path.realpath(containerd.address): containerd.root for containerd in _running()}
     if named:
         root = roots.get(os.path.realpath(named), _DEFAULT_ROOT)
     else:
         root = roots.get(os.path.realpath(_DEFAULT_ADDRESS)) or next(iter(roots.values()), _DEFAULT_ROOT)
     # Layers take most of the room, and may be on a disk of their own.
     layers = Path(root, f"{_SNAPSHOTTER[1]}.{info.get('Driver')}")
-    return next((str(each) for each in (layers, root) if os.path.isdir(each)), data_root)  # noqa: PTH112
+    return next((str(path) for path in (layers, root) if os.path.isdir(path)), data_root)  # noqa: PTH112
 
 
 def _running() -> Iterator[_Containerd]:
+    """Yields the socket address and root directory of each running containerd."""
     for pid in filter(str.isdecimal, os.listdir(PROCESSES)):  # noqa: PTH208
         try:
             argv = os.fsdecode(read_kernel_file(f"{PROCESSES}/{pid}/cmdline")).split("\0")
@@ -69,6 +70,7 @@ def _running() -> Iterator[_Containerd]:
 
 
 def _option(argv: Sequence[str], *names: str) -> str:
+    """Returns the value of the command line option with one of these names; empty if it is absent."""
     for word, following in pairwise([*argv, ""]):
         name, equals, value = word.partition("=")
         if name in names:

@@ -26,12 +26,12 @@ _DENIAL = re.compile(
     r"unauthorized|forbidden|(?<!permission )denied|auth credentials|authentication required|authorization",
     re.IGNORECASE,
 )
-"""In the words of registries and of both image stores. "Permission denied" is the kernel's."""
+"""Authentication errors of registries and of both image stores. "Permission denied" is the kernel's."""
 _log = structlog.get_logger(__name__)
 RESPONSE_TIMEOUT_SECONDS = 15.0
 """How long a task whose image is on the node waits for the registry's first response."""
 STALL_TIMEOUT_SECONDS = 60.0
-"""And for more of a newer image, once that is coming. The engine is silent while it unpacks a layer."""
+"""How long it then waits between progress messages. The engine is silent while it unpacks a layer."""
 _SLOW_SECONDS = 5.0
 _UNREACHABLE_SECONDS = 60.0
 """How long an image that the engine has is not pulled again after a pull that was slow to fail."""
@@ -62,21 +62,21 @@ class Images:
         Raises TaskRejected when the engine cannot get the image, and EngineUnavailable.
         """
         requested = _now()
-        is_here = bool(await self._engine.image_id(image))
-        if is_here and ("@" in image or _ID.fullmatch(image)):
+        is_present = bool(await self._engine.image_id(image))
+        if is_present and ("@" in image or _ID.fullmatch(image)):
             return
         pulls = self._pulls_of(image, auth)
-        if is_here and requested < pulls.unreachable_until:
+        if is_present and requested < pulls.unreachable_until:
             return
         pulling = self._pull_once(image, auth, pulls, requested, progress)
-        if is_here:
+        if is_present:
             (await first_of(pulling, _until_stalled(pulls, requested)))[0].result()
         else:
             await pulling
         if not pulls.reason:
             return
         if not await self._engine.image_id(image):
-            raise _not_pulled(image, auth, pulls.reason)
+            raise _pull_error(image, auth, pulls.reason)
         _log.warning("cannot pull an image, using the engine's local copy", image=image, reason=pulls.reason)
 
     async def replace(self, image: str, auth: bytes, progress: Callable[[str], None]) -> None:
@@ -87,15 +87,16 @@ class Images:
         pulls = self._pulls_of(image, auth)
         await self._pull_once(image, auth, pulls, _now(), progress)
         if pulls.reason:
-            raise _not_pulled(image, auth, pulls.reason)
+            raise _pull_error(image, auth, pulls.reason)
 
     def _pulls_of(self, image: str, auth: bytes) -> _Pulls:
         """Returns the pulls of the image, and forgets those of others that no longer matter."""
         now = _now()
         self._pulls = {
-            key: each
-            for key, each in self._pulls.items()
-            if each.lock.locked() or now < max(each.requested + _UNREACHABLE_SECONDS, each.unreachable_until)
+            key: other
+            for key, other in self._pulls.items()
+            if other.lock.locked()
+            or now < max(other.requested + _UNREACHABLE_SECONDS, other.unreachable_until)
         }
         pulls = self._pulls.setdefault((image, auth), _Pulls())
         pulls.requested = now
@@ -111,6 +112,7 @@ class Images:
                 await self._pull(image, auth, pulls)
 
     async def _pull(self, image: str, auth: bytes, pulls: _Pulls) -> None:
+        """Pulls the image, and records progress and a refusal in `pulls` instead of raising it."""
         begun = _now()
         pulls.stalls_at = begun + RESPONSE_TIMEOUT_SECONDS
 
@@ -135,7 +137,8 @@ async def _until_stalled(pulls: _Pulls, requested: float) -> None:
     pulls.unreachable_until = _now() + _UNREACHABLE_SECONDS
 
 
-def _not_pulled(image: str, auth: bytes, reason: str) -> TaskRejected:
+def _pull_error(image: str, auth: bytes, reason: str) -> TaskRejected:
+    """Returns the error for a failed pull, with advice for a rate limit or a denied login."""
     text = f"No such image: {image} ({reason})"
     if RATE_LIMIT.search(reason):
         # Managers of all releases recognize a missing image by `text`, so it stays in the error.

@@ -46,9 +46,9 @@ class PushedImages:
         self._loading: Counter[str] = Counter()
         """An engine lists an image before it has unpacked it, so these count as absent."""
         self._waiters: dict[asyncio.Future[str], str] = {}
-        """With the image of each. The result is why it will not come; empty if it has."""
+        """The image that each future waits for. Its result is an error, or empty once the image arrives."""
         self._layers: dict[str, list[str]] = {}
-        """By image id."""
+        """The diff ids of each image's layers, by image id."""
 
     async def names(self) -> list[str]:
         """The images for the node's description; none unless `follow` runs. Raises SwarmletError."""
@@ -59,7 +59,7 @@ class PushedImages:
         return self._names or []
 
     async def follow(self, changed: Callable[[], None]) -> None:
-        """Lists the images again whenever the engine's change, until it is cancelled."""
+        """Lists the pushed images after each image event, until cancelled. Calls `changed` on a change."""
         self._changed = changed
         filters = {"type": ["image"], "event": ["load", "tag", "untag", "delete"]}
         while True:
@@ -72,7 +72,7 @@ class PushedImages:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def provide(self, image: str, _auth: bytes, progress: Callable[[str], None]) -> None:
-        """Returns when the engine has the image. Raises like `Images.provide`."""
+        """Waits until the leader has sent the image, unless it is here. Raises like `Images.provide`."""
         waiter: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._waiters[waiter] = image
         try:
@@ -123,6 +123,7 @@ class PushedImages:
         yield pb.ImageAnswer(is_done=True)
 
     async def _inspect(self, name: str, diff_ids: Sequence[str]) -> pb.ImageFacts:
+        """Returns whether the image exists or else, after a cleanup, reusable layers and free space."""
         if await self._exists(name):
             await self._refresh()
             return pb.ImageFacts(exists=True)
@@ -141,18 +142,19 @@ class PushedImages:
         """
         listed = await self._engine.call_long(APIClient.images)
         if uses_containerd(await self._engine.call(APIClient.info)):
-            listed = [each for each in listed if any(map(is_pushed, each.get("RepoTags") or ()))]
+            listed = [entry for entry in listed if any(map(is_pushed, entry.get("RepoTags") or ()))]
         layers = {}
-        for image_id in (each["Id"] for each in listed):
+        for image_id in (entry["Id"] for entry in listed):
             if image_id in self._layers:
                 layers[image_id] = self._layers[image_id]
             elif image := await self._engine.find(APIClient.inspect_image, image_id):
                 layers[image_id] = image["RootFS"].get("Layers") or []
         self._layers = layers
-        shared = (takewhile(bool, map(str.__eq__, diff_ids, each)) for each in layers.values())
+        shared = (takewhile(bool, map(str.__eq__, diff_ids, other)) for other in layers.values())
         return max(map(sum, shared), default=0)
 
     async def _receive(self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]) -> None:
+        """Loads the incoming archive, verified against `call.expected` if set. Raises ImageMismatch."""
         mismatches: list[ImageMismatch] = []
 
         async def checked() -> AsyncIterator[bytes]:
@@ -173,6 +175,7 @@ class PushedImages:
             raise mismatches[0]
 
     async def _load(self, name: str, archive: AsyncIterator[bytes]) -> None:
+        """Loads the archive into the engine, and checks that it had the image. Raises FailedPrecondition."""
         self._loading[name] += 1
         try:
             output = await self._engine.load(archive)
@@ -190,18 +193,20 @@ class PushedImages:
         await self._refresh()
 
     async def _exists(self, name: str) -> bool:
+        """Whether the engine has the image, and is not still loading it for the first time."""
         is_listed = bool(await self._engine.image_id(name))
         return is_listed and (name not in self._loading or name in (self._names or ()))
 
-    async def _list(self) -> list[str]:
+    async def _list_pushed_tags(self) -> list[str]:
         listed = await self._engine.call_long(APIClient.images)
-        return sorted({tag for each in listed for tag in each.get("RepoTags") or () if is_pushed(tag)})
+        return sorted({tag for entry in listed for tag in entry.get("RepoTags") or () if is_pushed(tag)})
 
     async def _refresh(self) -> None:
+        """Lists the pushed images again, wakes the tasks that wait for them, and reports a change."""
         async with self._listing:
             before = self._names
             incomplete = set(self._loading)
-            listed = await self._list()
+            listed = await self._list_pushed_tags()
             incomplete = (incomplete | self._loading.keys()) - set(before or ())
             self._names = [name for name in listed if name not in incomplete][:IMAGES_MAX]
         for name in set(self._waiters.values()).intersection(self._names):
@@ -210,6 +215,7 @@ class PushedImages:
             self._changed()
 
     def _wake(self, name: str, reason: str) -> None:
+        """Wakes the tasks that wait for the image. A non-empty `reason` rejects them."""
         for waiter, image in self._waiters.items():
             if image == name and not waiter.done():
                 waiter.set_result(reason)

@@ -19,12 +19,12 @@ from swarmlet.api.networks import SCOPE_LOCAL
 from swarmlet.runtime.docker.api.engine import Engine
 
 NAMES_MAX = 256
-"""In a node's description."""
+"""The most names that a node's description lists."""
 
 
 def config_names(listed: Iterable[Mapping[str, Any]]) -> list[str]:
     """Returns the names of the config-only networks among `listed`, for the node's description."""
-    return sorted(each["Name"] for each in listed if each.get("ConfigOnly"))[:NAMES_MAX]
+    return sorted(entry["Name"] for entry in listed if entry.get("ConfigOnly"))[:NAMES_MAX]
 
 
 async def list_config_networks(engine: Engine) -> list[pb.Network]:
@@ -32,21 +32,25 @@ async def list_config_networks(engine: Engine) -> list[pb.Network]:
 
     Raises EngineRefused and EngineUnavailable, like the others here.
     """
-    return [_network(each) for each in await engine.call(APIClient.networks) if each.get("ConfigOnly")]
+    return [
+        _parse_network(entry) for entry in await engine.call(APIClient.networks) if entry.get("ConfigOnly")
+    ]
 
 
 async def create_config_network(engine: Engine, spec: pb.NetworkSpec) -> str:
     """Creates a config-only network, and returns its id. Raises AlreadyExists."""
-    if any(each["Name"] == spec.name for each in await engine.call(APIClient.networks)):
+    if any(entry["Name"] == spec.name for entry in await engine.call(APIClient.networks)):
         raise AlreadyExists(f"network with name {spec.name} already exists")
-    shown = network_resource(pb.Network(spec=spec))
+    resource = network_resource(pb.Network(spec=spec))
     keys = ("Name", "EnableIPv6", "IPAM", "Options", "Labels", "Internal", "Attachable", "Ingress")
-    return str((await engine.call(_create, {key: shown[key] for key in keys} | {"ConfigOnly": True}))["Id"])
+    return str(
+        (await engine.call(_create, {key: resource[key] for key in keys} | {"ConfigOnly": True}))["Id"]
+    )
 
 
 async def remove_config_network(engine: Engine, network_id: str) -> None:
     """Removes a config-only network. Raises NotFound, also for the engine's other networks."""
-    if all(each.id != network_id for each in await list_config_networks(engine)):
+    if all(network.id != network_id for network in await list_config_networks(engine)):
         raise NotFound(f"network {network_id} not found")
     await engine.call(APIClient.remove_network, network_id)
 
@@ -55,7 +59,8 @@ async def with_configuration(engine: Engine, network: pb.Network) -> pb.Network:
     """A copy of the network with the settings of this node's template. Raises NotFound."""
     name = network.spec.config_from.network
     template = next(
-        (each.spec for each in await list_config_networks(engine) if each.spec.name == name), None
+        (candidate.spec for candidate in await list_config_networks(engine) if candidate.spec.name == name),
+        None,
     )
     if template is None:
         raise NotFound(
@@ -77,7 +82,7 @@ def _create(client: APIClient, body: Mapping[str, Any]) -> Any:
     return client._result(client._post_json(client._url("/networks/create"), data=body), json=True)  # type: ignore[attr-defined]
 
 
-def _network(entry: Mapping[str, Any]) -> pb.Network:
+def _parse_network(entry: Mapping[str, Any]) -> pb.Network:
     network = pb.Network(id=entry["Id"], spec=read_resource(entry))
     network.spec.scope = SCOPE_LOCAL
     with suppress(ValueError):

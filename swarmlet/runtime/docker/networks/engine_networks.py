@@ -1,7 +1,7 @@
 """The engine's networks for the containers of tasks.
 
 Called by the docker runtime. A network of the cluster is created on the engine for the first task
-that needs it, and removed with the last. Networks across nodes use the driver that the daemon
+that needs it, and removed with the last. Overlay networks use the driver that the daemon
 provides to its engine, with addresses from the cluster. Knows nothing of how packets travel.
 """
 
@@ -58,10 +58,10 @@ def on_networks(config: Json, endpoints: Sequence[NetworkEndpoint]) -> Json:
     host = {**config["HostConfig"], "NetworkMode": first.network}
     if any(endpoint.is_overlay for endpoint in endpoints):
         host["Dns"] = [networks.RESOLVER_ADDRESS, *host.get("Dns", ())]
-    placed: Json = {**config, "HostConfig": host}
+    result: Json = {**config, "HostConfig": host}
     if first.settings:
-        placed["NetworkingConfig"] = {"EndpointsConfig": {first.network: first.settings}}
-    return placed
+        result["NetworkingConfig"] = {"EndpointsConfig": {first.network: first.settings}}
+    return result
 
 
 def connect_container(client: APIClient, container: str, network: str, settings: Mapping[str, Any]) -> None:
@@ -82,7 +82,10 @@ def connect_container(client: APIClient, container: str, network: str, settings:
 
 
 class EngineNetworks:
-    """All methods on one event loop. They raise EngineRefused and EngineUnavailable."""
+    """Creates the swarm's networks on the engine as they are needed, and removes them.
+
+    All methods run on one event loop, and raise EngineRefused and EngineUnavailable.
+    """
 
     def __init__(self, engine: Engine, owner: str) -> None:
         self._engine = engine
@@ -94,7 +97,7 @@ class EngineNetworks:
         """Whether the daemon gives standalone containers their addresses; else the engine does."""
         self.offered: Mapping[str, pb.Network] = {}
         """By id: networks that are kept even without a task, for standalone containers (see
-        `docker.standalone_containers`).
+        `standalone_containers`).
         """
         self._locks = Locks()
         self._users: dict[str, dict[str, pb.Task]] = defaultdict(dict)
@@ -113,29 +116,36 @@ class EngineNetworks:
         return {task.id: task for users in self._users.values() for task in users.values()}.values()
 
     def overlay_addresses(self, task: pb.Task) -> list[tuple[str, str]]:
-        """The task's networks across nodes, by id, each with its IPv4 address there."""
-        on_overlays = (each for each in self._needed(task) if not networks.is_node_local(each.network))
-        return [(each.network.id, _address(each, 4)) for each in on_overlays]
+        """Returns the id of each overlay network of the task, with the task's IPv4 address on it."""
+        on_overlays = (
+            attachment for attachment in self._needed(task) if not networks.is_node_local(attachment.network)
+        )
+        return [(attachment.network.id, _address(attachment, 4)) for attachment in on_overlays]
 
     def _needed(self, task: pb.Task) -> list[pb.NetworkAttachment]:
         """The networks of the task's container; if none, it gets the engine's default network."""
         # Without overlays, published ports do not lead to containers over the ingress network.
         return [
-            each for each in _attachments(task) if not (each.network.spec.ingress and self.why_no_overlays)
+            attachment
+            for attachment in _attachments(task)
+            if not (attachment.network.spec.ingress and self.why_no_overlays)
         ]
 
     def is_on_overlay(self, task: pb.Task) -> bool:
         """Whether the task's container is on any network of the cluster."""
-        return any(not networks.is_node_local(each.network) for each in self._needed(task))
+        return any(not networks.is_node_local(attachment.network) for attachment in self._needed(task))
 
     def address_to_hide(self, task: pb.Task) -> str:
         """The address on the ingress network of a task that is on others too; empty if there is none."""
         needed = self._needed(task)
-        found = (_address(each, 4) for each in needed if each.network.spec.ingress)
+        found = (_address(attachment, 4) for attachment in needed if attachment.network.spec.ingress)
         return next(found, "") if len(needed) > 1 else ""
 
     async def endpoints(self, task: pb.Task) -> list[NetworkEndpoint]:
-        """Creates missing networks. Raises TaskRejected when this node does not support them."""
+        """Returns the task's endpoints, and creates missing networks.
+
+        Raises TaskRejected when this node does not support them.
+        """
         self.use(task)
         return [await self._endpoint(task, attachment) for attachment in self._needed(task)]
 
@@ -146,8 +156,8 @@ class EngineNetworks:
                 await self._release(attachment.network.id, task.id)
 
     async def collect(self) -> None:
-        """Removes unused networks that a predecessor left."""
-        for network_id in await self._made():
+        """Removes unused networks that an earlier daemon left."""
+        for network_id in await self._created_ids():
             await self._release(network_id)
 
     async def leave(self) -> None:
@@ -166,11 +176,11 @@ class EngineNetworks:
             return
         async with self._removing_former:
             listed = await self._engine.call(APIClient.networks, filters={"label": [NETWORK_LABEL]})
-            overlays = (each for each in listed if each.get("Driver") == networks.ENGINE_DRIVER)
-            for owner in {_owner_of(each) for each in overlays} - {self._owner, ""}:
+            overlays = (entry for entry in listed if entry.get("Driver") == networks.ENGINE_DRIVER)
+            for owner in {_owner_of(entry) for entry in overlays} - {self._owner, ""}:
                 filters = {"label": [f"{OWNER_LABEL}={owner}"]}
                 tasks = await self._engine.call(APIClient.containers, all=True, filters=filters)
-                await asyncio.gather(*(self._remove_container(each["Id"]) for each in tasks))
+                await asyncio.gather(*(self._remove_container(task["Id"]) for task in tasks))
                 for entry in listed:
                     if _owner_of(entry) == owner:
                         await self._evict(entry)
@@ -199,7 +209,9 @@ class EngineNetworks:
     async def offered_ids(self) -> dict[str, str]:
         """The engine's names and ids of the `offered` networks that it has."""
         found = await self._labelled(NETWORK_LABEL)
-        return {each["Name"]: each["Id"] for each in found if each["Labels"][NETWORK_LABEL] in self.offered}
+        return {
+            entry["Name"]: entry["Id"] for entry in found if entry["Labels"][NETWORK_LABEL] in self.offered
+        }
 
     async def _release(self, network_id: str, task_id: str = "") -> None:
         """Removes the network unless another task uses it, or standalone containers may."""
@@ -228,7 +240,10 @@ class EngineNetworks:
             return True
 
     async def _current_entry(self, network: pb.Network) -> Json | None:
-        """Like `_entry`, but first removes a network from before the IPAM driver if nothing runs on it."""
+        """Returns the network in the engine's list; None if it is not there.
+
+        First removes a network that should have the IPAM driver but predates it, if nothing runs on it.
+        """
         found = await self._entry(network.id)
         if found is None or _has_ipam(found) or not self._uses_ipam(network):
             return found
@@ -236,6 +251,7 @@ class EngineNetworks:
         return None if is_gone else found
 
     def _uses_ipam(self, network: pb.Network) -> bool:
+        """Whether the daemon's IPAM driver should assign addresses on this network."""
         return self.has_ipam and networks.takes_standalone_containers(network)
 
     async def drop(self, network_id: str) -> bool:
@@ -269,8 +285,9 @@ class EngineNetworks:
         return found.get("Containers") or {}
 
     async def _endpoint(self, task: pb.Task, attachment: pb.NetworkAttachment) -> NetworkEndpoint:
+        """Returns the container's endpoint settings for one attachment, and creates the network if needed."""
         network = attachment.network
-        requested = next((each for each in task.spec.networks if each.target == network.id), None)
+        requested = next((config for config in task.spec.networks if config.target == network.id), None)
         options = {} if requested is None else dict(requested.driver_opts)
         if networks.is_predefined(network):
             return NetworkEndpoint(network.spec.name, {"DriverOpts": options} if options else {})
@@ -296,17 +313,17 @@ class EngineNetworks:
                 networks.ENGINE_ROUTER if is_router(task) else task.service_id
             )
         # Queries that the node forwards would be a way out of internal networks.
-        is_internal = all(each.network.spec.internal_only for each in self._needed(task))
+        is_internal = all(other.network.spec.internal_only for other in self._needed(task))
         if is_internal or task.spec.container_spec.dns_config.nameservers:
             options[networks.NAMES_ONLY_OPTION] = "true"
-        given = {"IPv4Address": _address(attachment, 4)}
-        if not given["IPv4Address"]:
+        addresses = {"IPv4Address": _address(attachment, 4)}
+        if not addresses["IPv4Address"]:
             raise TaskRejected("the task has no IPv4 address on its network")
-        newer = _address(attachment, 6)
+        ipv6_address = _address(attachment, 6)
         # A network that the engine created before it had IPv6 has none until its last task is gone.
-        if newer and (found is None or found.get("EnableIPv6")):
-            given["IPv6Address"] = newer
-        return NetworkEndpoint(name, {"IPAMConfig": given, "DriverOpts": options}, is_overlay=True)
+        if ipv6_address and (found is None or found.get("EnableIPv6")):
+            addresses["IPv6Address"] = ipv6_address
+        return NetworkEndpoint(name, {"IPAMConfig": addresses, "DriverOpts": options}, is_overlay=True)
 
     async def _entry(self, network_id: str) -> Json | None:
         """The network in the engine's list; None if it is not there."""
@@ -314,11 +331,13 @@ class EngineNetworks:
         return found[0] if found else None
 
     async def _labelled(self, label: str) -> list[Json]:
+        """Lists this node's networks on the engine that have the label."""
         filters = {"label": [label, f"{OWNER_LABEL}={self._owner}"]}
         return list(await self._engine.call(APIClient.networks, filters=filters))
 
     async def _create(self, network: pb.Network) -> str:
-        # First, since they may have its name and its subnet.
+        """Creates the network on the engine, and returns its name there."""
+        # First, since an earlier node's networks may have its name and its subnet.
         await self.remove_former()
         if network.spec.config_from.network:
             try:
@@ -327,7 +346,7 @@ class EngineNetworks:
                 raise TaskRejected(error.message) from None
         name = network.spec.name
         taken = await self._engine.call(APIClient.networks, names=[name])
-        if any(each["Name"] == name for each in taken):
+        if any(entry["Name"] == name for entry in taken):
             name = f"{name}-{network.id[:_SHORT_ID]}"
         labels = {**network.spec.labels, NETWORK_LABEL: network.id, OWNER_LABEL: self._owner}
         config = _config(self.offered.get(network.id, network), with_ipam=self._uses_ipam(network))
@@ -344,12 +363,16 @@ class EngineNetworks:
         return name
 
     async def _free_subnet(self, network: pb.Network, refusal: EngineRefused) -> None:
-        """Removes the networks that have this one's subnet, if they are left over. Else names them."""
+        """Removes leftover networks that overlap this one. Raises EngineRefused for any other overlap."""
         desired = [
-            ipaddress.ip_network(each.subnet) for each in networks.ipam_configs(network) if each.subnet
+            ipaddress.ip_network(config.subnet) for config in networks.ipam_configs(network) if config.subnet
         ]
         for entry in await self._engine.call(APIClient.networks):
-            shared = [each for each in subnets_of(entry) if any(networks.overlap(each, w) for w in desired)]
+            shared = [
+                subnet
+                for subnet in subnets_of(entry)
+                if any(networks.overlap(subnet, other) for other in desired)
+            ]
             if not shared:
                 continue
             # The cluster has removed it, and only stopped containers still refer to it: the engine refuses
@@ -364,9 +387,9 @@ class EngineNetworks:
                     f"{network.spec.name} again with another --subnet",
                 ) from refusal
 
-    async def _made(self) -> list[str]:
-        """The cluster networks that the engine has, by id."""
-        return [str(each["Labels"][NETWORK_LABEL]) for each in await self._labelled(NETWORK_LABEL)]
+    async def _created_ids(self) -> list[str]:
+        """Returns the ids of the swarm's networks that this node has created on the engine."""
+        return [str(entry["Labels"][NETWORK_LABEL]) for entry in await self._labelled(NETWORK_LABEL)]
 
     async def _remove(self, network_id: str) -> bool:
         """Removes the network from the engine; returns whether it is gone."""
@@ -374,6 +397,7 @@ class EngineNetworks:
         return found is None or await self._remove_entry(found)
 
     async def _remove_entry(self, found: Json) -> bool:
+        """Removes a listed network from the engine; returns whether it is gone."""
         try:
             await self._engine.call(APIClient.remove_network, found["Name"])
         except EngineRefused as error:
@@ -388,16 +412,16 @@ def _owner_of(entry: Json) -> str:
 
 
 def _attachments(task: pb.Task) -> list[pb.NetworkAttachment]:
-    return [each for each in task.networks_attachments if each.network.id]
+    return [attachment for attachment in task.networks_attachments if attachment.network.id]
 
 
 def _config(network: pb.Network, *, with_ipam: bool) -> Json:
     """Arguments of `APIClient.create_network`."""
     spec = network.spec
-    configs, newer = _configs(network, 4), _configs(network, 6)
+    configs, ipv6_configs = _ipam_configs(network, 4), _ipam_configs(network, 6)
     ranges = [config.ip_range for config in configs]
     ranges[:1] = [_ip_range(network)] if configs else []
-    ranges += [networks.ipv6_range(network.share, config) or config.ip_range for config in newer]
+    ranges += [networks.ipv6_range(network.share, config) or config.ip_range for config in ipv6_configs]
     pools = [
         {
             "Subnet": config.subnet,
@@ -405,7 +429,7 @@ def _config(network: pb.Network, *, with_ipam: bool) -> Json:
             "Gateway": config.gateway.partition("/")[0] or None,
             "AuxiliaryAddresses": dict(config.auxiliary_addresses),
         }
-        for config, ip_range in zip([*configs, *newer], ranges, strict=True)
+        for config, ip_range in zip([*configs, *ipv6_configs], ranges, strict=True)
     ]
     if networks.is_node_local(network):
         driver, options = networks.driver_of(spec), dict(spec.driver_configuration.options)
@@ -428,7 +452,8 @@ def _config(network: pb.Network, *, with_ipam: bool) -> Json:
     return config
 
 
-def _configs(network: pb.Network, version: int) -> list[pb.IPAMConfig]:
+def _ipam_configs(network: pb.Network, version: int) -> list[pb.IPAMConfig]:
+    """Returns the network's IPAM configurations with a subnet of this IP version."""
     return [
         config
         for config in networks.ipam_configs(network)
@@ -438,19 +463,21 @@ def _configs(network: pb.Network, version: int) -> list[pb.IPAMConfig]:
 
 def _has_ipv6(network: pb.Network) -> bool:
     # For a node-local network, the engine itself may choose the subnet.
-    return network.spec.ipv6_enabled if networks.is_node_local(network) else bool(_configs(network, 6))
+    return network.spec.ipv6_enabled if networks.is_node_local(network) else bool(_ipam_configs(network, 6))
 
 
 def _ip_range(network: pb.Network) -> str:
     """The range from which the engine gives addresses to containers without one; empty: the whole subnet."""
-    return network.share.ip_range or next((config.ip_range for config in _configs(network, 4)), "")
+    return network.share.ip_range or next((config.ip_range for config in _ipam_configs(network, 4)), "")
 
 
 def _has_ipam(entry: Json) -> bool:
+    """Whether the engine's network uses the daemon's IPAM driver."""
     return (entry.get("IPAM") or {}).get("Driver") == networks.ENGINE_IPAM_DRIVER
 
 
 def _range_of(entry: Json) -> str:
+    """Returns the IP range of the listed network's first subnet; empty if it has none."""
     configs = (entry.get("IPAM") or {}).get("Config") or [{}]
     return str(configs[0].get("IPRange", ""))
 
@@ -458,4 +485,4 @@ def _range_of(entry: Json) -> str:
 def _address(attachment: pb.NetworkAttachment, version: int) -> str:
     """The address of this IP version; empty if there is none."""
     interfaces = map(ipaddress.ip_interface, attachment.addresses)
-    return next((str(each.ip) for each in interfaces if each.version == version), "")
+    return next((str(interface.ip) for interface in interfaces if interface.version == version), "")

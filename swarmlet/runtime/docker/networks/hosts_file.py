@@ -22,15 +22,16 @@ POLL_SECONDS = 0.05
 @asynccontextmanager
 async def hidden(address: str, path: Path) -> AsyncIterator[None]:
     """While the engine starts the container, comments out the address as soon as it is in the file."""
-    looking = asyncio.create_task(_hide(address, path))
+    polling = asyncio.create_task(_hide(address, path))
     try:
         yield
     finally:
-        await cancel(looking)
+        await cancel(polling)
         await asyncio.to_thread(_comment_out, address, path)
 
 
 async def _hide(address: str, path: Path) -> None:
+    """Polls the hosts file until it has the address, and comments that line out."""
     while True:
         if await asyncio.to_thread(_comment_out, address, path):
             return

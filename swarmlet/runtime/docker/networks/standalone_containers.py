@@ -34,43 +34,48 @@ _log = structlog.get_logger(__name__)
 
 
 class StandaloneNetworks:
-    """All methods on one event loop. Call `close` at the end."""
+    """Keeps the attachable networks on the engine. Use it on one event loop, and `close` it at the end."""
 
-    def __init__(self, engine: Engine, made: EngineNetworks) -> None:
+    def __init__(self, engine: Engine, engine_networks: EngineNetworks) -> None:
         self._engine = engine
-        self._made = made
+        self._networks = engine_networks
         self._known_since: dict[str, float] = {}
         self._dropped: set[str] = set()
-        self._requested: dict[str, pb.Guest] = {}
+        self._by_endpoint: dict[str, pb.Guest] = {}
         self._wake = asyncio.Event()
-        self._keeping: asyncio.Task[None] | None = None
+        self._reconciler: asyncio.Task[None] | None = None
 
     def offer(self, known: Mapping[str, pb.Network]) -> None:
-        """Lets standalone containers join those of the `known` networks that allow it, and no others. Returns
-        at once.
+        """Sets the networks that standalone containers may join: the attachable ones among `known`.
+
+        They are created, and others removed, in the background.
         """
-        offered = {each.id: each for each in known.values() if networks.takes_standalone_containers(each)}
-        if self._made.why_no_overlays or (self._keeping is not None and offered == self._made.offered):
+        offered = {
+            network.id: network for network in known.values() if networks.takes_standalone_containers(network)
+        }
+        if self._networks.why_no_overlays or (
+            self._reconciler is not None and offered == self._networks.offered
+        ):
             return
         now = asyncio.get_running_loop().time()
-        self._known_since = {i: self._known_since.get(i, now) for i in offered}
-        self._dropped = (self._dropped | self._made.offered.keys()) - offered.keys()
-        has_new = not offered.keys() <= self._made.offered.keys()
-        self._made.offered = offered
+        self._known_since = {network_id: self._known_since.get(network_id, now) for network_id in offered}
+        self._dropped = (self._dropped | self._networks.offered.keys()) - offered.keys()
+        has_new = not offered.keys() <= self._networks.offered.keys()
+        self._networks.offered = offered
         if has_new:
-            self._made.offer_changed()
+            self._networks.offer_changed()
         self._wake.set()
-        if self._keeping is None:
-            self._keeping = asyncio.create_task(self._keep())
+        if self._reconciler is None:
+            self._reconciler = asyncio.create_task(self._reconcile_forever())
 
     async def withdraw(self) -> None:
         """Removes the networks from the engine, when the node leaves its swarm."""
         await self.close()
         with suppress(SwarmletError):
-            await self._made.leave()
+            await self._networks.leave()
 
     def check_soon(self) -> None:
-        """Schedules a check.
+        """Schedules a reconciliation of the engine's networks.
 
         Call it when the engine may have lost a network, such as by `docker network prune`.
         """
@@ -78,31 +83,29 @@ class StandaloneNetworks:
         asyncio.get_running_loop().call_later(REMOVAL_SECONDS, self._wake.set)
 
     async def named(self, standalone_containers: Sequence[pb.Guest]) -> list[pb.Guest]:
-        """The standalone containers with their containers' names from the engine; the last known ones if it
-        is too slow.
-        """
-        requested = {
-            standalone.endpoint_id: self._requested.get(standalone.endpoint_id, standalone)
+        """Returns the containers with their names from the engine, or the last known ones on a timeout."""
+        by_endpoint = {
+            standalone.endpoint_id: self._by_endpoint.get(standalone.endpoint_id, standalone)
             for standalone in standalone_containers
         }
         for network_id in {standalone.network_id for standalone in standalone_containers}:
             try:
                 async with asyncio.timeout(REQUEST_INTERVAL_SECONDS):
-                    await self._send_request(network_id, requested)
+                    await self._look_up_names(network_id, by_endpoint)
             except (TimeoutError, SwarmletError) as error:
                 _log.debug("the engine does not list the containers on a network", reason=repr(error))
-        self._requested = requested
-        return list(requested.values())
+        self._by_endpoint = by_endpoint
+        return list(by_endpoint.values())
 
     async def close(self) -> None:
-        keeping, self._keeping = self._keeping, None
-        await cancel(keeping)
+        reconciler, self._reconciler = self._reconciler, None
+        await cancel(reconciler)
 
-    async def _keep(self) -> None:
+    async def _reconcile_forever(self) -> None:
         while True:
             self._wake.clear()
             try:
-                is_done = await self._match()
+                is_done = await self._reconcile()
             except SwarmletError as error:
                 _log.warning("cannot create networks for users' containers", reason=str(error))
                 is_done = False
@@ -110,57 +113,55 @@ class StandaloneNetworks:
                 async with asyncio.timeout(POLL_SECONDS if is_done else RETRY_SECONDS):
                     await self._wake.wait()
 
-    async def _match(self) -> bool:
+    async def _reconcile(self) -> bool:
         """Creates and removes networks; returns whether the engine has all that it should."""
         is_done = True
         # First, since a new one may have the name of an old one.
         for network_id in list(self._dropped):
-            if await self._made.drop(network_id):
+            if await self._networks.drop(network_id):
                 self._dropped.discard(network_id)
             else:
                 is_done = False
         now = asyncio.get_running_loop().time()
-        for network in list(self._made.offered.values()):
+        for network in list(self._networks.offered.values()):
             known_seconds = now - self._known_since.get(network.id, now)
-            is_due = self._made.has_ipam or bool(network.share.ip_range) or known_seconds >= SHARE_SECONDS
+            is_due = self._networks.has_ipam or bool(network.share.ip_range) or known_seconds >= SHARE_SECONDS
             if not is_due or not await self._keep_one(network):
                 is_done = False
         return is_done
 
     async def _keep_one(self, network: pb.Network) -> bool:
-        """Keeps one network on the engine.
-
-        A refusal is only logged, so that it does not hold up the others.
-        """
+        """Creates or updates one network, and returns whether it is current. A refusal is only logged."""
         try:
-            return await self._made.keep(network)
+            return await self._networks.keep(network)
         except EngineRefused as error:
             _log.warning("cannot create a network for users' containers", reason=str(error))
             return False
 
-    async def _send_request(self, network_id: str, requested: dict[str, pb.Guest]) -> None:
-        for holder, place in (await self._made.on_network(network_id)).items():
-            standalone = requested.get(str(place.get("EndpointID")))
-            # Only its name can change. Asking for each of hundreds again would take too long.
+    async def _look_up_names(self, network_id: str, by_endpoint: dict[str, pb.Guest]) -> None:
+        """Updates the names, ids and aliases in `by_endpoint` from the engine's containers on the network."""
+        for container_id, endpoint in (await self._networks.on_network(network_id)).items():
+            standalone = by_endpoint.get(str(endpoint.get("EndpointID")))
+            # Only its name can change. Inspecting hundreds of containers again would take too long.
             if standalone is None or (standalone.container_id, standalone.name) == (
-                holder,
-                place.get("Name"),
+                container_id,
+                endpoint.get("Name"),
             ):
                 continue
             found = pb.Guest()
             found.CopyFrom(standalone)
-            found.name = str(place.get("Name") or standalone.name)
+            found.name = str(endpoint.get("Name") or standalone.name)
             # While a container is being connected, the engine lists its endpoint as "ep-ID" instead.
-            inspected = None if holder.startswith("ep-") else await self._engine.inspect(holder)
+            inspected = None if container_id.startswith("ep-") else await self._engine.inspect(container_id)
             if inspected is not None:
-                found.container_id = holder
+                found.container_id = container_id
                 found.name = str(inspected.get("Name", "")).removeprefix("/") or found.name
                 del found.aliases[:]
                 found.aliases.extend(_aliases(inspected, found.endpoint_id))
-            requested[found.endpoint_id] = found
+            by_endpoint[found.endpoint_id] = found
 
 
 def _aliases(inspected: Mapping[str, Any], endpoint_id: str) -> list[str]:
     settings = (inspected.get("NetworkSettings") or {}).get("Networks") or {}
-    places = [place for place in settings.values() if place.get("EndpointID") == endpoint_id]
-    return sorted({str(alias) for place in places for alias in place.get("Aliases") or ()})
+    endpoints = [endpoint for endpoint in settings.values() if endpoint.get("EndpointID") == endpoint_id]
+    return sorted({str(alias) for endpoint in endpoints for alias in endpoint.get("Aliases") or ()})

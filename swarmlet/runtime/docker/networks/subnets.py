@@ -24,7 +24,7 @@ def routed_subnets() -> frozenset[IPv4Network]:
     with suppress(OSError), _ROUTES.open() as routes:
         for line in routes.readlines(_ROUTES_BYTES_MAX)[1:]:
             columns = line.split()
-            address, mask = (int(columns[place], 16).to_bytes(4, sys.byteorder) for place in (1, 7))
+            address, mask = (int(columns[index], 16).to_bytes(4, sys.byteorder) for index in (1, 7))
             if length := int.from_bytes(mask).bit_count():
                 found.add(IPv4Network((address, length), strict=False))
     return frozenset(found)
@@ -44,6 +44,9 @@ def described_subnets(routed: Iterable[IPv4Network], listed: Iterable[Mapping[st
 
     `listed`: the engine's networks.
     """
-    own = (each for each in listed if each.get("Driver") != networks.ENGINE_DRIVER)
-    found = {*routed, *(subnet for each in own for subnet in subnets_of(each) if subnet.version == 4)}
-    return [str(each) for each in sorted(found, key=lambda each: (each.prefixlen, str(each)))[:SUBNETS_MAX]]
+    own = (entry for entry in listed if entry.get("Driver") != networks.ENGINE_DRIVER)
+    found = {*routed, *(subnet for entry in own for subnet in subnets_of(entry) if subnet.version == 4)}
+    return [
+        str(subnet)
+        for subnet in sorted(found, key=lambda subnet: (subnet.prefixlen, str(subnet)))[:SUBNETS_MAX]
+    ]

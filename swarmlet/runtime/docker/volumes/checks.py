@@ -48,7 +48,9 @@ async def reconcile_volumes(engine: Engine, mounts: Iterable[Json]) -> None:
         # A local volume with a device only says where the data is, so removing it deletes nothing.
         is_only_a_mount = volume["Driver"] == _LOCAL and "device" in current
         if not (is_only_a_mount and await _remove(engine, name)):
-            raise TaskRejected(_conflict(name, current, desired, is_only_a_mount=is_only_a_mount))
+            raise TaskRejected(
+                _options_conflict_message(name, current, desired, is_only_a_mount=is_only_a_mount)
+            )
 
 
 async def reject_superseded(engine: Engine, names: Iterable[str]) -> None:
@@ -78,19 +80,24 @@ async def other_writer(engine: Engine, task: pb.Task) -> str:
 async def writers_of(engine: Engine, volume: str) -> list[Json]:
     """The running containers that may write to the volume."""
     containers = await containers_of(engine, volume)
-    return [each for each in containers if each["State"] not in NOT_RUNNING and may_write(each, volume)]
+    return [
+        container
+        for container in containers
+        if container["State"] not in NOT_RUNNING and may_write(container, volume)
+    ]
 
 
 async def containers_of(engine: Engine, volume: str) -> list[Json]:
+    """Returns all containers that mount the volume, running or not."""
     listed = await engine.call(APIClient.containers, all=True, filters={"volume": volume})
     return await with_true_states(engine, listed)
 
 
 async def with_true_states(engine: Engine, listed: Iterable[Json]) -> list[Json]:
-    """The entries of a list of containers, each with the state that the container itself has.
+    """Returns the listed containers with their state from a fresh inspection; removed ones are dropped.
 
     The list shows what the engine has last saved. That is outdated for a moment after a container's end, and
-    for good if the disk was full then.
+    permanently if the disk was full then.
     """
     inspected = [(entry, await engine.inspect(entry["Id"])) for entry in listed]
     return [{**entry, "State": found["State"]["Status"]} for entry, found in inspected if found]
@@ -118,7 +125,7 @@ async def _remove(engine: Engine, name: str) -> bool:
     return True
 
 
-def _conflict(
+def _options_conflict_message(
     name: str, current: Mapping[str, str], desired: Mapping[str, str], *, is_only_a_mount: bool
 ) -> str:
     # Without the values, which may have a file server's password.

@@ -29,7 +29,7 @@ from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.volume_files import has_entries
 
 _HEADER_BYTES = 16 << 10
-_KNOWN_MAX = 1000
+_IMAGE_FOLDERS_MAX = 1000
 
 
 class InnerMount(NamedTuple):
@@ -41,7 +41,7 @@ class InnerMount(NamedTuple):
 
 
 class DataFolders:
-    """Methods raise SwarmletError and OSError. `container` is what the engine says of the task's."""
+    """Sets up data folders. `container` is the task's, as inspected. Raises SwarmletError and OSError."""
 
     def __init__(
         self, engine: Engine, inventory: Inventory, confinement: Callable[[], Awaitable[Confinement]]
@@ -50,7 +50,7 @@ class DataFolders:
         self._inventory = inventory
         self._confinement = confinement
         self._lock = asyncio.Lock()
-        self._known: dict[tuple[str, str], tarfile.TarInfo | None] = {}
+        self._image_folders: dict[tuple[str, str], tarfile.TarInfo | None] = {}
         """By image and path: the image's folder."""
 
     async def without_image_files(self, task: pb.Task, mounts: list[Json]) -> list[Json]:
@@ -76,13 +76,15 @@ class DataFolders:
         inner: Sequence[InnerMount],
     ) -> None:
         """Makes the mount points in the data folders, and gives those without files their owner."""
-        for each in inner:
-            await asyncio.to_thread(self._inventory.folder(each.outer).make_mount_point, each.below)
+        for inner_mount in inner:
+            await asyncio.to_thread(
+                self._inventory.folder(inner_mount.outer).make_mount_point, inner_mount.below
+            )
         for mount in _data_mounts(task):
             directory = directories.get(mount.source)
             if directory and not mount.read_only and await asyncio.to_thread(_is_reachable, directory):
                 async with self._lock:
-                    await self._give_owner(mount, directory, container)
+                    await self._set_owner(mount, directory, container)
 
     async def owner_of(self, container: Mapping[str, Any]) -> tuple[int, int] | None:
         """The ids of the container's user on this host; None for root."""
@@ -90,8 +92,12 @@ class DataFolders:
         root = (await self._confinement()).root_ids
         return ids and (root[0] + ids[0], root[1] + ids[1])
 
-    async def _give_owner(self, mount: pb.Mount, directory: Path, container: Mapping[str, Any]) -> None:
-        """The owner is the service's `user`, or else the first but root of the image's owner and user."""
+    async def _set_owner(self, mount: pb.Mount, directory: Path, container: Mapping[str, Any]) -> None:
+        """Sets the owner and mode of a new or empty data folder.
+
+        The owner is the service's `user`, else the folder's non-root owner in the image, else the image's
+        user.
+        """
         folder = self._inventory.folder(directory)
         is_new = await asyncio.to_thread(folder.is_new)
         # With no_copy the folder is another service's, which may still displace the owner chosen here.
@@ -109,34 +115,42 @@ class DataFolders:
                 await asyncio.to_thread(directory.chmod, stat.S_IMODE(found.mode))
 
     async def _image_folder(self, container: Mapping[str, Any], target: str) -> tarfile.TarInfo | None:
-        """Reads the image's folder from a container that has no mounts, and never starts."""
+        """Returns the tar header (owner, mode) of the image's folder at `target`; None if there is none.
+
+        It is read from a container that has no mounts and never starts, and is cached.
+        """
         key = container["Image"], target
-        if key not in self._known:
-            if len(self._known) >= _KNOWN_MAX:
-                self._known.clear()
+        if key not in self._image_folders:
+            if len(self._image_folders) >= _IMAGE_FOLDERS_MAX:
+                self._image_folders.clear()
             # With one name, the next call removes what an interrupted one has left.
             name = "swarmlet-image-folder"
             config = {"Image": key[0], "Entrypoint": ["none"], "HostConfig": {"NetworkMode": "none"}}
             await self._engine.call_unless_done(APIClient.remove_container, name, force=True, v=True)
-            made = await self._engine.call_long(APIClient.create_container_from_config, config, name)
+            created = await self._engine.call_long(APIClient.create_container_from_config, config, name)
             try:
-                self._known[key] = await self._engine.call_long(_first_entry, made["Id"], f"{target}/")
+                self._image_folders[key] = await self._engine.call_long(
+                    _directory_header, created["Id"], f"{target}/"
+                )
             except EngineRefused:
                 # The image has nothing there, or no folder.
                 return None
             finally:
                 await self._engine.call_unless_done(
-                    APIClient.remove_container, made["Id"], force=True, v=True
+                    APIClient.remove_container, created["Id"], force=True, v=True
                 )
-        return self._known[key]
+        return self._image_folders[key]
 
 
 def inner_mounts(mounts: Sequence[pb.Mount], directories: Mapping[str, Path]) -> list[InnerMount]:
-    """Those of the mounts that take over a part of the nearest one around them; outer ones first."""
+    """Returns the volumes that take over a subfolder of their enclosing mount, outermost first.
+
+    Empty unless the daemon runs as root.
+    """
     by_target = {PurePosixPath(mount.target): mount for mount in mounts}
     found = []
     for target, mount in sorted(by_target.items()):
-        outer = next((each for each in target.parents if each in by_target), None)
+        outer = next((parent for parent in target.parents if parent in by_target), None)
         if INNER_LABEL in mount.volume_options.labels and outer and by_target[outer].source != mount.source:
             around = directories[by_target[outer].source]
             found.append(InnerMount(directories[mount.source], around, target.relative_to(outer)))
@@ -144,15 +158,18 @@ def inner_mounts(mounts: Sequence[pb.Mount], directories: Mapping[str, Path]) ->
 
 
 def _data_mounts(task: pb.Task) -> list[pb.Mount]:
+    """Returns the task's mounts of volumes that are a project's data folders."""
     names = data_volumes(task.service_labels)
     return [m for m in local_mounts(task.spec) if m.source in names or DATA_LABEL in m.volume_options.labels]
 
 
 def _is_reachable(directory: Path) -> bool:
+    """Whether the daemon runs as root and can see the directory."""
     return os.geteuid() == 0 and directory.is_dir()
 
 
-def _first_entry(api: APIClient, container_id: str, path: str) -> tarfile.TarInfo | None:
+def _directory_header(api: APIClient, container_id: str, path: str) -> tarfile.TarInfo | None:
+    """Returns the tar header of the directory at `path` in the container; None if it is no directory."""
     with closing(api.get_archive(container_id, path, _HEADER_BYTES)[0]) as chunks:
         data = b""
         while len(data) < _HEADER_BYTES and (chunk := next(chunks, b"")):

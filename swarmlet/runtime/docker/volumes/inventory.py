@@ -36,7 +36,7 @@ from swarmlet.runtime.folder_files import Folder
 NAMES_BYTES_MAX = 32 << 10
 UNNAMED_BYTES_MAX = 64 << 10
 FOLDERS_MAX = 200
-"""Further ones count as written."""
+"""The most folders that are reported. Further ones count as written to."""
 _FIRST_LIST_TIMEOUT_SECONDS = 1.0
 _RETRY_SECONDS = 1.0
 _EVENTS = ["create", "destroy", "unmount"]
@@ -60,7 +60,7 @@ class Inventory:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_listed.wait(), _FIRST_LIST_TIMEOUT_SECONDS)
             self._is_listed.set()
-        # No event of the engine tells of mounts.
+        # The engine has no event for the host's mounts.
         inventory = await asyncio.to_thread(read_mounts)
         inventory.MergeFrom(self._current)
         return inventory
@@ -70,7 +70,7 @@ class Inventory:
         async with self._listing:
             listed = await self._engine.call_long(APIClient.volumes)
             before = self._current
-            self._current = await asyncio.to_thread(self._with_folders, listed.get("Volumes") or [])
+            self._current = await asyncio.to_thread(self._build, listed.get("Volumes") or [])
             self._current.unwritten.extend(sorted(self._unwritten)[:FOLDERS_MAX])
         if self._is_listed is not None:
             self._is_listed.set()
@@ -89,19 +89,21 @@ class Inventory:
         """The one object through which the volume's data directory is read and changed."""
         return self._folders.setdefault(directory, Folder(directory))
 
-    def _with_folders(self, volumes: list[Json]) -> pb.VolumeInventory:
+    def _build(self, volumes: list[Json]) -> pb.VolumeInventory:
+        """Builds the inventory, with the reports of project folders and the volumes' origins. Blocks."""
         inventory = _inventory(volumes)
         inventory.keeps_folders = self._current.keeps_folders
-        for directory in self._folders.keys() - {Path(each.get("Mountpoint", "")) for each in volumes}:
+        for directory in self._folders.keys() - {Path(volume.get("Mountpoint", "")) for volume in volumes}:
             self._folders.pop(directory, None)
-        for volume in sorted(volumes, key=lambda each: each["Name"]):
+        for volume in sorted(volumes, key=lambda volume: volume["Name"]):
             is_folder = volume["Name"] in inventory.names and _is_folder(volume)
             if is_folder and len(inventory.folders) < FOLDERS_MAX:
                 inventory.folders.append(self.folder(Path(volume["Mountpoint"])).report(volume["Name"]))
         _add_origins(inventory, volumes)
         return inventory
 
-    def _is_news(self, event: Json) -> bool:
+    def _affects_inventory(self, event: Json) -> bool:
+        """Whether a volume event may change the inventory."""
         name = event["Actor"]["ID"]
         if event.get("Action") == "unmount":
             # The container that has ended may have filled it.
@@ -124,7 +126,7 @@ class Inventory:
                         if event is not None and event.get("Type") == "network":
                             if event["Actor"]["Attributes"].get("type") == CONFIG_ONLY_DRIVER:
                                 changed()
-                        elif event is None or self._is_news(event):
+                        elif event is None or self._affects_inventory(event):
                             await self.refresh()
                         if event is None:
                             await connected()
@@ -141,7 +143,7 @@ def pause_after(check_seconds: float) -> float:
 def _is_folder(volume: Json) -> bool:
     """Whether the volume gets a project's files. Blocks.
 
-    One that began as a data folder lacks the label, since an engine cannot add one. Its record tells.
+    One that began as a data folder lacks the label, since an engine cannot add one. Its record file shows it.
     """
     if FOLDER_LABEL in (volume.get("Labels") or {}):
         return True
@@ -161,7 +163,7 @@ def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
     ]
     inventory = _unnamed(volumes)
     size_bytes = 0
-    for name, mark in sorted(found, key=lambda each: (each[1] is None, each[0])):
+    for name, mark in sorted(found, key=lambda pair: (pair[1] is None, pair[0])):
         size_bytes += len(name) + 2 + (mark.ByteSize() if mark is not None else 0)
         if size_bytes > NAMES_BYTES_MAX:
             return inventory
@@ -177,7 +179,9 @@ def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
 def _add_origins(inventory: pb.VolumeInventory, volumes: list[Json]) -> None:
     """Adds which of the inventory's volumes were imported, and which have no file. Blocks."""
     names = set(inventory.names)
-    for volume in sorted((each for each in volumes if each["Name"] in names), key=lambda each: each["Name"]):
+    for volume in sorted(
+        (volume for volume in volumes if volume["Name"] in names), key=lambda volume: volume["Name"]
+    ):
         imported = (volume.get("Labels") or {}).get(IMPORT_LABEL, "")
         if re.fullmatch(r"[0-9]{1,19}", imported):
             inventory.imported.add(name=volume["Name"]).at.FromNanoseconds(int(imported))

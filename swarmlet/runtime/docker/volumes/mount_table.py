@@ -18,7 +18,7 @@ MOUNTS_MAX = 200
 
 _UNIT_DIRECTORIES = ("usr/lib/systemd/system", "run/systemd/system", "etc/systemd/system")
 """A later one takes precedence."""
-_OF_THE_ENGINE = re.compile(r".*/volumes/[^/]+/_data")
+_ENGINE_VOLUME_PATH = re.compile(r".*/volumes/[^/]+/_data")
 _UNIT_SETTING = re.compile(r"^[ \t]*(Where|Type)[ \t]*=[ \t]*(.*\S)", re.MULTILINE)
 # KEY [-OPTIONS]... LOCATION. An entry with several mounts has a path in place of the location.
 _MAP_ENTRY = re.compile(r"^[ \t]*([^\s#+]\S*)((?:[ \t]+-\S*)*)[ \t]+([^\s/-]\S*)", re.MULTILINE)
@@ -35,8 +35,8 @@ def read_mounts(root: Path = Path("/")) -> pb.VolumeInventory:
     """Returns an inventory with the host's shared mounts, and the local ones below these. Blocks."""
     types: dict[str, str] = {}
     # A later entry hides an earlier one at the same place.
-    for entry in _entries(_read(root / "proc/self/mounts")):
-        if not _OF_THE_ENGINE.fullmatch(entry.point):
+    for entry in _entries(_read_or_empty(root / "proc/self/mounts")):
+        if not _ENGINE_VOLUME_PATH.fullmatch(entry.point):
             types[entry.point] = entry.kind
         if entry.kind == "autofs":
             types.update(_automounts(root, entry))
@@ -52,18 +52,18 @@ def read_mounts(root: Path = Path("/")) -> pb.VolumeInventory:
 
 
 def _automounts(root: Path, trigger: _Entry) -> Iterator[tuple[str, str]]:
-    """Yields the places and types of what an access at this place would mount. A later one counts."""
+    """Yields the mount points and file system types that an autofs trigger would mount. Later ones win."""
     if trigger.source == "-hosts":
         yield trigger.point, "nfs"
     elif trigger.source.startswith("/etc/"):
-        yield from _map_entries(_read(root / trigger.source.lstrip("/")), trigger.point)
+        yield from _map_entries(_read_or_empty(root / trigger.source.lstrip("/")), trigger.point)
     else:
-        for entry in _entries(_read(root / "etc/fstab")):
+        for entry in _entries(_read_or_empty(root / "etc/fstab")):
             if entry.point == trigger.point:
                 yield entry.point, entry.kind
         for directory in _UNIT_DIRECTORIES:
             for unit in sorted((root / directory).glob("*.mount")):
-                settings = dict(_UNIT_SETTING.findall(_read(unit)))
+                settings = dict(_UNIT_SETTING.findall(_read_or_empty(unit)))
                 if posixpath.normpath(settings.get("Where", "")) == trigger.point:
                     yield trigger.point, settings.get("Type", "")
 
@@ -71,17 +71,17 @@ def _automounts(root: Path, trigger: _Entry) -> Iterator[tuple[str, str]]:
 def _map_entries(text: str, point: str) -> Iterator[tuple[str, str]]:
     """Yields the entries of an autofs map that lie at or below its mount point."""
     if text.startswith("#!"):
-        # Only running it would tell.
+        # An executable map, whose entries cannot be listed.
         return
     for key, options, location in _MAP_ENTRY.findall(text.replace("\\\n", " ")):
         if key.startswith("/") and posixpath.normpath(key) != point:
             continue
-        place = point if key == "*" else posixpath.normpath(posixpath.join(point, key))
+        mount_point = point if key == "*" else posixpath.normpath(posixpath.join(point, key))
         if given := _MAP_TYPE.search(options):
-            yield place, given[1]
+            yield mount_point, given[1]
         else:
             # A location without a host is a local device or folder.
-            yield place, "" if location.startswith(":") or ":" not in location else "nfs"
+            yield mount_point, "" if location.startswith(":") or ":" not in location else "nfs"
 
 
 def _entries(table: str) -> Iterator[_Entry]:
@@ -92,7 +92,7 @@ def _entries(table: str) -> Iterator[_Entry]:
             yield _Entry(fields[0], str(PurePosixPath(point)), fields[2])
 
 
-def _read(file: Path) -> str:
+def _read_or_empty(file: Path) -> str:
     try:
         return file.read_text(errors="replace")
     except OSError:

@@ -20,10 +20,10 @@ from swarmlet.runtime.docker.volumes.volume_files import has_entries
 
 
 async def install(source: Path, path: Path, kept_as: str, running: Iterable[Json]) -> None:
-    """Can be repeated after an interruption. Raises FailedPrecondition and OSError.
+    """Copies `source` to the host's `path`, verified and atomically. Can be repeated after an interruption.
 
     Files that the path has already are moved to `kept_as`; without that, they are a reason to refuse.
-    `running` are the engine's running containers.
+    `running` are the engine's running containers. Raises FailedPrecondition and OSError.
     """
     # The engine follows links too.
     real = await asyncio.to_thread(path.resolve)
@@ -55,6 +55,7 @@ async def install(source: Path, path: Path, kept_as: str, running: Iterable[Json
 
 
 def _copy(source: Path, destination: Path) -> None:
+    """Replaces `destination` with a copy of the directory, including owners and modes. Raises OSError."""
     shutil.rmtree(destination, ignore_errors=True)
     destination.parent.mkdir(parents=True, exist_ok=True)
     command = ["cp", "--archive", "--reflink=auto", "--no-target-directory", str(source), str(destination)]

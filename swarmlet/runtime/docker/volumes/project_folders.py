@@ -65,7 +65,7 @@ class _User(NamedTuple):
 
 
 class ProjectFolders:
-    """`container` is always what the engine says of the task's container."""
+    """Syncs a project's files into its folder volumes. `container` is always the task's, as inspected."""
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ class ProjectFolders:
             volume = await self._engine.call(APIClient.create_volume, name, labels={FOLDER_LABEL: ""})
             file = Path(volume["Mountpoint"], saved[target])
             async with self._lock:
-                await run_to_completion(asyncio.to_thread(self._provide, task, target, file))
+                await run_to_completion(asyncio.to_thread(self._ensure_file, task, target, file))
             is_read_only = bool(mount.get("ReadOnly"))
             result.append({"Type": "bind", "Source": str(file), "Target": target, "ReadOnly": is_read_only})
             holders[name] = {**mount, "Target": str(_FILE_VOLUMES / name), "ReadOnly": True}
@@ -116,7 +116,7 @@ class ProjectFolders:
         directories = _directories(container) if task.spec.container_spec.mounts else {}
         mounts = [mount for mount in local_mounts(task.spec) if mount.source in directories]
         folders = list(filter(is_folder, mounts))
-        kept = self._kept(task)
+        kept = self._kept_directory(task)
         if mounts:
             self._mounted[task.id] = directories
         inner = inner_mounts(mounts, directories)
@@ -148,7 +148,7 @@ class ProjectFolders:
                 )
             if not container["State"]["Running"]:
                 await run_to_completion(asyncio.to_thread(self._fill, mounts, directories, kept))
-        await self._report()
+        await self._refresh_inventory()
 
     async def release(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         """Keeps and reports what the ended task has written. Call it before the task's files are removed."""
@@ -162,35 +162,39 @@ class ProjectFolders:
         if names := [name for name, users in self._users.items() if task.id in users]:
             async with self._lock:
                 for name in names:
-                    await run_to_completion(self._leave(name, task.id))
-            await self._report()
+                    await run_to_completion(self._remove_user(name, task.id))
+            await self._refresh_inventory()
 
     async def watch(self) -> None:
         """Reports the first write to each folder or empty volume of a running task, until it is cancelled."""
         clock = asyncio.get_running_loop().time
-        took = 0.0
+        check_seconds = 0.0
         while True:
-            await asyncio.sleep(pause_after(took))
-            mounted = {name: each[name] for each in self._mounted.values() for name in each}
+            await asyncio.sleep(pause_after(check_seconds))
+            mounted = {
+                name: directories[name] for directories in self._mounted.values() for name in directories
+            }
             inventory = await self._inventory.current() if mounted else pb.VolumeInventory()
             began = clock()
             for name in [
-                each.name for each in inventory.folders if not each.is_written and each.name in mounted
+                folder.name
+                for folder in inventory.folders
+                if not folder.is_written and folder.name in mounted
             ]:
                 if (await asyncio.to_thread(self._inventory.folder(mounted[name]).report, name)).is_written:
-                    await self._report()
+                    await self._refresh_inventory()
             for name in mounted.keys() & inventory.empty:
                 with suppress(OSError):
                     if await asyncio.to_thread(has_entries, mounted[name]):
-                        await self._report()
-            took = clock() - began
+                        await self._refresh_inventory()
+            check_seconds = clock() - began
 
-    async def _report(self) -> None:
+    async def _refresh_inventory(self) -> None:
         # A volume plugin that hangs holds up the engine's list.
         with suppress(SwarmletError, TimeoutError):
             await asyncio.wait_for(self._inventory.refresh(), _REPORT_SECONDS)
 
-    async def _leave(self, name: str, task_id: str) -> None:
+    async def _remove_user(self, name: str, task_id: str) -> None:
         """Forgets a folder's user. If the folder had that task's files, it gets those of the next newest."""
         users = self._users[name]
         ended = users.pop(task_id)
@@ -200,12 +204,12 @@ class ProjectFolders:
         newest = max(users.values())
         if ended > newest and ended.configs != newest.configs:
             try:
-                await asyncio.to_thread(self._lay, name)
+                await asyncio.to_thread(self._write_newest_files, name)
             except OSError as error:
                 _log.warning("cannot restore the files of a folder", volume=name, error=str(error))
 
-    def _provide(self, task: pb.Task, target: str, file: Path) -> None:
-        """Fills a new volume, since the engine creates no container whose file is missing."""
+    def _ensure_file(self, task: pb.Task, target: str, file: Path) -> None:
+        """Ensures that a single mounted file exists in its volume, or the engine would refuse the mount."""
         files = self._files.copy_of(task, target)
         if files is not None and not file.exists():
             self._inventory.folder(file.parent).lay(files, (), mounted_file=file.name)
@@ -219,9 +223,9 @@ class ProjectFolders:
         release has written to a directory of its own, which the node has `kept`.
         """
         for mount in filter(is_folder, mounts):
-            self._lay(mount.source)
-        for each in inner_mounts(mounts, directories):
-            self._inventory.folder(each.directory).take_over(each.outer, each.below)
+            self._write_newest_files(mount.source)
+        for inner in inner_mounts(mounts, directories):
+            self._inventory.folder(inner.directory).take_over(inner.outer, inner.below)
         # Inner mounts first: they take their part of what outer ones have, and of what was kept.
         for mount in sorted(mounts, key=lambda mount: mount.target, reverse=True):
             folder = self._inventory.folder(directories[mount.source])
@@ -238,7 +242,8 @@ class ProjectFolders:
                 for path in folder_copies.hand_over(kept, mount.target, folder):
                     _log.warning("kept files differ from the volume's", volume=mount.source, kept=str(path))
 
-    def _lay(self, name: str) -> None:
+    def _write_newest_files(self, name: str) -> None:
+        """Writes the files of the folder's newest deployment into its volume. Blocks."""
         users = sorted(self._users[name].values(), reverse=True)
         owner = next(filter(None, (user.owner for user in users)), None)
         mount_points = {path for user in users for path in user.mount_points}
@@ -250,7 +255,7 @@ class ProjectFolders:
     def _keep_copies(self, task: pb.Task, container: Mapping[str, Any]) -> None:
         """Keeps what the task has written to its own directories and files, which are removed with it."""
         created = deepcopy(task.running_since)
-        kept = self._kept(task)
+        kept = self._kept_directory(task)
         if container:
             created.FromJsonString(container["Created"])
         unpacked_ns = range(task.created_at.ToNanoseconds() - _CLOCK_SLACK_NS, created.ToNanoseconds())
@@ -264,13 +269,15 @@ class ProjectFolders:
             if path is not None and path.is_file() and kept is not None and created.seconds:
                 folder_copies.keep_file(path, target, kept, created.ToNanoseconds())
 
-    def _kept(self, task: pb.Task) -> Path | None:
+    def _kept_directory(self, task: pb.Task) -> Path | None:
+        """Returns the directory that keeps the files of the service's ended tasks; None without `on_disk`."""
         return self._files.on_disk and self._files.on_disk.with_name("kept") / task.service_name
 
 
 def _configs(task: pb.Task, mount: pb.Mount) -> tuple[str, ...]:
+    """Returns the ids of the task's configs that hold the project's files for this mount."""
     return tuple(
-        each.config_id for each in task.spec.container_spec.configs if each.file.name == mount.target
+        config.config_id for config in task.spec.container_spec.configs if config.file.name == mount.target
     )
 
 

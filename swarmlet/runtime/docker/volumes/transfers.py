@@ -82,6 +82,7 @@ class Transfers:
                 await self._engine.call_unless_done(APIClient.remove_volume, volume["Name"])
 
     async def _inspect(self, name: str) -> pb.VolumeFacts:
+        """Returns the disk's free space and, if the volume exists, its size, labels and non-task writers."""
         await self.remove_leftovers()
         root = Path((await self._engine.call(APIClient.info))["DockerRootDir"], "volumes")
         try:
@@ -98,13 +99,16 @@ class Transfers:
             facts.labels.update(volume.get("Labels") or {})
             facts.move_id = facts.labels.pop(MOVE_LABEL, "")
             facts.writers.extend(
-                _name(c) for c in await writers_of(self._engine, name) if TASK_ID_LABEL not in c["Labels"]
+                _container_name(container)
+                for container in await writers_of(self._engine, name)
+                if TASK_ID_LABEL not in container["Labels"]
             )
         return facts
 
     async def _export(self, call: pb.VolumeCall) -> AsyncGenerator[pb.VolumeAnswer, None]:
-        directory = _directory(await self._volume(call.name))
-        writers = ", ".join(map(_name, await writers_of(self._engine, call.name)))
+        """Streams the volume as a tar archive. A move requires no writers, and ends with a checksum."""
+        directory = _directory(await self._require_volume(call.name))
+        writers = ", ".join(map(_container_name, await writers_of(self._engine, call.name)))
         if writers and call.move_id:
             raise FailedPrecondition(f"container {writers} still writes to it")
         warning = (
@@ -128,6 +132,7 @@ class Transfers:
     async def _receive(
         self, call: pb.VolumeCall, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.VolumeAnswer, None]:
+        """Unpacks an archive into a staging volume, and publishes it. A move first awaits `commit`."""
         await self._check_is_new(call)
         # Like an anonymous volume, which no list of the swarm shows.
         name = secrets.token_hex(32)
@@ -138,7 +143,7 @@ class Transfers:
             )
             directory = _directory(staging)
             yield pb.VolumeAnswer()
-            if warning := await archives.unpack(_chunks(inputs), directory):
+            if warning := await archives.unpack(_stdin_chunks(inputs), directory):
                 yield pb.VolumeAnswer(warning=warning)
             if call.move_id:
                 checksum, _ = await asyncio.gather(archives.checksum(directory), archives.sync(directory))
@@ -161,11 +166,12 @@ class Transfers:
         Raises AlreadyExists for any other.
         """
         volume = await self._engine.find(APIClient.inspect_volume, call.name)
-        if volume is not None and not _is_of_move(volume, call.move_id):
+        if volume is not None and not _is_created_by_move(volume, call.move_id):
             raise AlreadyExists(f"it has a volume {call.name} already")
         return volume is None
 
     async def _publish(self, call: pb.VolumeCall, directory: Path) -> None:
+        """Creates the named volume, and renames the staged directory into it."""
         async with self._publishing:
             if not await self._check_is_new(call):
                 # An earlier attempt of this move has left it. No task has used it, and it may be outdated.
@@ -176,7 +182,7 @@ class Transfers:
             else:
                 labels[IMPORT_LABEL] = str(time.time_ns())
                 if await asyncio.to_thread((directory / RECORD).is_file):
-                    # The data is a project's folder, so the volume goes on getting the project's files.
+                    # The data is a project's folder, so the volume continues to get the project's files.
                     labels[FOLDER_LABEL] = ""
             target = _directory(await self._engine.call(APIClient.create_volume, call.name, labels=labels))
             try:
@@ -189,6 +195,7 @@ class Transfers:
         await self._inventory.refresh()
 
     async def _change_files(self, call: pb.VolumeCall) -> None:
+        """Installs, marks or unmarks a volume under the lock, and refreshes the inventory."""
         try:
             async with self._publishing:
                 await (self._install(call) if call.HasField("install") else self._change_mark(call))
@@ -198,6 +205,7 @@ class Transfers:
             await self._inventory.refresh()
 
     async def _change_mark(self, call: pb.VolumeCall) -> None:
+        """Marks the volume as superseded, or removes the mark if it has the given id."""
         volume = await self._engine.find(APIClient.inspect_volume, call.name)
         if volume is None:
             return
@@ -208,7 +216,8 @@ class Transfers:
             await asyncio.to_thread(volume_files.remove_mark, volume)
 
     async def _install(self, call: pb.VolumeCall) -> None:
-        filled = await self._volume(call.install.filled)
+        """Gives a volume or host path the filled volume's data, and keeps the former data as `kept_as`."""
+        filled = await self._require_volume(call.install.filled)
         if is_path(call.name):
             listed = await with_true_states(self._engine, await self._engine.call(APIClient.containers))
             running = [container for container in listed if container["State"] not in NOT_RUNNING]
@@ -218,8 +227,12 @@ class Transfers:
             # The import is repeated. Keeping the former data would only take room.
             return
         for name in (call.name, call.install.filled):
-            if users := [c for c in await containers_of(self._engine, name) if c["State"] not in NOT_RUNNING]:
-                raise FailedPrecondition(f"volume {name} is in use by container {_name(users[0])}")
+            if users := [
+                container
+                for container in await containers_of(self._engine, name)
+                if container["State"] not in NOT_RUNNING
+            ]:
+                raise FailedPrecondition(f"volume {name} is in use by container {_container_name(users[0])}")
         await archives.sync(volume_files.data_path(filled).parent)
         # The engine answers with the volume that exists, if there is one.
         volume = await self._engine.call(
@@ -234,12 +247,14 @@ class Transfers:
         await asyncio.to_thread(volume_files.install, filled, volume, kept, call.install.mark)
 
     async def _has_same_data(self, name: str, other: Json) -> bool:
+        """Whether the named volume exists, is not superseded, and has the same checksum as `other`."""
         volume = await self._engine.find(APIClient.inspect_volume, name)
         if volume is None or await asyncio.to_thread(volume_files.read_mark, volume) is not None:
             return False
         return await archives.checksum(_directory(volume)) == await archives.checksum(_directory(other))
 
     async def _discard(self, name: str) -> None:
+        """Removes a staging volume. A failure is only logged."""
         try:
             await self._engine.call_unless_done(APIClient.remove_volume, name)
         except SwarmletError as error:
@@ -247,15 +262,15 @@ class Transfers:
 
     async def _remove(self, name: str, move_id: str) -> None:
         """Removes the volume; with `move_id`, only if that move made it."""
-        volume = await self._volume(name)
-        if move_id and not _is_of_move(volume, move_id):
+        volume = await self._require_volume(name)
+        if move_id and not _is_created_by_move(volume, move_id):
             return
         containers = await containers_of(self._engine, name)
         for container in containers:
             # A container that is no task's belongs to a user, even if it has ended.
             is_ended_task = container["State"] in NOT_RUNNING and TASK_ID_LABEL in container["Labels"]
             if not is_ended_task:
-                raise FailedPrecondition(f"it is in use by container {_name(container)}")
+                raise FailedPrecondition(f"it is in use by container {_container_name(container)}")
         # Ended tasks keep their containers for their logs, and these hold on to the volume.
         for container in containers:
             await self._unnamed.remove_container(container["Id"])
@@ -265,14 +280,14 @@ class Transfers:
         if await self._engine.find(APIClient.inspect_volume, name) is not None:
             await self._engine.call_long(APIClient.remove_volume, name)
 
-    async def _volume(self, name: str) -> Json:
+    async def _require_volume(self, name: str) -> Json:
         volume = await self._engine.find(APIClient.inspect_volume, name)
         if volume is None:
             raise NotFound(f"it has no volume {name}")
         return volume
 
 
-async def _chunks(inputs: AsyncIterator[pb.ExecInput]) -> AsyncIterator[bytes]:
+async def _stdin_chunks(inputs: AsyncIterator[pb.ExecInput]) -> AsyncIterator[bytes]:
     while not (message := await anext(inputs)).stdin_closed:
         yield message.stdin
 
@@ -288,9 +303,9 @@ def _directory(volume: Json) -> Path:
     return directory
 
 
-def _is_of_move(volume: Json, move_id: str) -> bool:
+def _is_created_by_move(volume: Json, move_id: str) -> bool:
     return bool(move_id) and (volume.get("Labels") or {}).get(MOVE_LABEL) == move_id
 
 
-def _name(container: Json) -> str:
+def _container_name(container: Json) -> str:
     return str(next(iter(container.get("Names") or ()), container["Id"][:12])).removeprefix("/")

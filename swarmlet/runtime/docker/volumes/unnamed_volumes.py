@@ -30,11 +30,11 @@ from swarmlet.runtime.docker.volumes import volume_files
 from swarmlet.runtime.docker.volumes.inventory import Inventory, pause_after
 
 NEWEST_KEPT = 3
-"""For each slot and path. The largest is kept too: a restart loop must not displace the real data."""
+"""How many stay per slot and path. The largest stays too: a restart loop must not displace real data."""
 KEPT_MAX = 100
-"""On a node, not counting those of pinned services."""
+"""The most volumes that a node keeps, not counting those of pinned services."""
 REPORTED_MAX = 32
-"""For one container."""
+"""The most volumes that are reported for one container."""
 
 _log = structlog.get_logger(__name__)
 
@@ -74,16 +74,17 @@ class UnnamedVolumes:
         """Reports the container's volumes as unwritten, until it writes there or ends."""
 
         async def watch(volume: Json) -> None:
+            """Reports the volume as unwritten, and polls it until the task writes to it or ends."""
             record, recorded_ns = await asyncio.to_thread(volume_files.read_record, volume)
             clock = asyncio.get_running_loop().time
-            took = 0.0
+            check_seconds = 0.0
             try:
                 while is_running() and not (record and record.has_data):
-                    await asyncio.sleep(pause_after(took))
+                    await asyncio.sleep(pause_after(check_seconds))
                     began = clock()
                     if await archives.has_newer_file(volume_files.data_path(volume), recorded_ns):
                         return
-                    took = clock() - began
+                    check_seconds = clock() - began
                     self._inventory.set_unwritten(volume["Name"], True)
             finally:
                 self._inventory.set_unwritten(volume["Name"], False)
@@ -173,14 +174,14 @@ def surplus(records: Iterable[pb.UnnamedVolume]) -> Iterator[pb.UnnamedVolume]:
 
     A service that restarts in a loop leaves a new volume each time, and would fill the disk. So each slot
     keeps, for each path, only its newest volumes and its largest one. If the node still has too many, the
-    service with the most gives up its smallest. A volume of a pinned service is never removed.
+    service with the most loses its smallest. A volume of a pinned service is never removed.
     """
     by_place: defaultdict[tuple[str, int, str], list[pb.UnnamedVolume]] = defaultdict(list)
-    for record in sorted(records, key=lambda each: -each.since.ToNanoseconds()):
+    for record in sorted(records, key=lambda volume: -volume.since.ToNanoseconds()):
         by_place[record.service, record.slot, record.target].append(record)
     by_service: defaultdict[str, list[pb.UnnamedVolume]] = defaultdict(list)
     for newest_first in by_place.values():
-        largest = max(newest_first, key=lambda each: each.size_bytes)
+        largest = max(newest_first, key=lambda volume: volume.size_bytes)
         for position, record in enumerate(newest_first):
             if record.is_pinned:
                 continue
@@ -190,7 +191,7 @@ def surplus(records: Iterable[pb.UnnamedVolume]) -> Iterator[pb.UnnamedVolume]:
                 by_service[record.service].append(record)
     for _ in range(sum(map(len, by_service.values())) - KEPT_MAX):
         most = max(by_service.values(), key=len)
-        smallest = min(most, key=lambda each: (each.size_bytes, each.since.ToNanoseconds()))
+        smallest = min(most, key=lambda volume: (volume.size_bytes, volume.since.ToNanoseconds()))
         most.remove(smallest)
         yield smallest
 
@@ -203,6 +204,7 @@ def inside_project_files(task: pb.Task) -> set[str]:
 
 
 def _has_files(directory: str) -> bool:
+    """Whether the tree has any file other than placeholders."""
     return any(set(files) - PLACEHOLDERS for _, _, files in os.walk(directory))
 
 
@@ -247,10 +249,12 @@ def _driver(mount: Json) -> pb.Driver:
 
 
 def _volume(mount: Json) -> Json:
+    """Converts a container's mount to the fields of an inspected volume."""
     return {"Name": mount["Name"], "Driver": mount["Driver"], "Mountpoint": mount["Source"]}
 
 
 def _record(container: Mapping[str, Any], mount: Json) -> pb.UnnamedVolume:
+    """Builds the ownership record of an unnamed volume from its container's task name and mount."""
     task_name = (container["Config"]["Labels"] or {}).get(TASK_NAME_LABEL, "")
     service, _, place = task_name.rpartition(".")[0].rpartition(".")
     slot = int(place) if place.isdecimal() else 0
@@ -260,6 +264,7 @@ def _record(container: Mapping[str, Any], mount: Json) -> pb.UnnamedVolume:
 
 
 def _kept_records(listed: Json) -> list[pb.UnnamedVolume]:
+    """Reads the records of the listed unnamed volumes that hold data. Blocks."""
     volumes = (volume for volume in listed.get("Volumes") or () if ANONYMOUS.fullmatch(volume["Name"]))
     records = (volume_files.read_record(volume)[0] for volume in volumes)
     return [record for record in records if record is not None and record.has_data]

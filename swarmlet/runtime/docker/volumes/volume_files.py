@@ -44,7 +44,7 @@ def data_path(volume: Json) -> Path:
 
 
 def read_mark(volume: Json) -> pb.VolumeMark | None:
-    """The volume's mark; None if it has none, or if the daemon may not read the engine's files."""
+    """Returns the volume's mark as superseded; None if it has none, or the daemon may not read it."""
     if volume["Driver"] != "local" or not volume.get("Mountpoint"):
         return None
     try:
@@ -60,7 +60,7 @@ def read_mark(volume: Json) -> pb.VolumeMark | None:
 
 
 def write_mark(volume: Json, mark: pb.VolumeMark) -> None:
-    """Stores the mark with the present time. Raises OSError."""
+    """Marks the volume as superseded, with the present time. Raises OSError."""
     dated = pb.VolumeMark(id=mark.id, successor=mark.successor)
     dated.since.FromDatetime(datetime.now(UTC))
     replace_file(Path(volume["Mountpoint"]).with_name(_MARK), [json_format.MessageToJson(dated).encode()])

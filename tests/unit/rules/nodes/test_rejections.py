@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.rules.nodes.rejections import cause_of
-from swarmlet.runtime.docker.images.pulls import _not_pulled
+from swarmlet.runtime.docker.images.pulls import _pull_error
 
 
 def cause_in(error):
@@ -26,7 +26,7 @@ def test_a_missing_gpu_is_recognized_on_engine_29(error):
 def test_a_rate_limit_is_named_first_and_still_counts_as_a_missing_image(prefix):
     reason = f"{prefix}: You have reached your unauthenticated pull rate limit."
 
-    error = str(_not_pulled("nginx:latest", b"", reason))
+    error = str(_pull_error("nginx:latest", b"", reason))
 
     assert error.startswith("registry rate limit reached") and "--with-registry-auth" in error
     assert cause_in(error) is not None
