@@ -38,7 +38,7 @@ from swarmlet.util.task_set import TaskSet
 
 INTERNAL_ERROR = "internal error; see the daemon's log"
 _STATUSES = {
-    # Docker's, where control has one kind of error for several of Docker's.
+    # Docker's HTTP statuses by message, where one error class of control covers several of them.
     "renaming services is not supported": 501,
     "service mode change is not allowed": 501,
     "update out of sequence": 500,
@@ -62,20 +62,20 @@ KINDS = (
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-_AT_WORK = web.AppKey("at_work", TaskSet)
+_RUNNING_CHANGES = web.AppKey("at_work", TaskSet)
 
 log = structlog.get_logger(__name__)
 
 
 def make_application(node: Node) -> web.Application:
-    application = web.Application(middlewares=[_answering], client_max_size=BODY_BYTES_MAX)
+    application = web.Application(middlewares=[_handle_errors], client_max_size=BODY_BYTES_MAX)
     application[NODE] = node
-    application[_AT_WORK] = TaskSet()
+    application[_RUNNING_CHANGES] = TaskSet()
     application[ENGINES] = {}
     application[UNCHANGED] = {}
     application[DISPLAYS] = Displays()
     application.on_cleanup.append(close_engines)
-    application.on_response_prepare.append(_sign)
+    application.on_response_prepare.append(_add_server_headers)
     for kind in KINDS:
         for method, path, handler in kind.ROUTES:
             for prefix in ("", PREFIX):
@@ -87,11 +87,12 @@ def make_application(node: Node) -> web.Application:
 
 
 @web.middleware
-async def _answering(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Middleware that checks the API version, runs the handler, and turns errors into Docker's responses."""
     try:
         version_of(request)
         if request.method in ("GET", "HEAD") or request.match_info.handler is send_to_engine:
-            # An engine goes on, or stops, as it does with a client of its own.
+            # If the client disconnects, the engine continues or stops as it would without this proxy.
             return await handler(request)
         if request.match_info.handler in containers.STREAMS:
             client.set(await identify(request))
@@ -100,7 +101,7 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
     except EngineRefused as error:
         return refusal(error.status, error.message)
     except SwarmletError as error:
-        return refusal(_status(request, error), error.message)
+        return refusal(_http_status(request, error), error.message)
     except web.HTTPException as error:
         return refusal(error.status, error.text or error.reason)
     except ConnectionError:
@@ -123,17 +124,17 @@ async def _shield_changes(handler: Handler, request: web.Request) -> web.StreamR
         client.set(await author)
         return await handler(request)
 
-    return await request.app[_AT_WORK].run_shielded(response())
+    return await request.app[_RUNNING_CHANGES].run_shielded(response())
 
 
-def _status(request: web.Request, error: SwarmletError) -> int:
+def _http_status(request: web.Request, error: SwarmletError) -> int:
     if isinstance(error, FailedPrecondition) and not node_of(request).info().control_available:
-        # What tells clients that this is no manager.
+        # By this status, clients recognize a node that is not a manager.
         return 503
     return _STATUSES.get(error.message, error.http_status)
 
 
-async def _sign(_: web.Request, response: web.StreamResponse) -> None:
+async def _add_server_headers(_: web.Request, response: web.StreamResponse) -> None:
     response.headers["Server"] = f"Swarmlet/{__version__} (linux)"
     response.headers.setdefault("Api-Version", written(NEWEST))
     response.headers["Ostype"] = "linux"

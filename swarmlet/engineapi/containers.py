@@ -34,17 +34,18 @@ from swarmlet.engineapi.versions import version_of
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
 
-_OF_EVERY_ENGINE: Final = {"", "default", *networks.PREDEFINED}
-_EACH_NETWORK_SINCE: Final = (1, 44)
-"""A container is created on several networks, with an address of its own on each."""
+_PREDEFINED_NETWORKS: Final = {"", "default", *networks.PREDEFINED}
+_MULTIPLE_NETWORKS_SINCE: Final = (1, 44)
+"""From this API version, a container can be created on several networks, with a MAC address on each."""
 RECORD_TIMEOUT_SECONDS: Final = 3.0
 
 log = structlog.get_logger(__name__)
 
 
 async def list_containers(request: web.Request) -> web.StreamResponse:
+    """Lists the engine's containers with the swarm's network ids, and implements the `is-task` filter."""
     engine = engine_of(request, "containers")
-    filters = {each.key: list(each.values) for each in filters_of(request)}
+    filters = {filter_.key: list(filter_.values) for filter_ in filters_of(request)}
     are_tasks = {is_true(value) for value in filters.pop("is-task", ())}
     if are_tasks == {True}:
         # For the engine they are containers like all others.
@@ -59,33 +60,38 @@ async def list_containers(request: web.Request) -> web.StreamResponse:
         if are_tasks != {False}:
             return text
         found = json.loads(text)
-        return json.dumps([each for each in found if TASK_ID_LABEL not in (each["Labels"] or ())]).encode()
+        return json.dumps(
+            [container for container in found if TASK_ID_LABEL not in (container["Labels"] or ())]
+        ).encode()
 
     return await pass_on(request, engine, path=path, edit=edit)
 
 
 async def inspect(request: web.Request) -> web.StreamResponse:
+    """Returns the engine's description of a container, with the swarm's network ids."""
     engine = engine_of(request, "containers")
     return await pass_on(request, engine, edit=lambda text: with_swarm_network_ids(engine, text))
 
 
 async def create(request: web.Request) -> web.StreamResponse:
+    """Creates a container on the engine, translating the swarm's networks and adapting to older engines."""
     engine = engine_of(request, "containers")
     given = await json_of(request)
     await _name_local_networks(engine, control_of(request), given)
-    places = _object(_object(given, "NetworkingConfig"), "EndpointsConfig")
-    if places and (await engine.supported_versions()).newest < _EACH_NETWORK_SINCE:
-        mode = _object(given, "HostConfig").get("NetworkMode")
-        first = mode if mode in places else next(iter(places))
-        if address := _object(places, first).get("MacAddress"):
+    endpoints = _object_field(_object_field(given, "NetworkingConfig"), "EndpointsConfig")
+    if endpoints and (await engine.supported_versions()).newest < _MULTIPLE_NETWORKS_SINCE:
+        mode = _object_field(given, "HostConfig").get("NetworkMode")
+        first = mode if mode in endpoints else next(iter(endpoints))
+        if address := _object_field(endpoints, first).get("MacAddress"):
             # Older engines take it for the container.
             given["MacAddress"] = address
-        if len(places) > 1:
-            return await _create_then_connect(request, engine, given, places, first)
+        if len(endpoints) > 1:
+            return await _create_then_connect(request, engine, given, endpoints, first)
     return await pass_on(request, engine, json.dumps(given).encode())
 
 
-def _object(given: dict[str, Any], key: str) -> dict[str, Any]:
+def _object_field(given: dict[str, Any], key: str) -> dict[str, Any]:
+    """Returns the JSON object at `key`; empty if absent. Raises InvalidArgument for another type."""
     found = given.get(key) or {}
     if not isinstance(found, dict):
         raise InvalidArgument(f"{key}: expected an object")
@@ -93,19 +99,19 @@ def _object(given: dict[str, Any], key: str) -> dict[str, Any]:
 
 
 async def _name_local_networks(engine: Engine, control: ControlInterface, given: dict[str, Any]) -> None:
-    """Substitutes local networks for those of the swarm that the engine does not know, by id or at all.
+    """Replaces references to the swarm's networks in a create request with their local networks' names.
 
-    Raises PermissionDenied where only tasks may be.
+    Raises PermissionDenied for a network that only tasks may join.
     """
-    host = _object(given, "HostConfig")
-    places = _object(_object(given, "NetworkingConfig"), "EndpointsConfig")
-    for reference in {str(host.get("NetworkMode", "")), *places} - _OF_EVERY_ENGINE:
+    host = _object_field(given, "HostConfig")
+    endpoints = _object_field(_object_field(given, "NetworkingConfig"), "EndpointsConfig")
+    for reference in {str(host.get("NetworkMode", "")), *endpoints} - _PREDEFINED_NETWORKS:
         local_network = await _find_local_network(engine, control, reference)
         if local_network is not None:
             if host.get("NetworkMode") == reference:
                 host["NetworkMode"] = local_network["Name"]
-            if reference in places:
-                places[local_network["Name"]] = places.pop(reference)
+            if reference in endpoints:
+                endpoints[local_network["Name"]] = endpoints.pop(reference)
 
 
 async def _find_local_network(
@@ -113,7 +119,7 @@ async def _find_local_network(
 ) -> dict[str, Any] | None:
     """Returns the local network that stands for a network of the swarm.
 
-    None for the engine's own networks, and for those that may be made before the container starts.
+    None for the engine's own networks, and for those that may be created before the container starts.
     """
     if (
         SWARM_ID.fullmatch(reference)
@@ -128,41 +134,46 @@ async def _find_local_network(
 
 
 async def _create_then_connect(
-    request: web.Request, engine: Engine, given: dict[str, Any], places: dict[str, Any], first: str
+    request: web.Request, engine: Engine, given: dict[str, Any], endpoints: dict[str, Any], first: str
 ) -> web.Response:
     """Creates the container on its first network, then connects the rest: the engine takes one at a time."""
-    given["NetworkingConfig"] = {"EndpointsConfig": {first: places.pop(first)}}
+    given["NetworkingConfig"] = {"EndpointsConfig": {first: endpoints.pop(first)}}
     version = version_of(request)
     parameters = {key: text for key, text in request.query.items() if key in ("name", "platform")}
-    made = await engine.send_request("/containers/create", version, "POST", given, **parameters)
+    created = await engine.send_request("/containers/create", version, "POST", given, **parameters)
     try:
-        for network, place in places.items():
-            joining = {"Container": made["Id"], "EndpointConfig": place}
+        for network, endpoint in endpoints.items():
+            joining = {"Container": created["Id"], "EndpointConfig": endpoint}
             await engine.send_request(f"/networks/{network}/connect", version, "POST", joining)
     except EngineRefused:
-        await engine.send_request(f"/containers/{made['Id']}", version, "DELETE", force="1")
+        await engine.send_request(f"/containers/{created['Id']}", version, "DELETE", force="1")
         raise
-    return json_response(made, 201)
+    return json_response(created, 201)
 
 
 async def create_exec(request: web.Request) -> web.StreamResponse:
+    """Forwards the creation of an exec to the engine, and audits it if the container is a task."""
     engine = engine_of(request, "containers")
     body = await request.read()
     with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
         # Like the engine, which takes keys in any case, and a text in place of a list.
         command = {key.lower(): value for key, value in dict(json.loads(body)).items()}["cmd"]
-        await _record(request, engine, str(command if isinstance(command, str) else command[0]))
+        await _audit_exec(request, engine, str(command if isinstance(command, str) else command[0]))
     return await pass_on(request, engine, body)
 
 
 async def attach(request: web.Request) -> web.StreamResponse:
+    """Forwards an attach request to the engine, and audits it if the container is a task."""
     engine = engine_of(request, "containers")
-    await _record(request, engine, "")
+    await _audit_exec(request, engine, "")
     return await pass_on(request, engine)
 
 
-async def _record(request: web.Request, engine: Engine, program: str) -> None:
-    """Adds a command in a task to the audit log. It runs even without that: the engine needs no leader."""
+async def _audit_exec(request: web.Request, engine: Engine, program: str) -> None:
+    """Records an exec or attach in the audit log, if this is a manager and the container is a task.
+
+    A failure is only logged, and the command still runs: the engine needs no leader.
+    """
     if not node_of(request).info().control_available:
         return
     path = f"/containers/{quote(request.match_info['id'], safe='')}/json"
@@ -179,7 +190,7 @@ async def _record(request: web.Request, engine: Engine, program: str) -> None:
 
 
 STREAMS = (attach,)
-"""They end with their client, unlike changes."""
+"""The POST handlers that are cancelled when their client disconnects, unlike those that make changes."""
 
 ROUTES = (
     ("POST", "/containers/{id}/exec", create_exec),

@@ -35,8 +35,10 @@ NODE = web.AppKey("node", Node)
 
 
 def node_of(request: web.Request) -> Node:
+    """Returns the daemon that serves the request."""
     return request.app[NODE]
 
 
 def control_of(request: web.Request, timeout_seconds: float = float("inf")) -> ControlInterface:
+    """Returns the node's control API, with the request's client as the author of changes."""
     return node_of(request).control(CallOptions(timeout_seconds=timeout_seconds, author=client.get()))

@@ -32,12 +32,12 @@ from swarmlet.util.task_set import cancel
 
 RESPONSE_TIMEOUT_SECONDS: Final = 30.0
 """The timeout for requests that are only part of an answer."""
-KNOWN_SECONDS: Final = 5.0
+CACHE_SECONDS: Final = 5.0
 """How long the engine's versions are cached: replacing an engine takes longer."""
 LEAST_RECOMMENDED: Final[Version] = (1, 44)
 """Some clients refuse servers with an older version."""
 RECOMMEND_TIMEOUT_SECONDS: Final = 1.0
-"""Clients wait for a ping for two seconds, and go on without an engine where theirs is the swarm."""
+"""Clients wait two seconds for a ping, and their swarm commands work without an engine."""
 
 
 class NoEngine(SwarmletError):
@@ -48,32 +48,32 @@ class Engine(Connection):
     def __init__(self, url: str) -> None:
         super().__init__(url)
         self.builder = ""
-        """Which builder clients are to use, in the engine's words, as it last said."""
-        self._spoken: asyncio.Task[ApiVersions] | None = None
-        self._known_until = 0.0
+        """The `Builder-Version` header of the engine's last ping response."""
+        self._versions: asyncio.Task[ApiVersions] | None = None
+        self._cached_until = 0.0
 
     async def supported_versions(self) -> ApiVersions:
         """The API versions that the engine supports. Raises Unavailable."""
-        is_known = asyncio.get_running_loop().time() < self._known_until
-        if self._spoken is None or (self._spoken.done() and not is_known):
+        is_cached = asyncio.get_running_loop().time() < self._cached_until
+        if self._versions is None or (self._versions.done() and not is_cached):
             # One request for all that wait: an engine that hangs takes its time for each.
-            self._spoken = asyncio.create_task(self._request_versions())
-        return await asyncio.shield(self._spoken)
+            self._versions = asyncio.create_task(self._request_versions())
+        return await asyncio.shield(self._versions)
 
     async def _request_versions(self) -> ApiVersions:
-        spoken = await supported_versions(self.url)
+        versions = await supported_versions(self.url)
         async with self.request("GET", "/_ping", seconds_max=RESPONSE_TIMEOUT_SECONDS) as pong:
             self.builder = pong.headers.get("Builder-Version", "")
-        self._known_until = asyncio.get_running_loop().time() + KNOWN_SECONDS
-        return spoken
+        self._cached_until = asyncio.get_running_loop().time() + CACHE_SECONDS
+        return versions
 
     async def target(self, raw_path: str, version: Version | None) -> str:
         """The path, with its query, in the API version nearest to the client's that the engine supports."""
         path = bare_path(raw_path)
         if version is None:
             return path
-        spoken = await self.supported_versions()
-        return f"/v{written(min(max(version, spoken.oldest), spoken.newest))}{path}"
+        versions = await self.supported_versions()
+        return f"/v{written(min(max(version, versions.oldest), versions.newest))}{path}"
 
     async def send_request(
         self,
@@ -83,7 +83,7 @@ class Engine(Connection):
         body: object = None,
         **parameters: str,
     ) -> Any:
-        """The engine's answer, parsed from JSON. Raises EngineRefused with the engine's message."""
+        """Sends a request to the engine, and returns its JSON. Raises EngineRefused with its message."""
         target = await self.target(str(URL.build(path=path, query=parameters)), version)
         data = json.dumps(body).encode() if body is not None else None
         headers = [("Content-Type", "application/json")] if body is not None else []
@@ -99,7 +99,7 @@ class Engine(Connection):
         raise EngineRefused(response.status, message_of(text) or str(response.reason))
 
     async def close(self) -> None:
-        await cancel(self._spoken)
+        await cancel(self._versions)
         await super().close()
 
 

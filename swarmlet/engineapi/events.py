@@ -27,17 +27,18 @@ from swarmlet.util.task_set import cancel
 SETTLED_NS: Final = 1_000_000_000
 """Events older than this have arrived from the engine and from the swarm, and can be sorted by time."""
 RETRY_SECONDS: Final = 1.0
-_OF_CONTAINERS: Final = "container"
+_CONTAINER_TYPE: Final = "container"
 _WAITING_MAX: Final = 1_000
 
 Event = dict[str, Any]
 
 
 async def stream(request: web.Request) -> web.StreamResponse:
+    """Streams the swarm's and the engine's events: past ones sorted by time, then new ones as they arrive."""
     filters = filters_of(request)
-    for each in filters:
-        if each.key not in FILTERS:
-            raise InvalidArgument(f"invalid filter '{each.key}'")
+    for filter_ in filters:
+        if filter_.key not in FILTERS:
+            raise InvalidArgument(f"invalid filter '{filter_.key}'")
     since, until = moment_ns(request, "since"), moment_ns(request, "until")
     has_swarm = node_of(request).info().control_available
     if not has_swarm and engine_or_none(request) is None:
@@ -49,23 +50,23 @@ async def stream(request: web.Request) -> web.StreamResponse:
         now = time.time_ns() - SETTLED_NS
         settled = now if until is None else min(now, until)
         if since <= settled:
-            past = [event async for event in _both(request, filters, since, settled)]
-            for event in sorted(past, key=lambda each: int(each.get("timeNano", 0))):
-                await _write(response, event)
+            past = [event async for event in _merged_events(request, filters, since, settled)]
+            for event in sorted(past, key=lambda event: int(event.get("timeNano", 0))):
+                await _write_json_line(response, event)
             since = settled + 1
     if until is None or since is None or since <= until:
-        async with aclosing(_both(request, filters, since, until)) as events:
+        async with aclosing(_merged_events(request, filters, since, until)) as events:
             async for event in events:
-                await _write(response, event)
+                await _write_json_line(response, event)
     await response.write_eof()
     return response
 
 
-async def _write(response: web.StreamResponse, event: Event) -> None:
+async def _write_json_line(response: web.StreamResponse, event: Event) -> None:
     await response.write(json.dumps(event, separators=(",", ":")).encode() + b"\n")
 
 
-async def _both(
+async def _merged_events(
     request: web.Request, filters: list[pb.Filter], since: int | None, until: int | None
 ) -> AsyncGenerator[Event, None]:
     """The events of the engine and of the swarm as they arrive, until both streams have ended."""
@@ -74,10 +75,10 @@ async def _both(
     sources = []
     engine = engine_or_none(request)
     # The engine's events have no author.
-    if engine is not None and all(each.key != AUTHOR for each in filters):
-        sources.append(_of_engine(request, engine, filters, since, until))
+    if engine is not None and all(filter_.key != AUTHOR for filter_ in filters):
+        sources.append(_engine_events(request, engine, filters, since, until))
     if node_of(request).info().control_available:
-        sources.append(_of_swarm(request, filters, since, until))
+        sources.append(_swarm_events(request, filters, since, until))
 
     async def forward(events: AsyncIterator[Event]) -> None:
         async for event in events:
@@ -87,32 +88,32 @@ async def _both(
         await asyncio.gather(*map(forward, sources), return_exceptions=True)
         await waiting.put(None)
 
-    pouring = asyncio.create_task(forward_all())
+    forwarding = asyncio.create_task(forward_all())
     try:
         while (event := await waiting.get()) is not None:
             yield event
     finally:
-        await cancel(pouring)
+        await cancel(forwarding)
 
 
-async def _of_swarm(
+async def _swarm_events(
     request: web.Request, filters: list[pb.Filter], since: int | None, until: int | None
 ) -> AsyncIterator[Event]:
-    """Yields each event once, even if this manager loses its leader meanwhile."""
-    requested = pb.EventsRequest(filters=filters)
+    """Yields the swarm's events, except those of containers, once each, also across the loss of a leader."""
+    query = pb.EventsRequest(filters=filters)
     if since is not None:
-        requested.since.FromNanoseconds(since)
+        query.since.FromNanoseconds(since)
     if until is not None:
-        requested.until.FromNanoseconds(until)
+        query.until.FromNanoseconds(until)
     while True:
         try:
-            async with aclosing(control_of(request).events(requested)) as responses:
+            async with aclosing(control_of(request).events(query)) as responses:
                 async for response in responses:
                     for event in response.events:
-                        requested.after_index = event.index
+                        query.after_index = event.index
                         # The engine reports containers itself, and more of what happens to them.
-                        if event.type != _OF_CONTAINERS:
-                            yield _shown(event)
+                        if event.type != _CONTAINER_TYPE:
+                            yield _to_docker_event(event)
             return
         except Unavailable:
             await asyncio.sleep(RETRY_SECONDS)
@@ -121,7 +122,7 @@ async def _of_swarm(
             return
 
 
-def _shown(event: pb.Event) -> Event:
+def _to_docker_event(event: pb.Event) -> Event:
     time_ns = event.time.ToNanoseconds()
     return {
         "Type": event.type,
@@ -133,18 +134,20 @@ def _shown(event: pb.Event) -> Event:
     }
 
 
-async def _of_engine(
+async def _engine_events(
     request: web.Request, engine: Engine, filters: list[pb.Filter], since: int | None, until: int | None
 ) -> AsyncIterator[Event]:
-    """Tries again while the engine does not answer, and then continues after the last event."""
-    requested = {name: _seconds(at) for name, at in (("since", since), ("until", until)) if at is not None}
-    words = {each.key: list(each.values) for each in filters}
+    """Yields the engine's events. Reconnects after a failure, and continues after the last event."""
+    query = {
+        name: _to_decimal_seconds(at) for name, at in (("since", since), ("until", until)) if at is not None
+    }
+    filter_values = {filter_.key: list(filter_.values) for filter_ in filters}
     seen = time.time_ns() if since is None else since - 1
     while True:
         try:
             local_networks = await local_network_ids(engine)
-            requested["filters"] = json.dumps(await to_engine_filters(engine, words))
-            target = await engine.target(f"/events?{urlencode(requested)}", version_of(request))
+            query["filters"] = json.dumps(await to_engine_filters(engine, filter_values))
+            target = await engine.target(f"/events?{urlencode(query)}", version_of(request))
             async with engine.request("GET", target) as events:
                 if events.status >= 400:
                     return
@@ -161,7 +164,7 @@ async def _of_engine(
             pass
         if until is not None and time.time_ns() >= until:
             return
-        requested["since"] = _seconds(seen + 1)
+        query["since"] = _to_decimal_seconds(seen + 1)
         await asyncio.sleep(RETRY_SECONDS)
 
 
@@ -187,7 +190,7 @@ async def _to_swarm_event(event: Event, engine: Engine, local_networks: dict[str
     return event | {"Actor": actor}
 
 
-def _seconds(time_ns: int) -> str:
+def _to_decimal_seconds(time_ns: int) -> str:
     return f"{time_ns // 10**9}.{time_ns % 10**9:09d}"
 
 

@@ -21,7 +21,7 @@ _CLIENTS_PIN_SINCE = (1, 30)
 
 
 def registry_auth(request: web.Request) -> bytes:
-    """The credentials in stored form; empty if they contain no login. Raises InvalidArgument."""
+    """Returns the X-Registry-Auth credentials in stored form; empty if none. Raises InvalidArgument."""
     text = request.headers.get(AUTH_HEADER, "")
     if not text:
         return b""
@@ -37,6 +37,7 @@ def pins_itself(request: web.Request) -> bool:
 
 
 async def inspect(request: web.Request) -> web.Response:
+    """Looks an image up in its registry, and returns its digest and platforms."""
     # Its HTTP library takes long to import, and nodes without an engine never need it.
     from swarmlet.registry.distribution import Credentials, RegistryError, RegistryUnreachable, look_up
 
@@ -63,7 +64,9 @@ async def inspect(request: web.Request) -> web.Response:
 async def prune(request: web.Request) -> web.StreamResponse:
     """Lets the engine prune its images, except those that services need."""
     engine = engine_of(request, "images")
-    dangling = (value for each in filters_of(request) if each.key == "dangling" for value in each.values)
+    dangling = (
+        value for filter_ in filters_of(request) if filter_.key == "dangling" for value in filter_.values
+    )
     async with node_of(request).protect_images(with_tagged=not all(map(is_true, dangling))):
         return await pass_on(request, engine)
 

@@ -29,13 +29,14 @@ LOCAL_NETWORK_TIMEOUT_SECONDS: Final = 5.0
 
 
 def swarm_network_id(network: Mapping[str, Any]) -> str:
-    """The id of the swarm's network; empty for one of the engine's own networks."""
+    """Returns the id of the swarm network that an engine network represents; empty if it represents none."""
     return str((network.get("Labels") or {}).get(networks.ENGINE_NETWORK_LABEL, ""))
 
 
 def to_swarm_network(local_network: Mapping[str, Any], known: Mapping[str, pb.Network]) -> dict[str, Any]:
-    """The local network described as the swarm's network, for workers. `known`: those that the node
-    was sent.
+    """Rewrites a local network's JSON to describe the swarm's network, for responses on workers.
+
+    `known` are the networks that the managers have sent to this node.
     """
     spec = known.get(swarm_network_id(local_network), pb.Network()).spec
     own = (networks.ENGINE_NETWORK_LABEL, OWNER_LABEL)
@@ -75,6 +76,7 @@ async def find_local(engine: Engine, reference: str) -> dict[str, Any] | None:
 
 
 async def find_local_network(engine: Engine, network_id: str) -> dict[str, Any] | None:
+    """Returns the engine's network that represents the swarm's network with this id, if there is one."""
     label = f"{networks.ENGINE_NETWORK_LABEL}={network_id}"
     found = await engine.send_request("/networks", filters=json.dumps({"label": [label]}))
     return dict(found[0]) if found else None
@@ -103,13 +105,11 @@ async def local_network_ids(engine: Engine) -> dict[str, str]:
     found = await engine.send_request(
         "/networks", filters=json.dumps({"label": [networks.ENGINE_NETWORK_LABEL]})
     )
-    return {each["Id"]: swarm_network_id(each) for each in found}
+    return {network["Id"]: swarm_network_id(network) for network in found}
 
 
 async def with_swarm_network_ids(engine: Engine, text: bytes) -> bytes:
-    """The engine's description of containers, with the ids of the swarm's networks instead of the local
-    networks'.
-    """
+    """Replaces the ids of local networks in an engine's response with those of the swarm's networks."""
     for local_network_id, network_id in (await local_network_ids(engine)).items():
         text = text.replace(local_network_id.encode(), network_id.encode())
     return text
@@ -123,15 +123,18 @@ async def to_engine_filters(engine: Engine, filters: dict[str, list[str]]) -> di
         network_id: local_network_id
         for local_network_id, network_id in (await local_network_ids(engine)).items()
     }
-    return filters | {"network": [local_networks.get(each, each) for each in filters["network"]]}
+    return filters | {
+        "network": [local_networks.get(reference, reference) for reference in filters["network"]]
+    }
 
 
 async def await_local_network(engine: Engine, network_id: str) -> dict[str, Any] | None:
-    """Waits for the network's local network; None if none appears in time: then only tasks may join the
-    network.
+    """Waits for the engine's network that represents a swarm network, and returns it.
+
+    None if it does not appear in time: then only tasks may join the network.
     """
-    made = urlencode({"filters": json.dumps({"type": ["network"], "event": ["create"]})})
-    async with engine.request("GET", await engine.target(f"/events?{made}", NEWEST)) as events:
+    query = urlencode({"filters": json.dumps({"type": ["network"], "event": ["create"]})})
+    async with engine.request("GET", await engine.target(f"/events?{query}", NEWEST)) as events:
         with contextlib.suppress(TimeoutError, aiohttp.ClientError):
             async with asyncio.timeout(LOCAL_NETWORK_TIMEOUT_SECONDS):
                 while (local_network := await find_local_network(engine, network_id)) is None:

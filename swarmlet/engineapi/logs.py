@@ -26,16 +26,16 @@ _LABEL = "com.docker.swarm."
 
 async def service_logs(request: web.Request) -> web.StreamResponse:
     options = _options(request)
-    requested = pb.GetServiceRequest(reference=request.match_info["id"])
-    service = (await control_of(request).get_service(requested)).service
-    return await _send(request, service.id, options, service.spec.task_template)
+    query = pb.GetServiceRequest(reference=request.match_info["id"])
+    service = (await control_of(request).get_service(query)).service
+    return await _stream_logs(request, service.id, options, service.spec.task_template)
 
 
 async def task_logs(request: web.Request) -> web.StreamResponse:
     options = _options(request)
-    requested = pb.GetTaskRequest(reference=request.match_info["id"])
-    task = (await control_of(request).get_task(requested)).task
-    return await _send(request, task.id, options, task.spec)
+    query = pb.GetTaskRequest(reference=request.match_info["id"])
+    task = (await control_of(request).get_task(query)).task
+    return await _stream_logs(request, task.id, options, task.spec)
 
 
 def _options(request: web.Request) -> pb.LogOptions:
@@ -60,37 +60,40 @@ def _options(request: web.Request) -> pb.LogOptions:
     return options
 
 
-async def _send(
+async def _stream_logs(
     request: web.Request, reference: str, options: pb.LogOptions, task: pb.TaskSpec
 ) -> web.StreamResponse:
+    """Streams the logs of a service or task in Docker's format, followed by any warnings."""
     is_framed = not task.container_spec.tty
-    is_told = is_framed and version_of(request) >= (1, 42)
-    answer = web.StreamResponse(headers={"Content-Type": MULTIPLEXED if is_told else RAW})
+    is_multiplexed_type = is_framed and version_of(request) >= (1, 42)
+    output = web.StreamResponse(headers={"Content-Type": MULTIPLEXED if is_multiplexed_type else RAW})
     # At once, since the first line of a log that is followed may take long.
-    await answer.prepare(request)
+    await output.prepare(request)
     has_time = flag(request, "timestamps")
     warnings: dict[str, None] = {}
     try:
-        requested = pb.ServiceLogsRequest(reference=reference, options=options)
-        async for response in followed_logs(lambda: control_of(request), requested):
+        query = pb.ServiceLogsRequest(reference=reference, options=options)
+        async for response in followed_logs(lambda: control_of(request), query):
             warnings.update(dict.fromkeys(response.warnings))
-            written = (_line(line, has_time=has_time, has_details=options.details) for line in response.lines)
+            written = (
+                _format_line(line, has_time=has_time, has_details=options.details) for line in response.lines
+            )
             streams = (_STDERR if line.stream == pb.LOG_STREAM_STDERR else _STDOUT for line in response.lines)
             if response.lines:
-                await answer.write(_joined(zip(streams, written, strict=True), is_framed=is_framed))
+                await output.write(_joined(zip(streams, written, strict=True), is_framed=is_framed))
     except SwarmletError as error:
         warnings[error.message] = None
     if warnings and is_framed:
         text = "\n".join(warnings)
-        await answer.write(_joined([(_ERROR, text.encode())], is_framed=True))
+        await output.write(_joined([(_ERROR, text.encode())], is_framed=True))
     elif warnings:
         # A terminal's log has no frames: as Docker does, say it after the lines.
-        await answer.write("".join(f"Error grabbing logs: {text}\n" for text in warnings).encode())
-    await answer.write_eof()
-    return answer
+        await output.write("".join(f"Error grabbing logs: {text}\n" for text in warnings).encode())
+    await output.write_eof()
+    return output
 
 
-def _line(line: pb.LogLine, *, has_time: bool, has_details: bool) -> bytes:
+def _format_line(line: pb.LogLine, *, has_time: bool, has_details: bool) -> bytes:
     head = ""
     if has_time:
         at = datetime.fromtimestamp(line.timestamp.seconds, UTC)

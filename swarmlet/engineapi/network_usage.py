@@ -38,11 +38,11 @@ async def wait_for_report(
             async with aclosing(control.watch(pb.WatchRequest(kinds=["node"]))) as responses:
                 async for response in responses:
                     for node in (event.object.node for event in response.events):
-                        if node.id == node_id and _standalone_on(node, network_id) <= endpoints:
+                        if node.id == node_id and _standalone_endpoint_ids(node, network_id) <= endpoints:
                             return
 
 
-def _standalone_on(node: pb.Node, network_id: str) -> set[str]:
+def _standalone_endpoint_ids(node: pb.Node, network_id: str) -> set[str]:
     return {
         standalone.endpoint_id
         for standalone in node.description.guests

@@ -47,19 +47,22 @@ async def list_networks(request: web.Request) -> web.Response:
 
 
 async def _swarm_networks(request: web.Request, filters: list[pb.Filter]) -> list[dict[str, Any]]:
+    """Returns the swarm's networks that match the filters, as Docker's JSON."""
     control, engine = control_of(request), engine_or_none(request)
     if engine is not None and not node_of(request).info().control_available:
         return await _worker_networks(request, engine, filters)
-    dangling = [is_true(value) for each in filters if each.key == "dangling" for value in each.values]
-    requested = pb.ListNetworksRequest(filters=[each for each in filters if each.key != "dangling"])
+    dangling = [
+        is_true(value) for filter_ in filters if filter_.key == "dangling" for value in filter_.values
+    ]
+    requested = pb.ListNetworksRequest(filters=[filter_ for filter_ in filters if filter_.key != "dangling"])
     found = list((await control.list_networks(requested)).networks)
     if engine is not None:
         # Every engine has its own of these.
-        found = [each for each in found if not networks.is_predefined(each)]
+        found = [network for network in found if not networks.is_predefined(network)]
     if dangling:
         used = await networks_in_use(control)
-        found = [each for each in found if _is_dangling(each, used) in dangling]
-    return await asyncio.to_thread(lambda: [network_resource(each) for each in found])
+        found = [network for network in found if _is_dangling(network, used) in dangling]
+    return await asyncio.to_thread(lambda: [network_resource(network) for network in found])
 
 
 async def _worker_networks(
@@ -67,20 +70,20 @@ async def _worker_networks(
 ) -> list[dict[str, Any]]:
     """Lists the networks on a worker, which knows only those that its engine has."""
     # The engine has another id, driver and scope for these.
-    desired = {each.key: list(each.values) for each in filters}
+    desired = {filter_.key: list(filter_.values) for filter_ in filters}
     ids, drivers, scopes = (desired.pop(key, ()) for key in ("id", "driver", "scope"))
     found = await engine.send_request("/networks", version_of(request), filters=json.dumps(desired))
     known = node_of(request).known_networks()
     return [
-        shown
-        for shown in (
+        resource
+        for resource in (
             to_swarm_network(local_network, known)
             for local_network in found
             if swarm_network_id(local_network)
         )
-        if has_prefix(shown["Id"], ids)
-        and (not drivers or shown["Driver"] in drivers)
-        and (not scopes or shown["Scope"] in scopes)
+        if has_prefix(resource["Id"], ids)
+        and (not drivers or resource["Driver"] in drivers)
+        and (not scopes or resource["Scope"] in scopes)
     ]
 
 
@@ -89,6 +92,7 @@ def _is_dangling(network: pb.Network, used: set[str]) -> bool:
 
 
 async def _engine_networks(request: web.Request) -> list[dict[str, Any]]:
+    """Returns the engine's own networks, without those that represent the swarm's; none if it is down."""
     engine = engine_or_none(request)
     if engine is None:
         return []
@@ -99,7 +103,7 @@ async def _engine_networks(request: web.Request) -> list[dict[str, Any]]:
     except Unavailable:
         # The swarm's networks are listed all the same.
         return []
-    return [each for each in found if not swarm_network_id(each)]
+    return [network for network in found if not swarm_network_id(network)]
 
 
 async def inspect(request: web.Request) -> web.StreamResponse:
@@ -109,31 +113,31 @@ async def inspect(request: web.Request) -> web.StreamResponse:
     if engine is not None and local is not None and not swarm_network_id(local):
         return await pass_on(request, engine)
     try:
-        found = await _find(request, local)
+        found = await _get_swarm_network(request, local)
     except FailedPrecondition:
         if local is None and engine is not None:
             local = await find_local_network_by_prefix(engine, request.match_info["id"])
         if local is None:
             raise
         return json_response(to_swarm_network(local, node_of(request).known_networks()))
-    shown = network_resource(found)
+    resource = network_resource(found)
     # The swarm has some that are everywhere the same, such as "host", and services ask for those.
-    if scope == networks.SCOPE_LOCAL and (engine is not None or shown["Scope"] != scope):
+    if scope == networks.SCOPE_LOCAL and (engine is not None or resource["Scope"] != scope):
         raise NotFound(f"network {request.match_info['id']} not found")
     if engine is not None:
         with contextlib.suppress(Unavailable):
-            shown["Containers"] = await containers_on(engine, found.id) or None
+            resource["Containers"] = await containers_on(engine, found.id) or None
     if is_true(request.query.get("verbose", "")):
         control = control_of(request)
         services = (await control.list_services(pb.ListServicesRequest())).services
         tasks = (await control.list_tasks(pb.ListTasksRequest())).tasks
-        if on_it := await asyncio.to_thread(network_services, found, services, tasks):
-            shown["Services"] = on_it
-    return json_response(shown)
+        if attached := await asyncio.to_thread(network_services, found, services, tasks):
+            resource["Services"] = attached
+    return json_response(resource)
 
 
 async def _find_local(request: web.Request) -> dict[str, Any] | None:
-    """The engine's network of that name, which may stand for the swarm's. None also without an answer."""
+    """Returns the engine's network that the request names; None if there is none, or the engine is down."""
     engine = engine_or_none(request)
     if engine is not None:
         with contextlib.suppress(Unavailable):
@@ -141,7 +145,8 @@ async def _find_local(request: web.Request) -> dict[str, Any] | None:
     return None
 
 
-async def _find(request: web.Request, local: dict[str, Any] | None) -> pb.Network:
+async def _get_swarm_network(request: web.Request, local: dict[str, Any] | None) -> pb.Network:
+    """Returns the swarm's network that `local` represents, or else the one that the request names."""
     control, reference = control_of(request), request.match_info["id"]
     if local is not None:
         # It may be about to go, and another one may have its name by now.
@@ -153,9 +158,10 @@ async def _find(request: web.Request, local: dict[str, Any] | None) -> pb.Networ
 
 
 async def create(request: web.Request) -> web.StreamResponse:
+    """Creates a network: in the swarm if it is an overlay or has swarm scope, else on the engine."""
     given = {key.casefold(): value for key, value in (await json_of(request)).items()}
     if given.get("configonly"):
-        # A template on this node, of no driver, whatever is said with it.
+        # A configuration-only network is local and has no driver, whatever the request says.
         return await _create_local(request, engine_of(request, "networks"), given | {"driver": ""})
     driver = given.get("driver") or "bridge"
     engine = engine_or_none(request)
@@ -173,9 +179,9 @@ async def create(request: web.Request) -> web.StreamResponse:
         with contextlib.suppress(Unavailable):
             local = await find_local(engine, name)
             if local is not None and local["Name"] == name and not swarm_network_id(local):
-                raise _taken(name)
-    made = await control_of(request).create_network(requested)
-    return json_response({"Id": made.network_id, "Warning": "; ".join(made.warnings)}, 201)
+                raise _name_conflict(name)
+    created = await control_of(request).create_network(requested)
+    return json_response({"Id": created.network_id, "Warning": "; ".join(created.warnings)}, 201)
 
 
 async def _create_local(request: web.Request, engine: Engine, given: dict[str, Any]) -> web.StreamResponse:
@@ -184,23 +190,24 @@ async def _create_local(request: web.Request, engine: Engine, given: dict[str, A
         with contextlib.suppress(FailedPrecondition, NotFound, Unavailable):
             found = (await control_of(request).get_network(pb.GetNetworkRequest(reference=name))).network
             if found.spec.name == name and not networks.is_predefined(found):
-                raise _taken(name)
+                raise _name_conflict(name)
         if version_of(request) >= _NAMES_ARE_UNIQUE_SINCE:
-            # Older engines look only when they are told to, which newer clients leave out.
+            # Older engines check for duplicates only with this field, which newer clients leave out.
             given["checkduplicate"] = True
     return await pass_on(request, engine, json.dumps(given).encode())
 
 
-def _taken(name: str) -> AlreadyExists:
+def _name_conflict(name: str) -> AlreadyExists:
     return AlreadyExists(f"network with name {name} already exists")
 
 
 async def remove(request: web.Request) -> web.StreamResponse:
+    """Removes one of the engine's own networks, or one of the swarm's."""
     local, engine = await _find_local(request), engine_or_none(request)
     if engine is not None and local is not None and not swarm_network_id(local):
         return await pass_on(request, engine)
     control = control_of(request)
-    network_id = (await _find(request, local)).id
+    network_id = (await _get_swarm_network(request, local)).id
     try:
         await control.remove_network(pb.RemoveNetworkRequest(network_id=network_id))
     except FailedPrecondition:
@@ -213,9 +220,10 @@ async def remove(request: web.Request) -> web.StreamResponse:
 
 
 async def _wait_for_former_containers(request: web.Request, engine: Engine, network_id: str) -> None:
+    """Waits until the managers know which of this node's containers have left the network."""
     with contextlib.suppress(Unavailable):
         current = await containers_on(engine, network_id)
-        endpoints = {each["EndpointID"] for each in current.values()}
+        endpoints = {container["EndpointID"] for container in current.values()}
         await wait_for_report(control_of(request), node_of(request).info().node_id, network_id, endpoints)
 
 
@@ -231,8 +239,9 @@ async def change_members(request: web.Request) -> web.StreamResponse:
 
 
 async def local_network_to_join(engine: Engine, control: ControlInterface, reference: str) -> dict[str, Any]:
-    """The local network that a container of the engine may join. Raises PermissionDenied if only
-    tasks may.
+    """Returns the local network through which a standalone container joins a swarm network.
+
+    Raises PermissionDenied if only tasks may join it.
     """
     try:
         network = (await control.get_network(pb.GetNetworkRequest(reference=reference))).network
@@ -255,7 +264,7 @@ async def local_network_to_join(engine: Engine, control: ControlInterface, refer
 
 async def prune(request: web.Request) -> web.Response:
     """Removes unused networks: the engine's, and on managers also the swarm's."""
-    filters = {each.key: list(each.values) for each in filters_of(request)}
+    filters = {filter_.key: list(filter_.values) for filter_ in filters_of(request)}
     conditions = PruneConditions(filters)
     engine = engine_or_none(request)
     removed: list[str] = []

@@ -16,20 +16,20 @@ from swarmlet.engineapi.responses import done, json_response, listing
 
 async def list_nodes(request: web.Request) -> web.Response:
     requested = pb.ListNodesRequest(filters=filters_of(request))
-    return await listing((await control_of(request).list_nodes(requested)).nodes, _shown)
+    return await listing((await control_of(request).list_nodes(requested)).nodes, _to_docker_node)
 
 
-async def inspect(request: web.Request) -> web.Response:
+async def inspect_node(request: web.Request) -> web.Response:
     requested = pb.GetNodeRequest(reference=request.match_info["id"])
-    return json_response(_shown((await control_of(request).get_node(requested)).node))
+    return json_response(_to_docker_node((await control_of(request).get_node(requested)).node))
 
 
-async def update(request: web.Request) -> web.Response:
+async def update_node(request: web.Request) -> web.Response:
     version = object_version(request, "node")
     given = {key.casefold(): value for key, value in (await json_of(request)).items()}
     for key in ("Role", "Availability"):
         if not given.get(key.casefold()):
-            # Left out it would mean the first of its words, and demote a manager.
+            # A missing field would mean the enum's first value, and so demote a manager.
             raise InvalidArgument(f'invalid {key}: ""')
     spec = from_docker(pb.NodeSpec, given)
     requested = pb.UpdateNodeRequest(node_id=request.match_info["id"], version=version, spec=spec)
@@ -37,26 +37,28 @@ async def update(request: web.Request) -> web.Response:
     return done()
 
 
-async def remove(request: web.Request) -> web.Response:
+async def remove_node(request: web.Request) -> web.Response:
     requested = pb.RemoveNodeRequest(node_id=request.match_info["id"], force=flag(request, "force"))
     await control_of(request).remove_node(requested)
     return done()
 
 
-def _shown(node: pb.Node) -> dict[str, Any]:
-    shown = to_docker(node)
+def _to_docker_node(node: pb.Node) -> dict[str, Any]:
+    document = to_docker(node)
     if node.HasField("manager_status"):
         # Docker leaves out a false one, and Ansible's inventory looks for it.
-        shown["ManagerStatus"]["Leader"] = node.manager_status.leader
-    engine = shown["Description"].get("Engine", {})
+        document["ManagerStatus"]["Leader"] = node.manager_status.leader
+    engine = document["Description"].get("Engine", {})
     # The driver of this swarm's own networks is of no use to clients.
-    engine["Plugins"] = [each for each in engine.get("Plugins", []) if each["Name"] != networks.ENGINE_DRIVER]
-    return shown
+    engine["Plugins"] = [
+        plugin for plugin in engine.get("Plugins", []) if plugin["Name"] != networks.ENGINE_DRIVER
+    ]
+    return document
 
 
 ROUTES = (
     ("GET", "/nodes", list_nodes),
-    ("GET", "/nodes/{id}", inspect),
-    ("POST", "/nodes/{id}/update", update),
-    ("DELETE", "/nodes/{id}", remove),
+    ("GET", "/nodes/{id}", inspect_node),
+    ("POST", "/nodes/{id}/update", update_node),
+    ("DELETE", "/nodes/{id}", remove_node),
 )

@@ -93,10 +93,10 @@ def filters_of(request: web.Request) -> list[pb.Filter]:
         raise InvalidArgument("invalid filter: the parameter filters is not JSON") from None
     if not isinstance(given, dict | None):
         raise InvalidArgument('invalid filter: expected an object, such as {"name": ["web"]}')
-    return [_filter(key, values) for key, values in (given or {}).items()]
+    return [_parse_filter(key, values) for key, values in (given or {}).items()]
 
 
-def _filter(key: str, values: object) -> pb.Filter:
+def _parse_filter(key: str, values: object) -> pb.Filter:
     if not isinstance(values, dict | list) or not all(isinstance(value, str) for value in values):
         raise InvalidArgument(f"invalid filter '{key}': expected a list of strings")
     try:
@@ -106,7 +106,7 @@ def _filter(key: str, values: object) -> pb.Filter:
 
 
 class PruneConditions:
-    """What a request to prune says of the objects to remove.
+    """The label and age filters of a prune request.
 
     Raises InvalidArgument for a filter that Docker does not have here.
     """
@@ -129,12 +129,12 @@ class PruneConditions:
         if self._until is not None and created_at.ToDatetime(tzinfo=UTC) > self._until:
             return False
         return has_labels(labels, self._labels) and not any(
-            has_labels(labels, [each]) for each in self._unwanted
+            has_labels(labels, [label]) for label in self._unwanted
         )
 
 
 async def message_of(request: web.Request, kind: type[M]) -> M:
-    """The body as a message."""
+    """Parses the request's body, which is Docker's JSON, into a protobuf message."""
     return await _parse(request, partial(from_docker, kind))
 
 
@@ -147,7 +147,8 @@ async def json_of(request: web.Request) -> dict[str, Any]:
 
 
 async def _parse(request: web.Request, convert: Callable[[object], R]) -> R:
-    body = await _body(request)
+    """Parses the request's JSON body and applies `convert`, in a thread if the body is large."""
+    body = await _read_body(request)
 
     def parse() -> R:
         try:
@@ -160,7 +161,8 @@ async def _parse(request: web.Request, convert: Callable[[object], R]) -> R:
     return await asyncio.to_thread(parse) if len(body) > SMALL_BODY_BYTES else parse()
 
 
-async def _body(request: web.Request) -> bytes:
+async def _read_body(request: web.Request) -> bytes:
+    """Reads the request's body, and checks its size and content type."""
     if (request.content_length or 0) > BODY_BYTES_MAX:
         raise _too_large()
     try:

@@ -26,7 +26,10 @@ _CONTAINER_ID: Final = re.compile(r"(?<=[/-])[0-9a-f]{64}\b")
 
 
 def identify(request: web.Request) -> Awaitable[pb.Author]:
-    """Asks the connection at once, as it may end before the result is awaited."""
+    """Returns an awaitable for the request's author: a certificate's name, a task, a container or a user.
+
+    Reads the peer's credentials at once, since the connection may end before the result is awaited.
+    """
     transport = request.transport
     name, uid = certificate_name.get(), peer_uid(transport)
     container_ids = _container_ids(peer_pid(transport))
@@ -62,6 +65,7 @@ def _container_ids(pid: int | None) -> list[str]:
 
 
 async def _container_author(engine: Engine, container_ids: list[str]) -> pb.Author | None:
+    """Returns the first of these containers that the engine knows, as an author; None if it knows none."""
     with suppress(SwarmletError, TimeoutError):
         async with asyncio.timeout(INSPECT_TIMEOUT_SECONDS):
             for container_id in container_ids:

@@ -29,7 +29,10 @@ _KEYS: Final = {
 
 
 def keep_unknown(requested: Message, current: Message, version: Version) -> None:
-    """Adds to `requested` the present values of the fields whose `docker_api` in the proto is a later one."""
+    """Copies to `requested` the current values of omitted fields that this API version does not have.
+
+    A field's `docker_api` option in the proto names the version that introduced it.
+    """
     marks = marked_fields(current.DESCRIPTOR, pb.docker_api)
     given = {field.name for field, _ in requested.ListFields()}
     for field, value in current.ListFields():
@@ -62,7 +65,7 @@ def preserve_fields(requested: pb.ServiceSpec, current: pb.ServiceSpec, version:
     keep_import_guard(current, requested)
     for server in requested.task_template.container_spec.dns_config.nameservers:
         if not is_ip_address(server):
-            return  # It is to be refused, not taken for the present form.
+            return  # Validation must reject it, so it must not count as equivalent to the stored spec.
     _preserve_equivalent_fields(requested, current)
 
 
@@ -71,28 +74,28 @@ def _preserve_equivalent_fields(requested: pb.ServiceSpec, current: pb.ServiceSp
 
     Some clients read a spec with its defaults and send them back: tasks need not be replaced for that.
     """
-    meant, before = _normalized(requested), _normalized(current)
+    normalized, before = _normalized(requested), _normalized(current)
     stored = deepcopy(current)
     for part in ("update_config", "rollback_config"):
-        if getattr(meant, part) != getattr(before, part):
+        if getattr(normalized, part) != getattr(before, part):
             # An absent one has the parallelism 1, and an empty one has no limit.
             getattr(stored, part).CopyFrom(update_config_of(current, part))
     for part in ("task_template", "update_config", "rollback_config", "endpoint_spec"):
-        _keep_if_equivalent(part, requested, stored, meant, before)
+        _keep_if_equivalent(part, requested, stored, normalized, before)
 
 
 def _keep_if_equivalent(
-    name: str, requested: Message, stored: Message, meant: Message, before: Message
+    name: str, requested: Message, stored: Message, normalized: Message, before: Message
 ) -> None:
     """Gives a field of `requested` its stored value if both mean the same; else does so for its subfields.
 
-    `meant` and `before` are the normalized forms of `requested` and `stored`.
+    `normalized` and `before` are the normalized forms of `requested` and `stored`.
     """
-    if _value(meant, name) == _value(before, name):
+    if _value(normalized, name) == _value(before, name):
         requested.ClearField(name)
         requested.MergeFrom(type(requested)(**{name: _value(stored, name)}))
     elif isinstance(part := _value(requested, name), Message):
-        others = [getattr(message, name) for message in (stored, meant, before)]
+        others = [getattr(message, name) for message in (stored, normalized, before)]
         for field in part.DESCRIPTOR.fields:
             _keep_if_equivalent(field.name, part, *others)
 
@@ -105,8 +108,8 @@ def _value(message: Message, name: str) -> Any:
 
 def _normalized(spec: pb.ServiceSpec) -> pb.ServiceSpec:
     """Returns the spec with defaults filled in, and without values that have no effect."""
-    meant = with_defaults(pb.Service(spec=spec)).spec
-    task = meant.task_template
+    normalized = with_defaults(pb.Service(spec=spec)).spec
+    task = normalized.task_template
     if task.runtime == "container":
         task.ClearField("runtime")
     if task.container_spec.isolation == "default":
@@ -122,9 +125,9 @@ def _normalized(spec: pb.ServiceSpec) -> pb.ServiceSpec:
         resources.limits,
         resources.reservations,
         task.placement,
-        meant.endpoint_spec,
+        normalized.endpoint_spec,
     ):
         part.SetInParent()
     container.mounts.sort(key=attrgetter("target"))
     container.ulimits.sort(key=attrgetter("name"))
-    return meant
+    return normalized

@@ -22,25 +22,25 @@ from swarmlet.engineapi.versions import bare_path, requested_version
 from swarmlet.util.task_set import cancel
 
 HIJACK_BUFFER_BYTES: Final = 64 * 1024
-_OF_A_CONNECTION: Final = frozenset(
+_HOP_BY_HOP_HEADERS: Final = frozenset(
     name.lower()
     for name in (
         *(hdrs.HOST, hdrs.CONNECTION, hdrs.KEEP_ALIVE, hdrs.TE, hdrs.TRAILER, hdrs.TRANSFER_ENCODING),
         *(hdrs.UPGRADE, hdrs.EXPECT, hdrs.PROXY_AUTHENTICATE, hdrs.PROXY_AUTHORIZATION),
     )
 )
-_OF_THE_SWARM: Final = frozenset(("configs", "nodes", "secrets", "services", "swarm", "tasks"))
-_OF_ENGINES: Final = frozenset(
+_SWARM_RESOURCES: Final = frozenset(("configs", "nodes", "secrets", "services", "swarm", "tasks"))
+_ENGINE_RESOURCES: Final = frozenset(
     "auth build commit containers exec grpc images networks plugins session system volumes".split()  # noqa: SIM905
 )
 _HIJACKING = re.compile(r"/(containers/[^/]+/attach|exec/[^/]+/start)")
-"""Also for clients that do not ask for an upgrade."""
+"""The paths whose connections are hijacked even if the client does not ask for an upgrade."""
 
 
 async def send_to_engine(request: web.Request) -> web.StreamResponse:
     """Forwards a request that no other handler matches to the engine. A node without one refuses it."""
     kind = request.match_info["path"].strip("/").partition("/")[0]
-    if kind in _OF_THE_SWARM or (kind not in _OF_ENGINES and engine_or_none(request) is None):
+    if kind in _SWARM_RESOURCES or (kind not in _ENGINE_RESOURCES and engine_or_none(request) is None):
         return refusal(404, "page not found")
     return await pass_on(request, engine_of(request, kind))
 
@@ -61,24 +61,24 @@ async def pass_on(
         request.method == "POST" and _HIJACKING.fullmatch(bare_path(request.path))
     ):
         return await _hijack(request, engine, target)
-    headers = [(name, value) for name, value in request.headers.items() if _is_end_to_end(name)]
+    headers = [(name, value) for name, value in request.headers.items() if _is_end_to_end_header(name)]
     if body is not None:
         headers = [(name, value) for name, value in headers if name.lower() != "content-length"]
     data = body if body is not None else request.content if request.body_exists else None
-    async with engine.request(request.method, target, headers=headers, data=data) as requested:
-        response = web.StreamResponse(status=requested.status, reason=requested.reason)
-        for name, value in requested.headers.items():
-            if _is_end_to_end(name):
+    async with engine.request(request.method, target, headers=headers, data=data) as upstream:
+        response = web.StreamResponse(status=upstream.status, reason=upstream.reason)
+        for name, value in upstream.headers.items():
+            if _is_end_to_end_header(name):
                 response.headers.add(name, value)
         try:
-            if edit is not None and requested.ok:
-                edited = await edit(await requested.read())
+            if edit is not None and upstream.ok:
+                edited = await edit(await upstream.read())
                 response.content_length = len(edited)
                 await response.prepare(request)
                 await response.write(edited)
             else:
                 await response.prepare(request)
-                async for chunk in requested.content.iter_any():
+                async for chunk in upstream.content.iter_any():
                     await response.write(chunk)
         except aiohttp.ClientError:
             # Half an answer: the client must not take it for a whole one.
@@ -89,12 +89,12 @@ async def pass_on(
     return response
 
 
-def _is_end_to_end(name: str) -> bool:
-    return name.lower() not in _OF_A_CONNECTION
+def _is_end_to_end_header(name: str) -> bool:
+    return name.lower() not in _HOP_BY_HOP_HEADERS
 
 
 async def _hijack(request: web.Request, engine: Engine, target: str) -> web.StreamResponse:
-    """Gives the client's connection to the engine, whatever that says, until its end."""
+    """Forwards the request to the engine, then copies raw bytes both ways until the engine closes."""
     body = await request.read()
     engine_reader, engine_writer = await engine.upgrade(
         request.method, target, _upgrade_headers(request), body
@@ -119,12 +119,12 @@ def _upgrade_headers(request: web.Request) -> list[tuple[str, str]]:
     return own + [
         (name, value)
         for name, value in request.headers.items()
-        if _is_end_to_end(name) and name.lower() != "content-length"
+        if _is_end_to_end_header(name) and name.lower() != "content-length"
     ]
 
 
 class _Hijacked(asyncio.StreamReaderProtocol):
-    """A client's connection after HTTP. The server that it came from hears of its end, and tidies up."""
+    """The protocol of a hijacked connection. It notifies the former HTTP handler of the connection's end."""
 
     def __init__(self, reader: asyncio.StreamReader, former: RequestHandler) -> None:
         super().__init__(reader)
@@ -136,6 +136,7 @@ class _Hijacked(asyncio.StreamReaderProtocol):
 
 
 def _take_over(request: web.Request) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Detaches the request's connection from the HTTP server, and returns it as raw streams."""
     transport = request.transport
     if transport is None:
         raise ConnectionResetError

@@ -17,7 +17,7 @@ from swarmlet.transport.addresses import is_ip_address
 AT_ONCE_MAX: Final = 50
 """Longer lists are written in a thread: 10,000 tasks take a second."""
 
-_DOCKERS_TOO: Final = re.compile(
+_COMMANDS_SHARED_WITH_DOCKER: Final = re.compile(
     r'(?<=")swarmlet(?= (swarm (init|join|join-token|leave|unlock)|service update|network create)\b)'
 )
 
@@ -25,14 +25,18 @@ M = TypeVar("M", bound=Message)
 
 
 def json_response(data: object, status: int = 200) -> web.Response:
-    return _of_json(_written(data), status)
+    return _encoded_json_response(_encode_json(data), status)
 
 
 async def listing(messages: Sequence[M], show: Callable[[M], Any] = to_docker) -> web.Response:
-    def write() -> bytes:
-        return _written([show(message) for message in messages])
+    """Returns a JSON array of the messages, each converted by `show`. Long lists are encoded in a thread."""
 
-    return _of_json(write() if len(messages) <= AT_ONCE_MAX else await asyncio.to_thread(write), 200)
+    def write() -> bytes:
+        return _encode_json([show(message) for message in messages])
+
+    return _encoded_json_response(
+        write() if len(messages) <= AT_ONCE_MAX else await asyncio.to_thread(write), 200
+    )
 
 
 def adapt_task_spec(task: dict[str, Any]) -> None:
@@ -46,15 +50,16 @@ def adapt_task_spec(task: dict[str, Any]) -> None:
 
 
 def refusal(status: int, text: str) -> web.Response:
+    """Returns an error response in Docker's format."""
     return json_response({"message": for_docker(text)}, status)
 
 
 def for_docker(text: str) -> str:
-    """Names Docker's program in the commands that an error recommends, if it has them.
+    """Replaces "swarmlet" with "docker" in the commands that an error recommends, if Docker has them.
 
     Leaves others, such as `swarmlet swarm update --allow`.
     """
-    return _DOCKERS_TOO.sub("docker", text)
+    return _COMMANDS_SHARED_WITH_DOCKER.sub("docker", text)
 
 
 def done(status: int = 200) -> web.Response:
@@ -73,12 +78,12 @@ class ClosedResponse(web.StreamResponse):
     async def write_eof(self, data: bytes = b"") -> None: ...
 
 
-def _written(data: object) -> bytes:
+def _encode_json(data: object) -> bytes:
     text = json.dumps(data, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     # What a client sent may come back in an error.
     return text.encode(errors="replace") + b"\n"
 
 
-def _of_json(body: bytes, status: int) -> web.Response:
+def _encoded_json_response(body: bytes, status: int) -> web.Response:
     # Go's client reads the message of an error only where the type is exactly this, without a charset.
     return web.Response(body=body, status=status, headers={"Content-Type": "application/json"})

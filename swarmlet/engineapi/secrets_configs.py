@@ -16,51 +16,55 @@ from swarmlet.engineapi.params import filters_of, message_of, object_version
 from swarmlet.engineapi.responses import done, json_response, listing
 
 _SPECS: Final = {"secret": pb.SecretSpec, "config": pb.ConfigSpec}
-"""By the word for one object, which the names of control's operations and fields contain too."""
+"""By the kind of object, which is also part of the names of control's operations and fields."""
 
 
-async def list_all(word: str, request: web.Request) -> web.Response:
+async def list_all(kind: str, request: web.Request) -> web.Response:
+    """Lists the secrets or configs that match the request's filters."""
     filters = filters_of(request)
     # Whole names, where the filter `name` matches prefixes.
-    names = {name for each in filters if each.key == "names" for name in each.values}
-    known = [each for each in filters if each.key != "names"]
-    found = getattr(await send_request(control_of(request), f"list_{word}s", filters=known), f"{word}s")
-    return await listing([each for each in found if not names or each.spec.name in names])
+    names = {name for filter_ in filters if filter_.key == "names" for name in filter_.values}
+    known = [filter_ for filter_ in filters if filter_.key != "names"]
+    found = getattr(await send_request(control_of(request), f"list_{kind}s", filters=known), f"{kind}s")
+    return await listing([item for item in found if not names or item.spec.name in names])
 
 
-async def inspect(word: str, request: web.Request) -> web.Response:
-    found = await send_request(control_of(request), f"get_{word}", reference=request.match_info["id"])
-    return json_response(to_docker(getattr(found, word)))
+async def inspect(kind: str, request: web.Request) -> web.Response:
+    """Returns a secret or config as Docker's JSON."""
+    found = await send_request(control_of(request), f"get_{kind}", reference=request.match_info["id"])
+    return json_response(to_docker(getattr(found, kind)))
 
 
-async def create(word: str, request: web.Request) -> web.Response:
-    made = await send_request(
-        control_of(request), f"create_{word}", spec=await message_of(request, _SPECS[word])
+async def create(kind: str, request: web.Request) -> web.Response:
+    """Creates a secret or config, and returns its id."""
+    created = await send_request(
+        control_of(request), f"create_{kind}", spec=await message_of(request, _SPECS[kind])
     )
-    return json_response({"ID": getattr(made, f"{word}_id")}, 201)
+    return json_response({"ID": getattr(created, f"{kind}_id")}, 201)
 
 
-async def update(word: str, request: web.Request) -> web.Response:
+async def update(kind: str, request: web.Request) -> web.Response:
     """Updates a secret or config.
 
     Other data makes a new version of the object, to which the services that use it are updated.
     """
-    current = {f"{word}_id": request.match_info["id"], "version": object_version(request, word)}
-    spec: Any = await message_of(request, _SPECS[word])
+    current = {f"{kind}_id": request.match_info["id"], "version": object_version(request, kind)}
+    spec: Any = await message_of(request, _SPECS[kind])
     # Of Docker's commands, only `stack deploy` sends data for an existing object.
     from_stack = bool(spec.data) and STACK_LABEL in spec.labels
-    await send_request(control_of(request), f"update_{word}", spec=spec, from_stack=from_stack, **current)
+    await send_request(control_of(request), f"update_{kind}", spec=spec, from_stack=from_stack, **current)
     return done()
 
 
-async def remove(word: str, request: web.Request) -> web.Response:
-    await send_request(control_of(request), f"remove_{word}", **{f"{word}_id": request.match_info["id"]})
+async def remove(kind: str, request: web.Request) -> web.Response:
+    """Removes a secret or config."""
+    await send_request(control_of(request), f"remove_{kind}", **{f"{kind}_id": request.match_info["id"]})
     return done(204)
 
 
 ROUTES = tuple(
-    (method, f"/{word}s{path}", partial(handler, word))
-    for word in _SPECS
+    (method, f"/{kind}s{path}", partial(handler, kind))
+    for kind in _SPECS
     for method, path, handler in (
         ("GET", "", list_all),
         ("GET", "/{id}", inspect),

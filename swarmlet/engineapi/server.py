@@ -28,50 +28,53 @@ log = structlog.get_logger(__name__)
 
 
 class EngineAPI:
-    """Call `start`, then `stop`, which closes the sockets too. One event loop."""
+    """The Engine API's HTTP server. Call `start`, then `stop`, which closes the sockets. Not thread-safe."""
 
     def __init__(self, listeners: Sequence[socket.socket], node: Node) -> None:
-        """Without listeners there are only the connections of `connect`."""
+        """Takes the sockets to serve. Without any, there are only the connections that `connect` makes."""
         self._listeners = listeners
         self._node = node
         self._runner: web.AppRunner | None = None
-        self._making = asyncio.Lock()
-        self._beginning: asyncio.Task[None] | None = None
+        self._runner_lock = asyncio.Lock()
+        self._starting: asyncio.Task[None] | None = None
 
     def start(self) -> None:
+        """Listens on the sockets. The HTTP server starts only when the first client connects."""
         for listener in self._listeners:
             listener.setblocking(False)
             listener.listen(socket.SOMAXCONN)
-            asyncio.get_running_loop().add_reader(listener, self._begin)
+            asyncio.get_running_loop().add_reader(listener, self._on_first_client)
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Returns the client's end of a new connection."""
-        runner = await self._served()
+        runner = await self._ensure_runner()
         assert runner.server is not None
         ours, theirs = socket.socketpair()
         await asyncio.get_running_loop().connect_accepted_socket(runner.server, theirs)
         return await asyncio.open_unix_connection(sock=ours, limit=HEAD_BYTES_MAX)
 
     async def stop(self) -> None:
-        if self._beginning is None:
+        if self._starting is None:
             self._stop_watching()
-        await cancel(self._beginning)
+        await cancel(self._starting)
         if self._runner is not None:
             await self._runner.cleanup()
         for listener in self._listeners:
             listener.close()
 
     def _stop_watching(self) -> None:
+        """Stops watching the listeners for the first client."""
         for listener in self._listeners:
             asyncio.get_running_loop().remove_reader(listener)
 
-    def _begin(self) -> None:
+    def _on_first_client(self) -> None:
+        """Starts the HTTP server in the background."""
         self._stop_watching()
-        self._beginning = asyncio.ensure_future(self._serve())
+        self._starting = asyncio.ensure_future(self._serve())
 
     async def _serve(self) -> None:
         try:
-            runner = await self._served()
+            runner = await self._ensure_runner()
             from aiohttp import web
 
             for listener in self._listeners:
@@ -80,8 +83,9 @@ class EngineAPI:
         except Exception:
             log.exception("Docker's clients cannot be served")
 
-    async def _served(self) -> web.AppRunner:
-        async with self._making:
+    async def _ensure_runner(self) -> web.AppRunner:
+        """Returns the aiohttp runner, which it creates on first use."""
+        async with self._runner_lock:
             if self._runner is None:
                 runner = await asyncio.to_thread(_make_runner, self._node)
                 await runner.setup()

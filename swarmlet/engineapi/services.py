@@ -34,29 +34,32 @@ _ENDED = (pb.UPDATE_STATE_COMPLETED, pb.UPDATE_STATE_ROLLBACK_COMPLETED)
 async def list_services(request: web.Request) -> web.Response:
     requested = pb.ListServicesRequest(filters=filters_of(request), status=strict_flag(request, "status"))
     found = (await control_of(request).list_services(requested)).services
-    return await listing(found, lambda service: _shown(request, service))
+    return await listing(found, lambda service: _to_docker_service(request, service))
 
 
 async def inspect(request: web.Request) -> web.Response:
+    """Returns a service as Docker's JSON, with defaults in its spec if the client asks for them."""
     has_defaults = strict_flag(request, "insertDefaults")
-    service = await _get(request)
-    shown = _shown(request, service)
+    service = await _get_service(request)
+    document = _to_docker_service(request, service)
     if has_defaults:
         spec = with_defaults(service).spec
         spec.task_template.container_spec.dns_config.SetInParent()
-        shown["Spec"] = _shown_spec(spec)
-    return json_response(shown)
+        document["Spec"] = _to_docker_spec(spec)
+    return json_response(document)
 
 
 async def create(request: web.Request) -> web.Response:
+    """Creates a service, and returns its id and any warnings."""
     spec = await message_of(request, pb.ServiceSpec)
     spec.task_template.container_spec.pull_auth = registry_auth(request)
     warnings = [] if pins_itself(request) else await _pin_new(request, spec.task_template)
-    made = await control_of(request).create_service(pb.CreateServiceRequest(spec=spec))
-    return json_response({"ID": made.service_id, "Warnings": [*warnings, *made.warnings] or None}, 201)
+    created = await control_of(request).create_service(pb.CreateServiceRequest(spec=spec))
+    return json_response({"ID": created.service_id, "Warnings": [*warnings, *created.warnings] or None}, 201)
 
 
 async def _pin_new(request: web.Request, task: pb.TaskSpec) -> list[str]:
+    """Pins a new service's image to its digest, keeping the client's platforms. Returns warnings."""
     requested = list(task.placement.platforms)
     warnings = await pin_image(node_of(request), task)
     if requested:
@@ -67,13 +70,14 @@ async def _pin_new(request: web.Request, task: pb.TaskSpec) -> list[str]:
 
 
 async def update(request: web.Request) -> web.Response:
+    """Updates a service or rolls it back. An update keeps the fields that the client does not know."""
     version = object_version(request, "service")
     auth_source = request.query.get("registryAuthFrom", "")
     if auth_source not in _AUTH_SOURCES:
         raise InvalidArgument(f"invalid registryAuthFrom '{auth_source}'")
     rollback = request.query.get("rollback", "")
     spec = await message_of(request, pb.ServiceSpec)
-    current = await _get(request)
+    current = await _get_service(request)
     warnings = []
     if rollback != "previous":
         spec.task_template.container_spec.pull_auth = registry_auth(request)
@@ -92,6 +96,7 @@ async def update(request: web.Request) -> web.Response:
 
 
 def _note_update(request: web.Request, before: pb.Service, after: pb.Service) -> None:
+    """Records in UNCHANGED whether this update left the service's spec as it was."""
     noted = request.app[UNCHANGED]
     noted.pop(after.id, None)
     if after.spec_version == before.spec_version:
@@ -100,62 +105,62 @@ def _note_update(request: web.Request, before: pb.Service, after: pb.Service) ->
         del noted[next(iter(noted))]
 
 
-async def remove(request: web.Request) -> web.Response:
+async def remove_service(request: web.Request) -> web.Response:
     await control_of(request).remove_service(pb.RemoveServiceRequest(service_id=request.match_info["id"]))
     return done()
 
 
-async def _get(request: web.Request) -> pb.Service:
+async def _get_service(request: web.Request) -> pb.Service:
     requested = pb.GetServiceRequest(reference=request.match_info["id"])
     return (await control_of(request).get_service(requested)).service
 
 
-def _shown(request: web.Request, service: pb.Service) -> dict[str, Any]:
-    shown = to_docker(service) | {"Spec": _shown_spec(service.spec)}
+def _to_docker_service(request: web.Request, service: pb.Service) -> dict[str, Any]:
+    document = to_docker(service) | {"Spec": _to_docker_spec(service.spec)}
     status = service.update_status
     if status.state == pb.UPDATE_STATE_HELD:
         # The only state in which Docker's clients stop waiting and print the message.
-        shown["UpdateStatus"]["State"] = "paused"
+        document["UpdateStatus"]["State"] = "paused"
     elif status.output:
-        shown["UpdateStatus"]["Message"] = f"{status.message}\n{status.output}"
-    shown["Endpoint"] = _shown_endpoint(service)
+        document["UpdateStatus"]["Message"] = f"{status.message}\n{status.output}"
+    document["Endpoint"] = _to_docker_endpoint(service)
     # Not after any later change, such as another client's update or a rollback.
     if request.app[UNCHANGED].get(service.id) == service.version.index:
-        shown["PreviousSpec"] = shown["Spec"]
+        document["PreviousSpec"] = document["Spec"]
         if service.update_status.state in _ENDED:
-            # It is not that of the update without changes, whose end the client waits for.
-            shown.pop("UpdateStatus", None)
+            # This status is an earlier update's, not that of the no-op for which the client waits.
+            document.pop("UpdateStatus", None)
     elif service.HasField("previous_spec"):
-        shown["PreviousSpec"] = _shown_spec(service.previous_spec)
-    return shown
+        document["PreviousSpec"] = _to_docker_spec(service.previous_spec)
+    return document
 
 
-def _shown_endpoint(service: pb.Service) -> dict[str, Any]:
+def _to_docker_endpoint(service: pb.Service) -> dict[str, Any]:
     """Returns the service's endpoint as Docker shows it.
 
     Docker has none without ports and networks, and an entry without an address for networks like host.
     """
     endpoint = deepcopy(service.endpoint)
-    networks = [each.target for each in service.spec.task_template.networks]
+    networks = [attachment.target for attachment in service.spec.task_template.networks]
     if not (endpoint.ports or endpoint.virtual_ips or networks):
         return {"Spec": {}}
     endpoint.spec.SetInParent()
     if endpoint.spec.mode == pb.ENDPOINT_MODE_VIP:
-        with_address = {each.network_id for each in endpoint.virtual_ips}
+        with_address = {vip.network_id for vip in endpoint.virtual_ips}
         endpoint.virtual_ips.extend(
-            pb.VirtualIP(network_id=each) for each in networks if each not in with_address
+            pb.VirtualIP(network_id=network_id) for network_id in networks if network_id not in with_address
         )
     return to_docker(endpoint)
 
 
-def _shown_spec(spec: pb.ServiceSpec) -> dict[str, Any]:
-    shown = to_docker(spec)
-    task = shown.setdefault("TaskTemplate", {})
+def _to_docker_spec(spec: pb.ServiceSpec) -> dict[str, Any]:
+    document = to_docker(spec)
+    task = document.setdefault("TaskTemplate", {})
     task.setdefault("Runtime", "container")
     adapt_task_spec(task)
     # Proxies and Terraform look for the mode, which Docker's own program always sends.
-    shown.setdefault("EndpointSpec", to_docker(spec.endpoint_spec))
-    return shown
+    document.setdefault("EndpointSpec", to_docker(spec.endpoint_spec))
+    return document
 
 
 ROUTES = (
@@ -163,5 +168,5 @@ ROUTES = (
     ("GET", "/services/{id}", inspect),
     ("POST", "/services/create", create),
     ("POST", "/services/{id}/update", update),
-    ("DELETE", "/services/{id}", remove),
+    ("DELETE", "/services/{id}", remove_service),
 )

@@ -18,11 +18,12 @@ from swarmlet.engineapi.versions import version_of
 from swarmlet.transport.addresses import DEFAULT_PORT, host_of
 
 
-async def inspect(request: web.Request) -> web.Response:
+async def inspect_swarm(request: web.Request) -> web.Response:
     return json_response(to_docker((await control_of(request).get_cluster(pb.GetClusterRequest())).cluster))
 
 
 async def update(request: web.Request) -> web.Response:
+    """Updates the cluster's spec, and rotates the join tokens or the unlock key if requested."""
     control = control_of(request)
     requested = pb.UpdateClusterRequest(
         version=object_version(request, "swarm"),
@@ -39,6 +40,7 @@ async def update(request: web.Request) -> web.Response:
 
 
 def _check_own_settings(spec: pb.ClusterSpec, current: pb.ClusterSpec) -> None:
+    """Raises InvalidArgument if the spec sets or enables an option that only Swarmlet's CLI may change."""
     desired, present = spec.orchestration, current.orchestration
     for name, flag_name, is_changed in (
         ("AllowedPrivileges", "--allow", spec.allowed_privileges not in ([], current.allowed_privileges)),
@@ -51,11 +53,13 @@ def _check_own_settings(spec: pb.ClusterSpec, current: pb.ClusterSpec) -> None:
 
 
 async def unlock_key(request: web.Request) -> web.Response:
+    """Returns the swarm's unlock key."""
     found = await control_of(request).get_unlock_key(pb.GetUnlockKeyRequest())
     return json_response({"UnlockKey": found.unlock_key})
 
 
 async def init(request: web.Request) -> web.Response:
+    """Creates a swarm on this node, or forces a new cluster, and returns the node's id."""
     given = await json_of(request)
     spec = _cluster_spec(given.get("Spec") or {})
     plan = from_docker(
@@ -65,10 +69,10 @@ async def init(request: web.Request) -> web.Response:
     # As in Docker, there is nothing to force on a node that is in no swarm.
     is_in_swarm = node.info().local_node_state != pb.LOCAL_NODE_STATE_INACTIVE
     requested = pb.SwarmInitRequest(
-        advertise_addr=_text(given, "AdvertiseAddr"),
+        advertise_addr=_string_field(given, "AdvertiseAddr"),
         data_path_addr=_data_path_address(given),
         listen_addr=_listen_address(given),
-        availability=_availability(given) if given.get("Availability") else None,
+        availability=_parse_availability(given) if given.get("Availability") else None,
         force_new_cluster=is_in_swarm and given.get("ForceNewCluster") is True,
         # Clients send false also if their user has said nothing, which must not unlock a swarm.
         auto_lock=spec.encryption_config.auto_lock_managers or given.get("AutoLockManagers") is True or None,
@@ -90,17 +94,17 @@ async def init(request: web.Request) -> web.Response:
         # Before the other managers lose their votes.
         validate_cluster_spec(spec, CHECKS)
         validate_cluster_changes(spec, pb.ClusterSpec())
-    made = await node.init(requested)
+    created = await node.init(requested)
     try:
-        await _complete(request, spec)
+        await _apply_remaining_spec(request, spec)
     except BaseException:
         if not requested.force_new_cluster:
             await node.leave(pb.SwarmLeaveRequest(force=True))
         raise
-    return json_response(made.node_id)
+    return json_response(created.node_id)
 
 
-async def _complete(request: web.Request, spec: pb.ClusterSpec) -> None:
+async def _apply_remaining_spec(request: web.Request, spec: pb.ClusterSpec) -> None:
     """Applies what the spec has beyond the options that a swarm is created with, such as labels."""
     control = control_of(request)
     cluster = (await control.get_cluster(pb.GetClusterRequest())).cluster
@@ -122,14 +126,18 @@ async def join(request: web.Request) -> web.Response:
     """Joins through the first manager that answers."""
     given = await json_of(request)
     managers = given.get("RemoteAddrs")
-    if not isinstance(managers, list) or not managers or not all(isinstance(each, str) for each in managers):
+    if (
+        not isinstance(managers, list)
+        or not managers
+        or not all(isinstance(manager, str) for manager in managers)
+    ):
         raise InvalidArgument("at least 1 RemoteAddr is required to join")
     requested = pb.SwarmJoinRequest(
-        token=_text(given, "JoinToken"),
+        token=_string_field(given, "JoinToken"),
         listen_addr=_listen_address(given),
-        advertise_addr=_text(given, "AdvertiseAddr"),
+        advertise_addr=_string_field(given, "AdvertiseAddr"),
         data_path_addr=_data_path_address(given),
-        availability=_availability(given),
+        availability=_parse_availability(given),
     )
     node = node_of(request)
     for number, manager in enumerate(managers, start=1):
@@ -145,6 +153,7 @@ async def join(request: web.Request) -> web.Response:
 
 
 async def leave(request: web.Request) -> web.Response:
+    """Makes this node leave its swarm."""
     try:
         await node_of(request).leave(pb.SwarmLeaveRequest(force=flag(request, "force")))
     except FailedPrecondition as error:
@@ -154,8 +163,9 @@ async def leave(request: web.Request) -> web.Response:
 
 
 async def unlock(request: web.Request) -> web.Response:
+    """Unlocks this manager with the key in the request."""
     await node_of(request).unlock(
-        pb.SwarmUnlockRequest(unlock_key=_text(await json_of(request), "UnlockKey"))
+        pb.SwarmUnlockRequest(unlock_key=_string_field(await json_of(request), "UnlockKey"))
     )
     return done()
 
@@ -165,21 +175,21 @@ def _listen_address(given: dict[str, Any]) -> str:
 
     Empty for what clients send if their user has said nothing: the daemon's own address applies then.
     """
-    address = _text(given, "ListenAddr")
+    address = _string_field(given, "ListenAddr")
     return "" if address in ("0.0.0.0", f"0.0.0.0:{DEFAULT_PORT}") else address
 
 
 def _data_path_address(given: dict[str, Any]) -> str:
     """Returns DataPathAddr; empty for the advertised address, which some clients repeat here."""
-    address, advertised = _text(given, "DataPathAddr"), _text(given, "AdvertiseAddr")
+    address, advertised = _string_field(given, "DataPathAddr"), _string_field(given, "AdvertiseAddr")
     return "" if address and address == host_of(advertised) else address
 
 
-def _availability(given: dict[str, Any]) -> pb.NodeAvailability.ValueType:
+def _parse_availability(given: dict[str, Any]) -> pb.NodeAvailability.ValueType:
     return from_docker(pb.NodeSpec, {"Availability": given.get("Availability") or "active"}).availability
 
 
-def _text(given: dict[str, Any], key: str) -> str:
+def _string_field(given: dict[str, Any], key: str) -> str:
     text = given.get(key) or ""
     if not isinstance(text, str):
         raise InvalidArgument(f"{key}: expected a string")
@@ -187,7 +197,7 @@ def _text(given: dict[str, Any], key: str) -> str:
 
 
 ROUTES = (
-    ("GET", "/swarm", inspect),
+    ("GET", "/swarm", inspect_swarm),
     ("POST", "/swarm/update", update),
     ("GET", "/swarm/unlockkey", unlock_key),
     ("POST", "/swarm/init", init),

@@ -47,7 +47,7 @@ async def version(request: web.Request) -> web.Response:
         "KernelVersion": system.release,
     }
     own = {"Name": "Swarmlet", "Version": found, "Details": details}
-    of_engine = await _of_engine(request, "/version")
+    of_engine = await _query_engine(request, "/version")
     return json_response(
         {
             "Version": found,
@@ -68,7 +68,7 @@ async def info(request: web.Request) -> web.Response:
     """
     node, system = node_of(request), os.uname()
     found = node.info()
-    of_engine = await _of_engine(request, "/info")
+    of_engine = await _query_engine(request, "/info")
     return json_response(
         {
             "ID": found.node_id,
@@ -98,13 +98,13 @@ async def info(request: web.Request) -> web.Response:
             **of_engine,
             "Name": node.hostname,
             "Warnings": [*found.warnings, *(of_engine.get("Warnings") or ())],
-            "Swarm": await _swarm(node, found),
+            "Swarm": await _swarm_section(node, found),
         }
     )
 
 
-async def _of_engine(request: web.Request, path: str) -> dict[str, Any]:
-    """What the engine says of itself; without an answer a warning, since the swarm's part goes on."""
+async def _query_engine(request: web.Request, path: str) -> dict[str, Any]:
+    """Returns the engine's JSON at `path`; only a warning if that fails, and nothing without an engine."""
     engine = engine_or_none(request)
     if engine is None:
         return {}
@@ -114,14 +114,16 @@ async def _of_engine(request: web.Request, path: str) -> dict[str, Any]:
         return {"Warnings": [f"WARNING: {error.message}"]}
 
 
-async def _swarm(node: Node, found: pb.SwarmInfoResponse) -> dict[str, Any]:
+async def _swarm_section(node: Node, found: pb.SwarmInfoResponse) -> dict[str, Any]:
+    """Builds the `Swarm` section of `/info`. On a manager it includes the cluster and the node counts."""
     reported: dict[str, Any] = {
         "NodeID": found.node_id,
         "NodeAddr": found.node_addr,
         "LocalNodeState": word_of(pb.LocalNodeState, found.local_node_state),
         "ControlAvailable": found.control_available,
         "Error": for_docker(found.error),
-        "RemoteManagers": [{"NodeID": m.node_id, "Addr": m.address} for m in found.managers] or None,
+        "RemoteManagers": [{"NodeID": manager.node_id, "Addr": manager.address} for manager in found.managers]
+        or None,
     }
     if found.control_available:
         # A node's state can also be read while the swarm has no leader.
@@ -139,6 +141,7 @@ async def _swarm(node: Node, found: pb.SwarmInfoResponse) -> dict[str, Any]:
 
 
 def _swarm_status(found: pb.SwarmInfoResponse) -> str:
+    """Returns the `Swarm` header of a ping response, such as "active/manager" or "inactive"."""
     if found.local_node_state != pb.LOCAL_NODE_STATE_ACTIVE:
         return word_of(pb.LocalNodeState, found.local_node_state)
     return "active/manager" if found.control_available else "active/worker"

@@ -25,7 +25,7 @@ from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.params import filters_of
 from swarmlet.engineapi.responses import adapt_task_spec, json_response, listing
 
-_FILTER: Final = "_up-to-date"
+_PROGRESS_FILTER: Final = "_up-to-date"
 """Only the progress display uses this filter."""
 HOLD_TIMEOUT_SECONDS: Final = 10.0
 ENDING_SECONDS: Final = 1.0
@@ -37,7 +37,7 @@ class ClientView:
     """The state of a service that a display has seen, on its connection."""
 
     version: int
-    """The newest of the service and its tasks."""
+    """The highest version index of the service and its tasks."""
     since: float
 
 
@@ -46,37 +46,42 @@ DISPLAYS = web.AppKey("displays", Displays)
 
 
 async def list_tasks(request: web.Request) -> web.Response:
+    """Lists the matching tasks except one-off ones. A progress display's request waits for a change."""
     filters = filters_of(request)
     control = await _await_change(request, filters)
     listed = await control.list_tasks(pb.ListTasksRequest(filters=filters))
     # Proxies and Prometheus would take one-off tasks for replicas.
     found = [task for task in listed.tasks if not task.one_off]
-    if any(each.key == _FILTER for each in filters):
+    if any(filter_.key == _PROGRESS_FILTER for filter_ in filters):
         # The display counts a job's tasks from 0, as Docker's swarm.
         for task in found:
             if task.HasField("job_iteration") and task.slot:
                 task.slot -= 1
-    return await listing(found, _shown)
+    return await listing(found, _to_docker_task)
 
 
-async def inspect(request: web.Request) -> web.Response:
+async def inspect_task(request: web.Request) -> web.Response:
     requested = pb.GetTaskRequest(reference=request.match_info["id"])
-    return json_response(_shown((await control_of(request).get_task(requested)).task))
+    return json_response(_to_docker_task((await control_of(request).get_task(requested)).task))
 
 
-def _shown(task: pb.Task) -> dict[str, Any]:
-    shown = to_docker(task)
-    adapt_task_spec(shown.get("Spec", {}))
-    return shown
+def _to_docker_task(task: pb.Task) -> dict[str, Any]:
+    document = to_docker(task)
+    adapt_task_spec(document.get("Spec", {}))
+    return document
 
 
 async def _await_change(request: web.Request, filters: Sequence[pb.Filter]) -> ControlInterface:
-    """Holds a display's request until there is news; returns the control that answers it.
+    """Long-polls for a progress display until its service changes; returns the control API to read from.
 
     Returns at once if the filters are not those of a display.
     """
-    services = [value for each in filters if each.key == "service" for value in each.values]
-    if len(services) != 1 or not any(each.key == _FILTER for each in filters) or request.transport is None:
+    services = [value for filter_ in filters if filter_.key == "service" for value in filter_.values]
+    if (
+        len(services) != 1
+        or not any(filter_.key == _PROGRESS_FILTER for filter_ in filters)
+        or request.transport is None
+    ):
         return control_of(request)
     clock = asyncio.get_running_loop()
     displayed = request.app[DISPLAYS].setdefault(request.transport, {})
@@ -87,7 +92,7 @@ async def _await_change(request: web.Request, filters: Sequence[pb.Filter]) -> C
         present = await anext(responses, None)
         if present is None or not present.events:
             return current
-        version, shown = _newest(present.events), displayed.get(services[0])
+        version, shown = _newest_version(present.events), displayed.get(services[0])
         if shown is not None and shown.version == version:
             held_seconds = _hold_seconds(present.events, clock.time() - shown.since)
             try:
@@ -95,16 +100,16 @@ async def _await_change(request: web.Request, filters: Sequence[pb.Filter]) -> C
                     updates = await anext(responses, None)
             except TimeoutError:
                 return current
-            version = max(version, _newest(updates.events if updates is not None else ()))
+            version = max(version, _newest_version(updates.events if updates is not None else ()))
     displayed[services[0]] = ClientView(version, clock.time())
     return current
 
 
-def _newest(events: Sequence[pb.WatchEvent]) -> int:
-    return max((_version(event.object) for event in events), default=0)
+def _newest_version(events: Sequence[pb.WatchEvent]) -> int:
+    return max((_version_index(event.object) for event in events), default=0)
 
 
-def _version(value: pb.StoreObject) -> int:
+def _version_index(value: pb.StoreObject) -> int:
     return value.service.version.index if value.HasField("service") else value.task.version.index
 
 
@@ -114,11 +119,13 @@ def _hold_seconds(events: Sequence[pb.WatchEvent], shown_seconds: float) -> floa
     The client's progress display ends when nothing has happened for the time that an update is monitored.
     """
     services = [event.object.service for event in events if event.object.HasField("service")]
-    monitor_ns = max((with_defaults(each).spec.update_config.monitor_ns for each in services), default=0)
+    monitor_ns = max(
+        (with_defaults(service).spec.update_config.monitor_ns for service in services), default=0
+    )
     left_seconds = monitor_ns / 1e9 - shown_seconds
     if left_seconds > 0:
         return min(HOLD_TIMEOUT_SECONDS, left_seconds)
     return 0.0 if left_seconds > -ENDING_SECONDS else HOLD_TIMEOUT_SECONDS
 
 
-ROUTES = (("GET", "/tasks", list_tasks), ("GET", "/tasks/{id}", inspect))
+ROUTES = (("GET", "/tasks", list_tasks), ("GET", "/tasks/{id}", inspect_task))

@@ -20,7 +20,7 @@ from swarmlet.engineapi.clients import certificate_name
 from swarmlet.util.task_set import cancel
 
 HANDSHAKE_TIMEOUT_SECONDS: Final = 10.0
-SILENT_SECONDS: Final = 15
+KEEPALIVE_SECONDS: Final = 15
 """Without data for this long the kernel asks whether the client is still there."""
 CHUNK_BYTES: Final = 64 * 1024
 NAME_LENGTH_MAX: Final = 256
@@ -55,7 +55,7 @@ def server_context(directory: Path) -> ssl.SSLContext:
 
 
 class TlsListener:
-    """Call `start`, then `stop`. Passes clients' data to connections that `connect` makes."""
+    """Terminates mutual TLS, and proxies each client to a connection from `connect`."""
 
     def __init__(self, context: ssl.SSLContext, connect: Callable[[], Awaitable[Streams]]) -> None:
         self._context = context
@@ -81,20 +81,21 @@ class TlsListener:
         await cancel(*self._clients)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Makes the TLS handshake with one client, and proxies its connection to the API."""
         task = asyncio.current_task()
         assert task is not None
         self._clients.add(task)
         connection = writer.get_extra_info("socket")
         # A client that vanishes while it follows a log would never be noticed.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_SECONDS)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_SECONDS)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
         try:
-            line = _TlsConnection(self._context, reader, writer)
+            client = _TlsConnection(self._context, reader, writer)
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
-                await line.handshake()
-            certificate_name.set(line.peer_name())
-            await _splice(line, *await self._connect())
+                await client.handshake()
+            certificate_name.set(client.peer_name())
+            await _splice(client, *await self._connect())
         except (OSError, TimeoutError) as error:
             # ssl's errors are OSErrors too.
             log.info("a Docker client over TCP was refused or lost", reason=str(error) or repr(error))
@@ -103,10 +104,12 @@ class TlsListener:
             writer.close()
 
 
-async def _splice(line: _TlsConnection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _splice(client: _TlsConnection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Copies data both ways between the TLS client and the API's streams, until the API closes its side."""
+
     async def copy_inbound() -> None:
         try:
-            while data := await line.read():
+            while data := await client.read():
                 writer.write(data)
                 await writer.drain()
             writer.write_eof()
@@ -114,18 +117,18 @@ async def _splice(line: _TlsConnection, reader: asyncio.StreamReader, writer: as
             # That was not the end of a request: nobody waits for the answer any more.
             writer.close()
 
-    going_in = asyncio.ensure_future(copy_inbound())
+    inbound = asyncio.ensure_future(copy_inbound())
     try:
         while data := await reader.read(CHUNK_BYTES):
-            await line.write(data)
-        await line.end()
+            await client.write(data)
+        await client.end()
     finally:
-        await cancel(going_in)
+        await cancel(inbound)
         writer.close()
 
 
 class _TlsConnection:
-    """TLS on a connection, whose two directions end apart."""
+    """The server side of a TLS connection that supports half-close."""
 
     def __init__(
         self, context: ssl.SSLContext, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -144,7 +147,7 @@ class _TlsConnection:
             except ssl.SSLWantReadError:
                 await self._receive()
             finally:
-                # An alert says why not.
+                # After a failure, this sends the alert with the reason.
                 self._writer.write(self._to_send.read())
         await self._writer.drain()
 
@@ -172,15 +175,17 @@ class _TlsConnection:
         await self._writer.drain()
 
     async def end(self) -> None:
+        """Sends TLS close_notify, without waiting for the client's."""
         try:
             self._tls.unwrap()
         except ssl.SSLError:
-            # The client has not said so too, and need not.
+            # The client has not sent its own close_notify, and need not.
             pass
         self._writer.write(self._to_send.read())
         await self._writer.drain()
 
     async def _receive(self) -> None:
+        """Flushes pending TLS output, and feeds the next bytes from the socket to the TLS layer."""
         self._writer.write(self._to_send.read())
         data = await self._reader.read(CHUNK_BYTES)
         self._received.write(data) if data else self._received.write_eof()

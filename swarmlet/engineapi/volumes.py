@@ -22,11 +22,12 @@ _ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 
 
 async def prune(request: web.Request) -> web.StreamResponse:
+    """Prunes the engine's unused volumes. On old engines, emulates the default of only anonymous ones."""
     engine = engine_of(request, "volumes")
-    knows = (await engine.supported_versions()).newest >= _ONLY_ANONYMOUS_SINCE
-    if knows or version_of(request) < _ONLY_ANONYMOUS_SINCE:
+    is_supported = (await engine.supported_versions()).newest >= _ONLY_ANONYMOUS_SINCE
+    if is_supported or version_of(request) < _ONLY_ANONYMOUS_SINCE:
         return await pass_on(request, engine)
-    filters = {each.key: list(each.values) for each in filters_of(request)}
+    filters = {filter_.key: list(filter_.values) for filter_ in filters_of(request)}
     if any(map(is_true, filters.pop("all", ()))):
         path = "/volumes/prune?" + urlencode({"filters": json.dumps(filters)})
         return await pass_on(request, engine, path=path)
@@ -35,11 +36,11 @@ async def prune(request: web.Request) -> web.StreamResponse:
 
 async def _prune_anonymous(engine: Engine, conditions: PruneConditions) -> dict[str, Any]:
     removed, reclaimed_bytes = [], 0
-    # It takes as long as the engine needs to count.
-    async with engine.request("GET", "/system/df") as counted:
-        found = await counted.json(content_type=None)
-    if not counted.ok:
-        raise EngineRefused(counted.status, found["message"])
+    # No timeout: the engine may take long to measure its disk usage.
+    async with engine.request("GET", "/system/df") as response:
+        found = await response.json(content_type=None)
+    if not response.ok:
+        raise EngineRefused(response.status, found["message"])
     for volume in found.get("Volumes") or ():
         usage, created_at = volume.get("UsageData") or {}, Timestamp()
         created_at.FromJsonString(volume["CreatedAt"])

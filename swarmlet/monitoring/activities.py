@@ -1,4 +1,4 @@
-"""Describes what is under way: what keeps services from being at rest, although it is no problem. Pure."""
+"""Describes operations in progress, such as updates, starts and drains, which are not problems. Pure."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Activity(NamedTuple):
 
 
 def service_activity(service: Row, health: Health) -> Activity | None:
-    """Returns what keeps a service from being at rest, if anything does. For a job, only a drain counts."""
+    """Returns the service's operation in progress, such as an update or start. For a job, only a drain."""
     name = service["name"]
 
     def activity(text: str, plural: str) -> Activity:
@@ -51,7 +51,7 @@ def service_activity(service: Row, health: Health) -> Activity | None:
 
 
 def node_activity(node: Row) -> Activity:
-    """Returns the wait for a node that is not Ready."""
+    """Returns the activity of waiting for a node that is not Ready."""
     text = f"the wait for node {node['name']}, which has not responded yet"
     return Activity(node["name"], text, "the wait for {} nodes, which have not responded yet")
 

@@ -52,7 +52,7 @@ Frame = str | bytes
 
 
 class Feed(SharedPoller):
-    """Call `frames` for each tab. One event loop."""
+    """Streams the cluster's view as frames. Call `frames` for coroutine browser tab. Not thread-safe."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(_LINGER_SECONDS)
@@ -84,34 +84,36 @@ class Feed(SharedPoller):
                     await self._updates.wait()
                 elif era != self._era or not 0 < self._number - number <= len(self._frames):
                     era, number = self._era, self._number
-                    yield await self._everything()
+                    yield await self._snapshot_frame()
                 else:
                     number += 1
                     yield self._frames[len(self._frames) - 1 - (self._number - number)]
 
-    async def _everything(self) -> Frame:
+    async def _snapshot_frame(self) -> Frame:
+        """Returns a frame with the whole view, cached until the next change."""
         if self._snapshot is None or self._snapshot[0] != self._number:
-            text = self._sealed(self._view_model.snapshot())
+            text = self._with_mark(self._view_model.snapshot())
             # Several that come at once share it.
             self._snapshot = self._number, await asyncio.to_thread(packed, text)
         return self._snapshot[1]
 
-    def _sealed(self, message: str) -> str:
+    def _with_mark(self, message: str) -> str:
+        """Wraps JSON members in an object, with the mark (era and frame number) at which a reader resumes."""
         return f'{{"mark":"{self._era}.{self._number}",{message}}}'
 
-    # ---- the work behind it
-
     def _forget(self) -> None:
+        """Discards the view and all frames."""
         self._era, self._snapshot = "", None
         self._view_model, self._is_loading = ViewModel(), True
         self._frames.clear()
 
     async def _run(self) -> None:
+        """Watches the cluster, polls the quorum and publishes frames. Restarts all three on errors."""
         while True:
             try:
-                async with asyncio.TaskGroup() as work:
-                    for each in (self._watch(), self._poll(), self._write()):
-                        work.create_task(each)
+                async with asyncio.TaskGroup() as group:
+                    for coroutine in (self._watch(), self._poll_quorum_status(), self._publish_frames()):
+                        group.create_task(coroutine)
             except* Exception:
                 log.exception("the dashboard's view of the cluster failed")
             await asyncio.sleep(_RETRY_SECONDS)
@@ -133,7 +135,7 @@ class Feed(SharedPoller):
                 self._is_loading = False
             await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _poll(self) -> None:
+    async def _poll_quorum_status(self) -> None:
         while True:
             self._view_model.set_quorum_status(
                 await read_quorum_status(self._node, self._view_model.standing)
@@ -141,8 +143,9 @@ class Feed(SharedPoller):
             self._changed.set()
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _write(self) -> None:
-        looked = 0.0
+    async def _publish_frames(self) -> None:
+        """Batches the view's changes into frames and wakes the readers, less often under load."""
+        last_full_check = 0.0
         while True:
             await self._changed.wait()
             await asyncio.sleep(COMBINED_SECONDS)
@@ -150,26 +153,26 @@ class Feed(SharedPoller):
             if self._is_loading:
                 # A part of the cluster would show problems that are none, and miss others.
                 continue
-            now, used = time.monotonic(), time.thread_time()
-            is_complete = now - looked >= POLL_SECONDS
+            now, cpu_before = time.monotonic(), time.thread_time()
+            is_complete = now - last_full_check >= POLL_SECONDS
             if is_complete:
-                looked = now
+                last_full_check = now
             message = self._view_model.changes(time.time(), is_complete=is_complete or not self._era)
             if not self._era:
-                # The first frame of a new picture: everybody starts over.
+                # The first frame of a new era: every reader needs a snapshot.
                 self._era, self._number = f"{random.getrandbits(48):x}", 0
                 self._frames.clear()
                 self._snapshot = None
-                self._report()
+                self._wake_readers()
             elif message:
                 self._number += 1
-                self._frames.append(packed(self._sealed(message)))
-                self._report()
+                self._frames.append(packed(self._with_mark(message)))
+                self._wake_readers()
             # Tabs are written to meanwhile.
             await asyncio.sleep(0)
-            await asyncio.sleep(min(PAUSE_SECONDS_MAX, PAUSE_SHARE * (time.thread_time() - used)))
+            await asyncio.sleep(min(PAUSE_SECONDS_MAX, PAUSE_SHARE * (time.thread_time() - cpu_before)))
 
-    def _report(self) -> None:
+    def _wake_readers(self) -> None:
         updates, self._updates = self._updates, asyncio.Event()
         updates.set()
 

@@ -1,4 +1,4 @@
-"""Counts how the slots of a service stand, and finds the reason why tasks are missing. Pure."""
+"""Counts a service's slots by state, and finds the reason why tasks are missing. Pure."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Health:
     draining_nodes: list[str] = field(default_factory=list)
     """The hostnames of the drained nodes on which a task has yet to end."""
     failed: int = 0
-    """Failures within FAILURE_SECONDS of tasks with the present spec. A power loss is none of a service."""
+    """Failures within FAILURE_SECONDS of tasks with the present spec. A power loss counts only for jobs."""
     reason: str = ""
     """The full reason why the last task that should run does not."""
     reason_task: str = ""
@@ -97,6 +97,7 @@ class Health:
         return min(filter(None, (self.lost_since, self.failing_since, self.waiting_since)), default=0)
 
     def row(self) -> Row:
+        """Returns the fields that the dashboard shows."""
         return {
             "wanted": self.wanted,
             "running": self.running,
@@ -112,7 +113,10 @@ class Health:
 def health_of(
     service: Row, slots: Collection[SlotTasks], now: float, move_ends: Mapping[str, float] | None = None
 ) -> Health:
-    """Counts the slots; of a job, those of its newest run. `move_ends` are those of volumes, by name."""
+    """Counts the service's slots by state, and finds why tasks are missing. For a job: in its newest run.
+
+    `move_ends` maps the names of volumes to the times at which their moves ended.
+    """
     health, is_job = Health(), service["iteration"] is not None
     if is_job:
         slots = [slot for slot in slots if slot.newest.job_iteration.index == service["iteration"]]
@@ -146,8 +150,14 @@ def health_of(
         failed = (task for task in failed_tasks(slot) if task.id not in past)
         failures += (task for task in failed if task.spec_version.index == service["version"])
         # A lost node has its own problem, and the replacement has its time to start.
-        errors = (t for t in slot.errors if t.id not in past and (slot.awaited is None or not is_lost(t)))
-        explaining += (t for t in errors if t.spec_version.index == service["version"] or is_desired_up(t))
+        errors = (
+            task
+            for task in slot.errors
+            if task.id not in past and (slot.awaited is None or not is_lost(task))
+        )
+        explaining += (
+            task for task in errors if task.spec_version.index == service["version"] or is_desired_up(task)
+        )
     own = (task for task in failures if is_job or not task.status.interrupted)
     health.failed = sum(now - since_of(task) < FAILURE_SECONDS for task in own)
     last = max((task for task in reversed(explaining) if task.status.err), key=since_of, default=None)
@@ -160,7 +170,7 @@ def health_of(
     if health.unplaced:
         placed = (task for slot in slots for task in slot.tasks if task.node_id)
         health.placed_since_update = any(
-            seconds(t.created_at) >= service["update"]["started"] for t in placed
+            seconds(task.created_at) >= service["update"]["started"] for task in placed
         )
     if service["replicas"] is not None:
         health.wanted = service["replicas"]
@@ -168,15 +178,17 @@ def health_of(
 
 
 def failed_tasks(slot: SlotTasks) -> list[pb.Task]:
-    """Leaves out those that have exited with 0: some programs do, in order to be restarted."""
+    """Returns the slot's failures, except exits with status 0: some programs exit so to be restarted."""
     return [task for task in slot.failures if task.status.state != pb.TASK_STATE_COMPLETE]
 
 
 def since_of(task: pb.Task) -> float:
+    """Returns when the task entered its current state, in seconds since the epoch."""
     return seconds(in_state_since(task))
 
 
 def _is_completed(slot: SlotTasks, now: float) -> bool:
+    """Whether the slot needs no running task: it is done, or its next periodic run is not overdue."""
     if slot.next_run is not None:
         return now < slot.next_run.timestamp() + START_SECONDS
     # The clients of a server miss it, however it has ended.
@@ -190,7 +202,7 @@ def _past_interruptions(slot: SlotTasks) -> set[str]:
 
 
 def _note_outage(health: Health, slot: SlotTasks) -> None:
-    """Records whether the slot serves, or else has done so before."""
+    """Records in `health` that the slot is serving, or that it has an outage after having served."""
     served = [
         task for task in slot.tasks if has_been_ready(task) and task.desired_state != pb.TASK_STATE_REMOVE
     ]
@@ -203,7 +215,7 @@ def _note_outage(health: Health, slot: SlotTasks) -> None:
 
 
 def _count_awaited(health: Health, task: pb.Task, now: float, move_ends: Mapping[str, float]) -> bool:
-    """Returns whether the task is due: one that waits for a volume's move is not, until that has ended."""
+    """Counts a task that is not running or ready yet in `health`; False while it awaits a volume's move."""
     moves = [move_ends.get(name, 0) for name in volume_names(task)] if move_ends else []
     due_at = max([seconds(task.created_at), *moves])
     health.starting += 1
@@ -217,7 +229,7 @@ def _count_awaited(health: Health, task: pb.Task, now: float, move_ends: Mapping
 
 
 def _first_in_a_row(failures: Iterable[float], last: float) -> float:
-    """Goes back from the last failure to the first before which the service ran well for a while."""
+    """Returns when the streak of failures that ends at `last` began. A pause of FAILURE_SECONDS ends one."""
     first = last
     for earlier in sorted(failures, reverse=True):
         if 0 < first - earlier < FAILURE_SECONDS:

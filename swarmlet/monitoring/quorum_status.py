@@ -23,7 +23,10 @@ log = structlog.get_logger(__name__)
 
 
 async def read_quorum_status(node: Node, before: Row) -> Row:
-    """Returns the present state. It keeps the time at which the leader was lost from the one `before`."""
+    """Returns the leader, the managers and their conditions as this node sees them.
+
+    Keeps the time at which the leader was lost from the previous status, `before`.
+    """
     info = node.info()
     since = round(time.time() - info.majority_lost_seconds, 1)
     managers = [
@@ -44,8 +47,8 @@ async def read_quorum_status(node: Node, before: Row) -> Row:
         "answers": node.hostname,
         "version": info.version,
         "refusals": {
-            each.node_id: describe_refusal(each.cause, each.clock_seconds, node.hostname)
-            for each in info.raft_conditions.refusals
+            refusal.node_id: describe_refusal(refusal.cause, refusal.clock_seconds, node.hostname)
+            for refusal in info.raft_conditions.refusals
         },
         **conditions_row(info.raft_conditions),
     }
@@ -59,4 +62,4 @@ async def managers_of(node: Node) -> list[pb.Node]:
     except SwarmletError as error:
         log.debug("the managers cannot be listed", reason=error.message)
         return []
-    return [each for each in found if each.HasField("manager_status")]
+    return [manager for manager in found if manager.HasField("manager_status")]

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 async def report(
     node: Node, request: pb.ListProblemsRequest, options: CallOptions
 ) -> pb.ListProblemsResponse:
-    """Judges the present state, or the last known one if there is no leader, which is then the first problem.
+    """Returns the swarm's problems and totals; without a leader, those of the last known state.
 
     Raises Unavailable if there is a leader, but this manager cannot confirm its state with it.
     """
@@ -40,7 +40,7 @@ async def report(
     if request.groups_alike:
         problems, under_way = grouped(problems), view_model.grouped_under_way(now)
     return pb.ListProblemsResponse(
-        problems=map(_message, problems),
+        problems=map(_to_proto, problems),
         is_grouped=(problems, under_way) != complete,
         down_services=view_model.down_services(),
         is_current=is_current,
@@ -51,6 +51,7 @@ async def report(
 
 
 async def _read(node: Node, options: CallOptions) -> ViewModel:
+    """Reads one snapshot of the cluster into a new view model."""
     view_model = ViewModel()
     async with aclosing(node.control(options).watch(EVERYTHING)) as responses:
         async for response in responses:
@@ -60,7 +61,7 @@ async def _read(node: Node, options: CallOptions) -> ViewModel:
     return view_model
 
 
-def _message(problem: Problem) -> pb.ListedProblem:
+def _to_proto(problem: Problem) -> pb.ListedProblem:
     message = pb.ListedProblem(
         kind=problem.kind,
         id=problem.id,
@@ -68,7 +69,7 @@ def _message(problem: Problem) -> pb.ListedProblem:
         title=problem.title,
         reason=problem.reason,
         advice=problem.advice,
-        consequences=map(_message, problem.consequences),
+        consequences=map(_to_proto, problem.consequences),
     )
     if problem.since:
         message.since.FromSeconds(int(problem.since))

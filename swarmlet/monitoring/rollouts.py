@@ -38,7 +38,7 @@ class _Specs:
 
 
 class Rollouts:
-    """Keeps what rows leave out. Call `apply` with every event."""
+    """Tracks services' slots and tasks' specs, which rows leave out. Call `apply` with every event."""
 
     def __init__(self) -> None:
         self._services: dict[str, pb.Service] = {}
@@ -52,6 +52,7 @@ class Rollouts:
         self._shared: WeakValueDictionary[bytes, _Specs] = WeakValueDictionary()
 
     def apply(self, event: pb.WatchEvent) -> None:
+        """Updates the tracked services, nodes, slots and task specs from a watch event."""
         kind, stored = event.object.WhichOneof("object"), event.object
         if kind == "task" and not stored.task.one_off:
             self._note_task(stored.task, is_gone=event.kind == pb.CHANGE_KIND_DELETE)
@@ -73,6 +74,7 @@ class Rollouts:
             self._specs[stored.task.id] = shared
 
     def _note_node(self, node: pb.Node) -> None:
+        """Stores a copy of the node, and records whether it is drained and Ready."""
         self._nodes[node.id] = deepcopy(node)
         if node.spec.availability == pb.NODE_AVAILABILITY_DRAIN and node.status.state == pb.NODE_STATE_READY:
             self._drained.add(node.id)
@@ -80,9 +82,10 @@ class Rollouts:
             self._drained.discard(node.id)
 
     def _note_task(self, task: pb.Task, *, is_gone: bool) -> None:
+        """Adds, replaces or removes the task in its slot, and evaluates the slot again."""
         slots = self._slots.setdefault(task.service_id, {})
         key = (task.job_iteration.index, slot_of(task))
-        tasks = [each for each in slots[key].tasks if each.id != task.id] if key in slots else []
+        tasks = [other for other in slots[key].tasks if other.id != task.id] if key in slots else []
         if not is_gone:
             tasks.append(deepcopy(task) if is_awaited(task) else _without_spec(task))
         if tasks:
@@ -99,7 +102,7 @@ class Rollouts:
         """Returns what the service's tasks wait for, the oldest first."""
         awaited = [(slot.awaited, slot) for slot in self.slots(service_id) if slot.awaited is not None]
         stopping = stopping_tasks(task for _, slot in awaited for task in slot.tasks)
-        tasks = sorted((task for task, _ in awaited), key=_age)
+        tasks = sorted((task for task, _ in awaited), key=_creation_order)
         found = ((task, wait_of(task, stopping, self._hostname)) for task in tasks)
         return [
             TaskWait(task.id, wait.sentence(_name(task)), wait) for task, wait in found if wait is not None
@@ -143,16 +146,20 @@ class Rollouts:
         return found
 
     def progress(self, service: Row, tasks: Collection[Row], revisions: Mapping[str, str]) -> Row:
-        """Returns what the page shows of an update under way."""
+        """Returns an update's counts of old, new, healthy and failed tasks, and what it waits for."""
 
         def is_old(task: pb.Task) -> bool:
             return revisions[task.id] == OLD
 
         slots, started = self.slots(service["id"]), service["update"]["started"]
         # What a lost node has last reported is not known to run.
-        old = [t for t in tasks if t.get("revision") == OLD and t["state"] == "running" and "lostAt" not in t]
+        old = [
+            task
+            for task in tasks
+            if task.get("revision") == OLD and task["state"] == "running" and "lostAt" not in task
+        ]
         new = [task for slot in slots for task in slot.current if not is_old(task) and is_desired(task)]
-        failed = (t for slot in slots if slot.failures for t in failed_tasks(slot) if not is_old(t))
+        failed = (task for slot in slots if slot.failures for task in failed_tasks(slot) if not is_old(task))
         progress = (SlotTasks(slot.tasks, is_old).progress() for slot in slots)
         spec, waits = self._services[service["id"]].spec, self.waits(service["id"])
         return {
@@ -165,6 +172,7 @@ class Rollouts:
 
 
 def is_under_way(service: Row) -> bool:
+    """Whether the service has an unfinished update or rollback, even a paused one. Never for a job."""
     return service["iteration"] is None and service["update"]["state"] in _UNFINISHED
 
 
@@ -184,8 +192,10 @@ def _waits(
         yield update["message"]
         return
     # The new tasks that a budget holds back are ready, and wait for nothing else.
-    awaited = {t.id for t in new if t.status.state != pb.TASK_STATE_READY or not service["budgetWait"]}
-    starting = [each.sentence for each in waits if each.task_id in awaited]
+    awaited = {
+        task.id for task in new if task.status.state != pb.TASK_STATE_READY or not service["budgetWait"]
+    }
+    starting = [wait.sentence for wait in waits if wait.task_id in awaited]
     yield from starting[:WAITS_MAX]
     if len(starting) > WAITS_MAX:
         yield f"{counted(len(starting) - WAITS_MAX, 'more task')} must start."
@@ -203,7 +213,10 @@ def _waits(
 
 
 def _without_spec(task: pb.Task) -> pb.Task:
-    """Returns a small copy that still shows how its slot stands: there are thousands of tasks."""
+    """Returns a small copy of the task, without labels, networks, or a spec beyond the restart policy.
+
+    That is enough to evaluate its slot, and there are thousands of tasks.
+    """
     copy = deepcopy(task)
     for name in ("spec", "service_labels", "networks_attachments"):
         copy.ClearField(name)
@@ -212,7 +225,7 @@ def _without_spec(task: pb.Task) -> pb.Task:
     return pb.Task.FromString(copy.SerializeToString())
 
 
-def _age(task: pb.Task) -> tuple[int, int]:
+def _creation_order(task: pb.Task) -> tuple[int, int]:
     return task.created_at.ToMilliseconds(), task.slot
 
 

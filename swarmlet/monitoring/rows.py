@@ -76,9 +76,9 @@ def node_row(node: pb.Node) -> Row:
             "nearlyFull": disk.nearly_full,
             "fault": disk.fault,
             "writeError": disk.write_error,
-            "largestService": _consumer(disk.largest_service) if disk.largest_service.name else None,
+            "largestService": _consumer_row(disk.largest_service) if disk.largest_service.name else None,
         },
-        "memoryPressure": _memory_pressure(described.memory_pressure),
+        "memoryPressure": _memory_pressure_row(described.memory_pressure),
         "ignoresMemoryLimits": described.engine.ignores_memory_limits,
         "runtime": described.engine.runtime,
         "engine": described.engine.engine_version,
@@ -89,21 +89,26 @@ def node_row(node: pb.Node) -> Row:
         "folders": {folder.name: folder.is_written for folder in described.volumes.folders},
         "superseded": {mark.name: describe_mark(mark) for mark in described.volumes.superseded},
         "unnamed": [
-            {"name": each.name, "service": each.service, "target": each.target, "hasData": each.has_data}
-            for each in described.volumes.unnamed
+            {
+                "name": volume.name,
+                "service": volume.service,
+                "target": volume.target,
+                "hasData": volume.has_data,
+            }
+            for volume in described.volumes.unnamed
         ],
         "overlays": described.engine.without_overlays,
     }
 
 
-def _memory_pressure(pressure: pb.MemoryPressure) -> Row | None:
+def _memory_pressure_row(pressure: pb.MemoryPressure) -> Row | None:
     if not pressure.total_bytes:
         return None
-    tasks = [_consumer(task) for task in pressure.largest_tasks]
+    tasks = [_consumer_row(task) for task in pressure.largest_tasks]
     return {"total": pressure.total_bytes, "available": pressure.available_bytes, "tasks": tasks}
 
 
-def _consumer(consumer: pb.Consumer) -> Row:
+def _consumer_row(consumer: pb.Consumer) -> Row:
     return {"name": consumer.name, "size": consumer.size_bytes}
 
 
@@ -141,7 +146,7 @@ def service_row(service: pb.Service) -> Row:
             "failedImage": update.failed_image,
             "stage": _STAGES.get(service.gate.stage, ""),
         },
-        "budgetWait": _budget_wait(service.budget_wait) if service.HasField("budget_wait") else None,
+        "budgetWait": _budget_wait_row(service.budget_wait) if service.HasField("budget_wait") else None,
         "ports": [
             {
                 "published": port.published_port,
@@ -153,13 +158,13 @@ def service_row(service: pb.Service) -> Row:
         ],
         "usedPorts": _used_ports(service),
         "routes": [
-            {"name": route_name(each), "port": each.target_port, "options": option_texts(each)}
-            for each in spec.endpoint_spec.routes
+            {"name": route_name(route), "port": route.target_port, "options": option_texts(route)}
+            for route in spec.endpoint_spec.routes
         ],
         "isRouter": spec.endpoint_spec.is_router,
-        "networks": [each.target for each in (template.networks or spec.networks)],
-        "secrets": [*(each.secret_id for each in container.secrets), *password_secrets(spec)],
-        "configs": [each.config_id for each in container.configs],
+        "networks": [network.target for network in (template.networks or spec.networks)],
+        "secrets": [*(secret.secret_id for secret in container.secrets), *password_secrets(spec)],
+        "configs": [config.config_id for config in container.configs],
         "volumes": _written_volumes(service),
         "ignoresClaims": ignores_claims(template.placement),
         "cpuLimit": resources.limits.nano_cpus / 1e9,
@@ -178,7 +183,7 @@ def service_row(service: pb.Service) -> Row:
         "autoscale": service.autoscale_status.message,
         "hasBackup": service.backup_status.HasField("last_success"),
         "needsBackup": sorted(data_volumes(service)),
-        "backup": _backup(service) if spec.HasField("backup") else None,
+        "backup": _backup_status_row(service) if spec.HasField("backup") else None,
     }
 
 
@@ -187,11 +192,11 @@ def _references(spec: pb.ServiceSpec) -> set[tuple[str, str]]:
     return {reference for reference in references(spec.task_template) if reference[0] != "pushed_image"}
 
 
-def _budget_wait(wait: pb.BudgetWait) -> Row:
+def _budget_wait_row(wait: pb.BudgetWait) -> Row:
     return {"reason": wait.reason, "remedy": wait.remedy, "isStalled": wait.is_stalled}
 
 
-def _backup(service: pb.Service) -> Row:
+def _backup_status_row(service: pb.Service) -> Row:
     status = service.backup_status
     return {
         "at": seconds(status.last_success),
@@ -213,7 +218,9 @@ def _written_volumes(service: pb.Service) -> list[str]:
     task = pb.Task(
         slot=1, service_id=service.id, service_name=service.spec.name, service_labels=service.spec.labels
     )
-    task.spec.container_spec.mounts.extend(m for m in template.container_spec.mounts if not m.read_only)
+    task.spec.container_spec.mounts.extend(
+        mount for mount in template.container_spec.mounts if not mount.read_only
+    )
     return volume_names(task)
 
 
@@ -227,7 +234,7 @@ def _replicas(mode: pb.ServiceMode) -> int | None:
 
 
 def task_row(task: pb.Task) -> Row:
-    """Leaves out empty fields: there are thousands of tasks."""
+    """Returns a task's row for the dashboard, without empty fields: there are thousands of tasks."""
     status = task.status
     row = {
         "id": task.id,

@@ -14,31 +14,35 @@ class SharedPoller:
 
     def __init__(self, linger_seconds: float) -> None:
         self._linger_seconds = linger_seconds
-        self._wanting = 0
+        self._users = 0
         self._work: asyncio.Task[None] | None = None
-        self._end: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     @contextmanager
     def wanted(self) -> Iterator[None]:
-        self._wanting += 1
-        if self._end is not None:
-            self._end.cancel()
-            self._end = None
+        """Keeps the poller running during the block, and starts it if necessary."""
+        self._users += 1
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
         if self._work is None:
             self._work = asyncio.create_task(self._run(), name=f"dashboard {type(self).__name__}")
         try:
             yield
         finally:
-            self._wanting -= 1
-            if not self._wanting:
-                self._end = asyncio.get_running_loop().call_later(self._linger_seconds, self._rest)
+            self._users -= 1
+            if not self._users:
+                self._idle_timer = asyncio.get_running_loop().call_later(
+                    self._linger_seconds, self._stop_idle
+                )
 
     async def stop(self) -> None:
-        if self._end is not None:
-            self._end.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         await cancel(self._work)
 
-    def _rest(self) -> None:
+    def _stop_idle(self) -> None:
+        """Cancels the polling task and drops its cached state, once nobody has wanted it for a while."""
         if self._work is not None:
             self._work.cancel()
         self._work = None
@@ -48,4 +52,4 @@ class SharedPoller:
         raise NotImplementedError
 
     def _forget(self) -> None:
-        """Drops what is old when it runs again."""
+        """Hook that drops cached state when the poller stops, since that would be stale at the next start."""

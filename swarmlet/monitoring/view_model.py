@@ -58,7 +58,10 @@ def dumps(value: Any) -> str:
 
 
 class ViewModel:
-    """Call `apply` and `set_quorum_status` with news; send tabs `changes` and `snapshot`."""
+    """The cluster as rows and problems.
+
+    Update it with `apply` and `set_quorum_status`, and read it with `changes` and `snapshot`.
+    """
 
     def __init__(self, standing: Row = NO_STANDING) -> None:
         self._rows: dict[str, dict[str, Row]] = {kind: {} for kind in ROWS}
@@ -84,9 +87,8 @@ class ViewModel:
         self.standing = standing
         self._is_standing_new = False
 
-    # ---- what is so
-
     def apply(self, events: Iterable[pb.WatchEvent]) -> None:
+        """Updates the rows and the problem trackers from watch events."""
         for event in events:
             kind = str(event.object.WhichOneof("object"))
             self._backups.apply(event)
@@ -102,31 +104,33 @@ class ViewModel:
             if event.kind == pb.CHANGE_KIND_DELETE:
                 self._forget(kind, value.id)
             else:
-                self._take(kind, ROWS[kind](value))
+                self._set_row(kind, ROWS[kind](value))
 
     def set_quorum_status(self, standing: Row) -> None:
         """Updates the state of the group of managers, as this one sees it."""
         if standing != self.standing:
             self.standing, self._is_standing_new = standing, True
 
-    def _take(self, kind: str, row: Row) -> None:
+    def _set_row(self, kind: str, row: Row) -> None:
+        """Stores an object's row, and marks it as changed if it is. A task also marks its service."""
         if kind == "task":
             self._tasks_of[row.get("service", "")][row["id"]] = row
             self._changed["service"].add(row.get("service", ""))
         self._rows[kind][row["id"]] = row
         self._gone[kind].discard(row["id"])
-        # A service's also says how its tasks are, which is known at the end.
-        if kind == "service" or self._write(kind, row):
+        # A service's JSON includes its health, so `changes` writes it.
+        if kind == "service" or self._cache_json(kind, row):
             self._changed[kind].add(row["id"])
 
-    def _write(self, kind: str, row: Row) -> bool:
-        """Whether that made a difference."""
+    def _cache_json(self, kind: str, row: Row) -> bool:
+        """Caches the row's JSON, and returns whether that has changed."""
         text, texts = dumps(row), self._texts[kind]
         is_new = texts.get(row["id"]) != text
         texts[row["id"]] = text
         return is_new
 
     def _forget(self, kind: str, object_id: str) -> None:
+        """Removes a deleted object's row and derived state, and queues the removal for `changes`."""
         row = self._rows[kind].pop(object_id, None)
         if row is None:
             return
@@ -145,8 +149,6 @@ class ViewModel:
                 del self._tasks_of[service_id]
             self._changed["service"].add(service_id)
 
-    # ---- what tabs are sent
-
     def changes(self, now: float, *, is_complete: bool = False) -> str:
         """The changes since the last call, as JSON; empty if there are none.
 
@@ -163,8 +165,8 @@ class ViewModel:
         for kind, ids in self._changed.items():
             known = ids & self._rows[kind].keys()
             if kind == "service":
-                known = {each for each in known if self._write(kind, self._with_health(each))}
-            texts = [self._texts[kind][each] for each in known]
+                known = {row_id for row_id in known if self._cache_json(kind, self._with_health(row_id))}
+            texts = [self._texts[kind][row_id] for row_id in known]
             if texts:
                 rows.append(f'"{kind}":[{",".join(texts)}]')
             ids.clear()
@@ -216,6 +218,7 @@ class ViewModel:
         return sorted(service["name"] for service in self._rows["service"].values() if self._is_down(service))
 
     def _is_down(self, service: Row) -> bool:
+        """Whether a service that should run has a critical problem, or has lost its last serving task."""
         health, problem = self._health[service["id"]], self._service_problems.get(service["id"])
         if service["iteration"] is not None or health.completed >= health.wanted:
             return False
@@ -223,7 +226,7 @@ class ViewModel:
         return is_critical or (health.has_outage and not health.is_serving)
 
     def under_way(self, now: float) -> list[str]:
-        """Describes what is neither at rest nor a problem, as of the last `changes`."""
+        """Describes the commands, updates, starts and drains in progress, as of the last `changes`."""
         return [*self.work.under_way(now), *(activity.text for activity in self._activities(now))]
 
     def grouped_under_way(self, now: float) -> list[str]:
@@ -231,6 +234,7 @@ class ViewModel:
         return [*self.work.under_way(now), *grouped_lines(self._activities(now))]
 
     def _activities(self, now: float) -> list[Activity]:
+        """Returns the operations in progress on nodes and services that are not listed as problems."""
         silent = (node for node in self._rows["node"].values() if node["state"] != "ready")
         of_nodes = [node_activity(node) for node in silent if problems.node_problem(node, 0, now) is None]
         of_services = (
@@ -241,6 +245,7 @@ class ViewModel:
         return [*sorted(of_nodes), *sorted(filter(None, of_services), key=lambda activity: activity.text)]
 
     def _with_health(self, service_id: str) -> Row:
+        """Returns the service's row with its task counts and the progress of its update."""
         service = self._rows["service"][service_id]
         row = {**service, **self._health[service_id].row()}
         return {**row, "rollout": self._progress.get(service_id)}
@@ -254,7 +259,7 @@ class ViewModel:
         for task in tasks:
             if task.get("revision") != revisions.get(task["id"]):
                 task["revision"] = revisions.get(task["id"])
-                self._write("task", task)
+                self._cache_json("task", task)
                 self._changed["task"].add(task["id"])
         if is_under_way(service):
             self._progress[service["id"]] = self._rollouts.progress(service, tasks, revisions)
@@ -262,6 +267,7 @@ class ViewModel:
     def _evaluate_service(
         self, service: Row, now: float, moved: Mapping[str, float], holders: Holders
     ) -> None:
+        """Recomputes and stores the service's health and problems."""
         service_id = service["id"]
         tasks = self._tasks_of.get(service_id, {}).values()
         self._build_problems[service_id] = (
@@ -288,7 +294,7 @@ class ViewModel:
         if found is not None:
             since = found.since
             if before is not None and before.evidence is found.evidence:
-                # What fails again and again does so since the first time.
+                # A recurring failure keeps the time of its first occurrence.
                 since = min(before.since, since)
             found = with_suspects(found, service, slots, holders, now)
             self._service_problems[service_id] = replace(found, since=since)

@@ -1,7 +1,8 @@
 """Notices when the host loses the address that this node advertises, for example with a new DHCP lease.
 
-A worker whose address nobody has named follows it. Any other node says that it is not ready, since nothing
-would reach its tasks. An address that was never on the host, such as a router's, is left alone.
+A worker whose address the user did not specify moves to the new one. Any other node reports that it is
+unavailable, since nothing would reach its tasks. An address that was never on the host, such as a router's,
+is ignored.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ log = structlog.get_logger(__name__)
 
 
 def save_if_moved(state: StateDir, before: Membership, now: Membership) -> Membership:
-    """Returns `now` as saved. The node's agent and manager report a new address to the other nodes."""
+    """Saves the membership `now` if it differs from `before`, and returns it as saved.
+
+    The node's agent and manager report a new address to the other nodes.
+    """
     if now.advertise_addr != before.advertise_addr:
         log.warning(
             "this node has a new address", old_address=before.advertise_addr, new_address=now.advertise_addr
@@ -47,7 +51,10 @@ async def watch_address(
     config: DaemonConfig,
     move: Callable[[SwarmNode, str], Awaitable[None]],
 ) -> None:
-    """Works until cancelled. `move` starts the node again at another address."""
+    """Moves the node, or marks it unavailable, whenever its host loses the advertised address.
+
+    Runs until cancelled. `move` restarts the node at another address.
+    """
     loop = asyncio.get_running_loop()
     seen_at = loop.time()
     while True:
@@ -67,6 +74,7 @@ async def watch_address(
 
 
 def _has_lost_address(swarm: SwarmNode) -> bool:
+    """Whether the host had the advertised address, and lacks it now. Records when the host first has it."""
     if is_here(host_of(swarm.membership.advertise_addr)):
         if not swarm.membership.was_local:
             swarm.remember(replace(swarm.membership, was_local=True))
@@ -91,7 +99,7 @@ async def _new_address(membership: Membership, config: DaemonConfig) -> str:
 
 
 async def _source_towards(managers: Sequence[str]) -> str:
-    """The host's address from which a manager is reached: of several, that is the swarm's."""
+    """Returns the source IP of a connection to the first manager that accepts one; empty if none does."""
     loop = asyncio.get_running_loop()
     for manager in managers:
         with suppress(OSError):

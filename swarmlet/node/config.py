@@ -43,13 +43,13 @@ class DaemonConfig:
     """For service addresses and published ports: "ipvs", "nftables", or "auto" for the first that works."""
     docker_host: str = ""
     hostname: str = ""
-    """Empty: the host's. Read `node_name`."""
+    """Overrides the host's name unless empty. Use `node_name` for the name in effect."""
     log_level: str = "info"
     log_format: str = "text"
     cert_expiry_min: timedelta = CERT_EXPIRY_MIN
     """The shortest lifetime of node certificates that users may set; lower only in tests of renewals."""
     restart_grace: timedelta = timedelta(minutes=1)
-    """How long the node keeps its tasks after its daemon was stopped in order; 0: as after a crash."""
+    """How long the node keeps its tasks after its daemon was stopped gracefully; 0: as after a crash."""
     metrics_addr: str = ""
     """HOST:PORT for metrics over HTTP; empty: none."""
     dashboard_addr: str = ""
@@ -61,11 +61,11 @@ class DaemonConfig:
     dashboard_key: Path | None = None
     """PEM file; None: the key is in the certificate's file."""
     acme_directory: str = ""
-    """For a swarm that has set none. Empty: the swarm's root then signs for all names of routes."""
+    """The ACME directory's URL, unless the swarm sets one; empty: the swarm's root signs for all routes."""
     raft: RaftSettings | None = None
     """None: the defaults."""
 
     @property
     def node_name(self) -> str:
-        """Read anew each time: a host may be renamed while the daemon runs."""
+        """The configured hostname, or else the host's current one, which may change while the daemon runs."""
         return self.hostname or gethostname()

@@ -11,7 +11,7 @@ from swarmlet.runtime.docker.config import OWNER_LABEL
 
 
 def certificate_remedy(identity: Identity, now: datetime, refusal: str = "") -> str:
-    """How to bring a node back whose certificate is not valid `now`; empty if it is.
+    """Returns advice for a node whose certificate is not valid `now`; empty if it is valid.
 
     `refusal` is the leader's reason for not renewing it, if it has given one.
     """
@@ -33,7 +33,7 @@ def certificate_remedy(identity: Identity, now: datetime, refusal: str = "") -> 
 
 
 def containers_left_warning(node_id: str, reason: str) -> str:
-    """Returns the warning for a node that has left its swarm without its engine."""
+    """Returns the warning that containers remain, since the engine was down when the node left its swarm."""
     return (
         f"the engine does not answer ({reason}), so the swarm's containers were not removed. When it is "
         f"back, run: docker rm --force $(docker ps -aq --filter label={OWNER_LABEL}={node_id})"

@@ -71,11 +71,11 @@ log = structlog.get_logger(__name__)
 
 
 def run(config: DaemonConfig) -> int:
-    """Runs until told to stop; returns the exit status. Prints errors that stop the daemon to stderr."""
+    """Runs the daemon until a stop signal, and returns the exit status. Prints fatal errors to stderr."""
     passed = take_sockets()
     try:
         configure_logging(config.log_level, config.log_format)
-        eventloop.run(_run(config, passed))
+        eventloop.run(_serve_until_stopped(config, passed))
     except (SwarmletError, OSError) as error:
         sys.stderr.write(f"swarmlet daemon: {reason_of(config.state_dir, error)}\n")
         if passed or not config.socket.exists():
@@ -85,7 +85,7 @@ def run(config: DaemonConfig) -> int:
     return 0
 
 
-async def _run(config: DaemonConfig, passed: Sequence[PassedSocket]) -> None:
+async def _serve_until_stopped(config: DaemonConfig, passed: Sequence[PassedSocket]) -> None:
     signals = StopSignals()
     service_manager = take_address()
     daemon = Daemon(config, rng=random.Random(os.urandom(16)), passed=passed)
@@ -126,7 +126,7 @@ class Daemon:
         self._locked: Membership | None = None
         self._busy = asyncio.Lock()
         self._changing = TaskSet()
-        """For operations that finish even if the user gives up: half done, the node might lack its agent."""
+        """Operations that finish even if the client disconnects: half done, the node might lack its agent."""
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Gets the error that keeps the node from continuing in its swarm."""
         self._runtime_name = ""
@@ -134,8 +134,6 @@ class Daemon:
     @property
     def hostname(self) -> str:
         return self._config.node_name
-
-    # ---- life
 
     async def start(self) -> None:
         """Starts this node in its swarm, if it is in one, and serves the local socket.
@@ -202,10 +200,8 @@ class Daemon:
         self._listeners.close()
         self._state.close()
 
-    # ---- what the local socket offers
-
     def control(self, options: CallOptions = CallOptions()) -> ControlInterface:
-        """The control that answers on this node now: a manager's, or one that refuses."""
+        """Returns this node's control API: its manager's, or one that refuses every call with the reason."""
         if self.swarm is None:
             return NotManagerControl(NOT_IN_SWARM if self._locked is None else LOCKED)
         if self.swarm.error:
@@ -222,6 +218,7 @@ class Daemon:
         return engine_in_use(self._config, self._state)
 
     def protect_images(self, *, with_tagged: bool) -> AbstractAsyncContextManager[None]:
+        """Returns a context manager in which a prune spares the images that the swarm needs."""
         cleanup = self.swarm.image_cleanup if self.swarm is not None else None
         return nullcontext() if cleanup is None else cleanup.protected(with_tagged=with_tagged)
 
@@ -250,7 +247,7 @@ class Daemon:
             from swarmlet.node import swarm_init
 
             listen = advertise.requested_listen_address(request.listen_addr, self._config)
-            address = self._advertise(request.advertise_addr, listen)
+            address = self._choose_address(request.advertise_addr, listen)
             choice = await decide(self._config)
             root = swarm_init.root_for(request, self._config, self._now())
             identity = await asyncio.to_thread(
@@ -269,7 +266,7 @@ class Daemon:
                 swarm_init.found_group(
                     self._state, keystore, pb.RaftMember(node_id=identity.node_id, address=address)
                 )
-                swarm = await self._enter(identity, membership, keystore)
+                swarm = await self._enter_swarm(identity, membership, keystore)
                 await swarm_init.found_cluster(swarm, root, request, lock, self._config)
                 response = await swarm_init.founded(swarm, pb.SwarmInitResponse)
             if not await swarm.reaches_itself():
@@ -288,9 +285,9 @@ class Daemon:
             identity, membership, response = await joining.request_identity(request, self._config)
             try:
                 async with self._new_keystore(choice, identity, response.manager_lock) as keystore:
-                    swarm = await self._enter(identity, membership, keystore)
+                    swarm = await self._enter_swarm(identity, membership, keystore)
                 # Saved by now: once the others count this manager's vote, they may need it for their
-                # majority, so neither a crash nor a user who gives up may end its part.
+                # majority, so neither a crash nor a cancelled request may end its membership.
                 if swarm.manager is not None:
                     await self._join_as_manager(swarm)
             finally:
@@ -309,6 +306,7 @@ class Daemon:
             )
 
     async def _join_as_manager(self, swarm: SwarmNode) -> None:
+        """Joins the Raft group, and leaves the swarm again if that has definitely failed."""
         try:
             await swarm.join_as_manager()
         except UnknownOutcome:
@@ -333,7 +331,7 @@ class Daemon:
 
     async def _leave_swarm(self, swarm: SwarmNode, *, force: bool) -> list[str]:
         warnings = await swarm.leave(force=force)
-        await self._abandon()
+        await self._stop_and_forget_swarm()
         return warnings
 
     async def open_dashboard(self, request: pb.OpenDashboardRequest) -> pb.OpenDashboardResponse:
@@ -365,19 +363,19 @@ class Daemon:
         self._locked = None
         return response
 
-    # ---- disasters
-
     async def _force_new_cluster(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
         """Continues as the only manager, with this manager's own state; tasks on this node keep running."""
         async with self._membership_lock():
-            swarm, manager = self._managing()
+            swarm, manager = self._require_manager()
             from swarmlet.node import swarm_init
             from swarmlet.node.backup import recovery
             from swarmlet.node.manager import quorum_warnings
 
             before = swarm.membership
             advertise_addr, listen = request.advertise_addr, advertise.listen_address(before, self._config)
-            address = self._advertise(advertise_addr, listen) if advertise_addr else before.advertise_addr
+            address = (
+                self._choose_address(advertise_addr, listen) if advertise_addr else before.advertise_addr
+            )
             # Before the other managers lose their votes.
             swarm_init.check_forced(request, self._config, listen, manager.store.view.cluster(), self._now())
             warnings = quorum_warnings.lone_manager_warnings(manager.raft)
@@ -388,7 +386,7 @@ class Daemon:
                 membership = replace(membership, chosen_beside=self._config.advertise_addr, was_local=False)
             membership = advertise.with_data_path(membership, request.data_path_addr, self._config)
             self._state.save_membership(membership)
-            await self._pause()
+            await self._stop_swarm_node()
             try:
                 # Awaited even if cancelled: nothing else may open the log while the thread works on it.
                 await run_to_completion(
@@ -405,16 +403,16 @@ class Daemon:
                 )
             except BaseException:
                 self._state.save_membership(before)
-                await self._enter(swarm.identity, before, swarm.keystore)
+                await self._enter_swarm(swarm.identity, before, swarm.keystore)
                 raise
             log.warning("this manager continues as the only manager", former_managers=[*before.managers])
-            alone = await self._enter(swarm.identity, membership, swarm.keystore)
+            alone = await self._enter_swarm(swarm.identity, membership, swarm.keystore)
             response = await swarm_init.founded(alone, pb.SwarmInitResponse)
             response.warnings.extend(warnings)
             await swarm_init.apply_settings(request, self.control(), before.node_id)
             return response
 
-    def _managing(self) -> tuple[SwarmNode, Manager]:
+    def _require_manager(self) -> tuple[SwarmNode, Manager]:
         """Returns the node and its manager. Raises FailedPrecondition if this node is not a manager."""
         if self.swarm is None:
             raise FailedPrecondition(NOT_IN_SWARM if self._locked is None else LOCKED)
@@ -424,7 +422,7 @@ class Daemon:
 
     def backup(self, author: pb.Author) -> AsyncGenerator[pb.BackupResponse, None]:
         """Yields a backup of the cluster's state; on managers only."""
-        swarm, manager = self._managing()
+        swarm, manager = self._require_manager()
         from swarmlet.node.backup.recovery import backup
 
         return backup(
@@ -446,7 +444,7 @@ class Daemon:
             first, state = await recovery.received(requests)
             advertise.check_data_path(first.data_path_addr)
             listen = self._config.listen_addr
-            address = self._advertise(first.advertise_addr, listen)
+            address = self._choose_address(first.advertise_addr, listen)
             choice = await decide(self._config)
             now, rng = self._now(), random.SystemRandom()
             store = await asyncio.to_thread(recovery.restored_store, first.header, state, now=now, rng=rng)
@@ -475,10 +473,8 @@ class Daemon:
                     now=self._now,
                     rng=rng,
                 )
-                swarm = await self._enter(identity, membership, keystore)
+                swarm = await self._enter_swarm(identity, membership, keystore)
                 return await swarm_init.founded(swarm, pb.RestoreResponse)
-
-    # ---- into a swarm and out of it
 
     def _membership_lock(self) -> asyncio.Lock:
         """The lock for joining, leaving and the like. Raises Unavailable instead of waiting for it."""
@@ -503,7 +499,7 @@ class Daemon:
         return lock
 
     async def _start_node(self, membership: Membership, unlock_key: bytes = b"") -> None:
-        """Starts the node in its swarm. Raises Locked, InvalidUnlockKey, or what else prevents the start."""
+        """Opens the saved keys and starts the node. Raises Locked, InvalidUnlockKey or other errors."""
         keystore, identity = await asyncio.to_thread(
             KeyStore.open, self._state, membership.node_id, unlock_key
         )
@@ -515,17 +511,17 @@ class Daemon:
         membership = save_if_moved(
             self._state, membership, advertise.with_current_address(membership, self._config)
         )
-        await self._enter(identity, membership, keystore)
+        await self._enter_swarm(identity, membership, keystore)
 
     async def _move(self, swarm: SwarmNode, address: str) -> None:
         """Starts the node again at a new address, as a new daemon would; its tasks keep running."""
         async with self._busy:
             if self.swarm is swarm:
-                await self._pause()
+                await self._stop_swarm_node()
                 moved = save_if_moved(
                     self._state, swarm.membership, advertise.moved_to(swarm.membership, address)
                 )
-                await self._enter(swarm.identity, moved, swarm.keystore)
+                await self._enter_swarm(swarm.identity, moved, swarm.keystore)
 
     @contextlib.asynccontextmanager
     async def _new_keystore(
@@ -538,7 +534,7 @@ class Daemon:
         try:
             yield keystore
         except BaseException:
-            await run_to_completion(self._abandon())
+            await run_to_completion(self._stop_and_forget_swarm())
             raise
         assert self.swarm is not None
         # From now on, a restarted daemon is in the swarm. Identity and addresses may have changed by now.
@@ -546,13 +542,14 @@ class Daemon:
         self._state.save_membership(self.swarm.membership)
 
     async def _make_runtime(self, membership: Membership) -> Runtime:
+        """Creates the task runtime. If the choice has changed, first removes the former runtime's tasks."""
         before = await asyncio.to_thread(self._state.runtime)
         choice = await asyncio.to_thread(existing_choice, self._config, self._state)
         log.info("runtime chosen for this node's tasks", runtime=choice.runtime, reason=choice.reason)
         self._runtime_name = choice.runtime
         await asyncio.to_thread(tmpfs_owner.keep_only, membership.node_id, self._state.path)
 
-        def made(choice: RuntimeChoice) -> Runtime:
+        def create(choice: RuntimeChoice) -> Runtime:
             return make_runtime(
                 choice,
                 self._config,
@@ -562,12 +559,12 @@ class Daemon:
 
         if before is not None and before.runtime != choice.runtime:
             try:
-                await clear_host(membership, self._config, self._state, made(before))
+                await clear_host(membership, self._config, self._state, create(before))
             except (SwarmletError, OSError) as error:
                 log.warning("tasks from before the change of runtime may still run", error=str(error))
-        return made(choice)
+        return create(choice)
 
-    async def _enter(self, identity: Identity, membership: Membership, keystore: KeyStore) -> SwarmNode:
+    async def _enter_swarm(self, identity: Identity, membership: Membership, keystore: KeyStore) -> SwarmNode:
         runtime = await self._make_runtime(membership)
         swarm = SwarmNode(
             config=self._config,
@@ -589,15 +586,15 @@ class Daemon:
         self.swarm = swarm
         return swarm
 
-    async def _abandon(self) -> None:
-        await self._pause()
+    async def _stop_and_forget_swarm(self) -> None:
+        await self._stop_swarm_node()
         self._state.forget_swarm()
 
-    async def _pause(self) -> None:
-        """Ends this process's part in the swarm; the node's tasks and its files stay."""
+    async def _stop_swarm_node(self) -> None:
+        """Stops the `SwarmNode`, if there is one. The node's tasks and its files stay."""
         swarm, self.swarm = self.swarm, None
         if swarm is not None:
             await swarm.stop()
 
-    def _advertise(self, requested: str, listen: str) -> str:
+    def _choose_address(self, requested: str, listen: str) -> str:
         return advertise.advertise_address(requested or self._config.advertise_addr, listen)

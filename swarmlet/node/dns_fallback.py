@@ -25,11 +25,11 @@ MISSED_HEARTBEATS = 3
 
 _STDIN, _READ_BYTES = 0, 1 << 16
 _PID_FILE = "deputy"
-"""Names the DNS fallback that answers. One that finds another's id there, or no file, exits."""
+"""Holds the PID of the active DNS fallback. One that finds another PID there, or no file, exits."""
 
 
 class DnsFallback:
-    """The daemon's side."""
+    """The daemon's handle on its DNS fallback process."""
 
     def __init__(self, attachments: Path, endpoints: Path) -> None:
         """Takes the paths of the files that `network.attachments` and `agent.task_store` write."""
@@ -39,7 +39,7 @@ class DnsFallback:
         self._process: subprocess.Popen[bytes] | None = None
 
     def keep(self) -> None:
-        """Makes sure that a DNS fallback waits for the end of this process."""
+        """Starts the DNS fallback process unless it is running. It stands by until this process ends."""
         if self._process is None or self._process.poll() is not None:
             # Not the daemon's standard error: whoever reads that would wait for the DNS fallback's end too.
             with self._log.open("wb") as log:
@@ -91,6 +91,7 @@ class DnsFallback:
 
 
 def main() -> None:
+    """Waits until the daemon ends or hangs, then serves the containers' DNS until a daemon takes over."""
     attachments, endpoints = map(Path, sys.argv[1:])
     pid_file = attachments.with_name(_PID_FILE)
     own = f"{os.getpid()}\n"
@@ -126,7 +127,7 @@ def main() -> None:
 
 
 def _wait_for_silence() -> None:
-    """Returns when the daemon has ended, or its heartbeats have. A pause of the whole host counts as one."""
+    """Blocks until the daemon ends or misses its heartbeats. A pause of the whole host is only one miss."""
     _is_readable(_STDIN, None)
     while os.read(_STDIN, _READ_BYTES):
         if not any(_is_readable(_STDIN, HEARTBEAT_SECONDS) for _ in range(MISSED_HEARTBEATS)):
@@ -134,7 +135,7 @@ def _wait_for_silence() -> None:
 
 
 def _is_readable(descriptor: int, seconds: float | None) -> bool:
-    """Waits for data, or for the end of a pipe."""
+    """Waits up to `seconds` for data or the end of the pipe, and returns whether either came."""
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
     return bool(poll.poll(None if seconds is None else seconds * 1000))

@@ -61,7 +61,10 @@ async def request_identity(
 
 
 def is_return(swarm: SwarmNode, request: pb.SwarmJoinRequest) -> bool:
-    """Whether the node has expired, and the token is of its swarm. Raises InvalidArgument for a bad token."""
+    """Whether the node's certificate has expired, and the join token is for the node's own swarm.
+
+    Raises InvalidArgument for a malformed token.
+    """
     if not swarm.has_expired or swarm.error:
         return False
     roots = [join_certificates([root]) for root in split_certificates(swarm.identity.root_pem)]
@@ -69,7 +72,7 @@ def is_return(swarm: SwarmNode, request: pb.SwarmJoinRequest) -> bool:
 
 
 async def rejoin(swarm: SwarmNode, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse:
-    """Brings the node back as it was. Raises SwarmletErrors."""
+    """Renews the node's expired certificate with a join token, keeping its id. Raises SwarmletErrors."""
     await swarm.rejoin(request.remote_address, request.token)
     identity = swarm.identity
     response = pb.SwarmJoinResponse(

@@ -20,7 +20,7 @@ _LINES_MAX = 256
 
 
 class _LossyLogger(structlog.PrintLogger):
-    """Drops a line that cannot be written, as on a full disk: the work that it reports has to go on."""
+    """Drops a line that cannot be written, as on a full disk: the work that it reports must continue."""
 
     def msg(self, message: str) -> None:
         with suppress(OSError):

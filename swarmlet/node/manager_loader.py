@@ -27,7 +27,7 @@ _MODULES = (
 
 
 async def load() -> None:
-    """Imports it in a thread. Raises FailedPrecondition if it would be the code of another version."""
+    """Imports the manager's modules in a thread. Raises FailedPrecondition after an upgrade on disk."""
     if is_replaced() and not all(name in sys.modules for name in _MODULES):
         raise FailedPrecondition(
             "Swarmlet was installed again since this daemon started: restart the daemon, so that it can "
@@ -43,6 +43,7 @@ def is_replaced() -> bool:
 
 
 def _code_on_disk() -> tuple[int, int] | None:
+    """Returns the inode and mtime of the package's `__init__.py`, which identify an installation."""
     try:
         found = os.stat(swarmlet.__file__)  # noqa: PTH116 - asked before each command
     except OSError:

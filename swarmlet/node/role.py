@@ -18,7 +18,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(eq=False, kw_only=True)
 class RoleFollower:
-    """Compares the certificate, the role that the leader wants, and whether the manager's half runs."""
+    """Renews the certificate and starts the manager when the leader wants the node in another role."""
 
     certified: Callable[[], pb.NodeRole.ValueType]
     has_manager: Callable[[], bool]
@@ -27,7 +27,7 @@ class RoleFollower:
     begin_manager: Callable[[], Awaitable[None]]
     changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
     """Hold it while the manager's half is being stopped: the next one needs its ports and files."""
-    _reported: asyncio.Event = field(init=False, default_factory=asyncio.Event)
+    _needs_check: asyncio.Event = field(init=False, default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
         self.wanted = self.certified()
@@ -35,24 +35,25 @@ class RoleFollower:
     def wants(self, role: pb.NodeRole.ValueType) -> None:
         """Records the role that the leader wants this node to have."""
         self.wanted = role
-        self._reported.set()
+        self._needs_check.set()
 
     def manager_ended(self) -> None:
         """Makes the follower check the role again, after the raft group has removed this manager."""
-        self._reported.set()
+        self._needs_check.set()
 
     async def run(self) -> None:
-        """Works until cancelled; retries after errors."""
+        """Reconciles the node's role after each change, until cancelled. Retries after errors."""
         while True:
-            await self._reported.wait()
-            self._reported.clear()
+            await self._needs_check.wait()
+            self._needs_check.clear()
             async with self.changing:
-                is_done = await self._follow()
+                is_done = await self._reconcile()
             if not is_done:
                 await asyncio.sleep(RETRY_SECONDS)
-                self._reported.set()
+                self._needs_check.set()
 
-    async def _follow(self) -> bool:
+    async def _reconcile(self) -> bool:
+        """Gets a certificate for the desired role, and starts the manager if needed; False after an error."""
         # A manager keeps its role until the raft group has removed it.
         if self.has_manager() or pb.NODE_ROLE_MANAGER not in (self.wanted, self.certified()):
             return True

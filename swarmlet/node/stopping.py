@@ -1,4 +1,4 @@
-"""What a daemon does before it stops in order: it tells the leader whether it restarts or its host goes down.
+"""A graceful stop: the daemon first tells the leader whether it restarts or its host goes down.
 
 After a restart was announced, the node's tasks stay where they are. At a shutdown they leave first. Every
 wait has a limit: the daemon also stops if there is no leader, or one that knows no announcements.
@@ -49,6 +49,7 @@ class StopSignals:
             asyncio.get_running_loop().add_signal_handler(number, self._receive, number)
 
     def _receive(self, number: signal.Signals) -> None:
+        """Handles a stop signal, and records whether it means a shutdown of the host."""
         self._is_shutdown = self._is_shutdown or number == SHUTDOWN_SIGNAL
         self.received.set()
 
@@ -90,18 +91,19 @@ async def depart(swarm: SwarmNode | None, *, is_shutdown: bool, restart_grace: t
 
 
 async def _announce(agent: Agent, departure: pb.Departure) -> bool:
-    """Whether the managers have stored it."""
+    """Announces a restart or shutdown to the leader, and returns whether it was confirmed in time."""
     if agent.why_not_ready:
         return False
     agent.announce(departure)
     # Also after a long time without a leader: one may just have come back, while the agent is in its backoff.
-    await _until(lambda: agent.is_announced, ANNOUNCE_SECONDS)
+    await _wait_until(lambda: agent.is_announced, ANNOUNCE_SECONDS)
     if not agent.is_announced:
         log.warning("no leader has confirmed that this daemon stops; the node may count as failed")
     return agent.is_announced
 
 
 async def _evacuate(swarm: SwarmNode) -> None:
+    """Announces the host's shutdown, waits for its tasks to move away, and reports the node as down."""
     agent = swarm.agent
     if not await _announce(agent, pb.Departure(is_shutdown=True)):
         return
@@ -111,10 +113,10 @@ async def _evacuate(swarm: SwarmNode) -> None:
         # Without this manager, the others may be too few to start the replacements.
         manager = swarm.manager
         return agent.is_idle and not (
-            manager and _replacements_start(manager.store.view, swarm.identity.node_id)
+            manager and _has_starting_replacement(manager.store.view, swarm.identity.node_id)
         )
 
-    await _until(lambda: is_done() or agent.cut_off_seconds > ANNOUNCE_SECONDS, EVACUATE_SECONDS)
+    await _wait_until(lambda: is_done() or agent.cut_off_seconds > ANNOUNCE_SECONDS, EVACUATE_SECONDS)
     if not agent.is_idle:
         log.warning("some tasks have not ended yet; they end with the host")
     await agent.stop()
@@ -122,7 +124,7 @@ async def _evacuate(swarm: SwarmNode) -> None:
         await agent.report_down(SHUT_DOWN)
 
 
-def _replacements_start(view: Tables, node_id: str) -> bool:
+def _has_starting_replacement(view: Tables, node_id: str) -> bool:
     """Whether a task of this node has a first successor that is still on its way to being ready."""
     for old in view.tasks.find("node", node_id):
         if not old.slot or old.one_off:
@@ -139,6 +141,7 @@ def _replacements_start(view: Tables, node_id: str) -> bool:
 
 
 def _is_starting(task: pb.Task) -> bool:
+    """Whether the task should run and is starting, rather than stuck without a suitable node."""
     has_no_node = task.status.state <= pb.TASK_STATE_PENDING and bool(task.status.err)
     return is_to_run(task.desired_state) and is_starting(task) and not has_no_node
 
@@ -156,8 +159,11 @@ async def _step_down(manager: Manager) -> None:
             await hand_over(raft, {member.node_id for member in raft.members})
 
 
-async def _until(is_true: Callable[[], bool], seconds: float) -> None:
-    """Polls, since the conditions span the agent, its tasks and the store. Returns at the timeout too."""
+async def _wait_until(is_true: Callable[[], bool], seconds: float) -> None:
+    """Waits until the condition holds, or `seconds` have passed, without raising.
+
+    Polls, since the conditions span the agent, its tasks and the store.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             while not is_true():  # noqa: ASYNC110

@@ -70,7 +70,7 @@ log = structlog.get_logger(__name__)
 
 
 class SwarmNode:
-    """Call `start`, then `stop`."""
+    """A node's agent, network, certificate renewal and optional manager. Call `start`, then `stop`."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class SwarmNode:
         rng: random.Random,
         failure: asyncio.Future[None],
     ) -> None:
-        """`failure` gets the error that keeps the node from going on."""
+        """Builds the components without starting the agent. `failure` receives the node's fatal error."""
         self._config = replace(config, listen_addr=listen_address(membership, config))
         self._state = state
         self._renewer = CertificateRenewer(
@@ -131,8 +131,8 @@ class SwarmNode:
         self._dial = Dialer(lambda: self.identity, AGENT_PROTOCOL)
         self._link = ManagerClient(
             membership.managers,
-            channel=lambda address: self._renewer.any_manager(self._from_here(address)),
-            dial=lambda peer, address, protocol: self._dial(peer, self._from_here(address), protocol),
+            channel=lambda address: self._renewer.any_manager(self._dial_address(address)),
+            dial=lambda peer, address, protocol: self._dial(peer, self._dial_address(address), protocol),
             on_managers=self._managers_changed,
             rng=rng,
             known_otherwise=self._known_managers,
@@ -176,7 +176,7 @@ class SwarmNode:
 
     @property
     def has_expired(self) -> bool:
-        """Whether the node's certificate has."""
+        """Whether the node's certificate has expired."""
         return self._renewer.is_expired
 
     async def reaches_itself(self) -> bool:
@@ -184,15 +184,14 @@ class SwarmNode:
         address = self.membership.advertise_addr
         return await answers_at(self._dial, self.identity.node_id, address, REACH_SECONDS)
 
-    def _from_here(self, address: str) -> str:
+    def _dial_address(self, address: str) -> str:
+        """Returns the address to dial for a manager: the local listener's for this node itself."""
         own = "" if self._copy.reason else self.membership.advertise_addr
         return address_from_here(address, own, self._config.listen_addr)
 
     async def task_usages(self) -> list[tuple[pb.Task, Usage]]:
         """The present resource usage of the tasks on this node."""
         return await self.agent.usages()
-
-    # ---- life
 
     async def start(self) -> None:
         """Starts the network, the manager if this node is one, and the agent.
@@ -253,7 +252,9 @@ class SwarmNode:
             response.warnings.extend(filter(None, [self._certificate_error()]))
         else:
             response.warnings.extend(filter(None, [self.without_managers()]))
-            response.managers.extend(pb.ManagerAddress(address=a) for a in self.membership.managers)
+            response.managers.extend(
+                pb.ManagerAddress(address=address) for address in self.membership.managers
+            )
 
     async def stop(self) -> None:
         """Stops the agent, the manager and the network. The swarm's tasks keep running."""
@@ -268,6 +269,7 @@ class SwarmNode:
         await self._runtime.close()
 
     async def _run_agent(self) -> None:
+        """Runs the agent, and removes all tasks if the leader rejects this node as removed or as a copy."""
         try:
             await self.agent.run()
         except asyncio.CancelledError:
@@ -282,19 +284,21 @@ class SwarmNode:
                 '"swarmlet swarm join" to let it join again as a new node'
             )
             log.error("this node was removed from the swarm; its tasks are stopped", remedy=self.error)
-            await self._give_up_work()
+            await self._tear_down()
         except AlreadyExists as error:
             await asyncio.to_thread(self._copy.set, error)
             await self._stay_out_as_copy()
 
     async def _stay_out_as_copy(self) -> None:
+        """Reports that this server is a copy of another node's, and ends its manager, tasks and networks."""
         self.error = self._copy.advice
         log.error("this server is a copy of another node, and is refused", remedy=self.error)
         await cancel(*(task for task in self._tasks if task.get_name() in ("role", "join", "certificate")))
         self._spawn(self.agent.report_copy(), "copy")
-        await self._give_up_work()
+        await self._tear_down()
 
-    async def _give_up_work(self) -> None:
+    async def _tear_down(self) -> None:
+        """Stops the manager, and removes this node's tasks and networks."""
         manager, self.manager = self.manager, None
         if manager is not None:
             await run_to_completion(manager.stop())
@@ -314,7 +318,7 @@ class SwarmNode:
         from swarmlet.node.manager.membership import leave_group, left_behind_warning
 
         try:
-            others = [a for a in self.membership.managers if a != self.manager.address]
+            others = [address for address in self.membership.managers if address != self.manager.address]
             await leave_group(others, self.manager.raft, self._renewer.any_manager)
         except SwarmletError as error:
             log.warning("leaving the swarm without giving up this manager's vote", error=str(error))
@@ -359,25 +363,26 @@ class SwarmNode:
         """
         if not force:
             await self._require_worker()
-        away = await self._engine_error()
-        if away and not force:
+        engine_error = await self._engine_error()
+        if engine_error and not force:
             raise FailedPrecondition(
-                f"this node cannot remove its tasks, because its engine does not answer ({away}). Start the "
-                "engine and try again, or use --force to leave the containers behind"
+                f"this node cannot remove its tasks, because its engine does not answer ({engine_error}). "
+                "Start the engine and try again, or use --force to leave the containers behind"
             )
         warnings = [await self.leave_group()]
         self._is_stopping = True
         await self.agent.stop()
-        if away:
-            warnings.append(containers_left_warning(self.identity.node_id, away))
+        if engine_error:
+            warnings.append(containers_left_warning(self.identity.node_id, engine_error))
         else:
             await self.agent.remove_all_tasks()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ENGINE_SECONDS if away else None):
+            async with asyncio.timeout(ENGINE_SECONDS if engine_error else None):
                 await self.network.clear()
         return list(filter(None, warnings))
 
     async def _engine_error(self) -> str:
+        """Returns why the container engine does not respond; empty if it does."""
         try:
             async with asyncio.timeout(ENGINE_SECONDS):
                 await self._runtime.describe()
@@ -387,20 +392,20 @@ class SwarmNode:
             return error.message
         return ""
 
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        task = asyncio.create_task(work, name=name)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+        task = asyncio.create_task(coroutine, name=name)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Forgets a finished background task, and reports its exception as the node's fatal error."""
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not (self._is_stopping or self._failure.done()):
             self._failure.set_exception(error)
 
-    # ---- the manager's half
-
     async def _prepare_role(self) -> None:
+        """Loads the manager's code, and gets a certificate for the role that the leader wants."""
         # First, so that a node that cannot load it stays a worker by its certificate.
         await manager_loader.load()
         await self._renewer.renew()
@@ -439,6 +444,7 @@ class SwarmNode:
             self._spawn(self._join_group(manager), "join")
 
     async def _run_manager(self, manager: Manager) -> None:
+        """Runs the manager until it is removed from the Raft group, then stops it and discards its state."""
         from swarmlet.node.backup.repair import with_remedy
         from swarmlet.raft.directory import LogDiverged, note_diverged
         from swarmlet.raft.node import RaftStopped
@@ -468,16 +474,16 @@ class SwarmNode:
         self._role.manager_ended()
 
     async def _renew_locked(self) -> None:
-        """Replaces the node's private key, which could be read on the disk until now."""
+        """Renews the certificate after autolock was enabled, since the old key was readable on disk."""
         try:
             await self._renewer.renew()
         except SwarmletError as error:
             log.warning("certificate not renewed after locking; retrying later", error=str(error))
 
     async def rejoin(self, address: str, token: str) -> None:
-        """Renews the expired certificate with a join token, at this manager. Raises SwarmletErrors."""
+        """Renews the expired certificate with a join token, at `address`. Raises SwarmletErrors."""
         managers = await self._renewer.rejoin(address, token)
-        # All that this node knew may have been replaced.
+        # All the managers that this node knew may have been replaced.
         self.remember(replace(self.membership, managers=tuple(managers)))
 
     async def join_as_manager(self) -> None:
@@ -502,6 +508,7 @@ class SwarmNode:
             ) from error
 
     async def _join_group(self, manager: Manager) -> None:
+        """Retries joining the Raft group until that succeeds. Stops the manager if the leader refuses it."""
         from swarmlet.node.manager.membership import RefusedByLeader
 
         # The manager's own log does not tell when it has joined: until it is complete, it may show old
@@ -523,6 +530,7 @@ class SwarmNode:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _try_join(self, manager: Manager) -> None:
+        """Makes one attempt to add this manager to the Raft group, or to update its address there."""
         from swarmlet.node.manager.membership import join_group
 
         member = pb.RaftMember(node_id=self.identity.node_id, address=manager.address)
@@ -534,15 +542,13 @@ class SwarmNode:
         others = [address for address in dict.fromkeys(known) if address not in ("", manager.address)]
         await join_group(others, member, self._renewer.any_manager)
 
-    # ---- the managers' addresses
-
     def _known_managers(self) -> Sequence[str]:
         manager = self.manager
         known = (manager.address, *manager.raft.peer_addresses()) if manager else self._copy.managers
         return (*known, *self.membership.managers)
 
     def _managers_changed(self, managers: Sequence[pb.ManagerAddress]) -> None:
-        addresses = tuple(m.address for m in managers)
+        addresses = tuple(manager.address for manager in managers)
         if addresses != tuple(self.membership.managers):
             self.remember(replace(self.membership, managers=addresses))
 

@@ -1,6 +1,6 @@
 """Creates the first objects of a new swarm: its root and the identity of its first manager.
 
-Also the settings of one that is forced anew. Called by the daemon.
+Also validates and applies the settings given with `--force-new-cluster`. Called by the daemon.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def root_for(request: pb.SwarmInitRequest, config: DaemonConfig, now: datetime) 
 def check_forced(
     request: pb.SwarmInitRequest, config: DaemonConfig, listen: str, cluster: pb.Cluster | None, now: datetime
 ) -> None:
-    """Raises InvalidArgument for a request for a forced new cluster that cannot be carried out whole."""
+    """Raises InvalidArgument if a `--force-new-cluster` request is invalid, or changes a fixed setting."""
     root_for(request, config, now)
     if request.listen_addr and requested_listen_address(request.listen_addr, config) != listen:
         raise InvalidArgument(
@@ -141,7 +141,7 @@ def found_group(state: StateDir, keystore: KeyStore, member: pb.RaftMember) -> N
 async def found_cluster(
     swarm: SwarmNode, root: RootCA, request: pb.SwarmInitRequest, lock: pb.ManagerLock, config: DaemonConfig
 ) -> None:
-    """Writes the first objects, and returns when the swarm can be used."""
+    """Stores a new swarm's initial objects once this manager leads, and waits until the swarm is usable."""
     manager = swarm.manager
     assert manager is not None
     await manager.wait_until_leading(LEADER_SECONDS)
@@ -162,7 +162,7 @@ async def found_cluster(
 
 
 async def founded(swarm: SwarmNode, response: type[Founded]) -> Founded:
-    """The response to the user for a swarm whose only manager is this node."""
+    """Waits until this manager leads, and returns a response with its id, its address and the join tokens."""
     assert swarm.manager is not None
     await swarm.manager.wait_until_leading(LEADER_SECONDS)
     cluster = swarm.manager.store.view.cluster()
@@ -181,17 +181,18 @@ async def until_usable(store: Store, node_id: str) -> None:
     Scripts rely on both at once: they replace that network, and list the nodes. Also returns,
     without an error, after USABLE_TIMEOUT_SECONDS.
     """
-    with suppress(TimeoutError), store.watching(_is_awaited) as watcher:
+    with suppress(TimeoutError), store.watching(_concerns_network_or_node) as watcher:
         async with asyncio.timeout(USABLE_TIMEOUT_SECONDS):
             while not _is_usable(store.view, node_id):
                 await watcher.next()
 
 
 def _is_usable(view: Tables, node_id: str) -> bool:
+    """Whether the node has reported its state, and the ingress network exists."""
     node = view.nodes.get(node_id)
     is_known = node is not None and node.status.state != pb.NODE_STATE_UNKNOWN
     return is_known and view.networks.count("ingress", True) > 0
 
 
-def _is_awaited(change: ObjectChange) -> bool:
+def _concerns_network_or_node(change: ObjectChange) -> bool:
     return isinstance(change.current, (pb.Network, pb.Node))

@@ -45,7 +45,10 @@ class Outage(NamedTuple):
 
 
 async def run_notifier(control: Control, now: Callable[[], datetime], outages: deque[Outage]) -> None:
-    """Runs while this manager leads. Without a URL it only waits for one. Takes and posts the `outages`."""
+    """Posts changes of problems, and the `outages`, to the swarm's webhook whenever a URL is set.
+
+    Runs while this manager leads, and removes each outage from the queue once it is stored.
+    """
     store = control.store
 
     def present_url() -> str:
@@ -56,15 +59,15 @@ async def run_notifier(control: Control, now: Callable[[], datetime], outages: d
         while True:
             url = present_url()
             async with asyncio.TaskGroup() as group:
-                work = group.create_task(_Notifier(control, url, now, outages).run()) if url else None
+                notifying = group.create_task(_Notifier(control, url, now, outages).run()) if url else None
                 while present_url() == url:
                     await watcher.changed()
-                if work is not None:
-                    work.cancel()
+                if notifying is not None:
+                    notifying.cancel()
 
 
 class _Leader:
-    """What a `Feed` needs of a daemon."""
+    """Adapts the leader's `Control` to the daemon interface that a `Feed` needs."""
 
     def __init__(self, control: Control) -> None:
         self._control = control
@@ -81,7 +84,7 @@ class _Leader:
 
 
 class _Notifier:
-    """For one URL. One task does everything, so nothing changes between a post and its record."""
+    """Notifies one URL. One task does everything, so nothing changes between a post and its record."""
 
     def __init__(
         self, control: Control, url: str, now: Callable[[], datetime], outages: deque[Outage]
@@ -109,6 +112,7 @@ class _Notifier:
         return self._control.store.view.cluster() or pb.Cluster()
 
     async def _step(self, feed: Feed) -> None:
+        """Stores the changes of problems and new outages, and posts the pending ones unless backing off."""
         if feed.problems is None:
             return None
         stored = self._cluster.notifications
@@ -131,7 +135,9 @@ class _Notifier:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _post(self, news: Sequence[pb.NotifiedProblem]) -> str:
-        """Marks the news as delivered, or returns why it is not."""
+        """Posts the entries and marks them as delivered. Returns any error text, and schedules the next
+        post.
+        """
         loop = asyncio.get_running_loop()
         leader = self._control.store.view.hostname(self._control.consensus.node_id)
         try:
@@ -148,6 +154,7 @@ class _Notifier:
         return ""
 
     async def _store(self, entries: Sequence[pb.NotifiedProblem], error: str) -> None:
+        """Saves the entries and the last post's error in the cluster, unless the URL has changed."""
         desired = pb.Notifications(url=self._url, problems=entries, error=error)
 
         def write(transaction: Transaction) -> None:
@@ -161,7 +168,7 @@ class _Notifier:
 
 
 def _entry_of(outage: Outage) -> pb.NotifiedProblem:
-    """Returns the news of an outage, which is over by the time that anybody can tell."""
+    """Returns the notification for a leaderless period, already resolved: only a leader can report it."""
     start, end = (f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S}" for at in outage)
     return pb.NotifiedProblem(
         kind="majority",

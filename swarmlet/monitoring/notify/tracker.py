@@ -1,8 +1,8 @@
-"""Decides which problems are news: those that have lasted a moment, and those that have stayed away.
+"""Debounces notifications: decides when a problem has lasted, or been absent, long enough to be posted.
 
-A problem is new once, again if it becomes critical or gets a cause that it has not had, and resolved once.
-Each time that it comes back, it has to stay away longer before it counts as resolved, so one that flaps soon
-stays open. No I/O and no clock.
+A problem is posted when it is new, again if it becomes critical or gets a new cause, and once when resolved.
+After each recurrence it must be absent for longer to count as resolved, so one that flaps soon stays open. No
+I/O and no clock.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ K = TypeVar("K")
 
 
 class Tracker:
-    """For one term of leadership: a new leader watches again before it reports a change."""
+    """Debounces problems for one term of leadership: a new leader observes anew before it posts."""
 
     def __init__(self) -> None:
         self._problems = _Sightings[Key]()
@@ -49,14 +49,17 @@ class Tracker:
     def updated(
         self, stored: Iterable[pb.NotifiedProblem], problems: Sequence[Problem], now: float
     ) -> list[pb.NotifiedProblem]:
-        """What is to be stored, given the present problems; news is marked as pending."""
+        """Returns the stored entries updated with the current problems. Those to be posted are pending."""
         entries = {(entry.kind, entry.id): deepcopy(entry) for entry in stored}
         # The worst comes first, and counts.
         listed: dict[Key, Problem] = {}
         for problem in problems:
             listed.setdefault((problem.kind, problem.id), problem)
         # A problem that has become another's consequence is no news by itself, but it is not resolved.
-        present = {*listed, *((each.kind, each.id) for problem in problems for each in problem.consequences)}
+        present = {
+            *listed,
+            *((effect.kind, effect.id) for problem in problems for effect in problem.consequences),
+        }
         causes = {key: _cause_ids(problem) for key, problem in listed.items()}
         self._problems.note(present, now, remembered=entries)
         self._causes.note([(key, cause) for key in causes for cause in causes[key]], now)
@@ -81,6 +84,7 @@ class _Sightings(Generic[K]):
         self.last_seen: dict[K, float] = {}
 
     def note(self, present: Iterable[K], now: float, remembered: Iterable[K] = ()) -> None:
+        """Records that the `present` keys were seen now, and forgets long absent ones unless `remembered`."""
         for key in present:
             self._first_seen.setdefault(key, now)
             self.last_seen[key] = now
@@ -90,23 +94,26 @@ class _Sightings(Generic[K]):
         self.last_seen = {key: self.last_seen.get(key, now) for key in (*remembered, *self._first_seen)}
 
     def has_lasted(self, key: K, now: float) -> bool:
+        """Whether the key was first seen at least SETTLE_SECONDS ago."""
         return now - self._first_seen[key] >= SETTLE_SECONDS
 
 
 def _cause_ids(problem: Problem) -> list[str]:
-    """Returns the problem's own cause, and the first few of its critical consequences."""
-    critical = sorted(f"{each.kind} {each.id}" for each in problem.consequences if each.severity == CRITICAL)
+    """Returns hashes of the problem's own cause, and of the first few of its critical consequences."""
+    critical = sorted(
+        f"{effect.kind} {effect.id}" for effect in problem.consequences if effect.severity == CRITICAL
+    )
     causes = [problem.cause_id, *critical[: CAUSES_MAX // 2]]
     return [f"{zlib.crc32(cause.encode()):x}" for cause in causes]
 
 
 def _open(entry: pb.NotifiedProblem, problem: Problem, lasting: Sequence[str], now: float) -> bool:
-    """Records a present problem in its entry. Returns whether that is news.
+    """Records a present problem in its entry. Returns whether it must be posted.
 
     `lasting` are those of its causes that have lasted long enough to be news.
     """
     if entry.is_resolved and entry.is_pending:
-        # Nobody has heard that it was over.
+        # Its resolution has not been posted yet.
         entry.is_resolved = entry.is_pending = False
     title = ellipsis(problem.title, TITLE_LENGTH_MAX)
     if entry.severity and not entry.is_resolved:
@@ -129,7 +136,7 @@ def _open(entry: pb.NotifiedProblem, problem: Problem, lasting: Sequence[str], n
 
 def _posted_reason(problem: Problem) -> str:
     """Returns the problem's reason and the titles of its consequences, which get up to half of the room."""
-    titles = "; ".join(each.title for each in problem.consequences)
+    titles = "; ".join(effect.title for effect in problem.consequences)
     results = ellipsis(f"\nAs a result: {titles}", REASON_LENGTH_MAX // 2) if titles else ""
     return ellipsis(_CHECK_OUTPUT.sub("", problem.reason), REASON_LENGTH_MAX - len(results)) + results
 

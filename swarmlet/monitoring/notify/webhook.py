@@ -40,7 +40,7 @@ _TEAMS_DOMAINS: Final = (".logic.azure.com", ".logic.azure.us", ".powerplatform.
 
 
 class PostFailed(Exception):
-    """Its text has no part of the URL."""
+    """A notification was not delivered. The message has no part of the URL, which is a secret."""
 
     def __init__(self, reason: str, retry_after_seconds: float = 0) -> None:
         super().__init__(reason)
@@ -69,7 +69,7 @@ def payload(
         "allowed_mentions": {"parse": []},
         # ntfy.
         "title": f"Swarmlet: {summary}",
-        "message": f"{_cut(body, _NTFY_BYTES_MAX - len(sender.encode()))}\n{sender}",
+        "message": f"{_truncate_to_bytes(body, _NTFY_BYTES_MAX - len(sender.encode()))}\n{sender}",
         # Programs.
         "swarm": cluster_id,
         "problems": [
@@ -120,11 +120,11 @@ def _adaptive_card(title: str, text: str) -> dict[str, Any]:
 
 
 def _code_block(text: str) -> str:
-    """Returns Markdown that shows the text as it is, without links or emphasis, and that it cannot end."""
+    """Wraps the text in a Markdown code block, and replaces backticks so that it cannot end the block."""
     return "```\n{}\n```".format(text.replace("`", "'"))
 
 
-def _cut(text: str, bytes_max: int) -> str:
+def _truncate_to_bytes(text: str, bytes_max: int) -> str:
     return text.encode()[:bytes_max].decode(errors="ignore")
 
 
@@ -136,6 +136,7 @@ def _describe_entry(entry: pb.NotifiedProblem) -> str:
 
 
 def _reason(error: Exception) -> str:
+    """Describes why a post failed, without revealing the URL."""
     match error:
         case TimeoutError():
             return f"no response within {TIMEOUT_SECONDS:g} s"

@@ -44,6 +44,7 @@ class BackupProblems:
         self._is_paused = False
 
     def apply(self, event: pb.WatchEvent) -> None:
+        """Updates the tracked backup jobs, volumes and paths from a watch event."""
         if event.object.HasField("cluster"):
             self._is_paused = event.object.cluster.HasField("recovery")
             for key in CLUSTER_JOBS:
@@ -69,7 +70,7 @@ class BackupProblems:
                 self._volumes[service.id] = service.spec.name, data_volumes(service), saved_volumes(service)
 
     def problems(self, now: float, of_services: Mapping[str, Problem]) -> Iterator[Problem]:
-        """Yields failed and overdue backups; none while schedules are paused, which is its own problem.
+        """Yields data without a backup, and failed or overdue backups unless schedules are paused.
 
         A node's fault that keeps a whole service from running also explains the failure of its backup.
         """
@@ -106,6 +107,7 @@ def is_stopped_for_backup(service: Row, health: Health, now: float) -> bool:
 
 
 def _problem(job: BackupJob, *, is_overdue: bool) -> Problem:
+    """Returns the problem of a backup job that has failed or is overdue."""
     status = job.status
     last = (
         f"{status.last_success.ToDatetime():%Y-%m-%d %H:%M} UTC" if status.last_success.seconds else "never"

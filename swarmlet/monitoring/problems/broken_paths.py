@@ -29,14 +29,14 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
         if path["node"] in ready
     ]
     directions = {(report.reporter_id, report.node_id) for report in reports}
-    heard = {one for one, other in directions if (other, one) in directions}
-    found = list(cuts(report for report in reports if report.node_id in heard))
+    confirmed = {one for one, other in directions if (other, one) in directions}
+    found = list(cuts(report for report in reports if report.node_id in confirmed))
     protocols = {False: f"UDP port {vxlan_port}", True: "IP protocol 50 (ESP)"}
 
     def names(node_ids: Iterable[str]) -> str:
         return first_few(sorted(nodes[node_id]["name"] for node_id in node_ids))
 
-    if unanswered := [report for report in reports if report.node_id not in heard]:
+    if unanswered := [report for report in reports if report.node_id not in confirmed]:
         silent = {report.node_id for report in unanswered}
         subject = f"Node {names(silent)} does" if len(silent) == 1 else f"Nodes {names(silent)} do"
         yield Problem(

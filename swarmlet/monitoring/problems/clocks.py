@@ -15,7 +15,10 @@ _NODES_MAX: Final = 10
 
 
 def clock_problems(nodes: Collection[Row], standing: Row, now: float) -> Iterator[Problem]:
-    """Yields one problem for all clocks and one for all certificates: one wrong clock may explain them."""
+    """Yields at most one problem for all skewed clocks, and one for all invalid node certificates.
+
+    One wrong clock may explain all of them.
+    """
     # Without a leader, what is stored of the nodes may be old.
     ready = [node for node in nodes if node["state"] == "ready" and standing["leader"]]
     if apart := {node["name"]: node["clockOffset"] for node in ready if node["clockOffset"]}:
@@ -34,19 +37,20 @@ def clock_problems(nodes: Collection[Row], standing: Row, now: float) -> Iterato
         )
         lines = [f"The certificate of {name} {dates}." for name, dates in invalid.items()]
         advice = (
-            f"{_own_clock(standing, now)} If that is wrong, set it. Otherwise restart no daemon until this "
-            "problem is gone. A node renews its certificate over its open session, or logs why it cannot."
+            f"{_describe_own_clock(standing, now)} If that is wrong, set it. Otherwise restart no daemon "
+            "until this problem is gone. A node renews its certificate over its open session, or logs why it "
+            "cannot."
         )
         title = f"The {whose} will fail at the next restart"
         yield Problem(WARNING, "node", "certificates", title, _listed(lines), advice=advice)
 
 
 def with_dates(problem: Problem, node: Row, standing: Row, now: float) -> Problem:
-    """Returns the problem of a silent node with another cause, if dates keep it from connecting."""
+    """Returns an unresponsive node's problem, with a new reason if a wrong clock keeps it from connecting."""
     if refusal := standing.get("refusals", {}).get(node["id"]):
         return replace(problem, reason=f"It {refusal}.", advice=SET_CLOCK_ADVICE, group=None)
     if node["downCause"] in ("none", "heartbeat-failure") and now < node["certificateStarts"]:
-        reason = f"Its certificate {_invalid_dates(node, now)}. {_own_clock(standing, now)}"
+        reason = f"Its certificate {_invalid_dates(node, now)}. {_describe_own_clock(standing, now)}"
         return replace(problem, reason=reason, advice=SET_CLOCK_ADVICE, group=None)
     return problem
 
@@ -60,10 +64,11 @@ def _invalid_dates(node: Row, now: float) -> str:
     return ""
 
 
-def _own_clock(standing: Row, now: float) -> str:
+def _describe_own_clock(standing: Row, now: float) -> str:
     return f"The clock of {standing['answers'] or 'this manager'} shows {moment(now)}."
 
 
 def _listed(lines: list[str]) -> str:
+    """Joins the first _NODES_MAX of the sorted lines, and says how many were left out."""
     more = [f"{len(lines) - _NODES_MAX} more are not listed."] if len(lines) > _NODES_MAX else []
     return "\n".join([*sorted(lines)[:_NODES_MAX], *more])

@@ -44,6 +44,7 @@ def with_closed_ports(
 
 
 def _not_ready_problem(service: Row, tasks: Collection[Row], now: float) -> Problem | None:
+    """Returns a problem if running tasks have not been ready for longer than their grace period."""
     running = [
         task for task in tasks if task["state"] == task.get("desired") == "running" and "oneOff" not in task
     ]

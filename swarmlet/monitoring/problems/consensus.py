@@ -19,7 +19,7 @@ ELECTIONS_MIN: Final = 3
 
 
 def conditions_row(conditions: pb.RaftConditions) -> Row:
-    """Returns what is worth reporting, so that the row stays the same while all is well."""
+    """Returns Raft's conditions as a row, without those below the thresholds, so that it rarely changes."""
     leaders = list(conditions.silent_leader_ids)
     return {
         "slowDisks": [
@@ -35,7 +35,7 @@ def conditions_row(conditions: pb.RaftConditions) -> Row:
 
 
 def consensus_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Problem]:
-    """Yields the problems of the last ten minutes. `names` has those of the swarm's nodes, by id."""
+    """Yields the slow disks and repeated elections of the last ten minutes. `names`: of nodes, by id."""
     for disk in standing.get("slowDisks", ()):
         if disk["id"] in names:
             yield _slow_disk_problem(disk, names[disk["id"]])

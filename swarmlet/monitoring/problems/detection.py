@@ -122,7 +122,7 @@ class Problem:
     """By node id: it is only a consequence if each of these nodes is blamed for one of these faults."""
     evidence: Evidence | None = None
     advice_as_consequence: str = ""
-    """What is left of `advice` then, beside the remedy of its cause."""
+    """Replaces `advice` when the problem is listed under its cause."""
     consequences: tuple[Problem, ...] = ()
     group: Group | None = None
     name: str = ""
@@ -131,9 +131,10 @@ class Problem:
     """The problems that the entry of a group stands for."""
 
     def row(self) -> Row:
+        """Returns the non-empty fields that the dashboard shows, with consequences and members as rows."""
         shown = ("severity", "kind", "id", "title", "reason", "since", "advice", "facts")
         row = {key: getattr(self, key) for key in shown}
-        row["consequences"] = [each.row() for each in self.consequences]
+        row["consequences"] = [effect.row() for effect in self.consequences]
         row["members"] = [member.row() for member in self.members]
         return {key: value for key, value in row.items() if value}
 
@@ -164,16 +165,16 @@ def service_problem(
     rolling = ROLLING.get(update["state"])
     deploy_advice = _deploy_advice(service, health)
     data_advice = f"{_SILENT_ADVICE} {_RESTORE_ADVICE}" if service["hasBackup"] else _SILENT_ADVICE
-    stalled = {each for each in waits if rolling and now >= each.wait.stalled_at}
+    stalled = {task for task in waits if rolling and now >= task.wait.stalled_at}
 
     def problem(severity: str, title: str, since: float, reason: str, advice: str = "") -> Problem:
         reported = [reason] if reason else []
         if health.reason and health.reason not in reason:
             reported.append(health.reason)
         # Why a task has no node is its error, and so the reason already.
-        causes = (each for each in waits if each in stalled or not each.wait.is_routine)
-        news = (task for task in causes if task.wait.cause.removeprefix(NOT_READY) not in reason)
-        reported += [task.sentence for task in news if task.wait.hostname][:WAITS_MAX]
+        causes = (task for task in waits if task in stalled or not task.wait.is_routine)
+        unmentioned = (task for task in causes if task.wait.cause.removeprefix(NOT_READY) not in reason)
+        reported += [task.sentence for task in unmentioned if task.wait.hostname][:WAITS_MAX]
         if budget["isStalled"]:
             reported.append(f"{budget['reason']}.")
         undo = f' "swarmlet service rollback {name}" undoes its last update.' if is_undoable else ""
@@ -205,17 +206,17 @@ def service_problem(
     if update["state"] in ("paused", "rollback_paused"):
         what = "rollback" if update["state"] == "rollback_paused" else "update"
         title = f"The {what} of {name} is paused, {count}"
-        reason = _failure(service["image"], update["message"])
+        reason = _describe_failure(service["image"], update["message"])
         override = f" {advise_no_check(name)}" if update["failedPortCheck"] else ""
         found = problem(severity, title, failed_at, reason, deploy_advice + override)
         return replace(found, cause_id=f"{update['state']} {update['started']}", evidence=Evidence.FAILED)
     if update.get("stage") == "pre_start" and not health.running and not health.starting:
         # A first deployment: its tasks are not due yet.
         return None
-    failure = _failure(update["failedImage"], update["failure"])
+    failure = _describe_failure(update["failedImage"], update["failure"])
     blamed = failure if update["state"] == "rollback_started" else ""
     if blames_update and not health.unplaced:
-        blamed = _failure(service["image"], "")
+        blamed = _describe_failure(service["image"], "")
     if health.is_short and (has_failed or is_late):
         outage = f"Whether {name} still runs is not known" if health.lost else f"{name} does not run"
         title = outage if severity == CRITICAL else f"{name} has {count}"
@@ -276,12 +277,13 @@ def _silent_reason(health: Health) -> str:
 def task_advice(name: str, health: Health) -> str:
     """Returns what to do about the tasks of a service or job that do not run."""
     again = f' Its restart policy has given up; "swarmlet service restart {name}" starts it again.'
-    return _first_step(name, health) + (again if health.given_up else "")
+    return _advice_for_cause(name, health) + (again if health.given_up else "")
 
 
-def _first_step(name: str, health: Health) -> str:
+def _advice_for_cause(name: str, health: Health) -> str:
+    """Returns the advice that fits the reason why the service's tasks do not run."""
     if health.inactive_nodes:
-        commands = (f'"swarmlet node update --availability active {each}"' for each in health.inactive_nodes)
+        commands = (f'"swarmlet node update --availability active {node}"' for node in health.inactive_nodes)
         again = f"Let the node with the data take tasks again: {', '.join(sorted(commands))}."
         return f'{again} Or take a volume to another node with "swarmlet volume move".'
     if health.waits_for_data:
@@ -316,14 +318,14 @@ def opened_path_problem(service: Row) -> Problem | None:
     )
 
 
-def _failure(image: str, reason: str) -> str:
+def _describe_failure(image: str, reason: str) -> str:
     """Says which image an update failed with, and why. Its digest is cut short, to leave room for that."""
     name, separator, digest = image.partition("@sha256:")
     return f"Image: {name}{separator}{digest[:12]}\n{reason}".strip() if image else reason
 
 
 def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
-    """Returns the problem of a node that is not ready. `tasks` are the last ones known to run there."""
+    """Returns the problem of a node that is not Ready. `tasks` is the number last known to run there."""
     if node["state"] == "ready" or (node["state"] != "down" and now - node["since"] < START_SECONDS):
         return None
     is_down = node["state"] == "down"
@@ -354,6 +356,7 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
 
 
 def copy_problem(node: Row) -> Problem | None:
+    """Returns a warning if a copy of the node's server is running with its identity."""
     if not node["copies"]:
         return None
     title = f"A copy of node {node['name']} is running"
@@ -363,6 +366,7 @@ def copy_problem(node: Row) -> Problem | None:
 
 
 def port_problem(node: Row) -> Problem | None:
+    """Returns a warning if another program on the node listens at a published port."""
     if node["state"] != "ready" or not node["portConflicts"]:
         return None
     return Problem(
@@ -378,5 +382,11 @@ def port_problem(node: Row) -> Problem | None:
 def sorted_problems(problems: Iterable[Problem]) -> list[Problem]:
     """Sorts the problems: worst first, and among equals the newest."""
     return sorted(
-        problems, key=lambda p: (_SEVERITIES.index(p.severity), _KINDS.index(p.kind), -p.since, p.title)
+        problems,
+        key=lambda problem: (
+            _SEVERITIES.index(problem.severity),
+            _KINDS.index(problem.kind),
+            -problem.since,
+            problem.title,
+        ),
     )

@@ -14,6 +14,7 @@ _USAGE_ADVICE: Final = '"swarmlet system df --verbose" shows what takes the spac
 
 
 def disk_problem(node: Row) -> Problem | None:
+    """Returns a problem if a Ready node's engine disk is nearly full, or cannot be written."""
     if node["state"] != "ready":
         return None
     if node["disk"]["fault"]:
@@ -22,6 +23,7 @@ def disk_problem(node: Row) -> Problem | None:
 
 
 def _fault_problem(node: Row) -> Problem:
+    """Returns the critical problem of a node whose disk is full or read-only."""
     name, disk = node["name"], node["disk"]
     if disk["fault"] == FULL:
         remedy = f"Free space on {name}: {_USAGE_ADVICE}"

@@ -1,7 +1,7 @@
 """One cause makes one entry: the problems that a node's fault explains are listed inside its problem. Pure.
 
 A problem is folded only if the faults of nodes explain all of it. A service that would lack a task anyway
-keeps its own entry, because mending the node would not be its remedy.
+keeps its own entry, because fixing the node would not be its remedy.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def folded(problems: Collection[Problem]) -> list[Problem]:
     listed = []
     for problem in problems:
         causes = [
-            next((each for each in blaming.get(node_id, ()) if each.blames[node_id] & faults), None)
+            next((cause for cause in blaming.get(node_id, ()) if cause.blames[node_id] & faults), None)
             for node_id, faults in problem.follows.items()
         ]
         if problem.blames or not causes or None in causes:
@@ -42,7 +42,9 @@ def folded(problems: Collection[Problem]) -> list[Problem]:
             continue
         for key in {(cause.kind, cause.id) for cause in causes if cause is not None}:
             consequences[key].append(_as_consequence(problem))
-    return sorted_problems(_with(each, consequences.get((each.kind, each.id), ())) for each in listed)
+    return sorted_problems(
+        _with_consequences(cause, consequences.get((cause.kind, cause.id), ())) for cause in listed
+    )
 
 
 def _as_consequence(problem: Problem) -> Problem:
@@ -53,15 +55,17 @@ def _as_consequence(problem: Problem) -> Problem:
     return replace(problem, advice=advice, facts=facts, group=group)
 
 
-def _with(cause: Problem, consequences: Collection[Problem]) -> Problem:
+def _with_consequences(cause: Problem, consequences: Collection[Problem]) -> Problem:
+    """Returns the cause with its consequences attached; critical if any of them is."""
     if not consequences:
         return cause
-    is_critical = any(each.severity == CRITICAL for each in consequences)
+    is_critical = any(effect.severity == CRITICAL for effect in consequences)
     severity = CRITICAL if is_critical else cause.severity
     return replace(cause, severity=severity, consequences=tuple(sorted_problems(consequences)))
 
 
 def claim_holders(claims: Iterable[Row]) -> Holders:
+    """Returns the ids of the nodes with an unreleased claim, by the name of the volume or path."""
     holders: defaultdict[str, set[str]] = defaultdict(set)
     for claim in claims:
         if not claim["released"]:
@@ -75,8 +79,10 @@ def with_suspects(
     """Adds to the problem of a service or job the nodes whose faults would explain it."""
     if problem.evidence is None:
         return problem
-    failed = [t for slot in slots for t in failed_tasks(slot) if t.spec_version.index == service["version"]]
-    suspects = list(_of_missing_tasks(slots, holders))
+    failed = [
+        task for slot in slots for task in failed_tasks(slot) if task.spec_version.index == service["version"]
+    ]
+    suspects = list(_missing_task_suspects(slots, holders))
     if problem.evidence is Evidence.FAILED:
         # It outlasts the tasks that are missing now. A node that is down has made no task fail.
         suspects += [(task.node_id, Fault.DISK) for task in failed] or [("", Fault.DISK)]
@@ -89,15 +95,15 @@ def with_suspects(
     return replace(problem, follows=follows)
 
 
-def _of_missing_tasks(slots: Iterable[SlotTasks], holders: Holders) -> Iterator[_Suspect]:
-    """Yields a suspect for each task that should run and does not."""
+def _missing_task_suspects(slots: Iterable[SlotTasks], holders: Holders) -> Iterator[_Suspect]:
+    """Yields, for each task that should run and does not, the node and the faults that could explain it."""
     for slot in slots:
         if (task := slot.awaited) is None:
             continue
         if task.node_id:
             yield task.node_id, Fault.DISK
             continue
-        node_id = next((each.node_id for each in reversed(slot.tasks) if each.node_id), "")
+        node_id = next((earlier.node_id for earlier in reversed(slot.tasks) if earlier.node_id), "")
         if task.status.pending_reason == VOLUME:
             claimed = {holder for name in claimable_names(task) for holder in holders.get(name, ())}
             # Where replicas have a claim each, the slot's is on the node that it last ran on.

@@ -22,7 +22,7 @@ _NODES_MAX: Final = 10
 
 
 def gap_problem(nodes: Collection[Row], now: float, heartbeat_seconds: float = 0) -> Problem | None:
-    """Returns one problem for all nodes with repeated gaps: their cause is often the same.
+    """Returns one problem for all nodes that repeatedly miss heartbeats: the cause is often the same.
 
     Gaps that the swarm's present heartbeat period covers do not count, so the advice ends the problem.
     """
@@ -54,6 +54,7 @@ def gap_problem(nodes: Collection[Row], now: float, heartbeat_seconds: float = 0
 
 
 def _recent_gaps(node: Row, now: float, heartbeat_seconds: float) -> list[Row]:
+    """Returns the last hour's heartbeat gaps that exceed two periods, but are too short to be outages."""
     recent = (gap for gap in node["gaps"] if now - gap["ended"] < WINDOW_SECONDS)
     return [
         gap for gap in recent if _COVERING_PERIODS * heartbeat_seconds < gap["seconds"] <= GAP_SECONDS_MAX

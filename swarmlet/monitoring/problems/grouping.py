@@ -20,7 +20,7 @@ GROUP_MIN: Final = 3
 
 
 def grouped(problems: Iterable[Problem]) -> list[Problem]:
-    """Returns the sorted list in which problems, and consequences, of one group are members of one entry."""
+    """Merges GROUP_MIN or more problems of one group into one entry, also among consequences, and sorts."""
     groups: defaultdict[Group | None, list[Problem]] = defaultdict(list)
     for problem in problems:
         groups[problem.group].append(problem)
@@ -34,6 +34,7 @@ def grouped(problems: Iterable[Problem]) -> list[Problem]:
 
 
 def _entry(group: Group, problems: Iterable[Problem]) -> Problem:
+    """Merges the problems of one group into a single problem, which has them as members."""
     members = sorted(problems, key=lambda member: (member.severity != CRITICAL, member.name))
     consequences = {(effect.kind, effect.id): effect for member in members for effect in member.consequences}
     return Problem(

@@ -10,7 +10,7 @@ from swarmlet.util.plurals import first_few
 
 
 def image_problems(services: Iterable[Row], tags: Iterable[Row]) -> Iterator[Problem]:
-    """Yields at most one for each service: whatever keeps new images of its tag from it."""
+    """Yields a problem for each service that follows a tag, but cannot get that tag's new images."""
     by_name = {tag["name"]: tag for tag in tags}
     for service in services:
         if (tag := by_name.get(service["follows"])) is not None and (found := _problem(service, tag)):
@@ -45,6 +45,7 @@ def mixed_builds_problem(service: Row, tasks: Iterable[Row], nodes: Mapping[str,
 
 
 def _problem(service: Row, tag: Row) -> Problem | None:
+    """Returns a problem if the followed tag's image awaits promotion, cannot be checked, or was refused."""
     name, update = service["name"], service["update"]
 
     def problem(title: str, reason: str, advice: str, since: float = 0) -> Problem:

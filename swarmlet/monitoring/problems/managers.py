@@ -53,6 +53,7 @@ def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Proble
 
 
 def _broken_link_problem(standing: Row, names: Mapping[str, str]) -> Problem:
+    """Returns the problem of this manager when it cannot reach a leader that others still follow."""
     own, leader_id = standing["answers"], standing["unreachableLeader"]
     leader = names.get(leader_id, leader_id)
     followers = ", ".join(sorted(names.get(node_id, node_id) for node_id in standing["followers"]))

@@ -29,6 +29,7 @@ _REMOVED_NODE: Final[Row] = {"name": "a removed node", "memory": 0, "ignoresMemo
 
 
 def memory_problem(node: Row) -> Problem | None:
+    """Returns a warning if a Ready node's memory is nearly full."""
     pressure = node["memoryPressure"]
     if node["state"] != "ready" or not pressure:
         return None
@@ -51,7 +52,9 @@ def ignored_limits_problems(
     nodes: Mapping[str, Row], services: Iterable[Row], tasks_of: Mapping[str, Mapping[str, Row]]
 ) -> Iterator[Problem]:
     """Yields a problem for each node that runs a task with a memory limit, and cannot enforce it."""
-    ignored: dict[str, set[str]] = {node["id"]: set() for node in nodes.values() if _ignores_limits(node)}
+    ignored: dict[str, set[str]] = {
+        node["id"]: set() for node in nodes.values() if _ignores_memory_limits(node)
+    }
     if not ignored:
         return
     for service in services:
@@ -66,7 +69,7 @@ def ignored_limits_problems(
                 "node",
                 _limits_problem_id(node_id),
                 f"Memory limits are ignored on {nodes[node_id]['name']}",
-                f"Its engine cannot limit memory, so {_listed(names)} can take all of it.",
+                f"Its engine cannot limit memory, so {_first_few_sorted(names)} can take all of it.",
                 advice=f"{ENABLE_LIMITS_ADVICE} Or remove the limits.",
             )
 
@@ -77,12 +80,14 @@ def limits_notes(nodes: Iterable[Row], problems: Iterable[Problem]) -> list[str]
     names = [
         node["name"]
         for node in nodes
-        if _ignores_limits(node) and _limits_problem_id(node["id"]) not in reported
+        if _ignores_memory_limits(node) and _limits_problem_id(node["id"]) not in reported
     ]
-    return [f"Memory cannot be limited on {_listed(names)}. {ENABLE_LIMITS_ADVICE}"] if names else []
+    return (
+        [f"Memory cannot be limited on {_first_few_sorted(names)}. {ENABLE_LIMITS_ADVICE}"] if names else []
+    )
 
 
-def _ignores_limits(node: Row) -> bool:
+def _ignores_memory_limits(node: Row) -> bool:
     return bool(node["state"] == "ready" and node["ignoresMemoryLimits"])
 
 
@@ -90,7 +95,7 @@ def _limits_problem_id(node_id: str) -> str:
     return f"memory-limits-of-{node_id}"
 
 
-def _listed(names: Collection[str]) -> str:
+def _first_few_sorted(names: Collection[str]) -> str:
     return first_few(sorted(names), _NAMES_MAX)
 
 
@@ -108,7 +113,7 @@ class _Kills(NamedTuple):
 
     @property
     def used_bytes(self) -> int:
-        """0 if it is not known, as from nodes of 0.8."""
+        """The task's memory usage shortly before the kill; 0 if unknown, as from nodes of 0.8."""
         return self.task.status.container_status.oom_kills.used_bytes
 
     @property
@@ -129,6 +134,7 @@ class OomProblems:
         self._revisions: dict[str, Revision] = {}
 
     def apply(self, event: pb.WatchEvent) -> None:
+        """Updates the tracked OOM kills and service revisions from a watch event."""
         is_deleted = event.kind == pb.CHANGE_KIND_DELETE
         if event.object.HasField("task"):
             self._apply_task(event.object.task, is_deleted=is_deleted)
@@ -140,6 +146,7 @@ class OomProblems:
             self._revisions[event.object.service.id] = Revision(service, node_of=lambda _: None)
 
     def _apply_task(self, task: pb.Task, *, is_deleted: bool) -> None:
+        """Records the task's OOM kills. Forgets a task that has none, is deleted, or is one-off."""
         count = oom_kill_count(task)
         if not count or task.one_off or is_deleted:
             self._kills.pop(task.id, None)
@@ -160,7 +167,7 @@ class OomProblems:
         nodes: Mapping[str, Row],
         now: float,
     ) -> Iterable[Problem]:
-        """Returns the services' problems with their kills, still one for each."""
+        """Returns the services' problems with the last day's OOM kills merged in, still one per service."""
         by_service: defaultdict[str, list[_Kills]] = defaultdict(list)
         for kills in sorted(self._kills.values(), key=lambda kills: kills.last_at, reverse=True):
             if kills.last_at > now - KILL_SECONDS and self._is_current(kills.task):
@@ -188,7 +195,7 @@ class OomProblems:
 
 def _kills_problem(service: Row, tasks: list[_Kills], nodes: Mapping[str, Row], now: float) -> Problem:
     """Returns the problem of a service's kills, which are sorted newest first."""
-    lines = dict.fromkeys(_describe(kills, _node_of(kills, nodes)) for kills in tasks)
+    lines = dict.fromkeys(_describe_kills(kills, _node_of(kills, nodes)) for kills in tasks)
     recent = (kills for kills in tasks if now - kills.last_at < EFFECT_SECONDS)
     is_bystander = _suspect(tasks, nodes) is None
     what = "was killed because its node ran out of memory" if is_bystander else "has run out of memory"
@@ -211,6 +218,7 @@ def _suspect(tasks: list[_Kills], nodes: Mapping[str, Row]) -> _Kills | None:
 
 
 def _advice(service: Row, tasks: list[_Kills], nodes: Mapping[str, Row]) -> str:
+    """Returns the remedy for a service's OOM kills, depending on whether it or its node is at fault."""
     name, suspect = service["name"], _suspect(tasks, nodes)
     node = _node_of(suspect or tasks[0], nodes)
     if suspect is None:
@@ -230,7 +238,7 @@ def _node_of(kills: _Kills, nodes: Mapping[str, Row]) -> Row:
     return nodes.get(kills.task.node_id, _REMOVED_NODE)
 
 
-def _describe(kills: _Kills, node: Row) -> str:
+def _describe_kills(kills: _Kills, node: Row) -> str:
     victim = "a task" if kills.has_ended_task else f"at least {kills.processes} of a task's processes"
     detail = f"Its limit is {_mib(kills.limit_bytes)}." if kills.limit_bytes else "It has no limit."
     if kills.is_bystander(node):

@@ -22,7 +22,11 @@ def volume_problems(
     for node in nodes.values():
         for volume in (volume for volume in node["unnamed"] if volume["hasData"]):
             unnamed[volume["service"]].append({**volume, "node": node["name"]})
-    at_risk = [s for s in services if s["volumes"] or (s["name"] in unnamed and not s["ignoresClaims"])]
+    at_risk = [
+        service
+        for service in services
+        if service["volumes"] or (service["name"] in unnamed and not service["ignoresClaims"])
+    ]
     if not at_risk:
         return
     claimed = {claim["name"] for claim in claims if not claim["released"]}
@@ -33,7 +37,7 @@ def volume_problems(
                 holders[name].append(node["name"])
     # The nodes where tasks use each folder of a project that has data.
     users: dict[str, set[str]] = {
-        n: set() for node in nodes.values() for n in node["folders"] if n in holders
+        name: set() for node in nodes.values() for name in node["folders"] if name in holders
     }
     for task in chain.from_iterable(tasks.values() for tasks in tasks_of.values()) if users else ():
         if task["state"] == "running" and task.get("node") in nodes:
@@ -45,14 +49,17 @@ def volume_problems(
         found = chain(
             _superseded_in_use(service, tasks, nodes),
             _unshared_folders(service, holders, users),
-            _problems(service, tasks, nodes, holders, claimed),
+            _unclaimed_volume_problems(service, tasks, nodes, holders, claimed),
             _left_unnamed(service, left),
         )
         yield from islice(found, 1)
 
 
 def _superseded_in_use(service: Row, tasks: Iterable[Row], nodes: Mapping[str, Row]) -> Iterator[Problem]:
-    """Up to release 0.6, a claim for another node let the tasks run on."""
+    """Yields a problem for each running task that uses a superseded copy of a volume.
+
+    Up to release 0.6, a claim for another node let the tasks keep running.
+    """
     if service["mode"] != "replicated" or service["ignoresClaims"]:
         return
     for task in tasks:
@@ -78,9 +85,10 @@ def _superseded_in_use(service: Row, tasks: Iterable[Row], nodes: Mapping[str, R
 def _unshared_folders(
     service: Row, holders: Mapping[str, list[str]], users: Mapping[str, set[str]]
 ) -> Iterator[Problem]:
+    """Yields a warning for each written project folder that has data or users on more than one node."""
     for name in service["volumes"]:
         if name in users and len(users[name].union(holders[name])) > 1:
-            written, using = (", ".join(sorted(each)[:10]) for each in (holders[name], users[name]))
+            written, using = (", ".join(sorted(names)[:10]) for names in (holders[name], users[name]))
             yield Problem(
                 WARNING,
                 "volume",
@@ -98,8 +106,11 @@ def _unshared_folders(
 
 
 def _left_unnamed(service: Row, volumes: list[Row]) -> Iterator[Problem]:
+    """Yields a warning if earlier tasks of the service have left data in these anonymous volumes."""
     if volumes:
-        targets, hostnames = (", ".join(sorted({v[key] for v in volumes})[:10]) for key in ("target", "node"))
+        targets, hostnames = (
+            ", ".join(sorted({volume[key] for volume in volumes})[:10]) for key in ("target", "node")
+        )
         yield Problem(
             WARNING,
             "volume",
@@ -117,7 +128,7 @@ def _left_unnamed(service: Row, volumes: list[Row]) -> Iterator[Problem]:
 
 
 def move_ends(claims: Iterable[Row]) -> dict[str, float]:
-    """Returns when the last move of each volume ended, by name; infinity while it goes on."""
+    """Returns when the last move of each volume ended, by name; infinity while it is in progress."""
     ends: dict[str, float] = {}
     for claim in claims:
         if claim["move"]["to"]:
@@ -126,13 +137,15 @@ def move_ends(claims: Iterable[Row]) -> dict[str, float]:
     return ends
 
 
-def _problems(
+def _unclaimed_volume_problems(
     service: Row,
     tasks: Iterable[Row],
     nodes: Mapping[str, Row],
     holders: Mapping[str, list[str]],
     claimed: set[str],
 ) -> Iterator[Problem]:
+    """Yields the unclaimed volumes that a task has left behind, or that one replica has on several nodes."""
+
     def problem(severity: str, title: str, reason: str, volume: str, since: float = 0) -> Problem:
         advice = f'Choose the copy to keep with "swarmlet volume claim {volume} NODE".'
         if service["replicas"] != 1:

@@ -1,4 +1,4 @@
-"""Work of several steps that a command has left unfinished."""
+"""Problems of multi-step commands, such as deployments and node upgrades, that were left unfinished."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from swarmlet.rules.commands.records import (
 )
 
 UNRECORDED_SECONDS: Final = 600.0
-"""How long a node's turn may take if only its labels tell of it, as those of version 0.6 do."""
+"""How long a node may hold a restart lease without a command record, as with version 0.6."""
 
 _ENDS: Final = {
     pb.WORK_STATE_RUNNING: "has stopped reporting",
@@ -30,15 +30,16 @@ _ROLLBACKS = {"compose up": "swarmlet compose -p {} rollback", "stack deploy": "
 
 
 class WorkProblems:
-    """Call `apply` with every event."""
+    """Finds unfinished commands from their records and nodes' restart leases."""
 
     def __init__(self) -> None:
         self._records: dict[str, pb.Work] = {}
         self._names: dict[str, str] = {}
-        self._turns: dict[str, tuple[str, float]] = {}
-        """By node id, for nodes with the labels of a turn: the command that ends it, and since when."""
+        self._restart_leases: dict[str, tuple[str, float]] = {}
+        """By node id, for nodes with a restart lease: the command that ends it, and since when."""
 
     def apply(self, event: pb.WatchEvent) -> None:
+        """Updates the tracked command records, node names and restart leases from a watch event."""
         is_gone = event.kind == pb.CHANGE_KIND_DELETE
         if event.object.HasField("work"):
             work = self._records.setdefault(event.object.work.id, pb.Work())
@@ -48,12 +49,12 @@ class WorkProblems:
         elif event.object.HasField("node"):
             node = event.object.node
             self._names[node.id] = node.description.hostname or node.id
-            _, since = self._turns.pop(node.id, ("", node.updated_at.seconds))
+            _, since = self._restart_leases.pop(node.id, ("", node.updated_at.seconds))
             if is_gone:
                 del self._names[node.id]
             elif is_begun(node):
                 kind = "node reboot" if REBOOT_LABEL in node.spec.labels else "node upgrade"
-                self._turns[node.id] = (kind, since)
+                self._restart_leases[node.id] = (kind, since)
 
     def under_way(self, now: float) -> list[str]:
         """Describes the commands that still run."""
@@ -62,7 +63,8 @@ class WorkProblems:
         return lines + [f"the restart of {self._names[node_id]}" for node_id in self._unrecorded(now)]
 
     def problems(self, now: float) -> Iterator[Problem]:
-        for work in self._left(now):
+        """Yields a warning for each command, node reboot or upgrade that has stopped before it finished."""
+        for work in self._resumable(now):
             reason = f"{describe_work(work)} {_ENDS.get(work.state, _ENDS[pb.WORK_STATE_RUNNING])}."
             where = " in the project's folder" if work.spec.kind in ("compose up", "compose import") else ""
             advice = f'To finish it, run "{work.spec.command}"{where}.'
@@ -78,28 +80,31 @@ class WorkProblems:
             title = f'"{work.spec.kind}" has not finished for {self._subject(work)}'
             yield Problem(WARNING, "work", work.spec.name, title, reason, work.created_at.seconds, advice)
         for node_id in self._unrecorded(now):
-            (kind, since), name = self._turns[node_id], self._names[node_id]
+            (kind, since), name = self._restart_leases[node_id], self._names[node_id]
             if now - since > UNRECORDED_SECONDS:
                 title = f'"{kind}" has not finished for {name}'
                 reason = "The node still has the labels of its turn to restart."
                 advice = f'To finish it, run "swarmlet {kind} {name}".'
                 yield Problem(WARNING, "work", f"node {node_id}", title, reason, since, advice)
 
-    def _left(self, now: float) -> Iterator[pb.Work]:
-        """Yields, for each subject, the work that nobody drives and that can still be finished."""
+    def _resumable(self, now: float) -> Iterator[pb.Work]:
+        """Yields, for each subject, the unfinished command that no client runs and that can be resumed."""
         for record in self._records.values():
-            work = min(unfinished(record), key=lambda each: each.spec.is_partial)
+            work = min(unfinished(record), key=lambda candidate: candidate.spec.is_partial)
             # Only on a stack can some command always end it, if need be `stack rm`.
-            is_given_up = not is_for_stack(work) and now - work.expires_at.seconds > RESUME_SECONDS
+            is_abandoned = not is_for_stack(work) and now - work.expires_at.seconds > RESUME_SECONDS
             has_lost_nodes = work.spec.node_ids and self._names.keys().isdisjoint(work.spec.node_ids)
-            if not (is_alive(record, now) or is_given_up or has_lost_nodes):
+            if not (is_alive(record, now) or is_abandoned or has_lost_nodes):
                 yield work
 
     def _unrecorded(self, now: float) -> list[str]:
-        """The nodes whose turn has begun, and that no listed record has."""
-        listed = [*self._left(now), *(work for work in self._records.values() if is_alive(work, now))]
-        return sorted(self._turns.keys() - {node_id for work in listed for node_id in work.spec.node_ids})
+        """Returns the nodes that hold a restart lease, but belong to no running or resumable command."""
+        listed = [*self._resumable(now), *(work for work in self._records.values() if is_alive(work, now))]
+        return sorted(
+            self._restart_leases.keys() - {node_id for work in listed for node_id in work.spec.node_ids}
+        )
 
     def _subject(self, work: pb.Work) -> str:
-        names = sorted(self._names[each] for each in work.spec.node_ids if each in self._names)
+        """Names what the command acts on: up to three nodes, or else the name of its record."""
+        names = sorted(self._names[node_id] for node_id in work.spec.node_ids if node_id in self._names)
         return ", ".join(names) if 0 < len(names) <= 3 else work.spec.name

@@ -27,13 +27,13 @@ from swarmlet.node.backup import parts
 MAGIC = b"SWBACK\x00\x01"
 FORMAT = 1
 PARTS_FORMAT = 2
-"""Of the file alone: the state in it has FORMAT."""
+"""The format of a file that is encrypted in parts. The state in it still has FORMAT."""
 SCRYPT_N = 1 << 16
 """Each guess at the passphrase costs 64 MiB and some tenths of a second."""
 SCRYPT_R = 8
 SCRYPT_P = 1
 SCRYPT_LANES = 8
-"""A daemon divides the same work into so many parts, each of which needs 8 MiB."""
+"""A daemon divides the key derivation into this many lanes, each of which needs 8 MiB."""
 SCRYPT_BYTES_MAX = 1 << 28
 """The most memory that opening a file may use, whatever its header says."""
 HEADER_BYTES_MAX = 1 << 16
@@ -48,11 +48,11 @@ _TAG_BYTES = 16
 
 @dataclass(frozen=True)
 class Sealed:
-    """A backup whose checksum is right."""
+    """A parsed backup file with a valid checksum, not yet decrypted."""
 
     header: pb.BackupHeader
     source: str
-    _before: bytes = field(repr=False)
+    _preamble: bytes = field(repr=False)
     _payload: bytes = field(repr=False)
     _is_in_parts: bool = False
 
@@ -73,12 +73,12 @@ class Sealed:
             if not (unlock_key if self.needs_unlock_key else passphrase):
                 raise InvalidArgument(f"{self.source} is encrypted: its {what} is needed")
             encryption = self.header.encryption
-            key = unlock_key if self.needs_unlock_key else _key(passphrase or "", encryption)
+            key = unlock_key if self.needs_unlock_key else _derive_key(passphrase or "", encryption)
             try:
                 if self._is_in_parts:
-                    state = parts.decrypt(key, self._payload, self._before)
+                    state = parts.decrypt(key, self._payload, self._preamble)
                 else:
-                    state = AESGCM(key).decrypt(encryption.nonce, self._payload, self._before)
+                    state = AESGCM(key).decrypt(encryption.nonce, self._payload, self._preamble)
             except InvalidTag:
                 raise InvalidArgument(f"wrong {what} for {self.source}") from None
         if len(state) != self.header.payload_bytes:
@@ -96,7 +96,7 @@ def encode(
     unlock_key: bytes = b"",
     is_memory_scarce: bool = False,
 ) -> bytes:
-    """The file's content; unencrypted when neither a passphrase nor an unlock key (32 bytes) is given."""
+    """Returns a backup file's content; unencrypted without a passphrase or an unlock key (32 bytes)."""
     sealed_header = pb.BackupHeader()
     sealed_header.CopyFrom(header)
     sealed_header.format = FORMAT
@@ -113,17 +113,17 @@ def encode(
         sealed_header.encryption.scrypt_r = SCRYPT_R
         sealed_header.encryption.scrypt_p = SCRYPT_P * lanes
     encoded = sealed_header.SerializeToString()
-    before = MAGIC + _LENGTH.pack(len(encoded)) + encoded
+    preamble = MAGIC + _LENGTH.pack(len(encoded)) + encoded
     if sealed_header.HasField("encryption"):
         encryption = sealed_header.encryption
-        key = unlock_key or _key(passphrase or "", encryption)
-        state = AESGCM(key).encrypt(encryption.nonce, state, before)
-    body = before + state
+        key = unlock_key or _derive_key(passphrase or "", encryption)
+        state = AESGCM(key).encrypt(encryption.nonce, state, preamble)
+    body = preamble + state
     return body + hashlib.sha256(body).digest()
 
 
 def encode_parts(header: pb.BackupHeader, state: Sequence[bytes], passphrase: str) -> bytes:
-    """The content of a file whose unchanged parts are the same in each backup of the swarm."""
+    """Returns a backup file's content, encrypted so that unchanged parts are equal in each backup."""
     encryption = pb.BackupEncryption(
         salt=hashlib.sha256(header.cluster_id.encode()).digest()[:_SALT_BYTES],
         nonce=bytes(_NONCE_BYTES),
@@ -134,8 +134,8 @@ def encode_parts(header: pb.BackupHeader, state: Sequence[bytes], passphrase: st
     sealed_header = pb.BackupHeader.FromString(header.SerializeToString())
     sealed_header.MergeFrom(pb.BackupHeader(format=PARTS_FORMAT, encryption=encryption))
     encoded = sealed_header.SerializeToString()
-    before = MAGIC + _LENGTH.pack(len(encoded)) + encoded
-    body = before + parts.encrypt(_key(passphrase, encryption), state, before)
+    preamble = MAGIC + _LENGTH.pack(len(encoded)) + encoded
+    body = preamble + parts.encrypt(_derive_key(passphrase, encryption), state, preamble)
     return body + hashlib.sha256(body).digest()
 
 
@@ -174,8 +174,8 @@ def restore_requests(first: pb.RestoreRequest, state: bytes) -> Iterator[pb.Rest
         yield pb.RestoreRequest(state=state[start : start + CHUNK_BYTES])
 
 
-def _key(passphrase: str, encryption: pb.BackupEncryption) -> bytes:
-    # Unlike cryptography's, this one lets other threads run meanwhile.
+def _derive_key(passphrase: str, encryption: pb.BackupEncryption) -> bytes:
+    # Unlike the scrypt of `cryptography`, hashlib's lets other threads run meanwhile.
     return hashlib.scrypt(
         passphrase.encode(errors="surrogateescape"),
         salt=encryption.salt,
@@ -188,6 +188,7 @@ def _key(passphrase: str, encryption: pb.BackupEncryption) -> bytes:
 
 
 def _check_encryption(encryption: pb.BackupEncryption, payload_bytes: int, source: str) -> None:
+    """Raises InvalidArgument if the encryption parameters are malformed, or too costly to derive a key."""
     n, r, p = encryption.scrypt_n, encryption.scrypt_r, encryption.scrypt_p
     is_power_of_two = n > 1 and n & (n - 1) == 0
     # Each of the p lanes takes the time of one pass over that memory.

@@ -22,13 +22,13 @@ def encrypt(key: bytes, parts: Iterable[bytes], header: bytes) -> bytes:
     cipher = AESSIV(hmac.digest(key, b"parts", "sha512"))
     sealed = (cipher.encrypt(part, None) for part in parts if part)
     body = b"".join(piece for part in sealed for piece in (_LENGTH.pack(len(part)), part))
-    return body + _tag(key, header, body)
+    return body + _authentication_tag(key, header, body)
 
 
 def decrypt(key: bytes, payload: bytes, header: bytes) -> bytes:
-    """Returns all parts joined. Raises InvalidTag."""
+    """Authenticates and decrypts the payload, and returns its parts joined. Raises InvalidTag."""
     body = payload[:-_TAG_BYTES]
-    if not hmac.compare_digest(_tag(key, header, body), payload[-_TAG_BYTES:]):
+    if not hmac.compare_digest(_authentication_tag(key, header, body), payload[-_TAG_BYTES:]):
         raise InvalidTag
     cipher, parts, end = AESSIV(hmac.digest(key, b"parts", "sha512")), [], 0
     while end < len(body):
@@ -38,7 +38,7 @@ def decrypt(key: bytes, payload: bytes, header: bytes) -> bytes:
     return b"".join(parts)
 
 
-def _tag(key: bytes, header: bytes, body: bytes) -> bytes:
+def _authentication_tag(key: bytes, header: bytes, body: bytes) -> bytes:
     return hmac.digest(
         key, b"whole" + hashlib.sha256(header).digest() + hashlib.sha256(body).digest(), "sha256"
     )

@@ -30,7 +30,7 @@ from swarmlet.raft.recovery import found_group, replay, reset_members
 from swarmlet.raft.snapshot import Snapshot
 from swarmlet.store.store import Store
 
-AGREE_SECONDS = 5.0
+LEADER_TIMEOUT_SECONDS = 5.0
 CHUNK_BYTES = 1 << 20
 STATE_BYTES_MAX = 2 << 30
 
@@ -47,7 +47,7 @@ def make_group_of_one(
     now: datetime,
     rng: random.Random,
 ) -> None:
-    """Turns a manager's files into those of a group in which it is the only member.
+    """Turns a manager's files into those of a Raft group in which it is the only member.
 
     Services, tasks, secrets, tokens and the CA stay; other managers' nodes stay as workers. Raises
     FailedPrecondition when there is no state to continue from, JournalCorrupt, SnapshotCorrupt,
@@ -76,7 +76,7 @@ def make_group_of_one(
 
 
 def restored_store(header: pb.BackupHeader, state: bytes, *, now: datetime, rng: random.Random) -> Store:
-    """The state in a backup. Raises InvalidArgument or VersionTooOld when it cannot be used."""
+    """Returns a store with a backup's state. Raises InvalidArgument or VersionTooOld if that is unusable."""
     if header.format != BACKUP_FORMAT:
         raise InvalidArgument(
             f"the backup has format {header.format}; this version reads format {BACKUP_FORMAT}"
@@ -106,7 +106,7 @@ def found_from_backup(
     now: Callable[[], datetime],
     rng: random.Random,
 ) -> None:
-    """Creates the files of a group whose only member is `node_id`, with the state of `store`."""
+    """Creates the files of a Raft group whose only member is `node_id`, with the state of `store`."""
     header, index = request.header, request.header.raft_index
 
     def apply(transaction: pb.Transaction) -> None:
@@ -147,10 +147,11 @@ async def backup(
 ) -> AsyncGenerator[pb.BackupResponse, None]:
     """Yields a backup of everything that was committed before the call, as of one raft index.
 
-    It is recorded for `author` first. Without a leader: this manager's own state, unrecorded, with a warning.
+    The backup is first recorded in the audit log. Without a leader it is not recorded, and holds this
+    manager's own state, with a warning.
     """
     warnings = []
-    control = control.with_options(CallOptions(timeout_seconds=AGREE_SECONDS, author=author))
+    control = control.with_options(CallOptions(timeout_seconds=LEADER_TIMEOUT_SECONDS, author=author))
     try:
         await control.read_barrier()
     except SwarmletError as error:
@@ -175,7 +176,10 @@ async def backup(
 
 
 async def received(requests: AsyncIterator[pb.RestoreRequest]) -> tuple[pb.RestoreRequest, bytes]:
-    """The first request, with the header, and the state. Raises InvalidArgument when it is incomplete."""
+    """Reads a restore stream, and returns its first request, which has the header, and the whole state.
+
+    Raises InvalidArgument if the stream is incomplete.
+    """
     first: pb.RestoreRequest | None = None
     state = bytearray()
     async for request in requests:

@@ -26,7 +26,7 @@ _RESTORE = 'start the daemon, then run "swarmlet swarm leave --force" and "swarm
 
 
 def with_remedy(error: SwarmletError, state: StateDir, membership: Membership) -> FailedPrecondition:
-    """The error that ends the daemon of a manager whose files cannot be used."""
+    """Returns the error about a manager's unusable Raft files, extended by the commands that repair them."""
     repair = f"swarmlet system repair --state-dir {state.path}"
     reset, alone = f'"{repair} --reset"', f'"{repair} --force-new-cluster"'
     if isinstance(error, LogDiverged):
@@ -54,7 +54,7 @@ def is_only_manager(membership: Membership) -> bool:
 
 
 def check_has_log(state: StateDir, membership: Membership) -> None:
-    """Raises FailedPrecondition for a manager without files that no other manager could replace."""
+    """Raises FailedPrecondition if this is the swarm's only manager and its Raft files are missing."""
     if is_only_manager(membership) and not any(state.raft.glob("*")):
         lost = SwarmletError(f"{state.raft / JOURNAL} is missing, and with it the state of the swarm")
         raise with_remedy(lost, state, membership)
@@ -108,7 +108,7 @@ def recover_as_single_manager(directory: Path, now: datetime, unlock_key: Callab
 def _repairing(
     directory: Path, unlock_key: Callable[[], str]
 ) -> Generator[tuple[StateDir, Membership, KeyRing, Path], None, None]:
-    """The state of a stopped manager, and the place for its new files."""
+    """Yields a stopped manager's state directory, membership and keys, and a temporary path for new files."""
     with closing(stopped_state(directory)) as state:
         membership = state.membership()
         if membership is None or not state.keys.exists():
@@ -126,14 +126,12 @@ def _copy_durably(source: str, target: str) -> None:
 
 
 def _replace_files(state: StateDir, repaired: Path, now: datetime) -> str:
-    """Returns the sentence that tells where the old files are."""
-    reported = ""
+    """Moves the Raft directory aside and `repaired` into its place. Returns a note on the old files."""
+    note = ""
     if state.raft.exists():
         kept = state.path / f"raft.damaged-{now:%Y%m%dT%H%M%S.%f}"
         state.move_raft(kept)
-        reported = (
-            f"\nThe old files are in {kept}. They hold the swarm's secrets: delete them when all is well."
-        )
+        note = f"\nThe old files are in {kept}. They hold the swarm's secrets: delete them when all is well."
     repaired.rename(state.raft)
     sync_directory(state.path)
-    return reported
+    return note

@@ -16,13 +16,16 @@ BACKUP_FORMAT = 1
 
 
 async def current_state(store: Store, raft: RaftNode, now: datetime) -> tuple[pb.BackupHeader, bytes]:
-    """The header and the encoded state, as of one raft index."""
+    """Returns a backup header and the store's encoded state, as of one Raft index."""
     header, parts = await _current_parts(store, raft, now)
     return header, await asyncio.to_thread(b"".join, parts)
 
 
 async def sealed_state(store: Store, raft: RaftNode, now: datetime, passphrase: str) -> bytes:
-    """The file of a scheduled backup. While an older manager may have to read it, that of `system backup`."""
+    """Returns the store's state as the encrypted file of a scheduled backup.
+
+    While an older manager may have to read the file, it has the format of `system backup`.
+    """
     if store.view.feature_level < DATABASE_BACKUPS_LEVEL:
         header, state = await current_state(store, raft, now)
         return await asyncio.to_thread(file_format.encode, header, state, passphrase, is_memory_scarce=True)
@@ -32,6 +35,7 @@ async def sealed_state(store: Store, raft: RaftNode, now: datetime, passphrase: 
 
 
 async def _current_parts(store: Store, raft: RaftNode, now: datetime) -> tuple[pb.BackupHeader, list[bytes]]:
+    """Returns a backup header and the parts of a store snapshot, as of one Raft index."""
     core = raft.core
     # There is no await between the index and the copy.
     header = pb.BackupHeader(

@@ -37,13 +37,13 @@ def make_dashboard(config: DaemonConfig, owner: Owner) -> Dashboard:
             sent = name.encode("idna").decode()
             raise InvalidArgument(f"--dashboard-name {name}: write it as browsers send it: {sent}")
     if config.dashboard_cert:
-        given = _given(config.dashboard_cert, config.dashboard_key)
-        names = (*names, *_names_in(given, config.dashboard_cert))
+        given = _load_certificate(config.dashboard_cert, config.dashboard_key)
+        names = (*names, *_dns_names_in(given, config.dashboard_cert))
     return Dashboard(
         owner,
         address=config.dashboard_addr,
         names=names,
-        certificate=_certificates(config, owner, names),
+        certificate=_certificate_provider(config, owner, names),
         is_always_certified=config.dashboard_cert is not None,
         shared_key=lambda: _shared_key(owner),
     )
@@ -56,24 +56,24 @@ def _cluster(owner: Owner) -> pb.Cluster | None:
 
 
 def _shared_key(owner: Owner) -> bytes:
-    """A secret that only managers have; empty on other nodes."""
+    """Returns the root CA's private key, as a secret that all managers share; empty on other nodes."""
     cluster = _cluster(owner)
     return b"" if cluster is None else cluster.root_ca.private_key_pem
 
 
-def _given(certificate: Path, key: Path | None) -> Certificate:
-    """The user's certificate and key, which may be in one file. Raises FailedPrecondition."""
-    return Certificate(_read(certificate), _read(key or certificate))
+def _load_certificate(certificate: Path, key: Path | None) -> Certificate:
+    """Reads the user's certificate and key, which may be in one file. Raises FailedPrecondition."""
+    return Certificate(_read_file(certificate), _read_file(key or certificate))
 
 
-def _read(path: Path) -> bytes:
+def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
         raise FailedPrecondition(f"cannot read {path} for the dashboard: {error.strerror}") from error
 
 
-def _names_in(certificate: Certificate, path: Path) -> tuple[str, ...]:
+def _dns_names_in(certificate: Certificate, path: Path) -> tuple[str, ...]:
     try:
         leaf = split_certificates(certificate.chain_pem)[0]
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -82,8 +82,11 @@ def _names_in(certificate: Certificate, path: Path) -> tuple[str, ...]:
     return tuple(names.get_values_for_type(x509.DNSName))
 
 
-def _certificates(config: DaemonConfig, owner: Owner, names: tuple[str, ...]) -> GetCertificate:
-    """Returns the user's certificate, read anew each time, or one signed by the swarm's present root."""
+def _certificate_provider(config: DaemonConfig, owner: Owner, names: tuple[str, ...]) -> GetCertificate:
+    """Returns a function that provides the dashboard's certificate.
+
+    That is the user's, read anew each time, or else one signed by the swarm's current root.
+    """
     signed: Certificate | None = None
     signed_at = datetime.min.replace(tzinfo=UTC)
     signed_by = b""
@@ -91,20 +94,21 @@ def _certificates(config: DaemonConfig, owner: Owner, names: tuple[str, ...]) ->
     async def current() -> Certificate:
         nonlocal signed, signed_at, signed_by
         if config.dashboard_cert:
-            return await asyncio.to_thread(_given, config.dashboard_cert, config.dashboard_key)
+            return await asyncio.to_thread(_load_certificate, config.dashboard_cert, config.dashboard_key)
         now, cluster = datetime.now(UTC), _cluster(owner)
         root = signed_by if cluster is None else cluster.root_ca.certificate_pem
         if signed is None or root != signed_by or not signed_at <= now <= signed_at + PAGES_LIFETIME / 2:
             # Only the event loop may read the daemon's state.
             known = [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names]
-            signed, signed_at = await asyncio.to_thread(_signed, cluster, known, now), now
+            signed, signed_at = await asyncio.to_thread(_sign_certificate, cluster, known, now), now
             signed_by = b"" if cluster is None else root
         return signed
 
     return current
 
 
-def _signed(cluster: pb.Cluster | None, names: list[str], now: datetime) -> Certificate:
+def _sign_certificate(cluster: pb.Cluster | None, names: list[str], now: datetime) -> Certificate:
+    """Issues a certificate for `names` from the swarm's root, or from a throwaway root without a cluster."""
     if cluster is None:
         # There is nothing to show yet, but visitors are told why.
         root = RootCA.create(now)

@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 async def serve_docker_clients(
     config: DaemonConfig, listeners: Listeners, node: Node, serving: AsyncExitStack
 ) -> None:
-    """Serves them until `serving` is closed.
+    """Starts the Engine API's listeners, which run until `serving` is closed.
 
     Raises FailedPrecondition when the configured address cannot be served.
     """
@@ -45,7 +45,7 @@ async def serve_docker_clients(
     api.start()
     serving.push_async_callback(api.stop)
     if context is not None:
-        secured = TlsListener(context, api.connect)
-        serving.push_async_callback(secured.stop)
-        await secured.start(*split_address(config.docker_tls_addr, DOCKER_TLS_PORT))
+        tls_listener = TlsListener(context, api.connect)
+        serving.push_async_callback(tls_listener.stop)
+        await tls_listener.start(*split_address(config.docker_tls_addr, DOCKER_TLS_PORT))
         log.info("Docker's clients with certificates are served", address=config.docker_tls_addr)

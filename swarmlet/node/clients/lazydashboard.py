@@ -13,28 +13,29 @@ if TYPE_CHECKING:
 
 
 class LazyDashboard:
-    """Has the methods of `Dashboard`."""
+    """A proxy for `Dashboard` that creates the dashboard on first use."""
 
     def __init__(self, config: DaemonConfig, owner: Owner) -> None:
         """Loads the dashboard at once only if flags configure it. Raises as `make_dashboard` does."""
         self._config = config
         self._owner = owner
         is_configured = config.dashboard_addr or config.dashboard_names or config.dashboard_cert
-        self._dashboard = self._make() if is_configured else None
+        self._dashboard = self._create_dashboard() if is_configured else None
 
     async def start(self) -> None:
         if self._dashboard is not None:
             await self._dashboard.start()
 
     async def open(self, request: pb.OpenDashboardRequest) -> pb.OpenDashboardResponse:
-        self._dashboard = self._dashboard or self._make()
+        """Returns a login link, and first creates the dashboard if necessary."""
+        self._dashboard = self._dashboard or self._create_dashboard()
         return await self._dashboard.open(request)
 
     async def stop(self) -> None:
         if self._dashboard is not None:
             await self._dashboard.stop()
 
-    def _make(self) -> Dashboard:
+    def _create_dashboard(self) -> Dashboard:
         from swarmlet.node.clients.dashboard_setup import make_dashboard
 
         return make_dashboard(self._config, self._owner)

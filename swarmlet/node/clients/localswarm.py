@@ -39,7 +39,7 @@ log = structlog.get_logger(__name__)
 
 
 class LocalNode(Protocol):
-    """What the daemon offers; errors are SwarmletErrors with texts for the user."""
+    """The daemon's operations that the local socket serves. They raise SwarmletErrors for the user."""
 
     @property
     def state_dir(self) -> Path: ...
@@ -59,6 +59,8 @@ class LocalNode(Protocol):
 
 
 def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
+    """Builds the LocalSwarm service, whose calls go to `node`."""
+
     async def info(_request: pb.SwarmInfoRequest, _context: _Context) -> pb.SwarmInfoResponse:
         return node.info()
 
@@ -77,7 +79,7 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
             return await list_problems(node, request, options_of(context))
 
     config_networks = ConfigNetworks(lambda: node.engine_url)
-    answers: dict[str, Callable[[Any], Awaitable[object]]] = {
+    handlers: dict[str, Callable[[Any], Awaitable[object]]] = {
         "Init": node.init,
         "Join": node.join,
         "Leave": node.leave,
@@ -87,7 +89,7 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
         "ListConfigNetworks": config_networks.list,
         "RemoveConfigNetwork": config_networks.remove,
     }
-    unary = {rpc: functools.partial(_respond, node, response) for rpc, response in answers.items()}
+    unary = {rpc: functools.partial(_respond, node, handler) for rpc, handler in handlers.items()}
     servicer = SimpleNamespace(
         Info=info, Backup=backup, OpenDashboard=open_dashboard, ListProblems=problems, **unary
     )
@@ -98,12 +100,11 @@ async def _socket_user(context: CallContext) -> pb.Author:
     return pb.Author(kind=USER, name=await user_name(context.peer_uid))
 
 
-async def _respond(
-    node: LocalNode, response: Callable[[Q], Awaitable[R]], request: Q, context: _Context
-) -> R:
+async def _respond(node: LocalNode, handler: Callable[[Q], Awaitable[R]], request: Q, context: _Context) -> R:
+    """Calls the handler, and reports a SwarmletError or OSError as the status of the RPC."""
     async with reporting_errors(context):
         try:
-            return await response(request)
+            return await handler(request)
         except OSError as error:
             log.exception("a call on the local socket failed")
             raise SwarmletError(reason_of(node.state_dir, error)) from error
@@ -118,9 +119,10 @@ async def serve_socket(
     commands: control_pb2_grpc.CommandsServicer | None = None,
     passed: socket.socket | None = None,
 ) -> Server:
-    """Listens at `path`; members of `group` may connect too. Or serves the socket that systemd has `passed`.
+    """Starts the local API's server at `path`, or on the socket that systemd has `passed`.
 
-    Raises FailedPrecondition if it cannot listen there, or another daemon does.
+    Members of `group` may connect too. Raises FailedPrecondition if it cannot listen at `path`, or another
+    daemon does.
     """
     listener = passed or open_socket(path, group=group, flag="--socket")
     server = Server()

@@ -189,6 +189,7 @@ def with_current_address(membership: Membership, config: DaemonConfig) -> Member
 
 
 def moved_to(membership: Membership, address: str) -> Membership:
+    """Returns the membership with a new advertise address, also in its list of managers."""
     before = membership.advertise_addr
     managers = tuple(address if manager == before else manager for manager in membership.managers)
     return replace(membership, advertise_addr=address, managers=managers, chosen_beside=None, was_local=False)
@@ -217,10 +218,10 @@ def _host_addresses() -> list[tuple[str, str]]:
     import psutil
 
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    return [(name, ip) for name, ip in _ipv4_addresses() if name in up and _is_for_others(name, ip)]
+    return [(name, ip) for name, ip in _ipv4_addresses() if name in up and _is_advertisable(name, ip)]
 
 
-def _is_for_others(interface: str, ip: str) -> bool:
+def _is_advertisable(interface: str, ip: str) -> bool:
     address = ipaddress.IPv4Address(ip)
     return not (
         address.is_loopback or address.is_link_local or interface.startswith(("docker", "veth", "br-"))
@@ -228,6 +229,7 @@ def _is_for_others(interface: str, ip: str) -> bool:
 
 
 def _ipv4_addresses() -> Iterator[tuple[str, str]]:
+    """Yields the interface name and the IP of each IPv4 address of this host."""
     import psutil
 
     for name, addresses in psutil.net_if_addrs().items():

@@ -70,6 +70,7 @@ async def require_balancer(config: DaemonConfig) -> None:
 
 
 async def _why_no_balancer(config: DaemonConfig) -> str:
+    """Returns why the configured balancer cannot work on this host; empty if it can."""
     if config.runtime == "process":
         return "with --runtime process the kernel balances nothing"
     if os.geteuid() != 0:
@@ -94,7 +95,7 @@ def network_of(
     standalone_changed: Callable[[], None] = lambda: None,
     cut_off_seconds: Callable[[], float] = lambda: 0.0,
 ) -> NodeNetwork:
-    """The network of a node in its swarm, with the files that it has in the state directory."""
+    """Creates the node's `NodeNetwork`, with its files in the state directory."""
     attachments = state.worker / "attachments.json"
     return NodeNetwork(
         runtime=runtime,
@@ -112,7 +113,7 @@ def network_of(
 
 
 async def clear_host(membership: Membership, config: DaemonConfig, state: StateDir, runtime: Runtime) -> None:
-    """Ends the tasks of `runtime` and the swarm's networks here, without an agent. Closes it."""
+    """Removes the runtime's tasks and the swarm's networks without an agent, then closes the runtime."""
     network = network_of(membership, config, state, runtime)
     try:
         # Started first: an engine calls its network driver when containers leave the swarm's networks.
@@ -127,7 +128,7 @@ async def clear_host(membership: Membership, config: DaemonConfig, state: StateD
 
 
 def table_file(state: StateDir, otherwise: Callable[[], EndpointTable | None] = lambda: None) -> TableFile:
-    """Where the agent saves the endpoint table. `otherwise`: as for `TableFile`."""
+    """Returns the file in which the agent saves the endpoint table. See `TableFile` for `otherwise`."""
     return TableFile(state.worker / _ENDPOINTS, BOOT_ID.read_text().strip(), otherwise)
 
 
@@ -144,9 +145,9 @@ class NodeNetwork:
     data_path: str = ""
     """An IPv4 address, or an interface."""
     state: Path
-    """A file of its own, which `dns_fallback` reads."""
+    """The file of network attachments, which `dns_fallback` reads too."""
     remembered: Callable[[], EndpointTable | None]
-    """Blocking. The last endpoint table that an earlier daemon received since the host was booted."""
+    """Loads the last endpoint table that an earlier daemon received since the host was booted. Blocking."""
     dns_fallback: DnsFallback
     standalone_changed: Callable[[], None]
     """Called, once started, when `guests` or the engine's own description may have changed."""
@@ -164,17 +165,21 @@ class NodeNetwork:
     """The networks of the newest table, by id."""
     _standalone_networks: StandaloneNetworks | None = field(init=False, default=None)
     _plane: KernelDataplane | None = field(init=False, default=None)
-    _taking_up: TaskSet = field(init=False, default_factory=TaskSet)
+    _table_updates: TaskSet = field(init=False, default_factory=TaskSet)
     _keeping_dns_fallback: asyncio.Task[None] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         self._table = EndpointTable()
         self._ports = PortProxy(self.listen_address)
         self._task_ports = TaskPorts(self.listen_address, self.node_address)
-        self._chosen: PortProxy | KernelDataplane = self._ports
+        self._service_proxy: PortProxy | KernelDataplane = self._ports
 
     async def start(self) -> None:
-        """Takes over a predecessor's networks in the kernel as far as possible; ignores the rest."""
+        """Sets up overlay networks if the host supports them, and reports that support to the runtime.
+
+        Adopts the networks that an earlier daemon left in the kernel as far as possible, and ignores the
+        rest.
+        """
         allow_open_files()
         self.without_overlays = await self._try_kernel()
         if self.runtime.name == "docker":
@@ -205,7 +210,7 @@ class NodeNetwork:
         The table stays valid when the session that brought it has ended, and the next one may take long
         to come.
         """
-        await self._taking_up.run_shielded(self._apply_table(table))
+        await self._table_updates.run_shielded(self._apply_table(table))
 
     async def _apply_table(self, table: EndpointTable) -> None:
         self._table = table
@@ -213,25 +218,27 @@ class NodeNetwork:
         if self._standalone_networks is not None:
             # Before the tasks of the same update: their networks are then created with the node's share.
             self._standalone_networks.offer(table.networks)
-        await asyncio.gather(self._task_ports.publish_ipv6(table.publish_ipv6), self._chosen.apply(table))
+        await asyncio.gather(
+            self._task_ports.publish_ipv6(table.publish_ipv6), self._service_proxy.apply(table)
+        )
 
     async def probe_paths(
         self, table: EndpointTable, paths: Sequence[NodePath], suspected: Collection[NodePath]
     ) -> dict[NodePath, bool]:
-        """Implements `reachability.Probe`: through an overlay if possible, else at a task's port.
+        """Returns which paths to other nodes work, probed through an overlay or else at a task's port.
 
         A task's program notices such a connection, and some block a client that keeps making them. So ports
         are probed only while there is no leader or their node is Down, and after that until they answer. The
         proxy, which carries the requests to such tasks, tries another task by itself if one does not accept.
         """
-        answers = {} if self._plane is None else await self._plane.probe_paths(paths)
+        reachable = {} if self._plane is None else await self._plane.probe_paths(paths)
         is_cut_off = self.cut_off_seconds() >= ELECTION_SECONDS
-        rest = (path for path in paths if not path.encrypted and path not in answers)
+        rest = (path for path in paths if not path.encrypted and path not in reachable)
         if node_ids := {path.node_id for path in rest if is_cut_off or path in suspected}:
             ports = task_ports(table, node_ids)
-            connections = (listens_or_refuses(each.address, each.port) for each in ports.values())
-            answers.update(zip(map(NodePath, ports), await asyncio.gather(*connections), strict=True))
-        return answers
+            connections = (listens_or_refuses(target.address, target.port) for target in ports.values())
+            reachable.update(zip(map(NodePath, ports), await asyncio.gather(*connections), strict=True))
+        return reachable
 
     async def guests(self) -> Sequence[pb.Guest]:
         """The containers on the cluster's networks here that do not belong to a task."""
@@ -244,7 +251,7 @@ class NodeNetwork:
         return None if self._plane is None else self._plane.table_after_reboot()
 
     def describe(self, description: pb.NodeDescription) -> None:
-        """Adds what the managers need to know besides the `guests`."""
+        """Adds the data plane's state, except for the `guests`, to the node's description."""
         if self._plane is not None:
             self._plane.describe(description)
 
@@ -260,11 +267,13 @@ class NodeNetwork:
     async def expose(
         self, task_id: str, addresses: Sequence[pb.EndpointAddress]
     ) -> Sequence[pb.EndpointAddress]:
+        """Makes a task's ports reachable from other nodes, and returns the addresses to use."""
         return await self._task_ports.expose(task_id, addresses)
 
     async def wait_for_requests(
         self, task: pb.Task, namespace: Path | None, addresses: Sequence[pb.EndpointAddress]
     ) -> None:
+        """Waits for a task's open requests to finish, if they can be observed."""
         has_own_namespace = self.runtime.name == "docker"
         location = (
             namespace if namespace and has_own_namespace else {address.address for address in addresses}
@@ -275,13 +284,14 @@ class NodeNetwork:
             log.debug("cannot observe the requests of a task", task=task.id, error=str(error))
 
     async def withdraw(self, task_id: str) -> None:
+        """Closes the ports that `expose` opened for a task."""
         self._task_ports.withdraw(task_id)
 
     def errors(self) -> Sequence[str]:
-        return self._chosen.errors()
+        return self._service_proxy.errors()
 
     async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
-        report = await self._chosen.diagnose(examination)
+        report = await self._service_proxy.diagnose(examination)
         report.without_overlays = self.without_overlays
         report.balancer = self.balancer
         return report
@@ -305,7 +315,7 @@ class NodeNetwork:
 
     async def clear(self) -> None:
         """Removes everything of the swarm's networks, once the node has left the swarm."""
-        await self._taking_up.cancel()
+        await self._table_updates.cancel()
         if self._plane is None:
             return
         if self._standalone_networks is not None:
@@ -316,14 +326,15 @@ class NodeNetwork:
             log.warning("could not remove all of the swarm's networks from the kernel", error=str(error))
 
     async def close(self) -> None:
-        await cancel(*self._taking_up.tasks, self._keeping_dns_fallback)
+        """Hands DNS over to the fallback, and closes all listeners. The kernel's networks stay."""
+        await cancel(*self._table_updates.tasks, self._keeping_dns_fallback)
         if self._plane is not None:
             await self._plane.rest()
             try:
                 await asyncio.to_thread(self.dns_fallback.take_over)
             except OSError as error:
                 log.warning("DNS for containers stops with this daemon", error=str(error))
-        await asyncio.gather(self._chosen.close(), self._task_ports.finish_ipv6())
+        await asyncio.gather(self._service_proxy.close(), self._task_ports.finish_ipv6())
         self._task_ports.close()
 
     def _engine_called(self) -> None:
@@ -333,20 +344,21 @@ class NodeNetwork:
             self._standalone_networks.check_soon()
 
     async def _keep_dns_fallback(self, plane: KernelDataplane) -> None:
+        """Sends heartbeats to the DNS fallback, keeps it running, and takes DNS back if it has taken over."""
         for beat in itertools.count(1):
             if self.dns_fallback.heartbeat():
                 # This daemon has been frozen. The DNS fallback's names are getting out of date.
                 await plane.repair_names()
-                await _for_dns_fallback(self.dns_fallback.stop_predecessor)
+                await _call_dns_fallback(self.dns_fallback.stop_predecessor)
             await asyncio.sleep(HEARTBEAT_SECONDS)
             if beat % round(DNS_FALLBACK_SECONDS / HEARTBEAT_SECONDS) == 0:
-                await _for_dns_fallback(self.dns_fallback.keep)
-                await _for_dns_fallback(self.dns_fallback.stop_predecessor)
+                await _call_dns_fallback(self.dns_fallback.keep)
+                await _call_dns_fallback(self.dns_fallback.stop_predecessor)
 
     async def _try_kernel(self) -> str:
         """Sets up overlay networks in the kernel; returns the reason if that fails, else ""."""
         # Beside a data path, it only serves to probe published ports.
-        address = self._own_address() or IPv4Address("127.0.0.1")
+        address = self._node_ipv4_address() or IPv4Address("127.0.0.1")
         if self.runtime.name != "docker":
             return "tasks run as processes, not as containers of a Docker Engine"
         if os.geteuid() != 0:
@@ -382,12 +394,12 @@ class NodeNetwork:
             )
             remembered = await asyncio.to_thread(self.remembered)
             # Before queries are redirected to this daemon, which may crash at any time.
-            await _for_dns_fallback(self.dns_fallback.keep)
+            await _call_dns_fallback(self.dns_fallback.keep)
             await plane.start(remembered, balancer=self.desired_balancer)
         except (SwarmletError, OSError) as error:
             return str(error)
         await kernel.remove_former_nodes(self.node_id)
-        self._chosen = self._plane = plane
+        self._service_proxy = self._plane = plane
         self.known = {} if remembered is None else remembered.networks
         self.balancer = name
         self._ingress_ipv6 = balances_ipv6 and kernel.has_ipv6()
@@ -395,7 +407,7 @@ class NodeNetwork:
         await self._task_ports.publish_ipv6(remembered is not None and remembered.publish_ipv6)
         return ""
 
-    def _own_address(self) -> IPv4Address | None:
+    def _node_ipv4_address(self) -> IPv4Address | None:
         try:
             address = ipaddress.ip_address(self.node_address)
         except ValueError:
@@ -403,9 +415,10 @@ class NodeNetwork:
         return address if isinstance(address, IPv4Address) else None
 
 
-async def _for_dns_fallback(step: Callable[[], None]) -> None:
+async def _call_dns_fallback(step: Callable[[], None]) -> None:
+    """Runs a blocking method of the DNS fallback in a thread, and only logs an OSError."""
     try:
-        # To the end: it must not overtake the handover in `close`.
+        # Awaited even if cancelled: the step must not race with the handover in `close`.
         await run_to_completion(asyncio.to_thread(step))
     except OSError as error:
         log.warning("DNS for containers may stop with this daemon", error=str(error))

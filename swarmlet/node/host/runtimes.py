@@ -32,8 +32,8 @@ LAB_MARKERS = ("SWARMLET_LAB", "SWARMLET_LAB_NODE")
 ENGINE_PROGRAM = "dockerd"
 ENGINE_PATHS = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/snap/bin")
 """Searched besides $PATH, which often lacks the directories of root's programs."""
-_ASKED_FOR = "--runtime asks for it"
-_WITHOUT = "run the swarmlet daemon with --runtime process"
+_REQUESTED = "--runtime asks for it"
+_PROCESS_REMEDY = "run the swarmlet daemon with --runtime process"
 
 
 async def decide(config: DaemonConfig) -> RuntimeChoice:
@@ -45,9 +45,9 @@ async def decide(config: DaemonConfig) -> RuntimeChoice:
     if config.runtime not in ("auto", "docker", "process"):
         raise InvalidArgument(f"unknown runtime {config.runtime!r}: choose auto, docker or process")
     if config.runtime == "process":
-        return RuntimeChoice("process", _ASKED_FOR)
-    sign = _ASKED_FOR if config.runtime == "docker" else await asyncio.to_thread(engine_evidence, config)
-    if not sign:
+        return RuntimeChoice("process", _REQUESTED)
+    evidence = _REQUESTED if config.runtime == "docker" else await asyncio.to_thread(engine_evidence, config)
+    if not evidence:
         return RuntimeChoice("process", "this host has no Docker Engine")
     # Only here: the engine's client costs a process without an engine 8 MiB.
     from swarmlet.runtime.docker.api.connection import EngineUnusable
@@ -57,47 +57,45 @@ async def decide(config: DaemonConfig) -> RuntimeChoice:
     try:
         _, unsupported = await examine(url)
     except EngineUnusable as error:
-        raise FailedPrecondition(f"{error.message}; or {_WITHOUT}") from error
+        raise FailedPrecondition(f"{error.message}; or {_PROCESS_REMEDY}") from error
     except Unavailable as error:
         raise FailedPrecondition(
-            f"no Docker Engine answers at {url}, but {sign}: start it, name another with the daemon's "
-            f"--docker-host, or {_WITHOUT} ({error.message})"
+            f"no Docker Engine answers at {url}, but {evidence}: start it, name another with the daemon's "
+            f"--docker-host, or {_PROCESS_REMEDY} ({error.message})"
         ) from error
     if unsupported and config.runtime != "docker":
         raise FailedPrecondition(
-            f"{unsupported}: install Docker Engine and run it as root, or {_WITHOUT}. With --runtime docker "
-            "it uses this engine all the same"
+            f"{unsupported}: install Docker Engine and run it as root, or {_PROCESS_REMEDY}. "
+            "With --runtime docker it uses this engine all the same"
         )
-    return RuntimeChoice("docker", f"{sign}; but {unsupported}" if unsupported else sign)
+    return RuntimeChoice("docker", f"{evidence}; but {unsupported}" if unsupported else evidence)
 
 
 def existing_choice(config: DaemonConfig, state: StateDir) -> RuntimeChoice:
-    """The runtime of an existing node: the one that the daemon's flags name, or else the saved one.
-
-    Blocking.
-    """
-    kept = state.runtime()
-    choice = _expected(config, state, kept)
-    if kept is None or kept.runtime != choice.runtime:
+    """Returns and saves an existing node's runtime: that of the flags, or else the saved one. Blocking."""
+    saved = state.runtime()
+    choice = _effective_choice(config, state, saved)
+    if saved is None or saved.runtime != choice.runtime:
         state.save_runtime(choice)
     return choice
 
 
 def engine_in_use(config: DaemonConfig, state: StateDir) -> str:
     """The address of the engine that runs, or would run, this node's tasks; empty if there is none."""
-    choice = _expected(config, state, state.runtime())
+    choice = _effective_choice(config, state, state.runtime())
     return engine_url(config.docker_host) if choice.runtime == "docker" else ""
 
 
-def _expected(config: DaemonConfig, state: StateDir, kept: RuntimeChoice | None) -> RuntimeChoice:
+def _effective_choice(config: DaemonConfig, state: StateDir, saved: RuntimeChoice | None) -> RuntimeChoice:
+    """Returns the runtime from the flag, else the saved one, else that of earlier tasks, else detects one."""
     if config.runtime != "auto":
-        return RuntimeChoice(config.runtime, _ASKED_FOR)
-    if kept is not None:
-        return kept
-    if ran := _ran_before(state.worker):
+        return RuntimeChoice(config.runtime, _REQUESTED)
+    if saved is not None:
+        return saved
+    if ran := _previous_runtime(state.worker):
         return RuntimeChoice(ran, "its tasks ran like that before")
-    if sign := engine_evidence(config):
-        return RuntimeChoice("docker", sign)
+    if evidence := engine_evidence(config):
+        return RuntimeChoice("docker", evidence)
     return RuntimeChoice("process", "this host has no Docker Engine")
 
 
@@ -131,7 +129,7 @@ def start_cleanup(runtime: Runtime, state: StateDir, disk_changed: Callable[[], 
 
 
 def memory_meter(runtime: Runtime) -> MeasureMemory | None:
-    """Returns what measures the node's memory; None without an engine."""
+    """Returns the function that measures the node's memory; None without an engine."""
     if runtime.name != "docker":
         return None
     from swarmlet.runtime.docker.runtime import DockerRuntime
@@ -141,7 +139,7 @@ def memory_meter(runtime: Runtime) -> MeasureMemory | None:
 
 
 def describe_choice(choice: RuntimeChoice) -> str:
-    """Tells the user of a new node how its tasks run."""
+    """Returns a sentence for the user on which runtime the node uses, and why."""
     how = "containers of its Docker Engine" if choice.runtime == "docker" else "programs of the host"
     return f"Tasks on this node run as {how}, since {choice.reason}."
 
@@ -157,7 +155,7 @@ def engine_evidence(config: DaemonConfig) -> str:
     return f"there is {program}" if program else ""
 
 
-def _ran_before(worker: Path) -> str:
+def _previous_runtime(worker: Path) -> str:
     """The runtime of the last tasks, for versions that did not save it; empty if there were none."""
     if not worker.is_dir():
         return ""

@@ -1,7 +1,7 @@
 """Remembers when this manager last knew of a leader, so that a new leader can report the time without one.
 
 The time is a file's modification time, which survives a restart. The new leader's own is enough: had it been
-away while the others led, they would have recorded that, and with an outdated log it would not be elected.
+down while the others led, they would have recorded that, and with an outdated log it would not be elected.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ async def record_outages(
     path: Path, raft: RaftNode, store: Store, now: Callable[[], datetime], outages: deque[Outage]
 ) -> None:
     """Adds to `outages` each leaderless period after which this manager leads, if notifications are on."""
-    seen_at = await asyncio.to_thread(_load, path)
+    seen_at = await asyncio.to_thread(_read_mtime, path)
     seen_term, changes = None, 0
     loop = asyncio.get_running_loop()
     saved_at = loop.time()
@@ -49,7 +49,7 @@ async def record_outages(
             if seen_at is not None and is_outage and is_wanted and raft.is_leader:
                 outages.append(Outage(seen_at, at))
             seen_at, seen_term = at, raft.term
-            await asyncio.to_thread(_save, path, at if is_wanted else None)
+            await asyncio.to_thread(_write_mtime, path, at if is_wanted else None)
             saved_at = loop.time()
         with suppress(TimeoutError):
             async with asyncio.timeout(INTERVAL_SECONDS):
@@ -57,20 +57,20 @@ async def record_outages(
 
 
 def _has_leader(raft: RaftNode) -> bool:
-    """Whether one is known. This manager counts only once it has committed an entry of its term."""
+    """Whether a leader is known. This manager counts only once it has committed an entry of its term."""
     leader = raft.leader
     return raft.is_leader or (leader is not None and leader.node_id != raft.node_id)
 
 
-def _load(path: Path) -> datetime | None:
+def _read_mtime(path: Path) -> datetime | None:
     try:
         return datetime.fromtimestamp(path.stat().st_mtime, UTC)
     except OSError:
         return None
 
 
-def _save(path: Path, at: datetime | None) -> None:
-    """Sets the file's time, or removes it. A disk that fails is reported by Raft, so errors are ignored."""
+def _write_mtime(path: Path, at: datetime | None) -> None:
+    """Sets the file's modification time, or removes the file for None. Raft reports disk errors, not this."""
     with suppress(OSError):
         if at is None:
             path.unlink()

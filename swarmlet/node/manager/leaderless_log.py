@@ -18,7 +18,7 @@ log = structlog.get_logger(__name__)
 
 
 async def log_leaderless(raft: Consensus, no_leader: Callable[[], SwarmletError]) -> None:
-    """Runs until cancelled. An ordinary election is over before anything is logged."""
+    """Logs the reason once a minute while there is no leader, except during an ordinary election."""
     seen = 0
     while True:
         if raft.leader is not None or not raft.members:

@@ -107,7 +107,7 @@ log = structlog.get_logger(__name__)
 
 
 class Manager:
-    """One manager. `start`, then `run` until it ends, then `stop`."""
+    """A node's manager components. Call `start`, then `run` until it ends, then `stop`."""
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class Manager:
         now: Callable[[], datetime],
         rng: random.Random,
     ) -> None:
-        """`just_locked`: see KeyReconciler.
+        """Opens the Raft files and builds the components. See `KeyReconciler` for `just_locked`.
 
         Raises JournalCorrupt, SnapshotCorrupt, SealBroken or OSError for a state that cannot be used.
         """
@@ -208,14 +208,16 @@ class Manager:
         self._tasks: list[asyncio.Task[Any]] = []
         self._closing = TaskSet()
 
-    # ---- life
-
     @property
     def is_member(self) -> bool:
+        """Whether the Raft group lists this manager at its current address."""
         return self.raft.core.members.get(self.raft.node_id) == self.address
 
     async def start(self) -> None:
-        """Opens the ports and begins to take part. Raises SwarmletError if a port is taken, or in a copy."""
+        """Opens the ports, and starts Raft and the background tasks.
+
+        Raises SwarmletError if a port is taken, or if this server is a copy of a running manager's.
+        """
         node_id, dial = self.raft.node_id, Dialer(self._identity, AGENT_PROTOCOL)
         logged = self.raft.core.members.get(node_id, "")
         await check_original(dial, node_id, logged=logged, advertised=self.address)
@@ -265,8 +267,6 @@ class Manager:
                     seen = await self.raft.leadership(seen)
         except TimeoutError:
             raise Unavailable("this manager could not take the lead of its swarm") from None
-
-    # ---- ports
 
     async def _open_ports(self) -> None:
         host, port = split_address(self._config.listen_addr)
@@ -328,6 +328,7 @@ class Manager:
                 log.warning("the alternate port is taken", remedy=self.warnings[-1])
 
     def _control_for(self, options: CallOptions) -> ControlInterface:
+        """Returns the local control API, without forwarding, acting as the call's author."""
         return self._control if options.author is None else self._control.by(options.author)
 
     async def _author_of(self, context: grpc.aio.ServicerContext[Any, Any]) -> pb.Author:
@@ -337,26 +338,31 @@ class Manager:
         )
 
     def _admit_peer(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
+        """Authorizes another manager's Raft connection, and returns the protocol that serves it."""
         caller = self._admit_manager(transport)
         self._guard.register_caller(caller)
         return self._streams.accept(caller.node_id)
 
     def _admit_relay(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
+        """Authorizes a manager's connection for relayed agent sessions, and returns its protocol."""
         caller = self._admit_manager(transport)
         if self._may_not_relay(caller):
             raise PermissionDenied(f"node {caller.node_id} is not a swarm manager any more")
         return self._relayed.accept(caller)
 
     def _admit_manager(self, transport: asyncio.BaseTransport) -> Peer:
+        """Returns the connection's peer. Raises unless that is a manager of this swarm."""
         cluster_id = self._identity().cluster_id
         caller = admit(transport, cluster_id=cluster_id, is_removed=self._peer_roles.is_removed)
         self._check_host(caller, caller_host(transport))
         return caller
 
     def _check_host(self, caller: Peer, host: str) -> None:
+        """Raises Unavailable if the caller at `host` may be a copy of a manager's server."""
         self._peer_roles.check_host(caller, host, connected_from=self._streams.host_of(caller.node_id))
 
     def _admit_agent(self, transport: asyncio.BaseTransport) -> asyncio.Protocol:
+        """Authorizes an agent's connection, and returns the protocol that serves it."""
         caller, host = admit_agent(transport, cluster_id=self._identity().cluster_id)
         return self._agents.accept(caller, host)
 
@@ -371,7 +377,7 @@ class Manager:
         return join_certificates(list(dict.fromkeys(certificates)))
 
     async def _follow_cluster(self) -> None:
-        """Ends calls and connections that nodes may no longer have; applies the spec's settings for raft."""
+        """Watches the store: disconnects removed and demoted nodes, and applies the spec's Raft settings."""
         while True:
             with self.store.watching(_concerns_rights_or_cluster) as watcher, suppress(WatchOverflow):
                 while True:
@@ -384,10 +390,10 @@ class Manager:
                         self.raft.configure(cluster.spec.raft)
                     await watcher.next()
 
-    # ---- other managers
-
     def manager_addresses(self) -> Sequence[pb.ManagerAddress]:
-        return [pb.ManagerAddress(node_id=m.node_id, address=m.address) for m in self.raft.members]
+        return [
+            pb.ManagerAddress(node_id=member.node_id, address=member.address) for member in self.raft.members
+        ]
 
     @property
     def certificate_authority(self) -> CertificateAuthority | None:
@@ -395,7 +401,10 @@ class Manager:
         return self._certificates if self.raft.is_leader else None
 
     async def sign_own_certificate(self) -> Identity | None:
-        """See `own_certificate.sign_own`. It needs no leader, and may be called before `start`."""
+        """Renews this manager's certificate with its own replica of the CA: see `own_certificate.sign_own`.
+
+        Needs no leader, and may be called before `start`.
+        """
         unapplied = [entry for entry in self._files.journal[:] if entry[1] > self.store.applied_index]
         cluster = self.store.view.cluster()
         return await asyncio.to_thread(sign_own, self._identity(), cluster, unapplied, self._now())
@@ -414,6 +423,7 @@ class Manager:
         return control_pb2_grpc.ControlStub(self._leader_channel(leader))
 
     def _calls_to_leader(self, node_id: str) -> CallsToLeader | None:
+        """Returns a client that forwards a node's calls to the leader; None unless another manager leads."""
         leader = self.raft.leader
         if leader is None or leader.node_id == self.raft.node_id:
             return None
@@ -452,17 +462,17 @@ class Manager:
         stub = ca_pb2_grpc.CertificatesStub(self._leader_channel(leader))
         return await call(stub.Issue, request, timeout=JOIN_LEADER_SECONDS)
 
-    # ---- leading
-
     def _movable_sessions(self) -> dict[str, Sequence[Session]]:
+        """Returns the agent sessions that may be rebalanced, by their relay's address ("" if direct)."""
         if not self._relay.is_large and self.dispatcher.transport == pb.SESSION_TRANSPORT_GRPC:
-            # What is relayed in a small swarm has no other way to the leader.
+            # In a small swarm, a session is relayed only if it has no other route to the leader.
             return {}
         members = self.raft.core.members
-        relayed = {members.get(i, ""): sessions for i, sessions in self._relayed.sessions.items()}
+        relayed = {members.get(node_id, ""): sessions for node_id, sessions in self._relayed.sessions.items()}
         return {**relayed, "": self._agents.sessions}
 
     async def _follow_leadership(self) -> None:
+        """Runs `_lead` during each term in which this manager leads."""
         seen = term = 0
         leading: asyncio.Task[None] | None = None
         has_followed = False
@@ -486,6 +496,7 @@ class Manager:
             await cancel(leading)
 
     async def _sealed_state(self, passphrase: str) -> bytes:
+        """Returns the store's state as an encrypted backup file."""
         return await sealed_state(self.store, self.raft, self._now(), passphrase)
 
     def _clock_offset(self, has_followed: bool) -> timedelta:
@@ -494,14 +505,18 @@ class Manager:
         return timedelta(seconds=own.status.clock_offset_seconds if own is not None else 0)
 
     def _plan_again(self) -> None:
+        """Makes every controller reconcile all of its objects again."""
         for loop in self.controllers:
             loop.overflow()
 
     async def _lead(self, clock_offset: timedelta) -> None:
+        """Runs the leader's controllers and background jobs until cancelled."""
         store, now = self.store, self._now
         self.controllers = [
-            ReconcileLoop(store, each, now=self._clock.now)
-            for each in all_controllers(CONTROLLERS, self.dispatcher.usage, self.dispatcher.has_reported)
+            ReconcileLoop(store, controller, now=self._clock.now)
+            for controller in all_controllers(
+                CONTROLLERS, self.dispatcher.usage, self.dispatcher.has_reported
+            )
         ]
         jobs: dict[str, Job] = {
             "clock": self._clock.run,

@@ -1,4 +1,4 @@
-"""How managers join and leave the raft group: the service, the caller's side, and the leader's upkeep."""
+"""How managers join and leave the raft group: the service, the caller's side, and the leader's loop."""
 
 from __future__ import annotations
 
@@ -41,9 +41,10 @@ class RefusedByLeader(FailedPrecondition):
 
 
 class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
-    """For callers with a manager's certificate (the interceptor checks that) that are still managers.
+    """The gRPC service that adds managers to the Raft group and removes them.
 
-    A manager can only add itself.
+    Callers need a manager's certificate (the interceptor checks that), and must still be managers. A manager
+    can only add itself.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ async def join_group(addresses: Sequence[str], member: pb.RaftMember, channels: 
     async def join(stub: raft_pb2_grpc.RaftMembershipAsyncStub) -> None:
         await stub.Join(pb.JoinMemberRequest(member=member), timeout=JOIN_TIMEOUT_SECONDS)
 
-    await _at_leader(addresses, channels, join)
+    await _call_leader(addresses, channels, join)
 
 
 async def leave_group(addresses: Sequence[str], raft: RaftNode, channels: Channels) -> None:
@@ -119,13 +120,13 @@ async def leave_group(addresses: Sequence[str], raft: RaftNode, channels: Channe
 
     try:
         async with asyncio.timeout(LEAVE_TIMEOUT_SECONDS):
-            while raft.node_id in {m.node_id for m in raft.members} and not raft.core.was_removed:
-                others = frozenset(m.node_id for m in raft.members) - {raft.node_id}
+            while raft.node_id in {member.node_id for member in raft.members} and not raft.core.was_removed:
+                others = frozenset(member.node_id for member in raft.members) - {raft.node_id}
                 try:
                     if raft.is_leader and not keeps_majority(others, raft.reachable()):
                         raise FailedPrecondition(LOSS_OF_QUORUM)
                     await hand_over(raft, others)
-                    await _at_leader(addresses, channels, remove)
+                    await _call_leader(addresses, channels, remove)
                     return
                 except (NotLeader, Unavailable) as error:
                     # Electing a new leader takes a moment.
@@ -146,7 +147,7 @@ def left_behind_warning(raft: RaftNode, reason: str) -> str:
 
 
 async def hand_over(raft: RaftNode, candidates: Set[str]) -> bool:
-    """Transfers leadership to one of `candidates`; False when none can take it, or this manager has none."""
+    """Transfers leadership to a reachable candidate; False if none takes it, or this is not the leader."""
     for target in sorted(candidates & raft.reachable() - {raft.node_id}):
         if await raft.transfer_leadership(target):
             return True
@@ -154,7 +155,7 @@ async def hand_over(raft: RaftNode, candidates: Set[str]) -> bool:
 
 
 class MembershipReconciler:
-    """Runs while this manager leads.
+    """Keeps the node objects and the Raft group consistent, while this manager leads.
 
     Writes each manager's status (leader, reachable, address) into its node object, and removes
     demoted nodes from the raft group as soon as the remaining managers have a majority without them.
@@ -163,10 +164,10 @@ class MembershipReconciler:
     def __init__(self, store: Store, raft: RaftNode) -> None:
         self._store = store
         self._raft = raft
-        self._held: set[str] = set()
+        self._postponed: set[str] = set()
 
     async def run(self) -> None:
-        """Works until cancelled; every step can be repeated."""
+        """Writes managers' statuses and removes demoted ones, until cancelled. Every step is idempotent."""
         with self._store.watching(lambda change: isinstance(change.current, pb.Node)) as watcher:
             while True:
                 try:
@@ -181,17 +182,18 @@ class MembershipReconciler:
                     continue
 
     def _write_statuses(self, transaction: Transaction) -> None:
-        answering = self._raft.reachable()
-        if not answering:
+        """Updates each node's `manager_status` from the Raft group's members and their reachability."""
+        reachable = self._raft.reachable()
+        if not reachable:
             return
-        addresses = {m.node_id: m.address for m in self._raft.members}
+        addresses = {member.node_id: member.address for member in self._raft.members}
         view = transaction.view
         known = {node.id: node for node in view.nodes.find("manager", True)}
         known.update(
             (node_id, node) for node_id in addresses if (node := view.nodes.get(node_id)) is not None
         )
         for node in known.values():
-            desired = self._status_of(node.id, addresses, answering)
+            desired = self._status_of(node.id, addresses, reachable)
             current = node.manager_status if node.HasField("manager_status") else None
             if desired == current:
                 continue
@@ -201,18 +203,19 @@ class MembershipReconciler:
                     changed.manager_status.CopyFrom(desired)
 
     def _status_of(
-        self, node_id: str, addresses: dict[str, str], answering: frozenset[str]
+        self, node_id: str, addresses: dict[str, str], reachable: frozenset[str]
     ) -> pb.ManagerStatus | None:
         if node_id not in addresses:
             return None
         return pb.ManagerStatus(
             leader=node_id == self._raft.node_id,
-            reachability=pb.REACHABILITY_REACHABLE if node_id in answering else pb.REACHABILITY_UNREACHABLE,
+            reachability=pb.REACHABILITY_REACHABLE if node_id in reachable else pb.REACHABILITY_UNREACHABLE,
             addr=addresses[node_id],
         )
 
     async def _remove_demoted(self) -> None:
-        others = {m.node_id for m in self._raft.members} - {self._raft.node_id}
+        """Removes demoted managers from the Raft group. If this one is demoted, transfers leadership."""
+        others = {member.node_id for member in self._raft.members} - {self._raft.node_id}
         for node_id in sorted(others):
             # Decided for each in turn: it may have been promoted again while another was being removed.
             if not self._is_demoted(node_id):
@@ -220,9 +223,9 @@ class MembershipReconciler:
             try:
                 await self._raft.remove_member(node_id)
             except FailedPrecondition as error:
-                self._report_held(node_id, error.message)
+                self._log_postponed_removal(node_id, error.message)
             else:
-                self._held.discard(node_id)
+                self._postponed.discard(node_id)
                 log.info("removed a demoted manager from the group", node_id=node_id)
         if self._is_demoted(self._raft.node_id):
             staying = {node_id for node_id in others if not self._is_demoted(node_id)}
@@ -233,18 +236,19 @@ class MembershipReconciler:
         node = self._store.view.nodes.get(node_id)
         return node is not None and node.spec.role != pb.NODE_ROLE_MANAGER
 
-    def _report_held(self, node_id: str, reason: str) -> None:
-        """Logs it once: the removal is tried again until enough managers answer."""
-        if node_id not in self._held:
-            self._held.add(node_id)
+    def _log_postponed_removal(self, node_id: str, reason: str) -> None:
+        """Warns once that a demoted manager keeps its vote. Its removal is retried until it is safe."""
+        if node_id not in self._postponed:
+            self._postponed.add(node_id)
             log.warning("a demoted manager keeps its vote for now", node_id=node_id, reason=reason)
 
 
-async def _at_leader(
+async def _call_leader(
     addresses: Sequence[str],
     channels: Channels,
     call: Callable[[raft_pb2_grpc.RaftMembershipAsyncStub], Awaitable[None]],
 ) -> None:
+    """Makes the call on the leader, trying each address in turn and following redirects."""
     last: SwarmletError = Unavailable("no manager of the swarm is known")
     failures: dict[str, str] = {}
     for address in addresses:

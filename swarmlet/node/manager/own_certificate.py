@@ -20,9 +20,9 @@ from swarmlet.raft.wal import Entry
 def sign_own(
     identity: Identity, applied: pb.Cluster | None, unapplied: Sequence[Entry], now: datetime
 ) -> Identity | None:
-    """Returns the next identity; None if this manager has not received the swarm's state. Blocks.
+    """Returns a renewed identity, signed with the CA's key in this manager's state; None without a state.
 
-    Without a leader, the entries that are `unapplied` stay so, and they may have a newer root. Raises
+    Blocking. The `unapplied` entries, which stay so without a leader, may have a newer root. Raises
     FailedPrecondition if the root is not valid `now`, and InvalidArgument if the node does not trust it.
     """
     cluster = _last_cluster(unapplied) or applied
@@ -43,6 +43,7 @@ def sign_own(
 
 
 def _last_cluster(entries: Sequence[Entry]) -> pb.Cluster | None:
+    """Returns the newest cluster object that these log entries write, if any."""
     for command, _, _ in reversed(entries):
         if command[:1] == DATA:
             for change in pb.Transaction.FromString(command[1:]).changes:

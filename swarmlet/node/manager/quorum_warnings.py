@@ -10,6 +10,7 @@ from swarmlet.raft.membership import fault_tolerance_warning, keeps_majority
 
 
 def lone_manager_warnings(raft: Consensus) -> list[str]:
+    """Returns a warning for `--force-new-cluster` if the swarm still has a leader and other managers."""
     if raft.leader is None or len(raft.members) == 1:
         return []
     return [
@@ -46,12 +47,12 @@ def manager_leave_warning(raft: Consensus, hostname_of: Callable[[str], str]) ->
         f"{members}. Without a Raft quorum your swarm will be inaccessible. "
     )
     if raft.leader is not None:
-        cure = f'demote what is lost with "swarmlet node demote {" ".join(missing)}"'
+        remedy = f'demote what is lost with "swarmlet node demote {" ".join(missing)}"'
     elif would_have_majority(raft):
-        cure = 'see with "swarmlet status" why those that answer do not connect'
+        remedy = 'see with "swarmlet status" why those that answer do not connect'
     else:
-        cure = 'run "swarmlet swarm init --force-new-cluster" on the manager that is to stay'
+        remedy = 'run "swarmlet swarm init --force-new-cluster" on the manager that is to stay'
     return (
-        f"{text}First bring the missing managers back and run {demotion}, or {cure}. "
+        f"{text}First bring the missing managers back and run {demotion}, or {remedy}. "
         "Use `--force` to leave all the same."
     )

@@ -24,18 +24,19 @@ def exposition(samples: Samples) -> bytes:
 
 class _SamplesCollector(Collector):
     def __init__(self, samples: Samples) -> None:
-        self._sheet = samples
+        self._samples = samples
 
     def collect(self) -> Iterable[core.Metric]:
-        return [_family(metric, values) for metric, values in self._sheet.values.items()]
+        return [_family(metric, values) for metric, values in self._samples.values.items()]
 
 
 def _family(metric: Metric, values: Mapping[tuple[str, ...], float | Histogram]) -> core.Metric:
+    """Converts a metric and its values, by labels, to a Prometheus metric family."""
     if metric.kind is Kind.HISTOGRAM:
         histograms = core.HistogramMetricFamily(metric.name, metric.meaning, labels=metric.labels)
         for labels, value in values.items():
             assert isinstance(value, Histogram), metric.name
-            histograms.add_metric(labels, _buckets(value), value.sum)
+            histograms.add_metric(labels, _cumulative_buckets(value), value.sum)
         return histograms
     kind = core.CounterMetricFamily if metric.kind is Kind.COUNTER else core.GaugeMetricFamily
     family = kind(metric.name, metric.meaning, labels=metric.labels)
@@ -45,6 +46,6 @@ def _family(metric: Metric, values: Mapping[tuple[str, ...], float | Histogram])
     return family
 
 
-def _buckets(histogram: Histogram) -> list[tuple[str, float]]:
+def _cumulative_buckets(histogram: Histogram) -> list[tuple[str, float]]:
     names = [*(str(bound) for bound in histogram.bounds), "+Inf"]
     return list(zip(names, accumulate(histogram.counts), strict=True))

@@ -24,12 +24,13 @@ from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 
 COUNTING_SECONDS_MAX = 0.005
-"""How long services are counted before heartbeats and elections get a turn."""
+"""How long the loop over services runs before it yields to heartbeats and elections."""
 TASK_STATES = {state: word for word, state in by_word(pb.TaskState).items() if state != pb.TASK_STATE_REMOVE}
 """The possible states of a task."""
 
 
 async def collect_manager(samples: Samples, manager: Manager) -> None:
+    """Adds the Raft and store metrics, and on the leader those of controllers, dispatcher and cluster."""
     collect_consensus(samples, manager.raft)
     collect_store(samples, manager.store)
     if not manager.raft.is_leader:
@@ -76,13 +77,14 @@ def collect_dispatcher(samples: Samples, dispatcher: Dispatcher) -> None:
 
 
 async def collect_cluster(samples: Samples, view: Tables, dispatcher: Dispatcher) -> None:
+    """Adds the metrics of the swarm's tasks, nodes, services, route certificates and backups."""
     for number, state in TASK_STATES.items():
         samples.add(c.TASKS, view.tasks.count("state", number), state)
     for node in view.nodes:
         is_up = node.status.state == pb.NODE_STATE_READY
         samples.add(c.NODE_UP, is_up, node.id, node.description.hostname)
     _collect_pending(samples, view)
-    await _collect_certificates(samples, view)
+    await _collect_route_certificates(samples, view)
     await _collect_backups(samples, view)
     pause_at = time.perf_counter() + COUNTING_SECONDS_MAX
     for service in view.services:
@@ -101,10 +103,10 @@ async def collect_cluster(samples: Samples, view: Tables, dispatcher: Dispatcher
             pause_at = time.perf_counter() + COUNTING_SECONDS_MAX
 
 
-async def _collect_certificates(samples: Samples, view: Tables) -> None:
+async def _collect_route_certificates(samples: Samples, view: Tables) -> None:
     now = datetime.now(UTC)
     async for certificate in cooperatively(
-        [each for each in view.certificates if not each.HasField("unused_since")]
+        [certificate for certificate in view.certificates if not certificate.HasField("unused_since")]
     ):
         state, name = state_of(certificate, now), certificate.spec.name
         samples.add(c.ROUTE_CERTIFICATE_STATE, 1, name, state.word)
@@ -124,6 +126,7 @@ async def _collect_backups(samples: Samples, view: Tables) -> None:
 
 
 def _collect_pending(samples: Samples, view: Tables) -> None:
+    """Adds the number of unscheduled tasks, by reason."""
     pending = dict.fromkeys(REASONS, 0)
     for state in (pb.TASK_STATE_NEW, pb.TASK_STATE_PENDING):
         for task in view.tasks.find("state", state):

@@ -70,6 +70,7 @@ async def serving_metrics(address: str, daemon: MetricsSource) -> AsyncGenerator
 
 
 def _application(daemon: MetricsSource) -> web.Application:
+    """Builds the aiohttp application that serves /metrics, /healthz and /readyz."""
     from aiohttp import web
     from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
@@ -80,12 +81,12 @@ def _application(daemon: MetricsSource) -> web.Application:
         return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 
     async def health(_: web.Request) -> web.Response:
-        return _verdict(daemon.info().error)
+        return ok_or_503(daemon.info().error)
 
     async def readiness(_: web.Request) -> web.Response:
-        return _verdict(why_not_ready(daemon))
+        return ok_or_503(why_not_ready(daemon))
 
-    def _verdict(error: str) -> web.Response:
+    def ok_or_503(error: str) -> web.Response:
         return web.Response(text=f"{error or 'ok'}\n", status=503 if error else 200)
 
     application = web.Application()

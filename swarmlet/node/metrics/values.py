@@ -75,6 +75,7 @@ async def measured(state_dir: Path, swarm: SwarmNode | None) -> Samples:
 
 
 def collect_node(samples: Samples, swarm: SwarmNode) -> None:
+    """Adds the metrics of the node's session, certificate and network."""
     identity = swarm.identity
     samples.add(c.CONNECTED, swarm.is_connected)
     samples.add(c.CERTIFICATE_EXPIRY, identity.not_after.timestamp())
@@ -93,6 +94,7 @@ def collect_tasks(samples: Samples, usages: Iterable[tuple[pb.Task, Usage]]) -> 
 
 
 def collect_network(samples: Samples, network: NodeNetwork) -> None:
+    """Adds the counts of network repairs and DNS queries, and the durations of kernel syncs."""
     for kind, count in (dict.fromkeys(REPAIR_KINDS, 0) | dict(network.repairs())).items():
         samples.add(c.NETWORK_REPAIRS, count, kind)
     queries, sync_seconds = network.metrics()
@@ -102,6 +104,7 @@ def collect_network(samples: Samples, network: NodeNetwork) -> None:
 
 
 async def collect_traffic(samples: Samples, network: NodeNetwork) -> None:
+    """Adds the connection, packet and byte counters of published ports and virtual IPs."""
     try:
         found = await network.traffic()
     except SwarmletError as error:
@@ -132,6 +135,7 @@ def collect_disk(samples: Samples, state_dir: Path) -> None:
 
 
 async def collect_engine_disk(samples: Samples, swarm: SwarmNode) -> None:
+    """Adds the size and free space of the engine's disk, and the number of images removed from it."""
     if swarm.image_cleanup is None:
         return
     samples.add(c.IMAGES_REMOVED, swarm.image_cleanup.removed_images)

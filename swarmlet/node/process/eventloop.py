@@ -18,10 +18,10 @@ from swarmlet.node.process.memory import tune_allocator
 
 _SWITCH_SECONDS = 0.001
 _THRESHOLDS = (5000, 1, 3)
-"""Most of a transaction's objects are gone before a collection. Those that survive are not examined again."""
+"""GC thresholds: most of a transaction's objects die before a collection, and survivors get frozen."""
 _COLLECT_SECONDS = 30.0
 _SURVIVORS_MAX = 20_000
-"""So many are examined again, in about 10 ms. A small swarm has fewer, so none of its garbage is frozen."""
+"""More survivors than this are frozen; examining this many takes about 10 ms. A small swarm has fewer."""
 _THAW_SECONDS = 6 * 3600.0
 _THAW_GROWTH = 1.5
 
@@ -38,12 +38,16 @@ def run(main: Coroutine[object, object, None]) -> None:
 
 
 def _collect_periodically() -> None:
-    """Python collects by the number of objects, but a few in a cycle can hold megabytes, or a connection."""
+    """Runs the garbage collector, and schedules its next run.
+
+    Python collects by the number of objects, but a few in a cycle can hold megabytes, or a connection.
+    """
     gc.collect()
     asyncio.get_running_loop().call_later(_COLLECT_SECONDS, _collect_periodically)
 
 
 def _count_survivors() -> int:
+    """Returns the number of objects in the garbage collector's oldest generation."""
     # Within one call, so that no other thread runs while the list exists. A thread that is building a tuple
     # gets a SystemError if the list refers to that.
     return sum(map(len, map(gc.get_objects, [2])))
@@ -65,7 +69,7 @@ def short_collections() -> Iterator[None]:
     enough = 1
     """The lowest generation whose collection was thorough enough to freeze the objects that survived it."""
 
-    def collected(phase: str, info: dict[str, int]) -> None:
+    def freeze_survivors(phase: str, info: dict[str, int]) -> None:
         nonlocal thaw_at, kept, enough
         if phase != "stop" or info["generation"] < enough:
             return
@@ -80,11 +84,11 @@ def short_collections() -> Iterator[None]:
             kept, enough = kept or gc.get_freeze_count(), 1
 
     thresholds = gc.get_threshold()
-    gc.callbacks.append(collected)
+    gc.callbacks.append(freeze_survivors)
     gc.set_threshold(*_THRESHOLDS)
     try:
         yield
     finally:
         gc.set_threshold(*thresholds)
-        gc.callbacks.remove(collected)
+        gc.callbacks.remove(freeze_survivors)
         gc.unfreeze()

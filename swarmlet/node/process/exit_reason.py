@@ -20,7 +20,7 @@ def reason_of(state_dir: Path, error: SwarmletError | OSError) -> str:
 
 
 def note_failure(config: DaemonConfig, error: SwarmletError | OSError) -> None:
-    """Saves the error. May be called again, also while a command reads the previous one."""
+    """Writes the daemon's fatal error to a file beside its socket, replacing an earlier one atomically."""
     # A full disk is no reason to fail here.
     with contextlib.suppress(OSError):
         reason = reason_of(config.state_dir, error).encode(errors="replace")

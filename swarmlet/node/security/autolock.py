@@ -39,11 +39,11 @@ class KeyReconciler:
     """
 
     async def run(self) -> None:
-        """Works until cancelled; retries after errors."""
+        """Reconciles the keys after each change of the cluster, until cancelled. Retries after errors."""
         with self.store.watching(lambda change: isinstance(change.current, pb.Cluster)) as watcher:
             while True:
                 try:
-                    await self._follow()
+                    await self._reconcile()
                 except (SwarmletError, OSError) as error:
                     log.warning("cannot update the keys of this manager's files", error=str(error))
                     await asyncio.sleep(RETRY_SECONDS)
@@ -53,7 +53,8 @@ class KeyReconciler:
                 except WatchOverflow:
                     continue
 
-    async def _follow(self) -> None:
+    async def _reconcile(self) -> None:
+        """Rotates the manager's keys if the unlock key has changed, and reseals what older keys sealed."""
         keys = self.keystore.keys
         cluster = self.store.view.cluster()
         if cluster is not None and not keys.is_followed(cluster.unlock_key, cluster.version.index):

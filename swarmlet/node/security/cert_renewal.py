@@ -49,7 +49,7 @@ CALL_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS_MIN = 0.2
 RETRY_SECONDS_MAX = 10.0
 WAITING_SECONDS_MAX = 2.0
-"""The same while an expired node waits for the managers to boot: they soon mark it Down."""
+"""The longest backoff while an expired node waits for the managers to boot: they soon mark it Down."""
 SPREAD_SECONDS = 0.5
 """The period over which nodes spread a request that all of them have to make."""
 POLL_SECONDS_MAX = 10.0
@@ -60,7 +60,10 @@ log = structlog.get_logger(__name__)
 
 @dataclass(eq=False, kw_only=True)
 class CertificateRenewer:
-    """Run it for as long as the node is in the swarm. `renew` may be called at the same time."""
+    """Holds the node's identity, and keeps its certificate and trusted roots up to date.
+
+    Run it for as long as the node is in the swarm. `renew` may be called at the same time.
+    """
 
     identity: Identity
     save: Callable[[Identity, pb.ManagerLock | None], None]
@@ -79,7 +82,7 @@ class CertificateRenewer:
     refusal: str = field(init=False, default="")
     """Why the leader has last refused to renew the present certificate; empty if it has not."""
     _desired_issuer: bytes = field(init=False, default=b"")
-    _reported: asyncio.Event = field(init=False, default_factory=asyncio.Event)
+    _ca_changed: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
 
     def __post_init__(self) -> None:
@@ -92,6 +95,7 @@ class CertificateRenewer:
         return self.now() > self.identity.not_after
 
     def any_manager(self, address: str) -> grpc.aio.Channel:
+        """Opens a mutual-TLS channel to `address` that accepts any manager's certificate."""
         return channel(address, self.identity, target=MANAGER_NAME)
 
     def follow(self, info: pb.SessionInfo) -> None:
@@ -100,11 +104,11 @@ class CertificateRenewer:
             return
         self._desired_roots = info.trusted_roots_pem
         self._desired_issuer = info.issuer_public_key
-        if self._trusts_others() or self._has_other_issuer():
-            self._reported.set()
+        if self._has_outdated_roots() or self._has_other_issuer():
+            self._ca_changed.set()
 
     async def run(self) -> None:
-        """Works until cancelled; retries after errors."""
+        """Updates the roots and renews the certificate when needed, until cancelled. Backs off on errors."""
         failures, pause_max = 0, RETRY_SECONDS_MAX
         while True:
             if failures:
@@ -113,16 +117,16 @@ class CertificateRenewer:
                 await self._wait()
             pause_max = RETRY_SECONDS_MAX
             try:
-                if self._trusts_others():
-                    await self._trust()
-                if self._needs_another():
+                if self._has_outdated_roots():
+                    await self._update_roots()
+                if self._needs_renewal():
                     await self.renew()
                 # The new certificate may still be from the old issuer, or be due at once because this
                 # machine's clock is ahead of the leader's: then another one is requested.
-                failures = failures + 1 if self._needs_another() else 0
+                failures = failures + 1 if self._needs_renewal() else 0
             except SwarmletError as error:
                 failures += 1
-                self._report(error)
+                self._report_failure(error)
                 if self.is_expired and isinstance(error, Unavailable):
                     pause_max = WAITING_SECONDS_MAX
 
@@ -140,13 +144,16 @@ class CertificateRenewer:
             return await self._renew_by_proof(address, token)
 
     async def sign_if_invalid(self, sign: SignOwn) -> None:
-        """For a manager that starts. If this fails, `run` tries again and reports why."""
+        """Replaces an invalid certificate with one from `sign`, before a manager starts.
+
+        If this fails, `run` tries again and reports why.
+        """
         async with self._changing:
             with suppress(SwarmletError):
                 if not self.identity.is_valid(self.now()) and (identity := await sign()):
-                    await self._take_renewed(identity)
+                    await self._adopt_renewed(identity)
 
-    def _report(self, error: SwarmletError) -> None:
+    def _report_failure(self, error: SwarmletError) -> None:
         not_after = str(self.identity.not_after)
         log.warning("certificate not renewed", error=str(error), not_after=not_after, may_repeat=True)
         if self.is_expired and isinstance(error, PermissionDenied):
@@ -158,19 +165,19 @@ class CertificateRenewer:
             )
 
     async def _wait(self) -> None:
-        """Returns when there is something to do, or it is time to look at the clock."""
+        """Sleeps until renewal is due, the roots or the issuer change, or POLL_SECONDS_MAX have passed."""
         until_due = (self._due - self.now()).total_seconds()
         seconds = 0.0 if self._is_due() else min(POLL_SECONDS_MAX, until_due)
         try:
             async with asyncio.timeout(seconds):
-                await self._reported.wait()
+                await self._ca_changed.wait()
         except TimeoutError:
             return
-        self._reported.clear()
+        self._ca_changed.clear()
         if self._has_other_issuer():
             await asyncio.sleep(self.rng.uniform(0, SPREAD_SECONDS))
 
-    def _needs_another(self) -> bool:
+    def _needs_renewal(self) -> bool:
         return self._is_due() or self._has_other_issuer()
 
     def _is_due(self) -> bool:
@@ -181,15 +188,15 @@ class CertificateRenewer:
         is_too_early = self.identity.issuer_not_before <= now < self.identity.not_before
         return now >= self._due or is_too_early
 
-    # ---- roots
-
-    def _trusts_others(self) -> bool:
+    def _has_outdated_roots(self) -> bool:
         return self.identity.root_pem != join_certificates(split_certificates(self._desired_roots))
 
     def _has_other_issuer(self) -> bool:
+        """Whether the certificate was signed by another key than the one that the leader wants."""
         return bool(self._desired_issuer) and self.identity.issuer_public_key != self._desired_issuer
 
-    async def _trust(self) -> None:
+    async def _update_roots(self) -> None:
+        """Replaces the trusted roots with the leader's, unless they would reject the current certificate."""
         async with self._changing:
             try:
                 identity = self.identity.with_roots(self._desired_roots)
@@ -197,19 +204,19 @@ class CertificateRenewer:
                 # The node first needs a certificate that the new roots have signed: others would refuse its
                 # present one.
                 return
-            await self._take(identity)
+            await self._adopt(identity)
         log.info("trusted root certificates replaced", roots=len(split_certificates(identity.root_pem)))
 
-    async def _take(self, identity: Identity, lock: pb.ManagerLock | None = None) -> None:
+    async def _adopt(self, identity: Identity, lock: pb.ManagerLock | None = None) -> None:
+        """Saves the identity, makes it the current one, and calls `changed`."""
         await asyncio.to_thread(self.save, identity, lock)
         self.identity = identity
         self.changed()
 
-    # ---- the next certificate
-
     async def _replace_invalid(self) -> None:
+        """Renews an invalid certificate: by signing it locally, over the open session, or with a proof."""
         if (sign := self.own_signer()) and (identity := await sign()):
-            await self._take_renewed(identity)
+            await self._adopt_renewed(identity)
             return
         if (connection := self.session_channel()) is not None:
             with suppress(SwarmletError):
@@ -228,12 +235,14 @@ class CertificateRenewer:
         raise failure
 
     async def _renew_by_proof(self, address: str, token: str = "") -> Sequence[str]:
+        """Renews at a manager's join port, with a proof of the old key. Returns the managers' addresses."""
         identity, response = await bootstrap.renew(address, self.identity, token)
         # Only a leader of release 0.7 sends a lock here, with the certificate of a promoted worker.
-        await self._take_renewed(identity, response.manager_lock)
+        await self._adopt_renewed(identity, response.manager_lock)
         return response.manager_addresses
 
     async def _renew_by(self, send: Callable[[bytes], Awaitable[pb.RenewCertificateResponse]]) -> None:
+        """Generates a key, has `send` get its CSR signed, and adopts the new identity."""
         key, csr = await asyncio.to_thread(new_key_and_csr)
         response = await send(csr)
         identity = Identity.from_pem(
@@ -241,20 +250,25 @@ class CertificateRenewer:
             key_pem=key,
             root_pem=response.trusted_roots_pem or self.identity.root_pem,
         )
-        await self._take_renewed(identity, response.manager_lock)
+        await self._adopt_renewed(identity, response.manager_lock)
 
-    async def _take_renewed(self, identity: Identity, lock: pb.ManagerLock | None = None) -> None:
+    async def _adopt_renewed(self, identity: Identity, lock: pb.ManagerLock | None = None) -> None:
+        """Adopts a renewed identity, and schedules the next renewal.
+
+        Raises FailedPrecondition if the new certificate has expired and the current one has not.
+        """
         if self.now() > identity.not_after and not self.is_expired:
             raise FailedPrecondition(
                 f"the new certificate has expired already: the leader's clock shows {identity.signed_at}"
             )
-        await self._take(identity, lock)
+        await self._adopt(identity, lock)
         self._due, self.refusal = identity.renew_at(self.rng), ""
         log.info(
             "certificate renewed", role=pb.NodeRole.Name(identity.role), not_after=str(identity.not_after)
         )
 
     async def _send_request(self, csr: bytes) -> pb.RenewCertificateResponse:
+        """Has the CSR signed by the local CA if this node leads, or else by the first manager that can."""
         authority = self.own_authority()
         if authority is not None:
             identity = self.identity

@@ -1,4 +1,4 @@
-"""This server as a copy of another node's: how a manager finds that out, and the file that remembers it.
+"""Detects that a manager's server is a copy (a clone) of another node's, and records that in a file.
 
 A copy stays out of the swarm also when the original is off, since its data is old. It learns what it is from
 the leader (`manager.dispatcher.copies`), or as a manager before it takes part: it may be its own leader.
@@ -21,6 +21,8 @@ ANSWER_SECONDS = 5.0
 
 
 class OriginalAnswers(AlreadyExists):
+    """This server is a copy of a manager that is still running at `address`."""
+
     def __init__(self, address: str) -> None:
         super().__init__(f"this server is a copy of the manager at {host_of(address)}")
         self.address = address
@@ -47,7 +49,7 @@ async def check_original(dial: Dialer, node_id: str, *, logged: str, advertised:
 
 
 class CopyMark:
-    """Blocking calls, all short."""
+    """The file that marks this server as a copy of another node's. Its calls block briefly."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -60,7 +62,7 @@ class CopyMark:
             self.reason = reason or "this server is a copy"
 
     def set(self, error: AlreadyExists) -> None:
-        """Raises OSError."""
+        """Marks this server as a copy, and saves the error's message as the reason. Raises OSError."""
         self.reason = " ".join(error.message.split())
         self.managers = [error.address] if isinstance(error, OriginalAnswers) else []
         make_directory(self._path.parent, 0o700)
@@ -68,6 +70,7 @@ class CopyMark:
 
     @property
     def advice(self) -> str:
+        """The message that tells the user why this copy is refused, and how to fix that."""
         return (
             f"{self.reason}, and runs none of its tasks. {REMEDY}. If this one is to be that node, switch "
             f"the other one off, remove {self._path}, and restart the daemon"

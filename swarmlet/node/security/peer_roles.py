@@ -47,7 +47,7 @@ class PeerRoles:
         if (address := self.raft.core.members.get(peer.node_id)) and host == host_of(address):
             return
         copies = (self.store.view.nodes.get(peer.node_id) or pb.Node()).copies
-        is_known = any(host == (each.source_addr or each.addr) for each in copies)
+        is_known = any(host == (copy.source_addr or copy.addr) for copy in copies)
         if is_known or peer.node_id == self.raft.node_id or connected_from not in ("", host):
             raise Unavailable(f"manager {peer.node_id} runs elsewhere: the server at {host} may be a copy")
 
@@ -66,23 +66,24 @@ class PeerGuard:
     """Filters the other managers' messages to raft."""
 
     raft: RaftNode
-    standing: PeerRoles
+    roles: PeerRoles
     _callers: dict[str, Peer] = field(init=False, default_factory=dict)
-    _unheard: set[str] = field(init=False, default_factory=set)
+    _logged_as_ignored: set[str] = field(init=False, default_factory=set)
 
     def register_caller(self, caller: Peer) -> None:
         """Records the caller's identity. Call it before passing on any of its messages."""
         self._callers[caller.node_id] = caller
-        self._unheard.discard(caller.node_id)
+        self._logged_as_ignored.discard(caller.node_id)
 
     def is_removed(self, node_id: str) -> bool:
         """Whether the node was removed from the swarm. `register_caller` must have seen it."""
-        return self.standing.is_removed(self._callers[node_id])
+        return self.roles.is_removed(self._callers[node_id])
 
     def on_message(self, peer: str, message: pb.RaftMessage) -> asyncio.Future[None] | None:
-        if self.standing.is_demoted(self._callers[peer]) and not self._is_harmless(message):
-            if peer not in self._unheard:
-                self._unheard.add(peer)
+        """Passes a peer's message to Raft, but drops those of a demoted manager unless they are harmless."""
+        if self.roles.is_demoted(self._callers[peer]) and not self._is_harmless(message):
+            if peer not in self._logged_as_ignored:
+                self._logged_as_ignored.add(peer)
                 log.info("ignoring messages of a demoted manager", peer=peer)
             return None
         return self.raft.on_message(peer, message)

@@ -20,12 +20,15 @@ LIST_TIMEOUT_SECONDS = 2.0
 
 @dataclass
 class ConfigNetworks:
-    """The engine's client is imported on demand: nodes without an engine do not load it."""
+    """Creates, lists and removes configuration-only networks in this node's Docker Engine.
+
+    The engine's client is imported on demand: nodes without an engine do not load it.
+    """
 
     engine_url: Callable[[], str]
 
     async def create(self, request: pb.CreateNetworkRequest) -> pb.CreateNetworkResponse:
-        async with self._engine() as engine:
+        async with self._engine_client() as engine:
             from swarmlet.runtime.docker.networks.config_networks import create_config_network
 
             return pb.CreateNetworkResponse(network_id=await create_config_network(engine, request.spec))
@@ -33,7 +36,7 @@ class ConfigNetworks:
     async def list(self, request: pb.ListConfigNetworksRequest) -> pb.ListNetworksResponse:
         response = pb.ListNetworksResponse()
         with suppress(TimeoutError):
-            async with asyncio.timeout(LIST_TIMEOUT_SECONDS), self._engine() as engine:
+            async with asyncio.timeout(LIST_TIMEOUT_SECONDS), self._engine_client() as engine:
                 from swarmlet.control.filters import network_filter
                 from swarmlet.runtime.docker.networks.config_networks import list_config_networks
 
@@ -42,14 +45,14 @@ class ConfigNetworks:
         return response
 
     async def remove(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:
-        async with self._engine() as engine:
+        async with self._engine_client() as engine:
             from swarmlet.runtime.docker.networks.config_networks import remove_config_network
 
             await remove_config_network(engine, request.network_id)
         return pb.RemoveNetworkResponse()
 
     @asynccontextmanager
-    async def _engine(self) -> AsyncIterator[Engine]:
+    async def _engine_client(self) -> AsyncIterator[Engine]:
         url = self.engine_url()
         if not url:
             raise FailedPrecondition("a configuration network needs a Docker Engine, which this node lacks")

@@ -31,15 +31,16 @@ _NO_DAEMON = "the swarmlet daemon is not running"
 
 
 def start_holder(path: Path, local: Path, listeners: Sequence[socket.socket]) -> None:
-    """Starts a socket holder that daemons reach at `path`. `local` is the daemon's own socket. Raises
-    OSError.
+    """Starts a process that holds `listeners`, and that daemons reach at `path`.
+
+    `local` is the path of the daemon's own socket. Raises OSError.
     """
     import subprocess
 
     path.unlink(missing_ok=True)
     with bind_private(path) as handover:
         handover.listen()
-        descriptors = [each.fileno() for each in (handover, *listeners)]
+        descriptors = [bound.fileno() for bound in (handover, *listeners)]
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", __name__, str(local), *map(str, descriptors)],
             stdin=subprocess.DEVNULL,
@@ -54,9 +55,7 @@ def start_holder(path: Path, local: Path, listeners: Sequence[socket.socket]) ->
 
 
 def connect(path: Path) -> socket.socket | None:
-    """The connection by which the socket holder knows that a daemon runs; None if there is no socket
-    holder.
-    """
+    """Connects to the socket holder; None if there is none. The open connection shows that a daemon runs."""
     connection = socket.socket(socket.AF_UNIX)
     connection.settimeout(_RESPONSE_TIMEOUT_SECONDS)
     try:
@@ -68,7 +67,7 @@ def connect(path: Path) -> socket.socket | None:
 
 
 def receive(connection: socket.socket) -> list[socket.socket]:
-    """The socket holder's sockets; none if another daemon has them."""
+    """Receives the listening sockets from the socket holder; none if another daemon has them."""
     try:
         _, descriptors, _, _ = socket.recv_fds(connection, 1, _SOCKETS_MAX)
     except OSError:
@@ -102,9 +101,10 @@ class _SocketHolder:
         self._handover = handover
         self._listeners = listeners
         self._has_seen_daemon = False
-        self._inodes = {each: _inode(each) for each in (handover, *listeners)}
+        self._inodes = {bound: _inode(bound) for bound in (handover, *listeners)}
 
     def run(self) -> None:
+        """Passes the sockets to one daemon after another, until this holder is replaced or not needed."""
         while daemon := self._await_daemon():
             self._has_seen_daemon = True
             with daemon:
@@ -134,12 +134,13 @@ class _SocketHolder:
         """Passes the sockets on, and returns when that daemon has ended."""
         with contextlib.suppress(OSError):
             in_place = filter(self._is_in_place, self._listeners)
-            socket.send_fds(daemon, [b"1"], [each.fileno() for each in in_place])
+            socket.send_fds(daemon, [b"1"], [listener.fileno() for listener in in_place])
             while daemon not in select.select([daemon, self._handover], [], [])[0]:
                 # A second daemon gets nothing.
                 self._handover.accept()[0].close()
 
     def _is_in_place(self, own: socket.socket) -> bool:
+        """Whether the socket's file has been neither removed nor replaced."""
         return _inode(own) == self._inodes[own] != 0
 
     def _remove_files(self) -> None:
@@ -174,6 +175,7 @@ def _is_mounted(listener: socket.socket) -> bool:
 
 
 def main() -> None:
+    """Runs a socket holder for the file descriptors on the command line."""
     handover, *listeners = (socket.socket(fileno=int(word)) for word in sys.argv[2:])
     _SocketHolder(sys.argv[1], handover, listeners).run()
 

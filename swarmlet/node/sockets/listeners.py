@@ -25,23 +25,31 @@ DOCKER_NAME = "docker"
 
 
 class Listeners:
-    """Call `open`, and `close` at the end. Blocking."""
+    """The daemon's listening Unix sockets. Call `open`, and `close` at the end. Its calls block."""
 
     def __init__(
         self, path: Path, docker_socket: str, group: str, passed: Sequence[PassedSocket] = ()
     ) -> None:
-        """The values of --socket, --docker-socket and --group, and what systemd has passed."""
+        """Takes the values of --socket, --docker-socket and --group, and the sockets passed by systemd."""
         self._path = path
         self._docker_socket = docker_socket
         self._group = group
         self._holder_path = task_socket_beside(path).with_name("keeper")
         self._restarting = Path(f"{path}{RESTARTING_SUFFIX}")
-        self._own: list[Path] = []
+        self._paths_to_remove: list[Path] = []
         self._holder: socket.socket | None = None
         # Copies, since servers close what they are given.
-        self.unused = [each.socket.dup() for each in passed if each.name != DOCKER_NAME or self._is_off]
+        self.unused = [
+            entry.socket.dup()
+            for entry in passed
+            if entry.name != DOCKER_NAME or self._is_docker_socket_disabled
+        ]
         """Passed by systemd for paths that the flags no longer name."""
-        self.docker = [each.socket.dup() for each in passed if each.name == DOCKER_NAME and not self._is_off]
+        self.docker = [
+            entry.socket.dup()
+            for entry in passed
+            if entry.name == DOCKER_NAME and not self._is_docker_socket_disabled
+        ]
         self.local = _take(self.unused, path)
         """The daemon's own socket, if systemd has passed it."""
         self.warnings: list[str] = []
@@ -52,7 +60,7 @@ class Listeners:
         With `keep`, or where one ran before, a socket holder holds what systemd does not. Raises
         FailedPrecondition if the socket that --docker-socket names cannot be used.
         """
-        if self._is_off:
+        if self._is_docker_socket_disabled:
             return
         try:
             _make_private(self._holder_path.parent)
@@ -67,44 +75,43 @@ class Listeners:
             try:
                 own = self._open(paths, kept)
             finally:
-                for each in kept:
-                    each.close()
+                for listener in kept:
+                    listener.close()
             if own and keep:
                 try:
                     holder.start_holder(self._holder_path, self._path, own)
                 except OSError as error:
                     self.warnings.append(f"the sockets will not outlive the daemon: {error}")
                 else:
-                    self._own = []
+                    self._paths_to_remove = []
 
     def attach(self) -> None:
-        """Tells the socket holder, if there is one, that a daemon runs until this process ends or calls
-        `close`.
-        """
-        if self.docker and not self._own:
+        """Tells the socket holder, if any, that a daemon runs, until this process ends or calls `close`."""
+        if self.docker and not self._paths_to_remove:
             self._holder = holder.connect(self._holder_path)
         self.announce_restart()
 
     def announce_restart(self) -> None:
-        """Makes commands wait for the daemon's own socket, as Docker's clients do for theirs."""
+        """Creates the marker file that makes commands wait for the daemon, if there is a socket holder."""
         if self._holder is not None:
             with contextlib.suppress(OSError):
                 self._restarting.touch()
 
     def announce_ready(self) -> None:
+        """Removes the marker file that makes commands wait for a restarting daemon."""
         self._restarting.unlink(missing_ok=True)
 
     def close(self) -> None:
-        for each in (*self.docker, *self.unused, self.local, self._holder):
-            if each is not None:
-                each.close()
-        for path in self._own:
+        for opened in (*self.docker, *self.unused, self.local, self._holder):
+            if opened is not None:
+                opened.close()
+        for path in self._paths_to_remove:
             path.unlink(missing_ok=True)
         with contextlib.suppress(OSError):
             self._holder_path.parent.rmdir()
 
     @property
-    def _is_off(self) -> bool:
+    def _is_docker_socket_disabled(self) -> bool:
         return self._docker_socket == NOWHERE
 
     def _open(self, paths: list[Path], kept: list[socket.socket]) -> list[socket.socket]:
@@ -124,7 +131,7 @@ class Listeners:
                         )
                     listener.listen(socket.SOMAXCONN)
                     own.append(listener)
-                    self._own.append(path)
+                    self._paths_to_remove.append(path)
                 self.docker.append(listener)
             except (FailedPrecondition, OSError) as error:
                 if path == public and self._docker_socket:
@@ -135,14 +142,15 @@ class Listeners:
 
 def refuse_waiting(passed: Sequence[PassedSocket], local: Path, reason: str) -> None:
     """Refuses the waiting clients of a daemon that has failed: systemd would let them wait for the next."""
-    for each in passed:
-        if each.socket.getsockname() != str(local):
+    for entry in passed:
+        if entry.socket.getsockname() != str(local):
             for _ in range(socket.SOMAXCONN):
-                if not holder.refuse_client(each.socket, f"the swarmlet daemon has failed: {reason}"):
+                if not holder.refuse_client(entry.socket, f"the swarmlet daemon has failed: {reason}"):
                     break
 
 
 def _make_private(directory: Path) -> None:
+    """Creates the directory with mode 0700. Raises PermissionError for a symlink or another owner."""
     make_directory(directory)
     if directory.is_symlink() or directory.stat().st_uid != os.geteuid():
         raise PermissionError(f"{directory} is not a directory of this user")
@@ -150,10 +158,10 @@ def _make_private(directory: Path) -> None:
 
 
 def _take(sockets: list[socket.socket], path: Path) -> socket.socket | None:
-    """Removes the socket that is bound at `path` from the list."""
-    for each in sockets:
-        name = each.getsockname()
+    """Removes the socket that is bound at `path` from the list, and returns it; None if there is none."""
+    for listener in sockets:
+        name = listener.getsockname()
         if isinstance(name, str) and os.path.realpath(name) == os.path.realpath(path):
-            sockets.remove(each)
-            return each
+            sockets.remove(listener)
+            return listener
     return None

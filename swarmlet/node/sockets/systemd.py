@@ -23,7 +23,7 @@ class PassedSocket(NamedTuple):
 
 
 def take_sockets() -> list[PassedSocket]:
-    """The sockets that the service manager has opened. Tasks inherit neither them nor word of them."""
+    """Returns the sockets passed by systemd. Tasks will inherit neither them nor the LISTEN_* variables."""
     pid, count, names = (os.environ.pop(f"LISTEN_{name}", "") for name in ("PID", "FDS", "FDNAMES"))
     if pid != str(os.getpid()) or not count.isdecimal():
         return []
@@ -35,7 +35,7 @@ def take_sockets() -> list[PassedSocket]:
 
 
 def take_address() -> str:
-    """Removes the address from the environment, so that tasks cannot send messages as the daemon."""
+    """Pops NOTIFY_SOCKET from the environment, so that tasks cannot notify systemd as the daemon."""
     return os.environ.pop("NOTIFY_SOCKET", "")
 
 

@@ -38,7 +38,7 @@ class Finding:
 
 
 def examine(directory: Path, now: datetime, unlock_key: Callable[[], str] = lambda: "") -> Iterator[Finding]:
-    """Yields the findings in the order of the checks.
+    """Checks the integrity of a stopped daemon's state directory, and yields the findings.
 
     `unlock_key` is called if the keys of a manager are locked. Raises FailedPrecondition when the
     directory cannot be examined, and InvalidUnlockKey.
@@ -65,6 +65,7 @@ def stopped_state(directory: Path) -> StateDir:
 
 
 def _check(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> Iterator[Finding]:
+    """Yields the findings on the membership, the keys, the identity and the Raft files."""
     try:
         membership = state.membership()
     except FailedPrecondition as error:
@@ -101,6 +102,7 @@ def _check(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> Ite
 
 
 def load_keys(state: StateDir, membership: Membership, unlock_key: Callable[[], str]) -> ManagerKeys:
+    """Loads the manager's keys, and calls `unlock_key` only if they are locked."""
     typed = unlock_key() if is_locked(state.keys) else ""
     key = unlockkey.from_text(typed) if typed else b""
     return ManagerKeys.load(state.keys, membership.node_id, unlock_key=key)
@@ -130,15 +132,15 @@ def _check_raft(
     directory: Path, keys: KeyRing, membership: Membership, manager: Identity | None
 ) -> Iterator[Finding]:
     source: SnapshotReader | None = None
-    whole = True
+    is_snapshot_intact = True
     try:
         source = SnapshotFile(directory / SNAPSHOT, keys).open()
-        described = _described(source)
+        summary = _verify_snapshot(source)
     except (SwarmletError, OSError) as error:
-        whole = False
+        is_snapshot_intact = False
         yield Finding("error", f"snapshot: {error}")
     else:
-        yield Finding("ok", described)
+        yield Finding("ok", summary)
     try:
         check_not_diverged(directory)
     except SwarmletError as error:
@@ -160,12 +162,12 @@ def _check_raft(
     span = f"entries {entries[0][1]} to {entries[-1][1]}" if entries else "no entries"
     yield Finding("ok", f"journal: {span}, term {journal.term}, every frame read")
     yield from _check_terms(journal, source.snapshot if source is not None else None)
-    if whole:
+    if is_snapshot_intact:
         yield from _check_state(journal, source, membership, manager)
 
 
-def _described(source: SnapshotReader | None) -> str:
-    """Reads all of it, piece by piece. Raises SnapshotCorrupt or OSError."""
+def _verify_snapshot(source: SnapshotReader | None) -> str:
+    """Reads the whole snapshot to verify it, and returns a summary. Raises SnapshotCorrupt or OSError."""
     if source is None:
         return "snapshot: none"
     size = sum(map(len, source.state()))
@@ -173,6 +175,7 @@ def _described(source: SnapshotReader | None) -> str:
 
 
 def _check_terms(journal: Journal, snapshot: Snapshot | None) -> Iterator[Finding]:
+    """Yields an error for a term that decreases along the log, or exceeds the journal's current term."""
     last = 0
     for _, index, term in journal[:]:
         if term < last:
@@ -187,6 +190,7 @@ def _check_terms(journal: Journal, snapshot: Snapshot | None) -> Iterator[Findin
 def _check_state(
     journal: Journal, source: SnapshotReader | None, membership: Membership, manager: Identity | None
 ) -> Iterator[Finding]:
+    """Replays the snapshot and the journal into a store, and yields the findings on that state."""
     store = Store(now=lambda: datetime.min, rng=random.Random(0))
     try:
         replayed = replay(journal, source, store)
@@ -195,7 +199,7 @@ def _check_state(
         return
     for failure in replayed.failures:
         yield Finding("error", f"journal: {failure}")
-    yield Finding("ok", f"state: {_counts(store)} at entry {replayed.last_index}")
+    yield Finding("ok", f"state: {_describe_object_counts(store)} at entry {replayed.last_index}")
     commit = journal.commit_index
     if commit < replayed.last_index:
         yield Finding(
@@ -211,7 +215,7 @@ def _check_state(
         yield Finding("note", f"state: {text}")
 
 
-def _counts(store: Store) -> str:
+def _describe_object_counts(store: Store) -> str:
     counts = {table.kind: len(table) for table in store.view.all_tables()}
     history = store.view.history
     counts |= {"revision": history.revision_count, "audit record": history.record_count}
@@ -219,6 +223,7 @@ def _counts(store: Store) -> str:
 
 
 def _check_members(replayed: Replayed, membership: Membership, manager: Identity | None) -> Iterator[Finding]:
+    """Lists the Raft members, and notes if this node is missing among them or has another address."""
     members = ", ".join(f"{node_id} at {address}" for node_id, address in sorted(replayed.members.items()))
     yield Finding("ok", f"managers: {members or 'none known yet'}")
     address = replayed.members.get(membership.node_id)
@@ -229,6 +234,7 @@ def _check_members(replayed: Replayed, membership: Membership, manager: Identity
 
 
 def _check_cluster(store: Store, membership: Membership, manager: Identity | None) -> Iterator[Finding]:
+    """Compares the stored cluster's id and root certificate with this node's."""
     cluster = store.view.cluster()
     if cluster is None:
         yield Finding("note", "state: this manager has not received the swarm's state yet")

@@ -75,7 +75,7 @@ class RuntimeChoice:
     runtime: str
     """"docker" or "process"."""
     reason: str
-    """The end of a sentence for the user."""
+    """Why it was chosen, as the end of a sentence for the user."""
 
 
 class StateDir:
@@ -111,7 +111,7 @@ class StateDir:
 
     def _check_format(self) -> None:
         """Raises FailedPrecondition for a directory that only a newer version can read."""
-        found, writer = self._written()
+        found, writer = self._recorded_version()
         if found > FORMAT:
             raise FailedPrecondition(
                 f"the state directory {self.path} was written by Swarmlet {writer} in format {found}; this "
@@ -119,21 +119,23 @@ class StateDir:
                 "remove the directory and let this node join again"
             )
 
-    def _written(self) -> tuple[int, str]:
+    def _recorded_version(self) -> tuple[int, str]:
         """Returns the format and version of the directory; 0 and "" if no daemon has recorded them yet."""
         path = self.path / "version.json"
-        return _read(path, lambda v: (int(v["format"]), str(v["version"])), "remove it") or (0, "")
+        return _read_json(
+            path, lambda values: (int(values["format"]), str(values["version"])), "remove it"
+        ) or (0, "")
 
     def note_version(self) -> None:
         """Records that this version uses the directory; call it before writing anything else here."""
-        if self._written() != (FORMAT, __version__):
+        if self._recorded_version() != (FORMAT, __version__):
             values = {"format": FORMAT, "version": __version__}
             replace_file(self.path / "version.json", [json.dumps(values).encode()])
 
     def membership(self) -> Membership | None:
         """The swarm this node is in; None when in none. Raises FailedPrecondition for a damaged file."""
         remedy = "restore it from a backup, or remove the state directory and let this node join again"
-        return _read(self.path / "node.json", _membership, remedy)
+        return _read_json(self.path / "node.json", _parse_membership, remedy)
 
     def save_membership(self, membership: Membership) -> None:
         """Saves the membership. May be called from any thread."""
@@ -144,7 +146,9 @@ class StateDir:
         """The runtime of the node's tasks; None if it was not saved."""
         path = self.path / "runtime.json"
         remedy = "remove it, and start the daemon with --runtime docker or --runtime process"
-        choice = _read(path, lambda v: RuntimeChoice(str(v["runtime"]), str(v["reason"])), remedy)
+        choice = _read_json(
+            path, lambda values: RuntimeChoice(str(values["runtime"]), str(values["reason"])), remedy
+        )
         if choice is not None and choice.runtime not in ("docker", "process"):
             raise FailedPrecondition(f"{path} names the unknown runtime {choice.runtime!r}; remove it")
         return choice
@@ -197,8 +201,8 @@ class StateDir:
         os.close(self._lock)
 
 
-def _read(path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
-    """What the file says; None if there is none. Raises FailedPrecondition, with the remedy, for damage."""
+def _read_json(path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
+    """Reads and parses a JSON file; None if missing. Raises FailedPrecondition with `remedy` if damaged."""
     try:
         return parse(json.loads(path.read_text()))
     except FileNotFoundError:
@@ -207,8 +211,8 @@ def _read(path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
         raise FailedPrecondition(f"{path} is damaged ({error}); {remedy}") from error
 
 
-def _membership(values: dict[str, Any]) -> Membership:
-    known = {each.name: values[each.name] for each in fields(Membership) if each.name in values}
+def _parse_membership(values: dict[str, Any]) -> Membership:
+    known = {entry.name: values[entry.name] for entry in fields(Membership) if entry.name in values}
     membership = Membership(**{**known, "managers": tuple(values["managers"])})
     ids = (membership.node_id, membership.cluster_id)
     addresses = (membership.advertise_addr, membership.listen_addr, membership.data_path_addr)

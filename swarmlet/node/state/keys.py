@@ -57,7 +57,7 @@ class ManagerKeys:
     def __init__(
         self, path: Path, node_id: str, ring: KeyRing, *, unlock_key: bytes, cluster_version: int
     ) -> None:
-        """Use `create` or `load`."""
+        """Wraps a ring without touching its file. Callers use `create` or `load`."""
         self._path = path
         self._node_id = node_id
         self.ring = ring
@@ -66,7 +66,7 @@ class ManagerKeys:
 
     @classmethod
     def create(cls, path: Path, node_id: str, lock: pb.ManagerLock | None = None) -> ManagerKeys:
-        """A ring with one new key; replaces an existing file. Raises FailedPrecondition."""
+        """Generates and saves a ring with one key, replacing any existing file. Raises FailedPrecondition."""
         lock = lock or pb.ManagerLock()
         version = lock.cluster_version
         ring = KeyRing(SealingKey.generate())
@@ -89,12 +89,14 @@ class ManagerKeys:
         try:
             version = int(values["cluster_version"])
             if "sealed" not in values:
-                return cls(path, node_id, _ring(values["keys"]), unlock_key=b"", cluster_version=version)
+                return cls(
+                    path, node_id, _parse_ring(values["keys"]), unlock_key=b"", cluster_version=version
+                )
             if not unlock_key:
                 raise Locked
             sealed = base64.b64decode(values["sealed"])
             opened = unlockkey.sealing_key(unlock_key).open(sealed, _context(node_id, version))
-            ring = _ring(json.loads(opened))
+            ring = _parse_ring(json.loads(opened))
         except SealBroken:
             raise unlockkey.InvalidUnlockKey(_OLD_KEY_ADVICE) from None
         except (KeyError, TypeError, ValueError, AttributeError):
@@ -130,6 +132,7 @@ class ManagerKeys:
         self.ring.forget_older()
 
     def _write(self, unlock_key: bytes, version: int, keys: list[SealingKey]) -> None:
+        """Replaces the key file with `keys`, sealed with the unlock key if there is one."""
         listed = [{"id": key.id.hex(), "key": key.key.hex()} for key in keys]
         values: dict[str, Any] = {"cluster_version": version}
         if unlock_key:
@@ -151,6 +154,7 @@ def is_locked(path: Path) -> bool:
 
 
 def _read(path: Path) -> dict[str, Any]:
+    """Returns the JSON content of the key file, after verifying its checksum. Raises Damaged."""
     try:
         first, _, body = path.read_bytes().partition(b"\n")
         if first.decode() != f"{_MAGIC} {hashlib.sha256(body).hexdigest()}":
@@ -167,10 +171,13 @@ def _read(path: Path) -> dict[str, Any]:
         raise Damaged(path, "is damaged") from None
 
 
-def _ring(listed: list[dict[str, str]]) -> KeyRing:
-    current, *older = (SealingKey(bytes.fromhex(v["id"]), bytes.fromhex(v["key"])) for v in listed)
+def _parse_ring(listed: list[dict[str, str]]) -> KeyRing:
+    current, *older = (
+        SealingKey(bytes.fromhex(entry["id"]), bytes.fromhex(entry["key"])) for entry in listed
+    )
     return KeyRing(current, *older)
 
 
 def _context(node_id: str, version: int) -> bytes:
+    """Returns the associated data that binds sealed keys to a node and a cluster version."""
     return f"swarmlet keys of {node_id} at {version}".encode()

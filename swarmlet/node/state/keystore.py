@@ -27,7 +27,7 @@ class KeyStore:
     """The secret files of one node in one swarm."""
 
     def __init__(self, state: StateDir, keys: ManagerKeys | None = None) -> None:
-        """Use `create` or `open`."""
+        """Wraps keys that are already loaded. Callers use `create` or `open`."""
         self._state = state
         self._keys = keys
         self._changing = threading.Lock()
@@ -117,6 +117,7 @@ class KeyStore:
             self._keys = None
 
     def _forget_manager(self) -> None:
+        """Removes the keys that remain from a former manager role, and moves its Raft files aside."""
         log.info("removing a manager's keys: this node is not a manager")
         if self._state.raft.exists():
             # Whether the group that it belonged to was replaced is not known any more.

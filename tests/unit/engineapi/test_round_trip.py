@@ -12,7 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.defaults import with_defaults
 from swarmlet.api.docker_json import from_docker, to_docker
 from swarmlet.engineapi.preserve_fields import preserve_fields
-from swarmlet.engineapi.services import _shown_spec
+from swarmlet.engineapi.services import _to_docker_spec
 from tests.builders import a_service
 from tests.unit.api.strategies import messages
 from tests.unit.engineapi.api import an_api
@@ -50,7 +50,7 @@ def changed(document, path):
 def test_any_spec_changes_only_where_the_client_has_changed_it(spec, container, path, has_defaults, version):
     spec.task_template.container_spec.CopyFrom(container)
     read = with_defaults(pb.Service(spec=spec)).spec if has_defaults else spec
-    requested = changed(_shown_spec(read), path)
+    requested = changed(_to_docker_spec(read), path)
 
     preserve_fields(requested, spec, version)
 

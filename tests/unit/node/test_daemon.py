@@ -257,7 +257,7 @@ async def test_a_manager_continues_alone_although_nobody_waits_for_it(
     )
     monkeypatch.setattr("swarmlet.node.backup.recovery.make_group_of_one", write)
     monkeypatch.setattr("swarmlet.node.manager.quorum_warnings.lone_manager_warnings", lambda _: [])
-    monkeypatch.setattr(node, "_enter", enter)
+    monkeypatch.setattr(node, "_enter_swarm", enter)
     making = asyncio.create_task(node.init(pb.SwarmInitRequest(force_new_cluster=True)))
     await begun[given_up_while].wait()
 
@@ -315,7 +315,7 @@ async def test_a_join_that_is_cancelled_twice_still_stops_what_it_has_started(tm
         stopped.set()
 
     node = a_node_that_joins(tmp_path, monkeypatch, asyncio.Event().wait)
-    monkeypatch.delattr(node, "_enter")
+    monkeypatch.delattr(node, "_enter_swarm")
     monkeypatch.setattr(
         daemon,
         "SwarmNode",
@@ -409,7 +409,7 @@ def a_node_that_joins(
     monkeypatch.setattr(joining, "join", certified)
     monkeypatch.setattr(joining, "withdraw", AsyncMock())
     monkeypatch.setattr(daemon, "decide", decide)
-    monkeypatch.setattr(node, "_enter", enter)
+    monkeypatch.setattr(node, "_enter_swarm", enter)
     return node
 
 

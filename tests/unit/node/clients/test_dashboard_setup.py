@@ -57,7 +57,7 @@ def names_in(chain_pem: bytes, directory: Path) -> set[str]:
 
 async def test_the_swarm_signs_one_for_all_names_once(config: DaemonConfig, tmp_path: Path) -> None:
     owner = Owner()
-    current = dashboard_setup._certificates(config, owner, config.dashboard_names)
+    current = dashboard_setup._certificate_provider(config, owner, config.dashboard_names)
     assert (await current()).is_provisional
     assert await current() is await current()
 
@@ -83,7 +83,7 @@ async def test_ones_own_is_read_again_and_its_names_are_known(config: DaemonConf
     dashboard = dashboard_setup.make_dashboard(config, Owner())
 
     assert dashboard._names == ("one", "swarm.example.com", "pages.example.com")
-    assert (await dashboard_setup._certificates(config, Owner(), ())()).chain_pem == certificate + key
+    assert (await dashboard_setup._certificate_provider(config, Owner(), ())()).chain_pem == certificate + key
 
 
 def test_a_file_that_is_missing_or_no_certificate_keeps_the_daemon_from_starting(

@@ -33,7 +33,7 @@ async def test_a_demoted_manager_keeps_its_vote_until_the_others_are_back(tmp_pa
         def voters() -> set[str]:
             return {member.node_id for member in leader.node.members}
 
-        await eventually(lambda: reconciler._held == {demoted})
+        await eventually(lambda: reconciler._postponed == {demoted})
         assert voters() == {*roles}
 
         await group.start(lost)
