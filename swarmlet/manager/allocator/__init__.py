@@ -8,6 +8,10 @@ class AllocationError(Exception):
     """Something cannot be allocated at the moment; the tasks that wait for it show the text."""
 
 
+class AllocationPending(AllocationError):
+    """A required network is about to be created or allocated. Has no text, so tasks wait without an error."""
+
+
 class AddressesExhausted(AllocationError):
     """A network has no free address."""
 

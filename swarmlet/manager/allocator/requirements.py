@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from swarmlet.api import networks, pb
-from swarmlet.manager.allocator import AllocationError, addresses
+from swarmlet.manager.allocator import AllocationError, AllocationPending, addresses
 from swarmlet.manager.allocator.ports import has_ports
 from swarmlet.manager.allocator.subnets import allocated_network
 from swarmlet.store.store import Transaction
@@ -118,10 +118,11 @@ def _networks_of(
         if ingress is not None:
             found.append((ingress, pb.NetworkAttachmentConfig(target=ingress.id)))
         elif _will_have_ingress(view):
-            raise AllocationError("")
+            raise AllocationPending
     for network, _ in found:
         if not networks.is_allocated(network):
-            raise AllocationError(_why_not_allocated(view, network))
+            _check_allocatable(view, network)
+            raise AllocationPending
     return found
 
 
@@ -130,10 +131,6 @@ def _will_have_ingress(view: Tables) -> bool:
     return cluster is not None and not cluster.ingress_removed
 
 
-def _why_not_allocated(view: Tables, network: pb.Network) -> str:
-    """Returns why the network cannot be allocated; empty if it merely has not been yet."""
-    try:
-        allocated_network(network, [n for n in view.networks if n.id != network.id], view.cluster())
-    except AllocationError as error:
-        return str(error)
-    return ""
+def _check_allocatable(view: Tables, network: pb.Network) -> None:
+    """Raises AllocationError, with the reason, if the network cannot get a VXLAN id and subnets."""
+    allocated_network(network, [other for other in view.networks if other.id != network.id], view.cluster())
