@@ -1,4 +1,4 @@
-"""Requests to agents through the leader: the interface to its calls, and requests to all nodes at once."""
+"""The interface through which the leader calls agents, and requests to many nodes at once."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ class AgentCaller(Protocol):
         *,
         seconds: float = ...,
     ) -> AsyncGenerator[pb.AgentAnswer, None]:
-        """The node's answers, until the iterator is closed. Raises SwarmletError if the node does not answer.
+        """Sends a request to a node's agent, and yields its responses until the iterator is closed.
 
-        `seconds` is the time limit for the first answer.
+        `seconds` is the timeout for the first response. Raises SwarmletError if the node does not respond.
         """
 
     async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:
@@ -65,11 +65,12 @@ async def request_all(
     *,
     follow: Callable[[], Iterable[str]] | None = None,
 ) -> AsyncGenerator[tuple[str, pb.AgentAnswer | SwarmletError], None]:
-    """Yields nodes with their answers as they arrive; an error ends a node's answers unless `follow`.
+    """Sends the request to the nodes concurrently, and yields (node id, response or error) as they arrive.
 
-    `follow` returns the nodes that are to be asked by now: those that come later are asked too.
+    Without `follow`, an error ends a node's responses. With it, a call that ends is repeated, and `follow` is
+    polled for further nodes to call.
     """
-    coming: asyncio.Queue[tuple[str, pb.AgentAnswer | SwarmletError] | None] = asyncio.Queue(
+    queue: asyncio.Queue[tuple[str, pb.AgentAnswer | SwarmletError] | None] = asyncio.Queue(
         PENDING_RESPONSES_MAX
     )
 
@@ -80,9 +81,9 @@ async def request_all(
                     agents.call(node_id, request, seconds=RESPONSE_TIMEOUT_SECONDS)
                 ) as responses:
                     async for response in responses:
-                        await coming.put((node_id, response))
+                        await queue.put((node_id, response))
             except SwarmletError as error:
-                await coming.put((node_id, error))
+                await queue.put((node_id, error))
             if follow is None:
                 return
             await asyncio.sleep(RETRY_SECONDS)
@@ -100,14 +101,14 @@ async def request_all(
             await asyncio.gather(*calls.values())
         finally:
             await cancel(*calls.values())
-        await coming.put(None)
+        await queue.put(None)
 
-    asking = asyncio.create_task(request_from_all())
+    requesting = asyncio.create_task(request_from_all())
     try:
-        while (response := await coming.get()) is not None:
+        while (response := await queue.get()) is not None:
             yield response
     finally:
-        await cancel(asking)
+        await cancel(requesting)
 
 
 async def request_each(
@@ -117,9 +118,9 @@ async def request_each(
     async with aclosing(request_all(agents, [node.id for node in view.nodes], request)) as responses:
         async for node_id, response in responses:
             if isinstance(response, SwarmletError):
-                found = response_of(pb.AgentAnswer())
-                found.error = str(response)
+                result = response_of(pb.AgentAnswer())
+                result.error = str(response)
             else:
-                found = response_of(response)
-            found.node_id = node_id
-            yield found
+                result = response_of(response)
+            result.node_id = node_id
+            yield result

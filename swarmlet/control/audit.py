@@ -33,7 +33,7 @@ from swarmlet.store.tables import StoredObject, Tables, unwrap
 from swarmlet.store.watch import ObjectChange
 
 TEXT_LENGTH_MAX: Final = 400
-"""Of each text in a record. An image's name with its digest is shorter."""
+"""The limit for each string in an audit record. An image's name with its digest is shorter."""
 _NAME_FIELDS: Final = ("name", "reference", "id")
 _SERVICE_FIELDS: Final = ("service_id", "service")
 
@@ -47,20 +47,22 @@ class _Call:
     operation: Operation[Any, Any]
     author: pb.Author
     request: Message | None = None
-    """The first one, if there are several."""
+    """For a stream of requests, the first request."""
     event: pb.Event | None = None
-    """Stands for the call, where its operation and request say too little."""
+    """The audit event to record, if the operation and the request alone say too little."""
     attempts: list[str] = field(default_factory=list)
     """The operation ids of the transactions that carry its record."""
     recording: asyncio.Lock = field(default_factory=asyncio.Lock)
     _is_recorded: bool = False
 
     def is_recorded(self, store: Store) -> bool:
-        self._is_recorded |= any(store.operation_index(each) is not None for each in self.attempts)
+        """Whether a transaction with the call's audit record has been committed."""
+        self._is_recorded |= any(store.operation_index(attempt) is not None for attempt in self.attempts)
         return self._is_recorded
 
     @contextmanager
     def running(self) -> Iterator[None]:
+        """Makes this the current call, and its author the current author, within the block."""
         token = _call.set(self)
         try:
             with acting_as(self.author):
@@ -73,6 +75,7 @@ _call: ContextVar[_Call | None] = ContextVar("call", default=None)
 
 
 def _call_of(author: pb.Author) -> _Call | None:
+    """Returns the current call if `author` made it, else None."""
     call = _call.get()
     return call if call is not None and call.author is author else None
 
@@ -85,19 +88,22 @@ class AuthoredControl(ControlInterface):
         self._author = author
 
     def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+        """Returns the method for an operation, wrapped for auditing if the operation changes something."""
         if not operation.is_change:
             return operation.of(self._control)
         handler: Callable[..., Any] = self._stream if operation.is_stream else self._write
         return functools.partial(handler, operation)
 
     async def _write(self, operation: Unary[Any, R], request: Message) -> R:
+        """Runs a unary operation as an audited call of the author."""
         with _Call(operation, self._author, request).running():
             return await operation.of(self._control)(request)
 
     async def _stream(self, operation: Stream[Any, R], request: Any) -> AsyncGenerator[R, None]:
+        """Runs a streaming operation as an audited call of the author, and yields its responses."""
         call = _Call(operation, self._author)
         if operation.handling is Handling.DUPLEX:
-            request = _noting_first(call, request)
+            request = _saving_first_request(call, request)
         else:
             call.request = request
         responses = operation.of(self._control)(request)
@@ -114,7 +120,7 @@ class AuthoredControl(ControlInterface):
                 await responses.aclose()
 
 
-async def _noting_first(call: _Call, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
+async def _saving_first_request(call: _Call, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
     async for request in requests:
         if call.request is None:
             call.request = request
@@ -135,11 +141,12 @@ class AuditedAgents:
         inputs: AsyncIterator[pb.ExecInput] | None = None,
         **limits: float,
     ) -> AsyncGenerator[pb.AgentAnswer, None]:
+        """Calls the agent, after writing the current call's audit record if that is still missing."""
         if (call := _call_of(current_author())) is not None:
             # A call may ask many nodes at once.
             async with call.recording:
                 if not call.is_recorded(self._store):
-                    call.event = self._event(call, node_id, request)
+                    call.event = self._audit_event(call, node_id, request)
                     await self._store.record()
         async with aclosing(self._agents.call(node_id, request, inputs, **limits)) as responses:
             async for response in responses:
@@ -148,7 +155,7 @@ class AuditedAgents:
     async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:
         return await self._agents.connected(node_id, is_patient=is_patient)
 
-    def _event(self, call: _Call, node_id: str, request: pb.AgentCall) -> pb.Event:
+    def _audit_event(self, call: _Call, node_id: str, request: pb.AgentCall) -> pb.Event:
         view = self._store.view
         if (task := view.tasks.get(request.exec.task_id)) is not None:
             return _exec_event(view, task, "".join(request.exec.spec.command[:1]))
@@ -159,7 +166,7 @@ class AuditedAgents:
 
 
 def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> None:
-    """Adds to the log entry of a transaction what the history is to keep of it; see `Store.annotate`.
+    """Adds audit records and service revisions to a transaction's log entry; see `Store.annotate`.
 
     Raises Superseded if the call belongs to a command that a newer command has superseded.
     """
@@ -168,7 +175,7 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
         return
     call = _call_of(current_author())
     if call is not None and isinstance(call.request, pb.BeginWorkRequest | pb.UpdateWorkRequest):
-        # The work's changes are recorded, not its bookkeeping.
+        # A command's changes are audited, but not the updates of its command record.
         return
     changed_fields: list[str] = []
     for written in entry.changes:
@@ -197,7 +204,7 @@ def annotate(store: Store, transaction: Transaction, entry: pb.Transaction) -> N
         fence(transaction, entry, work_id)
     call.attempts.append(entry.operation_id)
     if call.operation.is_stream or not entry.records:
-        services = (each.object.service.id for each in entry.changes if each.object.HasField("service"))
+        services = (write.object.service.id for write in entry.changes if write.object.HasField("service"))
         event = call.event or _call_event(view, call, next(services, ""))
         if changed_fields and event.action == "update":
             event.attributes["changed"] = " ".join(changed_fields)
@@ -214,6 +221,7 @@ def _events_of(change: ObjectChange) -> list[pb.Event]:
 
 
 def _add_record(entry: pb.Transaction, event: pb.Event, author: pb.Author, call: _Call | None) -> None:
+    """Appends an audit record to the log entry: the event, with its author, operation and options."""
     event = entry.records.add(event=event, is_by_client=author.kind in CLIENTS).event
     event.author.CopyFrom(author)
     event.attributes[AUTHOR] = f"{author.kind}:{author.name}"
@@ -221,8 +229,8 @@ def _add_record(entry: pb.Transaction, event: pb.Event, author: pb.Author, call:
         event.attributes[f"{AUTHOR}.node"] = author.node
     if call is not None:
         event.attributes["operation"] = call.operation.rpc
-        given = call.request.ListFields() if call.request is not None else []
-        if options := [each.name for each, value in given if value is True]:
+        fields = call.request.ListFields() if call.request is not None else []
+        if options := [descriptor.name for descriptor, value in fields if value is True]:
             # Such as "promote" or "force".
             event.attributes["options"] = " ".join(options)
     event.actor_id = event.actor_id[:TEXT_LENGTH_MAX]
@@ -245,7 +253,7 @@ def _call_event(view: Tables, call: _Call, changed_service_id: str = "") -> pb.E
     # Docker has no events of tasks: what users do with one is an event of its service.
     kind = "service" if kind == "task" else kind
     event = pb.Event(type=kind or "cluster", action=action)
-    texts = _texts_of(request)
+    texts = _string_fields(request)
     name = next(filter(None, map(texts.get, _NAME_FIELDS)), "")
     service = next(
         filter(None, map(texts.get, _SERVICE_FIELDS)), name if kind == "service" else changed_service_id
@@ -265,11 +273,11 @@ def _call_event(view: Tables, call: _Call, changed_service_id: str = "") -> pb.E
     return event
 
 
-def _texts_of(request: Message | None) -> dict[str, str]:
-    """The request's texts by their fields, and those of the messages directly within it."""
-    given = request.ListFields() if request is not None else []
-    inner = [pair for _, value in given if isinstance(value, Message) for pair in value.ListFields()]
-    return {each.name: value for each, value in (*inner, *given) if isinstance(value, str)}
+def _string_fields(request: Message | None) -> dict[str, str]:
+    """Returns the string fields of the request and of its direct submessages, by field name."""
+    fields = request.ListFields() if request is not None else []
+    inner = [pair for _, value in fields if isinstance(value, Message) for pair in value.ListFields()]
+    return {descriptor.name: value for descriptor, value in (*inner, *fields) if isinstance(value, str)}
 
 
 def _exec_event(view: Tables, task: pb.Task, program: str) -> pb.Event:
@@ -296,6 +304,7 @@ def _run_event(view: Tables, request: pb.RunTaskRequest) -> pb.Event:
 
 
 def _add_program(event: pb.Event, program: str) -> None:
+    """Records the first word of `program` in the event, unless that word assigns a variable."""
     # A whole command line may have been quoted as one word, with variables before the program.
     word = program.strip().partition(" ")[0]
     if word and "=" not in word:
@@ -306,7 +315,7 @@ def _changed_fields(old: StoredObject | None, new: StoredObject | None) -> list[
     """Returns Docker's names of the settings that differ, without their values."""
     if old is None or new is None:
         return []
-    names = _differing(getattr(old, "spec", None), getattr(new, "spec", None))
+    names = _differing_field_names(getattr(old, "spec", None), getattr(new, "spec", None))
     if isinstance(old, pb.Cluster) and isinstance(new, pb.Cluster):
         names += ["JoinTokens"] * (old.join_tokens != new.join_tokens)
         names += ["Recovery"] * (old.recovery != new.recovery)
@@ -315,7 +324,7 @@ def _changed_fields(old: StoredObject | None, new: StoredObject | None) -> list[
     return names
 
 
-def _differing(old: Message | None, new: Message | None) -> list[str]:
+def _differing_field_names(old: Message | None, new: Message | None) -> list[str]:
     if old is None or new is None:
         return []
     return [f.json_name for f in new.DESCRIPTOR.fields if getattr(old, f.name) != getattr(new, f.name)]

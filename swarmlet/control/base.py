@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 V = TypeVar("V")
 
 LossTrial = Callable[[Tables, pb.PreviewLossesRequest, datetime], Awaitable[Sequence[pb.Loss]]]
-"""The scheduler's answer to what a change would lose."""
+"""Previews a change with the scheduler, and returns the data that it would lose."""
 
 OBJECTS_AT_A_TIME = 500
-"""Objects copied before other work gets a turn on the event loop."""
+"""The number of objects to process before yielding to the event loop."""
 
 
 @dataclass(eq=False, repr=False)
@@ -93,7 +93,10 @@ class ControlBase(ControlInterface):
     async def _loss_warnings(
         self, change: Callable[[Transaction], None], *, is_rollback: bool = False
     ) -> list[str]:
-        """Returns what `change` would lose, for a client that has not asked. Call it before `_commit`."""
+        """Returns warnings about the data that `change` would lose. Call it before `_commit`.
+
+        For clients that have not requested a preview.
+        """
         view, request = self.store.view, pb.PreviewLossesRequest(is_rollback=is_rollback)
         transaction = Transaction(view, lambda: new_id(self.rng))
         try:
@@ -101,11 +104,11 @@ class ControlBase(ControlInterface):
         except SwarmletError:
             # The commit refuses it too.
             return []
-        for each in transaction.changes:
-            match unwrap(each.object):
+        for written in transaction.changes:
+            match unwrap(written.object):
                 case pb.Service() as service:
                     request.specs.append(service.spec)
-                case pb.Node() as node if each.kind == pb.CHANGE_KIND_DELETE:
+                case pb.Node() as node if written.kind == pb.CHANGE_KIND_DELETE:
                     request.removed_node_ids.append(node.id)
                 case pb.Node() as node:
                     request.nodes.append(node)
@@ -118,7 +121,7 @@ class ControlBase(ControlInterface):
         return copy
 
     async def _add_all(self, shown: RepeatedCompositeFieldContainer[T], values: Sequence[T]) -> None:
-        """Adds prepared copies, `cooperatively`."""
+        """Appends copies of `values`, without secrets, to `shown`. Yields to the event loop in between."""
         async for value in cooperatively(values):
             copy = shown.add()
             copy.CopyFrom(value)

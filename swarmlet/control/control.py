@@ -106,6 +106,7 @@ class Control(
         return pb.RecordExecResponse(index=self.store.applied_index)
 
     async def record_backup(self, request: pb.RecordBackupRequest) -> pb.RecordBackupResponse:
+        """Records a backup of the cluster in the audit log."""
         if not self.consensus.is_leader:
             raise not_leader(self.consensus)
         await self.store.record(operation_id=request.operation_id)
@@ -158,7 +159,7 @@ class Control(
         return self._collected(request_each(self.store.view, self.agents, call, lambda a: a.pruned))
 
     async def _collected(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
-        """Yields the responses, starting once the state here is as new as the call, as for any other read.
+        """Yields the responses while this manager leads, after a read barrier as for any other read.
 
         Raises NotLeader or Unavailable, also before anything has started.
         """
@@ -168,9 +169,10 @@ class Control(
                 yield response
 
     async def _once(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:
-        """Yields a command's output while this manager leads.
+        """Yields the output of a command that must not run twice, while this manager leads.
 
-        Raises NotLeader only before the command has started: the caller then starts it elsewhere.
+        Raises NotLeader only before the command has started: the caller then starts it elsewhere. Afterwards,
+        a change of leader raises UnknownOutcome.
         """
         await self.consensus.barrier()
         try:

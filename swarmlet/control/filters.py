@@ -27,7 +27,7 @@ MODES: dict[str, str] = {
 
 
 def read_filters(filters: Iterable[pb.Filter], accepted: frozenset[str]) -> Wanted:
-    """The values by key. Raises InvalidArgument for a key that this list does not support."""
+    """Groups the filters' values by key. Raises InvalidArgument for a key that is not `accepted`."""
     desired: dict[str, list[str]] = {}
     for item in filters:
         if item.key not in accepted:
@@ -37,7 +37,7 @@ def read_filters(filters: Iterable[pb.Filter], accepted: frozenset[str]) -> Want
 
 
 def has_prefix(text: str, prefixes: Sequence[str]) -> bool:
-    """Whether there is no condition, or one of the prefixes fits."""
+    """Whether `text` starts with one of the prefixes; True if there are none."""
     return not prefixes or any(text.startswith(prefix) for prefix in prefixes)
 
 
@@ -51,7 +51,7 @@ def has_labels(labels: Mapping[str, str], conditions: Sequence[str]) -> bool:
 
 
 def read_words(desired: Wanted, key: str, known: Mapping[str, E]) -> list[E]:
-    """The values of a key whose words are fixed. Raises InvalidArgument for another word."""
+    """Maps the filter values of `key` through `known`. Raises InvalidArgument for an unknown value."""
     values = []
     for word in desired.get(key, ()):
         if word.lower() not in known:
@@ -61,7 +61,7 @@ def read_words(desired: Wanted, key: str, known: Mapping[str, E]) -> list[E]:
 
 
 def network_filter(given: Iterable[pb.Filter]) -> Callable[[pb.Network], bool]:
-    """Whether a network passes the filters. Raises InvalidArgument."""
+    """Returns a predicate for the networks that match the filters. Raises InvalidArgument."""
     desired = read_filters(given, frozenset({"id", "name", "driver", "label", "scope", "type"}))
     types = read_words(desired, "type", {"builtin": True, "custom": False})
     names, drivers, scopes = (desired.get(key, ()) for key in ("name", "driver", "scope"))

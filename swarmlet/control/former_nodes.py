@@ -16,7 +16,7 @@ from swarmlet.store.tables import Tables
 
 
 def present_node(namesakes: Sequence[pb.Node]) -> pb.Node | None:
-    """Returns the one of these nodes of which all others are former entries; None if there is none."""
+    """Returns the only one of the nodes that is not Down, if they all have one address; else None."""
     up = [node for node in namesakes if node.status.state != pb.NODE_STATE_DOWN]
     is_one_host = len({node.status.addr for node in namesakes}) == 1
     return up[0] if is_one_host and len(up) == 1 else None
@@ -26,7 +26,7 @@ def unfinished_joins(view: Tables, joiner: pb.Node) -> list[pb.Node]:
     """Returns the entries that a joining host has left in earlier attempts."""
     hostname = joiner.description.hostname
     namesakes = view.nodes.find("hostname", hostname) if hostname else []
-    return [each for each in namesakes if each.status.addr == joiner.status.addr and is_unfinished_join(each)]
+    return [node for node in namesakes if node.status.addr == joiner.status.addr and is_unfinished_join(node)]
 
 
 def removal_commands(node: pb.Node) -> list[str]:
@@ -36,14 +36,16 @@ def removal_commands(node: pb.Node) -> list[str]:
 
 
 def former_note(view: Tables, node_id: str) -> str:
-    """Tells a node that has just joined how to remove its host's old entries, and get their labels back.
+    """Returns advice for a node that has just joined: how to remove its old entries and restore its labels.
 
     The labels are not simply passed on: they decide where secrets go, and a node chooses its own hostname.
     """
     node = view.nodes.get(node_id)
     if node is None or not node.description.hostname:
         return ""
-    others = [each for each in view.nodes.find("hostname", node.description.hostname) if each.id != node.id]
+    others = [
+        other for other in view.nodes.find("hostname", node.description.hostname) if other.id != node.id
+    ]
     others.sort(key=lambda other: other.created_at.ToNanoseconds())
     # An entry is still Ready for some seconds after its host has left. And a host may have a new address.
     at_address = [other for other in others if other.status.addr == node.status.addr]

@@ -32,7 +32,7 @@ class CallOptions:
 
 
 class Handling(Enum):
-    """How a manager gets the answer to a user's request; `ForwardingControl` has a method for each way."""
+    """How a manager serves a user's request; `ForwardingControl` has a method for each way."""
 
     READ = auto()
     """From this manager's state, once it is as new as the call; at once if the caller's options allow it."""
@@ -65,7 +65,7 @@ D = TypeVar("D", bound=Committed)
 
 
 class Operation(Generic[Q, A]):
-    """One rpc; on a ControlInterface a method from the request, Q, to what is awaited or iterated, A."""
+    """One rpc. On a ControlInterface it is a method that takes Q and returns A, an awaitable or a stream."""
 
     name: str
     """The method's name: create_service for the rpc CreateService."""
@@ -115,14 +115,17 @@ Stream = Operation[Q, AsyncGenerator[R, None]]
 
 
 def _read(request: type[Q], response: type[R]) -> Unary[Q, R]:
+    """Defines an operation that reads this manager's state."""
     return Operation(Handling.READ, request, response)
 
 
 def _write(request: type[C], response: type[D]) -> Unary[C, D]:
+    """Defines an operation that the leader commits."""
     return Operation(Handling.WRITE, request, response)
 
 
 def _follow(request: type[Q], response: type[R]) -> Stream[Q, R]:
+    """Defines an operation that streams changes of this manager's state."""
     return Operation(Handling.FOLLOW, request, response)
 
 
@@ -132,16 +135,20 @@ def _collect(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
 
 
 def _command(request: type[Q], response: type[R], what: str) -> Stream[Q, R]:
-    """Defines an operation like `_collect`, in which nodes change something or give their data away."""
+    """Defines an audited, streaming operation in which nodes change something or export data.
+
+    `what` names the responses in the error for a lost leader.
+    """
     return Operation(Handling.COLLECT, request, response, collected=what, is_change=True)
 
 
 def _duplex(request: type[Q], response: type[R]) -> Stream[AsyncIterator[Q], R]:
+    """Defines an operation that streams both requests and responses."""
     return Operation(Handling.DUPLEX, request, response)
 
 
 class ControlInterface:
-    """Every method raises a SwarmletError whose text is meant for the user.
+    """The operations of the control API. Every method raises a SwarmletError with a text for the user.
 
     All users of a daemon's local socket may call them there; of the nodes, only managers may call those
     of another manager. Calls wait for a leader for up to `forwarding.DEADLINE_SECONDS`. A daemon that is

@@ -19,7 +19,7 @@ from swarmlet.util.task_set import cancel
 
 
 def not_leader(consensus: Consensus) -> NotLeader:
-    """The error, with the address of the manager that leads instead, if one does."""
+    """Builds a NotLeader error with the current leader's address, if there is a leader."""
     return NotLeader(consensus.leader.address if consensus.leader is not None else "")
 
 
@@ -30,18 +30,18 @@ async def while_leading(consensus: Consensus, responses: AsyncGenerator[R, None]
         deposed = asyncio.ensure_future(_until_deposed(consensus, consensus.term))
         stack.push_async_callback(cancel, deposed)
         while True:
-            following: asyncio.Future[R] = asyncio.ensure_future(anext(responses))
+            next_response: asyncio.Future[R] = asyncio.ensure_future(anext(responses))
             try:
-                waits: list[asyncio.Future[Any]] = [following, deposed]
+                waits: list[asyncio.Future[Any]] = [next_response, deposed]
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
                 if deposed.done():
                     raise not_leader(consensus)
                 try:
-                    response = following.result()
+                    response = next_response.result()
                 except StopAsyncIteration:
                     return
             finally:
-                await cancel(following)
+                await cancel(next_response)
             yield response
 
 
@@ -62,6 +62,7 @@ class LeaderAgents:
         inputs: AsyncIterator[pb.ExecInput] | None = None,
         **limits: float,
     ) -> AsyncGenerator[pb.AgentAnswer, None]:
+        """Calls the agent, and raises NotLeader as soon as this manager stops leading."""
         return while_leading(self._consensus, self._agents.call(node_id, request, inputs, **limits))
 
     async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:

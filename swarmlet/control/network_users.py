@@ -57,13 +57,14 @@ def check_unused(view: Tables, network: pb.Network) -> None:
 
 
 async def wait_for_stopping_tasks(store: Store, reference: str, timeout_seconds: float) -> None:
-    """Returns when it is not only such tasks that keep the network, or after a minute at most."""
+    """Waits while only stopping tasks block the network's removal, for a minute at most."""
     with suppress(TimeoutError):
         async with asyncio.timeout(min(timeout_seconds, TASKS_STOPPING_SECONDS)):
             await store.until(lambda: not _awaits_tasks(store.view, reference))
 
 
 def _awaits_tasks(view: Tables, reference: str) -> bool:
+    """Whether the network's removal is blocked by tasks that are still stopping."""
     try:
         check_unused(view, find_named(view.networks, reference))
     except SwarmletError as error:
@@ -72,7 +73,7 @@ def _awaits_tasks(view: Tables, reference: str) -> bool:
 
 
 def _describe_lasting(view: Tables, task: pb.Task) -> str:
-    """Names a task that waiting does not remove from the network, and the remedy; else empty."""
+    """Describes a task that will keep using the network, with the remedy; empty if it is about to stop."""
     node = view.nodes.get(task.node_id)
     if node is not None and node.status.state == pb.NODE_STATE_DOWN:
         return (

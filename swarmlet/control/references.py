@@ -72,6 +72,7 @@ def find_slot(view: Tables, reference: str) -> list[pb.Task] | None:
 
 
 def _is_on(view: Tables, task: pb.Task, place: str) -> bool:
+    """Whether the task's node has `place` as its id or hostname."""
     node = view.nodes.get(task.node_id)
     return task.node_id == place or (node is not None and node.description.hostname == place)
 
@@ -94,19 +95,21 @@ def find_service_or_tasks(view: Tables, reference: str) -> tuple[pb.Service | No
 
 
 def _described(value: StoredObject) -> str:
+    """Returns the object's id, for a node with its state."""
     if not isinstance(value, pb.Node):
         return value.id
     return f"{value.id} ({word_of(pb.NodeState, value.status.state).capitalize()})"
 
 
 def _removal_advice(named: Sequence[StoredObject]) -> str:
-    """Says how to remove the nodes among them that are Down; empty if there are none."""
-    down = [each for each in named if isinstance(each, pb.Node) and each.status.state == pb.NODE_STATE_DOWN]
+    """Returns advice on removing the Down nodes among the objects; empty if there are none."""
+    down = [node for node in named if isinstance(node, pb.Node) and node.status.state == pb.NODE_STATE_DOWN]
     commands = [f'"{command}"' for node in down for command in removal_commands(node)]
     return f". To remove what is Down for good: {', '.join(commands)}" if commands else ""
 
 
 def _find(table: Table[T], reference: str, named: list[T]) -> T:
+    """Returns the object with that id, else the one in `named`, else the one whose id has that prefix."""
     if not reference:
         raise InvalidArgument(f"the reference to a {table.kind} is empty: give a name or an id")
     exact = table.get(reference)

@@ -35,7 +35,7 @@ def all_controllers(
 ) -> list[Controller]:
     """Returns new controllers for one term of leadership. `usage` has what the nodes measure."""
     return [
-        *(replace(each, has_reported=has_reported) for each in (REPLICATED, GLOBAL, JOBS)),
+        *(replace(orchestrator, has_reported=has_reported) for orchestrator in (REPLICATED, GLOBAL, JOBS)),
         Absences(has_reported),
         Drainer(),
         Callers(),

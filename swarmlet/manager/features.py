@@ -1,6 +1,6 @@
 """Raises the swarm's feature level to the highest that all managers support (see `api.features`).
 
-A manager that is away counts with the level that its agent last reported. If it returns with an older
+A manager that is unreachable counts with the level that it last reported. If it returns with an older
 version, it cannot apply the log entry that raised the level, and stops there.
 """
 
@@ -25,11 +25,13 @@ def feature_level(known: int = FEATURE_LEVEL) -> ClusterController:
 
 
 def _concerns(change: ObjectChange) -> bool:
+    """Whether the change creates the cluster, or changes the managers or their feature levels."""
     is_first = change.old is None and isinstance(change.new, pb.Cluster)
     return is_first or change.differs(_level_of)
 
 
 def _due(known: int, cluster: pb.Cluster, view: Tables, _: datetime) -> Step | None:
+    """Returns a step that raises the feature level to what all managers support, if that is higher."""
     levels = (level for node in view.nodes if (level := _level_of(node)) is not None)
     common = min([known, *levels])
 

@@ -81,6 +81,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     async def Answer(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.AgentAnswer], context: _Context
     ) -> AsyncIterator[pb.ExecInput]:
+        """Receives an agent's responses to a call, and streams the caller's input back."""
         node_id = peer_of(context).node_id
         leader = self.to_leader(node_id)
         answering = (
@@ -121,6 +122,7 @@ class ForwardedCallsService(dispatcher_pb2_grpc.ForwardedCallsServicer):
     async def Answer(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.AgentAnswer], context: _Context
     ) -> AsyncIterator[pb.ExecInput]:
+        """Receives an agent's forwarded responses to a call, and streams the caller's input back."""
         async with (
             self._node_of(context) as node,
             aclosing(self.service.calls.answer(node.node_id, request_iterator)) as inputs,

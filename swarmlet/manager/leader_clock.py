@@ -1,7 +1,7 @@
 """The wall clock by which a leader writes times into the store, and the record of its steps.
 
 A step is a change of the wall clock against the monotonic one, as by NTP, `date` or a laptop's sleep. The
-leader goes on by the clock as it was until the step is stored, so no controller sees one without the other.
+leader keeps to the unstepped clock until the step is stored, so no controller sees one without the other.
 `store.clock_steps` then takes the step out of durations. Certificates are judged by the machine's own clock.
 """
 
@@ -31,7 +31,7 @@ log = structlog.get_logger(__name__)
 
 
 class LeaderClock:
-    """Is the machine's clock while this manager does not lead."""
+    """A wall clock that hides each step until it is stored. On a follower it is the machine's clock."""
 
     def __init__(self, wall: Callable[[], datetime], monotonic: Callable[[], float]) -> None:
         self._wall = wall
@@ -44,6 +44,7 @@ class LeaderClock:
         self._on_step: Callable[[], None] = lambda: None
 
     def now(self) -> datetime:
+        """Returns the wall time, without any clock step that is not stored yet."""
         if self._store is None or self._zero is None:
             return self._wall()
         wall, elapsed = self._read()
@@ -56,7 +57,10 @@ class LeaderClock:
 
     @contextmanager
     def leading(self, store: Store, *, ahead: timedelta, on_step: Callable[[], None]) -> Iterator[None]:
-        """Holds steps back for `run`. `ahead`: of the former leader's clock, which is a step as well."""
+        """Within the block, hides clock steps until `run` has stored them.
+
+        `ahead` is how far this clock is ahead of the former leader's, which counts as a step too.
+        """
         wall, elapsed = self._read()
         self._store, self._zero, self._on_step = store, wall - elapsed - ahead, on_step
         try:
@@ -76,7 +80,7 @@ class LeaderClock:
             await self._store.update(partial(self._record, self._store))
 
     def offer(self, changes: Iterable[ObjectChange]) -> None:
-        """Takes a step at the moment at which it is stored."""
+        """Applies the proposed clock step as soon as it appears among the store's changes."""
         for change in changes:
             new = change.new
             if not isinstance(new, pb.Cluster) or _last_step(new) != self._proposed:
@@ -89,9 +93,10 @@ class LeaderClock:
             self._on_step()
 
     def overflow(self) -> None:
-        """A leader's state is not replaced by a snapshot."""
+        """Does nothing: a leader's state is never replaced by a snapshot."""
 
     def _record(self, store: Store, tx: Transaction) -> None:
+        """Appends the wall clock's step to the cluster object, unless it is below STEP_MIN."""
         cluster = tx.view.cluster()
         assert cluster is not None
         assert self._zero is not None

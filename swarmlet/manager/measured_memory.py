@@ -45,6 +45,7 @@ class MeasuredMemory:
         return bool(self._reports)
 
     def note(self, node_id: str, report: pb.MemoryReport) -> None:
+        """Stores a node's report in place of its last one."""
         self.forget(node_id)
         self._reports[node_id] = report
         self._tasks[node_id] = {task.task_id: task for task in report.tasks}
@@ -75,7 +76,7 @@ class MeasuredMemory:
         return max(self._largest.values(), default=0)
 
     def of_node(self, view: Tables, node_id: str) -> NodeMemory | None:
-        """Returns None for a node that has sent no figures."""
+        """Returns the node's memory, corrected for task changes since its report; None without a report."""
         if node_id not in self._reports:
             return None
         revision = view.tasks.revision("node", node_id)
@@ -84,6 +85,7 @@ class MeasuredMemory:
         return self._nodes[node_id][1]
 
     def _corrected(self, view: Tables, node_id: str) -> NodeMemory:
+        """Computes the node's memory from its report, and the tasks that have ended or are new."""
         report = self._reports[node_id]
         present = {task.id: task for task in view.tasks.find("node", node_id) if is_occupying(task)}
         freed = sum(task.used_bytes for task in report.tasks if task.task_id not in present)

@@ -31,7 +31,7 @@ from swarmlet.util.histogram import Histogram
 PAUSE_SECONDS = 0.005
 """The shortest time between the starts of two planning rounds."""
 BUSY_SHARE_MAX = 0.5
-"""Of a controller's time, for planning. The more there is to plan, the more is planned together."""
+"""The share of its time that a controller may spend planning. Under load, its rounds get larger."""
 RETRY_SECONDS = 0.5
 WAIT_SECONDS_MAX = 60.0
 """Until a key is looked at again: its time may come earlier, if the clock is set or the machine sleeps."""
@@ -72,7 +72,7 @@ class ReconcilePlan:
     """Keys that have to be planned now too, each once, however many plans name them."""
 
     def requeue_at(self, at: datetime) -> None:
-        """Asks for another look at `at`. Of several times, the earliest counts."""
+        """Requests that the key be planned again at `at`. Of several times, the earliest counts."""
         self.requeue = at if self.requeue is None else min(self.requeue, at)
 
 
@@ -120,7 +120,7 @@ class ClusterController:
         return ReconcilePlan([partial(self._take, now)] if due is not None else [])
 
     def _take(self, now: datetime, tx: Transaction) -> None:
-        """Takes the step that is due by then: a node may have joined since it was planned."""
+        """Applies the due step to the cluster, computed anew: a node may have joined since the plan."""
         cluster = tx.view.cluster()
         step = self.due(cluster, tx.view, now) if cluster is not None else None
         if cluster is not None and step is not None and not isinstance(step, datetime):
@@ -152,25 +152,25 @@ class ReconcileLoop:
 
     @property
     def waiting(self) -> int:
-        """Keys that are to be planned now."""
+        """The number of queued keys."""
         return len(self._queue)
 
     async def run(self) -> None:
-        """Runs until cancelled. Refused changes, and exceptions in planners, are logged and retried."""
+        """Plans the controller's keys and commits their edits, until cancelled. Logs and retries failures."""
         self._is_all_due = True
         with self._store.listening(self), acting_as(controller(self.name)):
             await self._plan_forever()
 
     def offer(self, changes: Iterable[ObjectChange]) -> None:
         """Queues the keys that the changes affect, and wakes the loop if there are any."""
-        self._add(chain.from_iterable(map(self._controller.keys, changes)))
+        self._enqueue(chain.from_iterable(map(self._controller.keys, changes)))
 
     def overflow(self) -> None:
         """Schedules planning all keys again."""
         self._is_all_due = True
         self._wake.set()
 
-    def _add(self, keys: Iterable[Key]) -> None:
+    def _enqueue(self, keys: Iterable[Key]) -> None:
         self._queue.update(dict.fromkeys(keys))
         if self._queue:
             self._wake.set()
@@ -194,6 +194,7 @@ class ReconcileLoop:
             self._next_plan_at = began_at + max(PAUSE_SECONDS, self._spent_seconds / BUSY_SHARE_MAX)
 
     async def _plan_round(self, keys: list[Key]) -> None:
+        """Plans the keys, and commits their edits in one batch."""
         edits = await self._gather(
             partial(self._edit, key, step) if step is not None else None
             for key in keys
@@ -223,7 +224,7 @@ class ReconcileLoop:
         return found
 
     def _timed(self, steps: Iterator[Edit | None]) -> Iterator[Edit | None]:
-        """Counts what the steps take, without the pauses in between."""
+        """Yields the steps, and records their duration without the pauses in between."""
         clock = asyncio.get_running_loop().time
         spent_seconds, began = 0.0, clock()
         for step in steps:
@@ -245,41 +246,41 @@ class ReconcileLoop:
             if plan.requeue is not None:
                 wait_seconds = min((plan.requeue - self._now()).total_seconds(), WAIT_SECONDS_MAX)
                 self._timers[key] = asyncio.get_running_loop().time() + wait_seconds
-            self._add(plan.others)
+            self._enqueue(plan.others)
         except Exception:
             log.exception("planner failed", controller=self._controller.name, key=str(key))
             self._retry_later([key])
 
     def _retry_later(self, keys: list[Key]) -> None:
         self.requeues += len(keys)
-        asyncio.get_running_loop().call_later(RETRY_SECONDS, self._add, keys)
+        asyncio.get_running_loop().call_later(RETRY_SECONDS, self._enqueue, keys)
 
     async def _wait_for_work(self) -> None:
-        self._add_due()
+        self._enqueue_due()
         while not self._queue and not self._is_all_due:
             self._wake.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(min(self._timers.values(), default=None)):
                     await self._wake.wait()
-            self._add_due()
+            self._enqueue_due()
         await asyncio.sleep(max(0.0, self._next_plan_at - asyncio.get_running_loop().time()))
         self._wake.clear()
         if self._is_all_due:
             self._is_all_due = False
             # When a manager begins to lead, all controllers look at everything.
-            self._add(await self._gather(iter(self._controller.all_keys(self._store.view))))
+            self._enqueue(await self._gather(iter(self._controller.all_keys(self._store.view))))
 
-    def _add_due(self) -> None:
+    def _enqueue_due(self) -> None:
         """Queues the keys whose time has come, even while there is other work."""
         now = asyncio.get_running_loop().time()
         due = [key for key, at in self._timers.items() if at <= now]
         for key in due:
             del self._timers[key]
-        self._add(due)
+        self._enqueue(due)
 
 
 def _take_some(steps: Iterator[T | None], found: list[T]) -> bool:
-    """Adds what is found in a few milliseconds; whether there are more steps."""
+    """Runs steps for a few milliseconds, and appends their results to `found`. Returns whether any remain."""
     loop = asyncio.get_running_loop()
     pause_at = loop.time() + PLANNING_SECONDS_MAX
     for step in steps:

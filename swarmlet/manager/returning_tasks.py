@@ -3,9 +3,9 @@
 Such a node may be dead, or back in a moment, and nobody can know which. So its task is replaced as if the
 node were dead: its desired state is Shutdown, it gets new connections only as its service's last task, and
 its slot gets a *stand-in*. But while `Task.may_return` is set, its agent is not told to stop it. When the
-node is back, the task is either reinstated, and its stand-ins are removed, or it is given up, and stops.
+node is back, the task is either reinstated, and its stand-ins are removed, or it is abandoned and stops.
 
-Whatever else happens during the gap, such as a deployment or a restore, therefore needs to know nothing of
+Whatever else happens meanwhile, such as a deployment or a restore, therefore needs to know nothing of
 this: it finds a task that was replaced, and `_is_wanted` finds what has changed. Nomad's `disconnect` block
 is the model. `orchestrator.stand_ins` delays the stand-ins of tasks that must not run twice.
 """
@@ -47,7 +47,7 @@ RETURN_WINDOW = timedelta(minutes=1)
 class _Verdict(Enum):
     WAIT = auto()
     REINSTATE = auto()
-    GIVE_UP = auto()
+    ABANDON = auto()
 
 
 class ReturningTasks:
@@ -81,28 +81,31 @@ class ReturningTasks:
 
 
 def _return_of(node: pb.Node) -> object:
+    """Returns the node's state and the time of its return, for detecting changes."""
     return node.status.state, node.status.returned_at
 
 
 def _stand_in_progress(task: pb.Task) -> object:
+    """Returns whether the task may have run, is ready for connections, and has completed."""
     return _may_have_run(task), is_ready(task), has_completed(task)
 
 
 def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[Edit | None]:
+    """Yields an edit to reinstate or abandon each of the service's tasks that may return; None to wait."""
     for task in sorted(context.view.tasks.find("may_return", context.service.id), key=age_order):
-        match _judge(context, task, plan):
+        match _decide(context, task, plan):
             case _Verdict.REINSTATE:
                 yield _reinstate(context, task)
-            case _Verdict.GIVE_UP:
+            case _Verdict.ABANDON:
                 yield _abandon(context, task)
             case _Verdict.WAIT:
                 yield None
 
 
-def _judge(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict:
-    """Decides about one task that may return.
+def _decide(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict:
+    """Decides whether a task that was replaced on a lost node is reinstated, is abandoned, or waits.
 
-    It is given up as soon as it is certain that it cannot return, even while its node is still down. It is
+    It is abandoned as soon as it certainly cannot return, even while its node is still down. It is
     reinstated only once its node is back and has reported on it. In between, it waits.
     """
     node = context.node(task.node_id)
@@ -110,16 +113,16 @@ def _judge(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict
     later = [other for other in slot if age_order(other) > age_order(task)]
     started = [other for other in later if _may_have_run(other)]
     if node is None or _is_superseded(context, task, slot, started, plan):
-        return _Verdict.GIVE_UP
+        return _Verdict.ABANDON
     if is_terminal(task.status.state):
-        # The restart policy has to see a success, or a migration that ended during the gap would run again.
+        # The restart policy has to see a success, or a migration that ended meanwhile would run again.
         has_succeeded = task.status.state == pb.TASK_STATE_COMPLETE and not started
         is_current = not context.revision.is_outdated(task)
-        return _Verdict.REINSTATE if has_succeeded and is_current else _Verdict.GIVE_UP
+        return _Verdict.REINSTATE if has_succeeded and is_current else _Verdict.ABANDON
     if context.node_fit(task) is NodeFit.LOST:
         return _Verdict.WAIT
     if not _is_wanted(context, task, slot, started):
-        return _Verdict.GIVE_UP
+        return _Verdict.ABANDON
     # After a reboot the stored state still says Running. A stand-in must not make room for a dead task.
     if not _is_reported_anew(task, node, context.now, plan):
         return _Verdict.WAIT
@@ -127,7 +130,7 @@ def _judge(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdict
     is_unfit = task.status.state < pb.TASK_STATE_RUNNING or bool(task.status.health_error)
     is_less_ready = task.status.HasField("not_ready") and any(map(is_ready, later))
     is_behind = task.evicted or is_less_ready or (is_unfit and any(map(is_running, later)))
-    return _Verdict.GIVE_UP if is_behind else _Verdict.REINSTATE
+    return _Verdict.ABANDON if is_behind else _Verdict.REINSTATE
 
 
 def _is_reported_anew(task: pb.Task, node: pb.Node, now: datetime, plan: ReconcilePlan) -> bool:
@@ -161,7 +164,7 @@ def _is_superseded(
             return True
     # A stand-in with data may have acknowledged writes. Going back would hide them, and on a shared volume
     # the two tasks would write side by side.
-    if started and any(why_no_stand_in(context.view, each) for each in (task, *started)):
+    if started and any(why_no_stand_in(context.view, candidate) for candidate in (task, *started)):
         return True
     # Without data, a healthy stand-in keeps the place only after the window. A failing one never does.
     if not any(is_ready(other) and context.is_viable(other) for other in started):
@@ -233,7 +236,7 @@ def _reinstate(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
         or context.clock.service(service) != context.service
     ):
         return
-    if _judge(context, task, ReconcilePlan()) is not _Verdict.REINSTATE:
+    if _decide(context, task, ReconcilePlan()) is not _Verdict.REINSTATE:
         return
     # Writing the stand-ins also conflicts with an orchestrator that lets one start at this moment.
     for stored in tx.view.tasks.find("slot", slot_key(task)):
@@ -250,7 +253,7 @@ def _reinstate(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
 
 @edit
 def _abandon(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
-    """Lets the task's agent learn that it is to stop."""
+    """Clears the task's `may_return`, so that its agent is told to stop it."""
     task = tx.get(pb.Task, planned.id)
     if task is None or not task.may_return:
         return

@@ -22,7 +22,7 @@ from swarmlet.util.quantities import format_duration
 
 NOT_SHOWN: Final = "(not shown)"
 _ITEM_KEYS: Final = ("SecretName", "ConfigName", "TargetPort", "Target", "PathInContainer", "Name")
-"""The first of these that an item of a list has identifies it; without any, its position does."""
+"""The keys that identify a list item, in order of preference. Without any, its position does."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Difference:
     is_hidden: bool = False
     """The old value is left out, and the new one too if it is None."""
     field: str = ""
-    """Its name in the message, which has the unit."""
+    """The protobuf field's name, which includes the unit."""
 
     def __str__(self) -> str:
         if self.is_hidden and self.new is None:
@@ -61,22 +61,22 @@ def differences(old: Message | None, new: Message | None) -> list[Difference]:
 
     With None for one of them, returns all settings of the other.
     """
-    return list(_of_messages("", old, new))
+    return list(_diff_messages("", old, new))
 
 
-def _of_messages(path: str, old: Message | None, new: Message | None) -> Iterator[Difference]:
+def _diff_messages(path: str, old: Message | None, new: Message | None) -> Iterator[Difference]:
     present = new if old is None else old
     if present is None or old == new:
         return
-    shown = [{} if message is None else to_docker(message) for message in (old, new)]
+    documents = [{} if message is None else to_docker(message) for message in (old, new)]
     is_found = False
     for field in cast(Sequence[FieldDescriptor], present.DESCRIPTOR.fields):
         before, after = _value(old, field), _value(new, field)
-        values = [each.get(field.json_name) for each in shown]
+        values = [document.get(field.json_name) for document in documents]
         # A zero that appears with its message may mean something: a parallelism of 0 is "all at once".
         if before != after or (field.message_type is None and values[0] != values[1]):
             name = f"{path}.{field.json_name}" if path else field.json_name
-            for found in _of_field(name, field, before, after, *values):
+            for found in _diff_field(name, field, before, after, *values):
                 is_found = True
                 yield found
     if is_found:
@@ -97,7 +97,7 @@ def _value(message: Message | None, field: FieldDescriptor) -> Any:
     return value if is_set else None
 
 
-def _of_field(
+def _diff_field(
     path: str, field: FieldDescriptor, before: Any, after: Any, old: Any, new: Any
 ) -> Iterator[Difference]:
     """Yields the differences in one field.
@@ -108,13 +108,13 @@ def _of_field(
     if field.type == FieldDescriptor.TYPE_BYTES or field.GetOptions().Extensions[pb.internal]:
         yield Difference(path, is_hidden=True)
     elif kind is not None and kind.GetOptions().map_entry:
-        yield from _of_items(path, old or {}, new or {})
+        yield from _diff_by_key(path, old or {}, new or {})
     elif field.is_repeated and field.name == "env":
-        yield from _of_list(path, _variables(old or ()), _variables(new or ()))
+        yield from _diff_lists(path, _variables(old or ()), _variables(new or ()))
     elif field.is_repeated and kind is not None:
-        yield from _of_list(path, _items(before or (), old or ()), _items(after or (), new or ()))
+        yield from _diff_lists(path, _items(before or (), old or ()), _items(after or (), new or ()))
     elif kind is not None and not isinstance(old or new, str):
-        yield from _of_messages(path, before, after)
+        yield from _diff_messages(path, before, after)
     else:
         yield Difference(path, old, new, field=field.name)
 
@@ -125,18 +125,19 @@ class _Item:
     shown: Any
 
 
-def _of_list(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[Difference]:
-    yield from _of_items(path, old, new)
+def _diff_lists(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[Difference]:
+    """Yields the differences between two lists of keyed items, including a change of their order."""
+    yield from _diff_by_key(path, old, new)
     before, after = [key for key in old if key in new], [key for key in new if key in old]
     if before != after:
         yield Difference(f"{path} (order)", before, after)
 
 
-def _of_items(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[Difference]:
+def _diff_by_key(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[Difference]:
     for key in {**old, **new}:
         before, after = old.get(key), new.get(key)
         if isinstance(before, _Item) and isinstance(after, _Item) and isinstance(before.shown, dict):
-            yield from _of_messages(f"{path}[{key}]", before.message, after.message)
+            yield from _diff_messages(f"{path}[{key}]", before.message, after.message)
         elif before != after:
             before, after = (value.shown if isinstance(value, _Item) else value for value in (before, after))
             yield Difference(f"{path}[{key}]", before, after)
@@ -149,6 +150,7 @@ def _variables(texts: Sequence[str]) -> dict[str, Any]:
 
 
 def _items(messages: Sequence[Message], shown: Sequence[Any]) -> dict[str, Any]:
+    """Pairs each message of a list with its JSON form, keyed by what identifies the item."""
     pairs = []
     for position, (message, item) in enumerate(zip(messages, shown, strict=True)):
         key = next((item[name] for name in _ITEM_KEYS if isinstance(item, dict) and name in item), position)
@@ -158,7 +160,7 @@ def _items(messages: Sequence[Message], shown: Sequence[Any]) -> dict[str, Any]:
 
 
 def _by_key(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
-    """A key that repeats is numbered: `53`, `53 #2`."""
+    """Builds a dict from the pairs, and numbers repeated keys: `53`, `53 #2`."""
     seen: Counter[str] = Counter()
     found = {}
     for key, value in pairs:

@@ -1,4 +1,4 @@
-"""What tells one revision of a service from another: for control, commands and the dashboard. Pure."""
+"""Compares the revisions of a service, for control, the commands and the dashboard. Pure."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ class HistoryEntry:
 
     @property
     def summary(self) -> str:
-        """One line that names what has changed. Of the values it has only images."""
+        """One line that names the changed settings. The only values that it shows are images."""
         revision = self.revision
-        changed = ", ".join(dict.fromkeys(filter(None, map(_short, self.changes))))
+        changed = ", ".join(dict.fromkeys(filter(None, map(_summarize_change, self.changes))))
         if revision.is_rollback:
             rollback = f"rollback to {revision.restores}" if revision.restores else "rollback"
             return f"{rollback}: {changed}" if changed else rollback
@@ -55,7 +55,7 @@ def changes_between(old: pb.ServiceRevision, new: pb.ServiceRevision) -> list[Di
 
 
 def readable_spec(revision: pb.ServiceRevision) -> pb.ServiceSpec:
-    """A copy that has the names of networks in place of their ids."""
+    """Returns a copy of the revision's spec with network names in place of network ids."""
     spec = deepcopy(revision.spec)
     for attachment in (*spec.task_template.networks, *spec.networks):
         attachment.target = revision.network_names.get(attachment.target, attachment.target)
@@ -73,7 +73,10 @@ def is_same_revision(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
 
 
 def scale_like(mode: pb.ServiceMode, other: pb.ServiceMode) -> None:
-    """Sets what `service scale` sets. A service's kind of mode never changes."""
+    """Copies the number of replicas, or a job's completions, from `other` into `mode`.
+
+    These are the fields that `service scale` sets. A service's kind of mode never changes.
+    """
     if mode.HasField("replicated") and other.replicated.HasField("replicas"):
         mode.replicated.replicas = other.replicated.replicas
         mode.replicated.stopped_replicas = other.replicated.stopped_replicas
@@ -81,10 +84,10 @@ def scale_like(mode: pb.ServiceMode, other: pb.ServiceMode) -> None:
         mode.replicated_job.total_completions = other.replicated_job.total_completions
 
 
-def _short(change: Difference) -> str:
+def _summarize_change(change: Difference) -> str:
     """Returns a few words for a change.
 
-    `TaskTemplate.ContainerSpec.Env[COLOUR]` is "env COLOUR"; empty for what comes with an image.
+    `TaskTemplate.ContainerSpec.Env[COLOUR]` is "env COLOUR"; empty for side effects of a new image.
     """
     path = change.path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
     if path == "Image":

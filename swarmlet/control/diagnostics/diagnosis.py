@@ -58,11 +58,11 @@ async def diagnose(
             reports.append(report)
             yield pb.DiagnoseNetworksResponse(report=report)
     after = await read_facts(store.view, scope.network_ids, scope.service_id)
-    work = partial(find_faults, before, after, scope.network_ids, reports)
+    evaluate = partial(find_faults, before, after, scope.network_ids, reports)
     # Hundreds of nodes' reports are too much to read between two heartbeats.
-    found = work() if len(reports) <= REPORTS_AT_ONCE_MAX else await asyncio.to_thread(work)
+    findings = evaluate() if len(reports) <= REPORTS_AT_ONCE_MAX else await asyncio.to_thread(evaluate)
     diagnosis = pb.NetworkDiagnosis(
-        findings=found,
+        findings=findings,
         network_ids=scope.network_ids,
         node_ids=[report.node_id for report in reports if report.HasField("report")],
     )
@@ -89,6 +89,7 @@ def scope_of(view: Tables, reference: str) -> Scope:
 
 
 def _scope_of_service(view: Tables, reference: str) -> Scope:
+    """Returns the service's overlay networks as a scope. Raises NotFound or InvalidArgument."""
     try:
         service = find_named(view.services, reference)
     except NotFound:

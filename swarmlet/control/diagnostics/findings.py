@@ -25,7 +25,9 @@ LOST_INTERFACE = "attachment"
 _WHOLE_POOL_PREFIX = 8
 """A route as wide as this, as VPNs have them, does not say which addresses are in use."""
 _TASKS_PREFIX = "tasks."
-_PUT_RIGHT = "it was repaired; if it comes back, find out what else on that node changes the swarm's networks"
+_REPAIRED_ADVICE = (
+    "it was repaired; if it comes back, find out what else on that node changes the swarm's networks"
+)
 
 
 def find_faults(
@@ -38,61 +40,62 @@ def find_faults(
 
     Leaves out nodes that were removed meanwhile.
     """
-    of_nodes = [of for of in reports if of.node_id in after.nodes]
+    responses = [response for response in reports if response.node_id in after.nodes]
     desired = frozenset(network_ids)
-    found = list(path_findings(before, after, of_nodes))
-    of_ports = port_findings(before.published, after.published, reports)
-    found += without_secondary_findings(of_ports) if any(f.kind in CUT for f in found) else of_ports
-    for of in of_nodes:
-        if not of.HasField("report"):
-            found.append(_without_report(after, of))
+    found = list(path_findings(before, after, responses))
+    port_faults = port_findings(before.published, after.published, reports)
+    found += without_secondary_findings(port_faults) if any(f.kind in CUT for f in found) else port_faults
+    for response in responses:
+        if not response.HasField("report"):
+            found.append(_missing_report_finding(after, response))
             continue
-        found += _of_node(of)
-        found += _clock(of)
-        found += _beside_data_path(after, of)
-        found += _kernel(after, of)
-        if not of.report.without_overlays:
-            found += _unattached(before, after, desired, of)
-        found += _names(before, after, of)
-        found += _without_encryption(after, desired, of)
-        found += _overlaps(after, desired, after.nodes[of.node_id])
+        found += _node_findings(response)
+        found += _clock_skew_findings(response)
+        found += _data_path_findings(after, response)
+        found += _kernel_findings(after, response)
+        if not response.report.without_overlays:
+            found += _unattached(before, after, desired, response)
+        found += _dns_findings(before, after, response)
+        found += _without_encryption(after, desired, response)
+        found += _overlaps(after, desired, after.nodes[response.node_id])
     found.sort(key=lambda f: (f.severity, after.hostname(f.node_id), f.network_id, f.kind, f.text))
     for finding in found[:FINDINGS_MAX]:
         finding.kind, finding.text = finding.kind[:KIND_LENGTH_MAX], finding.text[:TEXT_LENGTH_MAX]
     return found[:FINDINGS_MAX]
 
 
-def _without_report(facts: NetworkState, of: pb.NodeNetworkReport) -> pb.NetworkFinding:
-    node = facts.nodes[of.node_id]
+def _missing_report_finding(facts: NetworkState, response: pb.NodeNetworkReport) -> pb.NetworkFinding:
+    node = facts.nodes[response.node_id]
     if node.status.state == pb.NODE_STATE_DOWN:
         return pb.NetworkFinding(
             kind="down",
-            node_id=of.node_id,
+            node_id=response.node_id,
             text="the node is Down: no manager hears from it",
             advice=f"check that its host ({node.status.addr}) and its daemon run and reach the managers",
         )
     return pb.NetworkFinding(
         kind="no-report",
-        node_id=of.node_id,
-        text=f"the node's daemon could not be queried: {of.error}",
+        node_id=response.node_id,
+        text=f"the node's daemon could not be queried: {response.error}",
         advice="see the daemon's log there, and run the diagnosis again",
     )
 
 
-def _of_node(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
-    report = of.report
+def _node_findings(response: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    """Yields findings for what a node reports itself: no overlay support, errors and skipped probes."""
+    report = response.report
     if report.without_overlays:
         yield pb.NetworkFinding(
             severity=pb.FINDING_SEVERITY_NOTE,
             kind="no-overlays",
-            node_id=of.node_id,
+            node_id=response.node_id,
             text=f"no overlay networks on this node: {report.without_overlays}",
             advice="tasks that need one run on other nodes",
         )
     for error in report.errors:
         yield pb.NetworkFinding(
             kind="refused",
-            node_id=of.node_id,
+            node_id=response.node_id,
             text=error,
             advice="the node retries every few seconds; see its daemon's log for details",
         )
@@ -100,26 +103,26 @@ def _of_node(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
         yield pb.NetworkFinding(
             severity=pb.FINDING_SEVERITY_NOTE,
             kind="sampled",
-            node_id=of.node_id,
+            node_id=response.node_id,
             text=f"{report.probes_left_out} more pairs of containers were not tested: too many",
             advice="name a single network to test more of its pairs",
         )
 
 
-def _beside_data_path(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
-    """Reports nodes to which this one's route does not leave by the interface of its data path."""
-    interface = of.report.underlay_interface
-    if not interface or not facts.nodes[of.node_id].description.HasField("data_path"):
+def _data_path_findings(facts: NetworkState, response: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    """Reports the peers that the node routes to through an interface other than its data path's."""
+    interface = response.report.underlay_interface
+    if not interface or not facts.nodes[response.node_id].description.HasField("data_path"):
         return
     others = sorted(
         f"{facts.hostname(probe.node_id)} ({probe.address}, by {probe.interface})"
-        for probe in of.report.nodes
+        for probe in response.report.nodes
         if probe.interface not in ("", interface)
     )
     if others:
         yield pb.NetworkFinding(
             kind="data-path",
-            node_id=of.node_id,
+            node_id=response.node_id,
             text=f"packets to {first_few(others)} do not leave by the data path interface {interface}",
             advice="give those nodes a --data-path-addr on that network, after an upgrade if their version "
             f"lacks the flag; or route their addresses through {interface}",
@@ -127,27 +130,35 @@ def _beside_data_path(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator
 
 
 def _without_encryption(
-    facts: NetworkState, network_ids: frozenset[str], of: pb.NodeNetworkReport
+    facts: NetworkState, network_ids: frozenset[str], response: pb.NodeNetworkReport
 ) -> Iterator[pb.NetworkFinding]:
-    reason = facts.nodes[of.node_id].description.engine.without_encryption
+    """Yields a note if one of the networks is encrypted and the node cannot encrypt."""
+    reason = facts.nodes[response.node_id].description.engine.without_encryption
     encrypted = (n for n in facts.networks.values() if n.id in network_ids and networks.is_encrypted(n))
-    if reason and not of.report.without_overlays and any(encrypted):
+    if reason and not response.report.without_overlays and any(encrypted):
         yield pb.NetworkFinding(
             severity=pb.FINDING_SEVERITY_NOTE,
             kind="no-encryption",
-            node_id=of.node_id,
+            node_id=response.node_id,
             text=reason,
             advice="tasks on encrypted networks run on other nodes",
         )
 
 
 def _overlaps(facts: NetworkState, network_ids: frozenset[str], node: pb.Node) -> Iterator[pb.NetworkFinding]:
-    of_host = sorted(each for each in networks.host_subnets([node]) if each.prefixlen > _WHOLE_POOL_PREFIX)
+    """Reports overlay subnets that overlap a subnet of the node's host."""
+    host_subnets = sorted(
+        host_subnet
+        for host_subnet in networks.host_subnets([node])
+        if host_subnet.prefixlen > _WHOLE_POOL_PREFIX
+    )
     for network in facts.networks.values():
         if network.id not in network_ids or networks.is_node_local(network):
             continue
         for subnet in networks.subnets_of(network):
-            if shared := [str(each) for each in of_host if networks.overlap(subnet, each)]:
+            if shared := [
+                str(host_subnet) for host_subnet in host_subnets if networks.overlap(subnet, host_subnet)
+            ]:
                 yield pb.NetworkFinding(
                     kind="overlap",
                     node_id=node.id,
@@ -159,11 +170,11 @@ def _overlaps(facts: NetworkState, network_ids: frozenset[str], node: pb.Node) -
                 )
 
 
-def _clock(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+def _clock_skew_findings(response: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
     # The node began after it was asked, and ended before its answer arrived. So these differences are the
     # upper and the lower limit of its clock's error.
-    most = _seconds_between(of.asked, of.report.began)
-    least = _seconds_between(of.answered, of.report.ended)
+    most = _seconds_between(response.asked, response.report.began)
+    least = _seconds_between(response.answered, response.report.ended)
     if most < -CLOCK_SECONDS_MAX:
         wrong = f"{-most:.0f} s behind"
     elif least > CLOCK_SECONDS_MAX:
@@ -172,15 +183,16 @@ def _clock(of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
         return
     yield pb.NetworkFinding(
         kind="clock",
-        node_id=of.node_id,
+        node_id=response.node_id,
         text=f"the node's clock is at least {wrong} the leader's",
         advice="synchronize both with NTP: a node whose clock is wrong refuses valid certificates",
     )
 
 
-def _kernel(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+def _kernel_findings(facts: NetworkState, response: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding]:
+    """Reports the faults that the node found and repaired in its kernel's network state."""
     reported: dict[tuple[NetworkIP, str], list[str]] = defaultdict(list)
-    for fault in of.report.faults:
+    for fault in response.report.faults:
         reported[NetworkIP(fault.network_id, fault.address), fault.kind].append(fault.text)
     for (address, kind), texts in reported.items():
         resident = facts.residents.get(address)
@@ -190,26 +202,30 @@ def _kernel(facts: NetworkState, of: pb.NodeNetworkReport) -> Iterator[pb.Networ
             continue
         yield pb.NetworkFinding(
             kind=kind,
-            node_id=of.node_id,
+            node_id=response.node_id,
             network_id=address.network_id,
             text=f"{where}{first_few(texts)}",
-            advice=_PUT_RIGHT,
+            advice=_REPAIRED_ADVICE,
         )
 
 
 def _unattached(
-    before: NetworkState, after: NetworkState, network_ids: frozenset[str], of: pb.NodeNetworkReport
+    before: NetworkState, after: NetworkState, network_ids: frozenset[str], response: pb.NodeNetworkReport
 ) -> Iterator[pb.NetworkFinding]:
     """Reports running tasks whose address on a network is not known to the node."""
-    known = {NetworkIP(each.network_id, address) for each in of.report.networks for address in each.addresses}
-    lost = {(f.network_id, f.address) for f in of.report.faults if f.kind == LOST_INTERFACE}
+    known = {
+        NetworkIP(network.network_id, address)
+        for network in response.report.networks
+        for address in network.addresses
+    }
+    lost = {(f.network_id, f.address) for f in response.report.faults if f.kind == LOST_INTERFACE}
     missing: dict[str, list[NetworkIP]] = defaultdict(list)
-    for address in after.by_node.get(of.node_id, ()):
+    for address in after.by_node.get(response.node_id, ()):
         resident = after.residents[address]
-        has_been = before.residents.get(address) == resident and resident.is_running
+        ran_throughout = before.residents.get(address) == resident and resident.is_running
         # The node's own address belongs to no task, and follows from what managers send it. Nodes only report
         # IPv4 addresses, which all tasks have.
-        if has_been and resident.service_id and ":" not in address.ip:
+        if ran_throughout and resident.service_id and ":" not in address.ip:
             missing[address.network_id].append(address)
     for network_id, addresses in missing.items():
         gone = [a for a in addresses if a not in known and tuple(a) not in lost]
@@ -219,18 +235,19 @@ def _unattached(
             command = f'"swarmlet service update --force {service}"' if service else "a new task"
             yield pb.NetworkFinding(
                 kind="unattached",
-                node_id=of.node_id,
+                node_id=response.node_id,
                 network_id=network_id,
                 text=f"not attached to the network: {tasks}",
                 advice=f"only a new container gets a new interface: {command} makes one",
             )
 
 
-def _names(
-    before: NetworkState, after: NetworkState, of: pb.NodeNetworkReport
+def _dns_findings(
+    before: NetworkState, after: NetworkState, response: pb.NodeNetworkReport
 ) -> Iterator[pb.NetworkFinding]:
+    """Reports DNS probes that failed, did not resolve, or returned stale addresses."""
     unanswered: dict[tuple[str, str, str], list[str]] = defaultdict(list)
-    for probe in of.report.names:
+    for probe in response.report.names:
         address = NetworkIP(probe.network_id, probe.from_address)
         resident = after.residents.get(address)
         if resident is None or before.residents.get(address) != resident:
@@ -245,16 +262,16 @@ def _names(
         if stale:
             yield pb.NetworkFinding(
                 kind="stale-name",
-                node_id=of.node_id,
+                node_id=response.node_id,
                 network_id=probe.network_id,
                 text=f"in {resident.name} the name {probe.name} resolves to {first_few(sorted(stale))}, "
                 "which belongs to no container of that name",
                 advice="if this persists, restart the node's daemon: its tasks keep running",
             )
-        elif not probe.addresses and _is_served(before, probe) and _is_served(after, probe):
+        elif not probe.addresses and _should_resolve(before, probe) and _should_resolve(after, probe):
             yield pb.NetworkFinding(
                 kind="unknown-name",
-                node_id=of.node_id,
+                node_id=response.node_id,
                 network_id=probe.network_id,
                 text=f"in {resident.name} the name {probe.name} does not resolve",
                 advice="if this persists, restart the node's daemon: its tasks keep running",
@@ -262,7 +279,7 @@ def _names(
     for (network_id, task, error), names in unanswered.items():
         yield pb.NetworkFinding(
             kind="no-names",
-            node_id=of.node_id,
+            node_id=response.node_id,
             network_id=network_id,
             text=f"in {task} DNS does not answer for {first_few(names)}: {error}",
             advice="check that the node's daemon runs, and that nothing in the container uses or blocks "
@@ -270,7 +287,8 @@ def _names(
         )
 
 
-def _is_served(facts: NetworkState, probe: pb.NameProbe) -> bool:
+def _should_resolve(facts: NetworkState, probe: pb.NameProbe) -> bool:
+    """Whether the probed name should resolve, to a virtual IP or to a running task on that network."""
     service = facts.services.get(probe.service_id)
     if service is None:
         return False

@@ -58,14 +58,14 @@ class NetworkState:
     nodes: Mapping[str, pb.Node] = field(default_factory=dict)
     networks: Mapping[str, pb.Network] = field(default_factory=dict)
     residents: Mapping[NetworkIP, AddressOwner] = field(default_factory=dict)
-    """Only those that have not ended."""
+    """The owner of each address, without tasks that have ended."""
     services: Mapping[str, NamedService] = field(default_factory=dict)
     published: Mapping[str, Published] = field(default_factory=dict)
     """By service; empty if the diagnosis is not about ports, which some nodes report all the same."""
 
     @cached_property
     def by_node(self) -> Mapping[str, Sequence[NetworkIP]]:
-        """The addresses of each node's residents."""
+        """The addresses in use on each node, by node id."""
         found: dict[str, list[NetworkIP]] = defaultdict(list)
         for address, resident in self.residents.items():
             found[resident.node_id].append(address)
@@ -97,16 +97,16 @@ class NetworkState:
         return node.description.hostname or node_id if node is not None else node_id
 
     def address(self, node_id: str) -> str:
-        """Where the node takes the packets of containers."""
+        """Returns the node's data path address; empty for an unknown node."""
         node = self.nodes.get(node_id)
         return networks.data_path_address(node) if node is not None else ""
 
 
 async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str = "") -> NetworkState:
-    """The facts of these networks, and always of the ingress network, which connects all nodes.
+    """Reads the desired state of these networks, and of the ingress network, which connects all nodes.
 
-    With the ports of one service, or without `service_id` of all if the ingress network is among these or
-    does not exist.
+    Includes the published ports of `service_id`. Without one, includes those of all services if the ingress
+    network is among `network_ids` or does not exist.
     """
     ingress = [network.id for network in view.networks.find("ingress", True)]
     desired = list(dict.fromkeys((*network_ids, *ingress)))
@@ -117,12 +117,12 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
         for address in node.ingress.addresses:
             hostname = node.description.hostname or node.id
             resident = AddressOwner(f"the ingress of {hostname}", node.id)
-            residents[NetworkIP(node.ingress.network.id, _plain(address))] = resident
+            residents[NetworkIP(node.ingress.network.id, _without_prefix_length(address))] = resident
         for standalone in node.description.guests:
             names = frozenset(name.lower() for name in (standalone.name, *standalone.aliases))
             name = f"container {standalone.name or standalone.container_id[:12]}"
             for address in filter(None, (standalone.address, standalone.address6)):
-                residents[NetworkIP(standalone.network_id, _plain(address))] = AddressOwner(
+                residents[NetworkIP(standalone.network_id, _without_prefix_length(address))] = AddressOwner(
                     name, node.id, names=names
                 )
     for network in found:
@@ -131,12 +131,12 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
             resident = AddressOwner(task.name, task.node_id, task.service_id, task.service_name, is_running)
             for attachment in task.networks_attachments:
                 for address in attachment.addresses:
-                    residents[NetworkIP(attachment.network.id, _plain(address))] = resident
+                    residents[NetworkIP(attachment.network.id, _without_prefix_length(address))] = resident
             service = view.services.get(task.service_id)
             if service is not None and service.id not in services:
-                services[service.id] = _named(service)
-    is_of_ports = service_id or not ingress or ingress[0] in network_ids
-    published = read_published(view, service_id) if is_of_ports else {}
+                services[service.id] = _names_and_virtual_ips(service)
+    includes_ports = service_id or not ingress or ingress[0] in network_ids
+    published = read_published(view, service_id) if includes_ports else {}
     nodes = {node.id: node for node in view.nodes}
     return NetworkState(nodes, {n.id: n for n in found}, residents, services, published)
 
@@ -152,14 +152,14 @@ def read_published(view: Tables, service_id: str = "") -> Mapping[str, Published
     }
 
 
-def _named(service: pb.Service) -> NamedService:
+def _names_and_virtual_ips(service: pb.Service) -> NamedService:
     attachments = service.spec.task_template.networks
     return NamedService(
         service.spec.name,
         frozenset(alias.lower() for attachment in attachments for alias in attachment.aliases),
-        frozenset(_plain(ip.addr) for ip in service.endpoint.virtual_ips),
+        frozenset(_without_prefix_length(ip.addr) for ip in service.endpoint.virtual_ips),
     )
 
 
-def _plain(address: str) -> str:
+def _without_prefix_length(address: str) -> str:
     return address.partition("/")[0]

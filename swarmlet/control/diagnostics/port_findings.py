@@ -41,9 +41,11 @@ def port_findings(
     Ignores ports that changed meanwhile, and nodes whose version cannot test ports.
     """
     ranges: dict[tuple[_Problem, int], list[list[pb.PortConfig]]] = defaultdict(list)
-    for problem, port in sorted(_problems(before, after, reports), key=lambda found: _key(found[1])):
+    for problem, port in sorted(
+        _problems(before, after, reports), key=lambda found: _protocol_and_port(found[1])
+    ):
         known = ranges[problem, port.protocol]
-        if known and _follows(known[-1][-1], port):
+        if known and _continues_range(known[-1][-1], port):
             known[-1].append(port)
         else:
             known.append([port])
@@ -57,11 +59,19 @@ def port_findings(
 def _problems(
     before: Mapping[str, Published], after: Mapping[str, Published], reports: Sequence[pb.NodeNetworkReport]
 ) -> Iterator[tuple[_Problem, pb.PortConfig]]:
-    reported = [of for of in reports if of.report.asked_ports]
-    probes = {(of.node_id, p.service_id, *_key(p.port)): p for of in reported for p in of.report.ports}
+    """Yields each problem that the nodes' probes show, with the published port that has it."""
+    reported = [response for response in reports if response.report.asked_ports]
+    probes = {
+        (response.node_id, p.service_id, *_protocol_and_port(p.port)): p
+        for response in reported
+        for p in response.report.ports
+    }
     for service_id, published in after.items():
         for port in published.ports if before.get(service_id) == published else ():
-            found = {of.node_id: probes.get((of.node_id, service_id, *_key(port))) for of in reported}
+            found = {
+                response.node_id: probes.get((response.node_id, service_id, *_protocol_and_port(port)))
+                for response in reported
+            }
             current = [probe for probe in found.values() if probe is not None and probe.port == port]
             if any(probe.refused_by_tasks for probe in current):
                 # Nodes without a task report every UDP port as answered.
@@ -69,28 +79,28 @@ def _problems(
                 yield _Problem(_unserved, published.name, "not every task" if some else "nothing"), port
             for reason in dict.fromkeys(filter(None, (probe.ipv6_masqueraded for probe in current))):
                 yield _Problem(_masqueraded, published.name, reason), port
-            for of in reported:
-                reason = _why_not(port, found[of.node_id])
-                if reason and not (found[of.node_id] is None and of.report.ports_left_out):
-                    yield _Problem(_unpublished, published.name, reason, of.node_id), port
+            for response in reported:
+                reason = _failure_reason(port, found[response.node_id])
+                if reason and not (found[response.node_id] is None and response.report.ports_left_out):
+                    yield _Problem(_unpublished, published.name, reason, response.node_id), port
     unchanged = {
-        service_id: set(map(_key, published.ports))
+        service_id: set(map(_protocol_and_port, published.ports))
         for service_id, published in after.items()
         if before.get(service_id) == published
     }
-    for of in reported:
-        for probe in of.report.ports:
+    for response in reported:
+        for probe in response.report.ports:
             if probe.service_id not in unchanged:
                 continue
             name = after[probe.service_id].name
             # Only the node knows its ports in host mode.
             if probe.port.publish_mode != pb.PUBLISH_MODE_HOST:
-                if _key(probe.port) not in unchanged[probe.service_id]:
-                    yield _Problem(_left_over, name, node_id=of.node_id), probe.port
+                if _protocol_and_port(probe.port) not in unchanged[probe.service_id]:
+                    yield _Problem(_left_over, name, node_id=response.node_id), probe.port
             elif probe.refused_by_tasks:
-                yield _Problem(_unserved, name, "nothing", of.node_id), probe.port
+                yield _Problem(_unserved, name, "nothing", response.node_id), probe.port
             elif not probe.answered:
-                yield _Problem(_unpublished, name, probe.error, of.node_id), probe.port
+                yield _Problem(_unpublished, name, probe.error, response.node_id), probe.port
 
 
 def without_secondary_findings(found: Iterable[pb.NetworkFinding]) -> Iterator[pb.NetworkFinding]:
@@ -111,7 +121,7 @@ def without_secondary_findings(found: Iterable[pb.NetworkFinding]) -> Iterator[p
         )
 
 
-def _why_not(port: pb.PortConfig, probe: pb.PortProbe | None) -> str:
+def _failure_reason(port: pb.PortConfig, probe: pb.PortProbe | None) -> str:
     """Why a node's port does not reach the tasks; empty if it does."""
     if probe is None or probe.port != port:
         return "the node does not publish it yet"
@@ -121,6 +131,7 @@ def _why_not(port: pb.PortConfig, probe: pb.PortProbe | None) -> str:
 
 
 def _left_over(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFinding:
+    """Builds the finding for removed ports that a node still publishes."""
     return pb.NetworkFinding(
         kind=UNPUBLISHED,
         node_id=problem.node_id,
@@ -130,6 +141,7 @@ def _left_over(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkF
 
 
 def _unpublished(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFinding:
+    """Builds the finding for published ports that do not respond on a node."""
     return pb.NetworkFinding(
         kind=UNPUBLISHED,
         node_id=problem.node_id,
@@ -139,6 +151,7 @@ def _unpublished(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.Networ
 
 
 def _unserved(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFinding:
+    """Builds the note for published ports on whose target the tasks do not listen."""
     targets = _format_range(ports[0].target_port, ports[-1].target_port, ports[0].protocol)
     return pb.NetworkFinding(
         severity=pb.FINDING_SEVERITY_NOTE,
@@ -151,6 +164,7 @@ def _unserved(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFi
 
 
 def _masqueraded(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.NetworkFinding:
+    """Builds the note for source=preserve ports that hide the addresses of IPv6 clients."""
     return pb.NetworkFinding(
         severity=pb.FINDING_SEVERITY_NOTE,
         kind=MASQUERADED,
@@ -161,15 +175,16 @@ def _masqueraded(problem: _Problem, ports: Sequence[pb.PortConfig]) -> pb.Networ
     )
 
 
-def _key(port: pb.PortConfig) -> tuple[int, int]:
+def _protocol_and_port(port: pb.PortConfig) -> tuple[int, int]:
     return port.protocol, port.published_port
 
 
-def _follows(last: pb.PortConfig, port: pb.PortConfig) -> bool:
+def _continues_range(last: pb.PortConfig, port: pb.PortConfig) -> bool:
     return port.published_port - last.published_port == 1 and port.target_port - last.target_port in (0, 1)
 
 
 def _published(ports: Sequence[pb.PortConfig]) -> str:
+    """Formats the range of published ports, such as "80-82/tcp"."""
     return _format_range(ports[0].published_port, ports[-1].published_port, ports[0].protocol)
 
 

@@ -21,7 +21,7 @@ class UnderlayProtocol(NamedTuple):
 
     kind: str
     name: str
-    let_pass: str
+    to_allow: str
     overhead_bytes: int
     hint: str = ""
     """Another cause of dropped packets than a firewall."""
@@ -48,6 +48,7 @@ class _Path:
 
     @property
     def is_dead(self) -> bool:
+        """Whether probes were sent and none got a response."""
         return bool(self.probes) and not any(probe.answered for _, probe in self.probes)
 
 
@@ -57,13 +58,14 @@ _Pair = tuple[str, str]
 def path_findings(
     before: NetworkState, after: NetworkState, reports: Sequence[pb.NodeNetworkReport]
 ) -> Iterator[pb.NetworkFinding]:
-    reported = {of.node_id: of.report for of in reports if of.HasField("report")}
+    """Yields findings for blocked paths between nodes, unresponsive containers and MTU problems."""
+    reported = {response.node_id: response.report for response in reports if response.HasField("report")}
     unreachable: set[_Pair] = set()
-    carriers: dict[UnderlayProtocol, set[str]] = defaultdict(set)
+    by_protocol: dict[UnderlayProtocol, set[str]] = defaultdict(set)
     for network in after.networks.values():
-        carriers[_underlay_protocol(network)].add(network.id)
-    for carrier, carried in sorted(carriers.items(), key=lambda item: item[0].overhead_bytes):
-        paths = _paths(before, after, reported, carried)
+        by_protocol[_underlay_protocol(network)].add(network.id)
+    for protocol, network_ids in sorted(by_protocol.items(), key=lambda item: item[0].overhead_bytes):
+        paths = _paths(before, after, reported, network_ids)
         between = {pair: path for pair, path in paths.items() if pair[0] != pair[1]}
         dead = {pair: path for pair, path in between.items() if path.is_dead}
         # Nodes without a report have a finding of their own: that they are not reached adds nothing.
@@ -74,13 +76,13 @@ def path_findings(
             for pair in certain.keys() - dropped
             if any(certain[pair].host_answers.values())
         }
-        yield from _one_way(after, carrier, one_way)
-        yield from _dropped(after, carrier, dropped, between)
+        yield from _one_way(after, protocol, one_way)
+        yield from _dropped(after, protocol, dropped, between)
         unreachable |= certain.keys() - dropped - one_way.keys()
         alive = {pair: path for pair, path in paths.items() if pair not in dead}
-        yield from _silent(after, alive)
+        yield from _unresponsive(after, alive)
         yield from _without_tcp(after, reported, alive)
-        yield from _too_large(after, carrier, reported, alive)
+        yield from _too_large(after, protocol, reported, alive)
     yield from _unreachable(after, unreachable)
 
 
@@ -103,6 +105,7 @@ def _underlay_protocol(network: pb.Network) -> UnderlayProtocol:
 def _paths(
     before: NetworkState, after: NetworkState, reported: dict[str, pb.NetworkReport], network_ids: set[str]
 ) -> dict[_Pair, _Path]:
+    """Groups the probes on these networks by the pair of nodes at their ends."""
     paths: dict[_Pair, _Path] = defaultdict(_Path)
     for node_id, report in reported.items():
         for probe in report.probes:
@@ -115,10 +118,10 @@ def _paths(
                 or not _both_ends_ran(before, after, probe)
             ):
                 continue
-            paths[_pair(node_id, target.node_id)].probes.append((node_id, probe))
+            paths[_sorted_pair(node_id, target.node_id)].probes.append((node_id, probe))
         for other in report.nodes:
             if other.node_id in after.nodes:
-                paths[_pair(node_id, other.node_id)].host_answers[other.node_id] = other.answered
+                paths[_sorted_pair(node_id, other.node_id)].host_answers[other.node_id] = other.answered
     return paths
 
 
@@ -133,13 +136,14 @@ def _both_ends_ran(before: NetworkState, after: NetworkState, probe: pb.NetworkP
     )
 
 
-def _pair(one: str, other: str) -> _Pair:
+def _sorted_pair(one: str, other: str) -> _Pair:
     return (one, other) if one <= other else (other, one)
 
 
 def _dropped(
-    facts: NetworkState, carrier: UnderlayProtocol, pairs: set[_Pair], between: dict[_Pair, _Path]
+    facts: NetworkState, protocol: UnderlayProtocol, pairs: set[_Pair], between: dict[_Pair, _Path]
 ) -> Iterator[pb.NetworkFinding]:
+    """Reports nodes whose hosts reach each other, but between which overlay packets are dropped."""
     tried: dict[str, set[str]] = defaultdict(set)
     for one, other in (pair for pair, path in between.items() if path.probes):
         tried[one].add(other)
@@ -151,35 +155,37 @@ def _dropped(
     # A node that reaches none of several others is the likely cause, unless this is true of all nodes.
     alone = [node for node in cut if len(cut[node]) > 1 and cut[node] == tried[node]]
     if len(alone) == len(tried) > 2:
-        everywhere = [_where(facts, node) for node in sorted(alone, key=facts.hostname)]
-        yield _drop(carrier, "", f"between all nodes ({first_few(everywhere)})")
+        everywhere = [_node_label(facts, node) for node in sorted(alone, key=facts.hostname)]
+        yield _dropped_packets_finding(protocol, "", f"between all nodes ({first_few(everywhere)})")
         return
     rest = set(pairs)
     for node in sorted(alone, key=facts.hostname):
-        others = [_where(facts, other) for other in sorted(cut[node], key=facts.hostname)]
-        if any(_pair(node, other) in rest for other in cut[node]):
-            yield _drop(
-                carrier,
+        others = [_node_label(facts, other) for other in sorted(cut[node], key=facts.hostname)]
+        if any(_sorted_pair(node, other) in rest for other in cut[node]):
+            yield _dropped_packets_finding(
+                protocol,
                 node,
-                f"between {_where(facts, node)} and every other node tried ({first_few(others)})",
+                f"between {_node_label(facts, node)} and every other node tried ({first_few(others)})",
             )
-        rest -= {_pair(node, other) for other in cut[node]}
+        rest -= {_sorted_pair(node, other) for other in cut[node]}
     for one, other in sorted(rest):
-        yield _drop(carrier, one, f"between {_where(facts, one)} and {_where(facts, other)}")
+        yield _dropped_packets_finding(
+            protocol, one, f"between {_node_label(facts, one)} and {_node_label(facts, other)}"
+        )
 
 
-def _drop(carrier: UnderlayProtocol, node_id: str, where: str) -> pb.NetworkFinding:
-    advice = f"allow {carrier.let_pass} in both directions in the firewalls of and between these hosts"
+def _dropped_packets_finding(protocol: UnderlayProtocol, node_id: str, where: str) -> pb.NetworkFinding:
+    advice = f"allow {protocol.to_allow} in both directions in the firewalls of and between these hosts"
     return pb.NetworkFinding(
-        kind=carrier.kind,
+        kind=protocol.kind,
         node_id=node_id,
-        text=f"{carrier.name} is dropped {where}: they reach each other, their containers do not",
-        advice=f"{advice}. {carrier.hint}" if carrier.hint else advice,
+        text=f"{protocol.name} is dropped {where}: they reach each other, their containers do not",
+        advice=f"{advice}. {protocol.hint}" if protocol.hint else advice,
     )
 
 
 def _one_way(
-    facts: NetworkState, carrier: UnderlayProtocol, paths: dict[_Pair, _Path]
+    facts: NetworkState, protocol: UnderlayProtocol, paths: dict[_Pair, _Path]
 ) -> Iterator[pb.NetworkFinding]:
     """Reports nodes that reach others, but do not answer them at the address that they advertise."""
     callers: dict[str, list[str]] = defaultdict(list)
@@ -193,28 +199,29 @@ def _one_way(
             text=f"{facts.hostname(node_id)} reaches {first_few(sorted(names))}, but is not reached at "
             f"{facts.address(node_id)}, the address that it advertises",
             advice="if it is behind NAT, let it leave and join again with its public address as "
-            f"--advertise-addr; else check the routes to it, and allow {carrier.let_pass} in its firewall",
+            f"--advertise-addr; else check the routes to it, and allow {protocol.to_allow} in its firewall",
         )
 
 
 def _unreachable(facts: NetworkState, pairs: Iterable[_Pair]) -> Iterator[pb.NetworkFinding]:
+    """Reports pairs of nodes whose hosts do not reach each other at all."""
     for one, other in sorted(pairs):
         yield pb.NetworkFinding(
             kind="unreachable",
             node_id=one,
-            text=f"{_where(facts, one)} and {_where(facts, other)} do not reach each other at all",
+            text=f"{_node_label(facts, one)} and {_node_label(facts, other)} do not reach each other at all",
             advice="check the links, routes and firewalls between these hosts, and that the nodes still have "
             "these addresses; a node behind NAT needs its public address as --advertise-addr",
         )
 
 
-def _silent(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.NetworkFinding]:
+def _unresponsive(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.NetworkFinding]:
     """Reports containers that do not answer while others of their nodes do."""
     requested: dict[NetworkIP, list[tuple[str, pb.NetworkProbe]]] = defaultdict(list)
     for path in paths.values():
         for node_id, probe in path.probes:
             requested[NetworkIP(probe.network_id, probe.to_address)].append((node_id, probe))
-    mute = {
+    unresponsive = {
         address for address, probes in requested.items() if not any(probe.answered for _, probe in probes)
     }
     for address, probes in requested.items():
@@ -223,7 +230,10 @@ def _silent(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.Netwo
             for node_id, probe in probes
             # A container that answers nobody does not receive answers either.
             if not probe.answered
-            and (address in mute or NetworkIP(address.network_id, probe.from_address) not in mute)
+            and (
+                address in unresponsive
+                or NetworkIP(address.network_id, probe.from_address) not in unresponsive
+            )
         ]
         if not failed:
             continue
@@ -231,9 +241,9 @@ def _silent(facts: NetworkState, paths: dict[_Pair, _Path]) -> Iterator[pb.Netwo
         where = f"{target.name} ({address.ip}) on {facts.hostname(target.node_id)}"
         errors = first_few(sorted({probe.error for _, probe in failed if probe.error}))
         why = f" ({errors})" if errors else ""
-        if address in mute:
-            askers = first_few(sorted({facts.hostname(node_id) for node_id, _ in failed}))
-            node_id, text = target.node_id, f"{where} does not answer at all; tried from {askers}{why}"
+        if address in unresponsive:
+            probing_nodes = first_few(sorted({facts.hostname(node_id) for node_id, _ in failed}))
+            node_id, text = target.node_id, f"{where} does not answer at all; tried from {probing_nodes}{why}"
         else:
             senders = ((node_id, NetworkIP(address.network_id, p.from_address)) for node_id, p in failed)
             sources = {f"{facts.residents[ip].name} on {facts.hostname(n)}" for n, ip in senders}
@@ -274,7 +284,7 @@ def _without_tcp(
     concerned = {node for pair in cut for node in pair}
     suspects = sorted(concerned - working or concerned, key=facts.hostname)
     interface = reported.get(suspects[0], pb.NetworkReport()).underlay_interface or "INTERFACE"
-    between = first_few([f"{_where(facts, one)} and {_where(facts, other)}" for one, other in cut])
+    between = first_few([f"{_node_label(facts, one)} and {_node_label(facts, other)}" for one, other in cut])
     yield pb.NetworkFinding(
         kind="tcp-dropped",
         node_id=suspects[0] if len(suspects) == 1 else "",
@@ -288,10 +298,11 @@ def _without_tcp(
 
 def _too_large(
     facts: NetworkState,
-    carrier: UnderlayProtocol,
+    protocol: UnderlayProtocol,
     reported: dict[str, pb.NetworkReport],
     paths: dict[_Pair, _Path],
 ) -> Iterator[pb.NetworkFinding]:
+    """Reports paths whose MTU is too small, and names the node with the smaller MTU if there is one."""
     blamed: dict[str, list[tuple[_Pair, pb.NetworkProbe]]] = defaultdict(list)
     for pair, path in paths.items():
         cut = [probe for _, probe in path.probes if probe.bytes_answered < probe.bytes_tried]
@@ -302,20 +313,20 @@ def _too_large(
     for node_id, cases in sorted(blamed.items()):
         known = [case for case in cases if case[1].bytes_answered >= MTU_MIN]
         pair, probe = min(known or cases, key=lambda case: case[1].bytes_answered)
-        needed = probe.bytes_tried + carrier.overhead_bytes
+        needed = probe.bytes_tried + protocol.overhead_bytes
         if node_id:
             others = sorted({o for p, _ in cases for o in p if o != node_id} or {node_id}, key=facts.hostname)
-            peers = first_few([_where(facts, other) for other in others])
-            where = f"between {_where(facts, node_id)} and {peers}"
+            peers = first_few([_node_label(facts, other) for other in others])
+            where = f"between {_node_label(facts, node_id)} and {peers}"
             mtu = reported[node_id].underlay_mtu
             advice = f"its interface has MTU {mtu}, but needs {needed}"
         else:
             where = " and ".join(
-                f"{_where(facts, one)}, {_where(facts, other)}" for (one, other), _ in cases[:1]
+                f"{_node_label(facts, one)}, {_node_label(facts, other)}" for (one, other), _ in cases[:1]
             )
             where = f"between {where}" + (f" and {len(cases) - 1} more pairs" if len(cases) > 1 else "")
             advice = f"a link on the way has an MTU below {needed}"
-        option = f"{networks.MTU_OPTION}={probe.bytes_answered + carrier.overhead_bytes}"
+        option = f"{networks.MTU_OPTION}={probe.bytes_answered + protocol.overhead_bytes}"
         yield pb.NetworkFinding(
             kind="mtu",
             node_id=node_id or pair[0],
@@ -335,5 +346,6 @@ def _narrower(reported: dict[str, pb.NetworkReport], pair: _Pair) -> str:
     return min(known, key=lambda node: known[node])
 
 
-def _where(facts: NetworkState, node_id: str) -> str:
+def _node_label(facts: NetworkState, node_id: str) -> str:
+    """Formats a node as "HOSTNAME (ADDRESS)"."""
     return f"{facts.hostname(node_id)} ({facts.address(node_id)})"

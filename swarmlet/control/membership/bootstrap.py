@@ -101,7 +101,7 @@ def single_manager_transaction(
     After a disaster, managers that are gone may come back with a history of their own: they stay workers
     until someone promotes them again. `address` is the manager's host:port.
     """
-    writing = Transaction(view, lambda: new_id(rng))
+    draft = Transaction(view, lambda: new_id(rng))
     is_restore = view.nodes.get(node_id) is None
     for node in view.nodes:
         changed = deepcopy(node)
@@ -116,7 +116,7 @@ def single_manager_transaction(
             changed.spec.role = pb.NODE_ROLE_WORKER
             changed.ClearField("manager_status")
         if changed != node:
-            writing.update(changed)
+            draft.update(changed)
     if is_restore:
         own = new_node(
             node_id,
@@ -127,13 +127,13 @@ def single_manager_transaction(
         )
         _make_leader(own, address)
         _take_labels(own, view.nodes.find("hostname", hostname))
-        writing.create(own)
+        draft.create(own)
     for claim in view.volume_claims.find("moving", True):
         # The move may have finished since. Repeating it would replace the target's newer data.
-        with writing.edit(claim) as failed:
+        with draft.edit(claim) as failed:
             failed.move.state, failed.move.id = pb.VOLUME_MOVE_STATE_FAILED, ""
             failed.move.error = "the swarm was recovered from a state in which the move had not finished"
-    transaction = pb.Transaction(operation_id=new_id(rng), changes=writing.changes)
+    transaction = pb.Transaction(operation_id=new_id(rng), changes=draft.changes)
     transaction.time.FromDatetime(now)
     return transaction
 
@@ -144,19 +144,21 @@ def inherit_labels(transaction: Transaction, node: pb.Node) -> None:
     Only once, and only after a restore: labels decide where secrets go, and a node chooses its own hostname.
     """
     namesakes = transaction.view.nodes.find("hostname", node.description.hostname)
-    former = [each for each in namesakes if each.status.is_from_backup and node.description.hostname]
+    former = [old for old in namesakes if old.status.is_from_backup and node.description.hostname]
     _take_labels(node, former)
-    for each in former:
-        with transaction.edit(each) as changed:
+    for old in former:
+        with transaction.edit(old) as changed:
             changed.status.is_from_backup = False
 
 
 def _take_labels(node: pb.Node, former: Sequence[pb.Node]) -> None:
+    """Copies the labels of the newest of the `former` nodes to `node`."""
     if former:
-        node.spec.labels.update(max(former, key=lambda each: each.created_at.ToNanoseconds()).spec.labels)
+        node.spec.labels.update(max(former, key=lambda old: old.created_at.ToNanoseconds()).spec.labels)
 
 
 def _make_leader(node: pb.Node, address: str) -> None:
+    """Marks the node object as a manager that is the leader, and reachable at `address`."""
     node.spec.role = pb.NODE_ROLE_MANAGER
     node.manager_status.addr = address
     node.manager_status.leader = True
@@ -238,7 +240,7 @@ def new_node(
     hostname: str,
     address: str,
 ) -> pb.Node:
-    """A node that has a certificate and has not been heard of yet."""
+    """Builds the object of a node that has a certificate but has not connected yet."""
     node = pb.Node(id=node_id, certified_role=role)
     node.spec.role = role
     node.spec.availability = availability

@@ -46,7 +46,7 @@ _JOIN_ANEW = 'run "swarmlet swarm leave --force" on it, and then "swarmlet swarm
 
 @dataclass(eq=False, repr=False)
 class CertificateAuthority:
-    """Signs with the root that the store holds. Calls may run at the same time."""
+    """Issues node certificates with the root CA in the store. Calls may run concurrently."""
 
     store: Store
     _: KW_ONLY
@@ -118,7 +118,7 @@ class CertificateAuthority:
         return await self._renew(node, self._role_of(node), csr_pem, node.description.feature_level)
 
     async def withdraw(self, peer: Peer) -> None:
-        """Removes the entry of a node that has given up its join.
+        """Removes the entry of a node that has abandoned its join.
 
         Raises FailedPrecondition if it has joined, NotLeader, Unavailable or UnknownOutcome.
         """
@@ -139,7 +139,7 @@ class CertificateAuthority:
         await self.store.update(remove)
 
     async def _renew_by_proof(self, request: pb.IssueCertificateRequest) -> pb.IssueCertificateResponse:
-        """A new certificate for a node that cannot connect with its last one.
+        """Renews the certificate of a node that cannot connect with its last one, but proves to own it.
 
         The request can be replayed, so the response has no unlock key. A manager has that key already. A
         promoted worker needs it before it saves a manager's identity, so it stays a worker here, and gets
@@ -195,12 +195,14 @@ class CertificateAuthority:
             )
 
     def _member(self, node_id: str, cluster_id: str) -> pb.Node:
+        """Returns the node. Raises PermissionDenied if it is not in this cluster."""
         node = self.store.view.nodes.get(node_id)
         if node is None or cluster_id != require_cluster(self.store.view).id:
             raise PermissionDenied(f"node {node_id} was removed from the swarm")
         return node
 
     def _role_of(self, node: pb.Node) -> pb.NodeRole.ValueType:
+        """Returns the role for the node's next certificate."""
         # A demoted manager keeps a manager's certificate for as long as the others may need its vote.
         votes = any(manager.node_id == node.id for manager in self.managers())
         return pb.NODE_ROLE_MANAGER if votes else node.spec.role
@@ -208,10 +210,11 @@ class CertificateAuthority:
     async def _renew(
         self, node: pb.Node, role: pb.NodeRole.ValueType, csr_pem: bytes, feature_level: int
     ) -> pb.RenewCertificateResponse:
+        """Signs a new certificate for the node, and stores the role that it certifies."""
         cluster = require_cluster(self.store.view)
         certificate_pem = self._sign(cluster, csr_pem, node.id, role, feature_level)
 
-        def note_role(transaction: Transaction) -> None:
+        def store_certified_role(transaction: Transaction) -> None:
             current = transaction.view.nodes.get(node.id)
             if current is None:
                 raise PermissionDenied(f"node {node.id} was removed from the swarm")
@@ -219,7 +222,7 @@ class CertificateAuthority:
                 with transaction.edit(current) as changed:
                     changed.certified_role = role
 
-        await self.store.update(note_role)
+        await self.store.update(store_certified_role)
         return pb.RenewCertificateResponse(
             certificate_pem=certificate_pem,
             role=role,
@@ -235,7 +238,10 @@ class CertificateAuthority:
         role: pb.NodeRole.ValueType,
         feature_level: int,
     ) -> bytes:
-        """`feature_level` is the one that the node knows."""
+        """Signs the CSR with the cluster's root CA, and returns the node's certificate as PEM.
+
+        `feature_level` is the level that the node supports.
+        """
         node = self.store.view.nodes.get(node_id)
         return rotation.signer(cluster.root_ca).sign(
             csr_pem,
@@ -249,6 +255,8 @@ class CertificateAuthority:
         )
 
     async def _add(self, node: pb.Node) -> None:
+        """Creates the node unless it exists, and deletes the entries of its host's unfinished joins."""
+
         def create(transaction: Transaction) -> None:
             if transaction.view.nodes.get(node.id) is None:
                 for earlier in unfinished_joins(transaction.view, node):

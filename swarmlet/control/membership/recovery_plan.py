@@ -32,7 +32,7 @@ from swarmlet.store.volumes import claim_of, claimable_keys, placement_of
 def recovery_transaction(
     view: Tables, request: pb.RestoreRequest, *, now: datetime, rng: random.Random
 ) -> pb.Transaction:
-    """Returns the changes for a request that has a `recovery`. They remove all nodes."""
+    """Returns the transaction that adapts a restored state to new hosts. It removes all former nodes."""
     tx = Transaction(view, lambda: new_id(rng))
     given = request.recovery
     recovery = pb.Recovery(
@@ -46,11 +46,13 @@ def recovery_transaction(
         changed = deepcopy(service)
         recovery.notes.extend(
             f"service {service.spec.name}: {change}"
-            for change in _rewrite(changed.spec.task_template.placement.constraints, recovery, view)
+            for change in _rewrite_constraints(
+                changed.spec.task_template.placement.constraints, recovery, view
+            )
         )
         for other in stored_templates(changed)[1:]:
-            _rewrite(other.placement.constraints, recovery, view)
-        _rewrite(changed.last_good.verified_placement.constraints, recovery, view)
+            _rewrite_constraints(other.placement.constraints, recovery, view)
+        _rewrite_constraints(changed.last_good.verified_placement.constraints, recovery, view)
         if schedule_of(service.spec.mode) is not None:
             # A run that the backup has interrupted is not repeated.
             changed.job_status.ClearField("last_execution")
@@ -60,7 +62,7 @@ def recovery_transaction(
     for node in view.nodes:
         tx.delete(pb.Node, node.id)
     with tx.edit(require_cluster(view)) as cluster:
-        _rewrite(cluster.spec.router.constraints, recovery, view)
+        _rewrite_constraints(cluster.spec.router.constraints, recovery, view)
         cluster.recovery.CopyFrom(recovery)
         cluster.spec.backup.repository = given.repository
         cluster.spec.backup.image = given.image or cluster.spec.backup.image
@@ -156,7 +158,10 @@ def _newest_tasks(view: Tables) -> Iterator[pb.Task]:
 
 
 def _needs_data(view: Tables, task: pb.Task, key: VolumeKey) -> bool:
-    """Whether the task follows claims, and its service has not declared that it can rebuild its data."""
+    """Whether the task must wait until the volume is restored.
+
+    It must if it follows claims, and its service has not declared that it can rebuild its data.
+    """
     service = view.services.get(task.service_id)
     if service is None or key not in claimable_keys(view, task):
         return False
@@ -174,8 +179,8 @@ def _forget_tasks(tx: Transaction) -> None:
             tx.delete(pb.Task, task.id)
 
 
-def _rewrite(expressions: MutableSequence[str], recovery: pb.Recovery, view: Tables) -> list[str]:
-    """Makes the constraints that name a former node name its host. Returns the changes in words."""
+def _rewrite_constraints(expressions: MutableSequence[str], recovery: pb.Recovery, view: Tables) -> list[str]:
+    """Rewrites constraints on a former node to name its replacement. Returns a description of each change."""
     changes = []
     for index, constraint in enumerate(parse_constraints(expressions)):
         key, value = constraint.key.lower(), constraint.value.casefold()

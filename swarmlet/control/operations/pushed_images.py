@@ -73,8 +73,8 @@ def holders_of(view: Tables, name: str, platform: str = "") -> list[pb.Node]:
 
 def candidates_for(view: Tables, name: str, platform: str) -> list[pb.Node]:
     """The nodes that could store the image, best first: those that have it, then those that will need it."""
-    earlier = f"{PREFIX}{repository_of(name)}:"
-    users = _users_of(view, earlier)
+    repository_prefix = f"{PREFIX}{repository_of(name)}:"
+    users = _users_of(view, repository_prefix)
 
     def rank(node: pb.Node) -> tuple[bool | int, ...]:
         images = node.description.pushed_images
@@ -82,7 +82,7 @@ def candidates_for(view: Tables, name: str, platform: str) -> list[pb.Node]:
             name not in images,
             node.description.disk.nearly_full,
             node.id not in users,
-            not any(each.startswith(earlier) for each in images),
+            not any(image.startswith(repository_prefix) for image in images),
             node.spec.availability != pb.NODE_AVAILABILITY_ACTIVE,
             -node.description.disk.free_bytes,
         )
@@ -91,7 +91,7 @@ def candidates_for(view: Tables, name: str, platform: str) -> list[pb.Node]:
 
 
 def _users_of(view: Tables, prefix: str) -> set[str]:
-    """The ids of the nodes that run an image whose name begins so."""
+    """Returns the ids of the nodes that run an image whose name starts with `prefix`."""
     names = (name for name in view.tasks.index_keys("pushed_image") if name.startswith(prefix))
     return {t.node_id for name in names for t in view.tasks.find("pushed_image", name) if is_desired(t)}
 
@@ -109,7 +109,7 @@ class ImageTransfers:
     async def push(
         self, requests: AsyncIterator[pb.PushImageRequest]
     ) -> AsyncGenerator[pb.PushImageResponse, None]:
-        """Ends once the image is on as many nodes as `COPIES` asks for, or on all of its platform.
+        """Stores a client's image on `COPIES` nodes, or on all nodes of its platform, and yields progress.
 
         Raises Unavailable if a node lost its session: the client then repeats the push.
         """
@@ -121,13 +121,13 @@ class ImageTransfers:
             errors: dict[str, SwarmletError] = {}
             facts = await self._inspect_candidates(first, errors)
             refused = (view.pushed_images.by_name(name) or pb.PushedImage()).refused_copies
-            facts = {node_id: each for node_id, each in facts.items() if node_id not in refused} or facts
-            holders = {node_id for node_id, each in facts.items() if each.exists}
+            facts = {node_id: state for node_id, state in facts.items() if node_id not in refused} or facts
+            holders = {node_id for node_id, state in facts.items() if state.exists}
             if not holders:
                 present, targets = _choose_receivers(view, name, facts)
                 yield pb.PushImageResponse(layers_present=present)
                 receive = pb.ImageCall(name=name, receive=True)
-                holders = await self._distribute(receive, _uploaded(requests), targets, errors)
+                holders = await self._distribute(receive, _uploaded_chunks(requests), targets, errors)
             await self._until_reported(name, holders)
             await self._store.update(partial(self._record, first.spec))
             while targets := _next_targets(view, first, holders, errors):
@@ -151,14 +151,16 @@ class ImageTransfers:
         facts = await self._inspect(target, name, pb.ImageLayers())
         if not facts.exists:
             image = view.pushed_images.by_name(name) or pb.PushedImage()
-            expected = next((each for each in image.spec.variants if each.platform == platform), None)
+            expected = next(
+                (variant for variant in image.spec.variants if variant.platform == platform), None
+            )
             error: SwarmletError = FailedPrecondition(f"no {platform} node that is up has it; {PUSH_AGAIN}")
             if expected is None:
                 raise error
             self._check_free_space(target, facts, expected.size_bytes)
             receive = pb.ImageCall(name=name, receive=True, expected=expected)
             sources = [node.id for node in holders_of(view, name, platform) if node.id != target]
-            # Not left out: the refusal may be the lie.
+            # Refused sources are tried last, not skipped: the node that refused may be the faulty one.
             for source in sorted(sources, key=image.refused_copies.__contains__)[:_SOURCES_MAX]:
                 try:
                     await self._distribute(receive, self._exported(source, name), [target], {}, source)
@@ -170,7 +172,7 @@ class ImageTransfers:
         await self._until_reported(name, [target])
 
     async def complete(self, node_id: str, call: pb.ImageCall) -> None:
-        """Returns when the node has carried out a call without input or output."""
+        """Sends a node an image call without input or output, and waits until it is done."""
         async for _ in self._call(node_id, call):
             pass
 
@@ -201,8 +203,9 @@ class ImageTransfers:
         raise _failure(errors)
 
     async def _inspect(self, node_id: str, name: str, layers: pb.ImageLayers) -> pb.ImageFacts:
-        answers = [each async for each in self._call(node_id, pb.ImageCall(name=name, inspect=layers))]
-        return answers[0].facts
+        """Queries whether the node has the image, how many of its layers, and how much free space."""
+        replies = [reply async for reply in self._call(node_id, pb.ImageCall(name=name, inspect=layers))]
+        return replies[0].facts
 
     def _check_free_space(self, node_id: str, facts: pb.ImageFacts, size_bytes: int) -> None:
         # An engine stores the archive, and unpacks it beside that.
@@ -257,7 +260,7 @@ class ImageTransfers:
         raise _failure(errors)
 
     async def _refuse_copy(self, name: str, source: str, target: str, mismatch: str) -> None:
-        """Records that the target has refused the source's copy, and raises that."""
+        """Records that the target has refused the source's copy, then raises FailedPrecondition."""
         view = self._store.view
         reason = f"node {view.hostname(target)} refused the copy on node {view.hostname(source)}: {mismatch}"
         reason = "".join(filter(str.isprintable, reason[:_REASON_LENGTH_MAX]))
@@ -273,6 +276,7 @@ class ImageTransfers:
         raise FailedPrecondition(reason)
 
     async def _exported(self, source: str, name: str) -> AsyncGenerator[bytes, None]:
+        """Yields the image's archive in chunks, as the `source` node exports it."""
         async with aclosing(self._call(source, pb.ImageCall(name=name, export=True))) as answers:
             async for answer in answers:
                 if answer.data:
@@ -281,6 +285,7 @@ class ImageTransfers:
     async def _call(
         self, node_id: str, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput] | None = None
     ) -> AsyncGenerator[pb.ImageAnswer, None]:
+        """Yields a node's responses to an image call. Raises FailedPrecondition, which names the node."""
         is_done = False
         try:
             request = pb.AgentCall(image=call)
@@ -296,6 +301,8 @@ class ImageTransfers:
             raise kind(f"node {self._store.view.hostname(node_id)}: {error}") from error
 
     async def _until_reported(self, name: str, node_ids: Collection[str]) -> None:
+        """Waits until the nodes' descriptions list the image, for `REPORT_TIMEOUT_SECONDS` at most."""
+
         def is_reported() -> bool:
             return {node.id for node in self._store.view.nodes.find("pushed_image", name)} >= set(node_ids)
 
@@ -304,6 +311,7 @@ class ImageTransfers:
                 await self._store.until(is_reported, lambda change: isinstance(change.current, pb.Node))
 
     def _record(self, spec: pb.PushedImageSpec, tx: Transaction) -> None:
+        """Creates the image's object in the store, or updates the time of its last push."""
         image = pb.PushedImage(id=id_from("image", spec.name), spec=spec)
         image.pushed_at.FromDatetime(self._now())
         if (known := tx.get(pb.PushedImage, image.id)) is None:
@@ -334,10 +342,10 @@ def _choose_receivers(view: Tables, name: str, facts: dict[str, pb.ImageFacts]) 
 
     Beyond `COPIES`, these are nodes that run an earlier version: they would need the whole image otherwise.
     """
-    present = max(each.layers_present for each in facts.values())
-    best = [node_id for node_id, each in facts.items() if each.layers_present == present]
+    present = max(state.layers_present for state in facts.values())
+    best = [node_id for node_id, state in facts.items() if state.layers_present == present]
     users = _users_of(view, f"{PREFIX}{repository_of(name)}:")
-    return present, [*best[:COPIES], *(each for each in best[COPIES:RECEIVERS_MAX] if each in users)]
+    return present, [*best[:COPIES], *(node_id for node_id in best[COPIES:RECEIVERS_MAX] if node_id in users)]
 
 
 def _next_targets(
@@ -347,13 +355,13 @@ def _next_targets(
     node_ids = [node.id for node in candidates_for(view, request.spec.name, request.platform)]
     wanted = max(1, min(COPIES, len(node_ids)))
     missing = wanted - len(holders.intersection(node_ids))
-    untried = [each for each in node_ids if each not in holders and each not in errors]
+    untried = [node_id for node_id in node_ids if node_id not in holders and node_id not in errors]
     if missing > len(untried):
         raise _failure(errors, f"it must be on {wanted} nodes, but is on {wanted - missing}: ")
     return untried[: max(0, missing)]
 
 
-async def _uploaded(requests: AsyncIterator[pb.PushImageRequest]) -> AsyncGenerator[bytes, None]:
+async def _uploaded_chunks(requests: AsyncIterator[pb.PushImageRequest]) -> AsyncGenerator[bytes, None]:
     async for request in requests:
         for start in range(0, len(request.data), CHUNK_BYTES_MAX):
             yield request.data[start : start + CHUNK_BYTES_MAX]

@@ -88,7 +88,7 @@ class Runs:
         def make_task(view: Tables, task_id: str) -> pb.Task:
             nonlocal created_id
             created_id = task_id
-            return self._task(view, first, task_id, own_id)
+            return self._build_task(view, first, task_id, own_id)
 
         inputs = (request.input async for request in requests)
         try:
@@ -126,7 +126,7 @@ class Runs:
         self._served.add(task_id)
         try:
             await self._store.update(lambda tx: tx.create(make_task(tx.view, task_id)))
-            task = await self._prepared(task_id)
+            task = await self._until_prepared(task_id)
             async with aclosing(self._connect(task, spec, inputs)) as outputs:
                 async for output in outputs:
                     yield output
@@ -134,7 +134,8 @@ class Runs:
             self._served.discard(task_id)
             self._call_ended.set()
 
-    def _task(self, view: Tables, request: pb.RunTaskRequest, task_id: str, own_id: str) -> pb.Task:
+    def _build_task(self, view: Tables, request: pb.RunTaskRequest, task_id: str, own_id: str) -> pb.Task:
+        """Builds and places the one-off task for a request, and checks that it may run."""
         has_own_spec = request.HasField("service_spec")
         if has_own_spec:
             service, replica = _with_spec(view, request.service_spec, self._checks), None
@@ -168,15 +169,15 @@ class Runs:
             mount.read_only |= Storage.of(mount) in data
         return task
 
-    async def _prepared(self, task_id: str) -> pb.Task:
+    async def _until_prepared(self, task_id: str) -> pb.Task:
         """Waits until the task's node is ready to start it, however long it pulls the image."""
         view, clock = self._store.view, asyncio.get_running_loop().time
         deadline = clock() + NO_NODE_SECONDS
 
-        def concerns(change: ObjectChange) -> bool:
+        def is_relevant(change: ObjectChange) -> bool:
             return isinstance(change.current, pb.Node) or change.current.id == task_id
 
-        with self._store.watching(concerns) as watcher:
+        with self._store.watching(is_relevant) as watcher:
             while True:
                 task = view.tasks.get(task_id)
                 if task is None or not is_to_run(task.desired_state):
@@ -194,6 +195,7 @@ class Runs:
     async def _connect(
         self, task: pb.Task, spec: pb.ExecSpec, inputs: AsyncIterator[pb.ExecInput]
     ) -> AsyncGenerator[pb.ExecOutput, None]:
+        """Starts the task on its node, forwards `inputs` to it, and yields its output."""
         streams = pb.ExecSpec(tty=spec.tty, stdin=spec.stdin, size=spec.size)
         call = pb.AgentCall(exec=pb.ExecCall(task_id=task.id, spec=streams, start=True))
         try:
@@ -221,11 +223,11 @@ class Runs:
                 if not abandoned:
                     await first_of(watcher.next(), self._call_ended.wait())
                     continue
-                await self._store.batch(partial(_remove, task_id) for task_id in abandoned)
+                await self._store.batch(partial(_mark_for_removal, task_id) for task_id in abandoned)
 
 
 def _with_spec(view: Tables, requested: pb.ServiceSpec, checks: AdmissionChecks) -> pb.Service:
-    """The service as it would be with that spec, which is checked like a new one's. Nothing is stored."""
+    """Validates the spec like a new service's, and returns a service with it. Nothing is stored."""
     require_feature("a one-off task with settings of its own", RUN_SPECS_LEVEL, view.feature_level)
     spec = deepcopy(requested)
     fill_defaults(spec)
@@ -296,7 +298,7 @@ def _is_new_run(change: ObjectChange) -> bool:
     return change.old is None and isinstance(change.new, pb.Task) and change.new.one_off == pb.ONE_OFF_RUN
 
 
-def _remove(task_id: str, transaction: Transaction) -> None:
+def _mark_for_removal(task_id: str, transaction: Transaction) -> None:
     task = transaction.get(pb.Task, task_id)
     if task is not None:
         with transaction.edit(task) as changed:

@@ -17,7 +17,7 @@ from swarmlet.store.volumes import claim_of, users_of
 
 CHUNK_BYTES_MAX = 1 << 20
 EMPTY_VOLUME_BYTES = 4096
-"""What a directory takes."""
+"""The size of an empty directory."""
 
 
 async def call_node(
@@ -39,7 +39,7 @@ async def call_node(
 
 
 async def complete_call(view: Tables, agents: AgentCaller, node_id: str, call: pb.VolumeCall) -> None:
-    """Returns when the node has carried out a call without input or output. Raises FailedPrecondition."""
+    """Sends a node a volume call without input or output, and waits for it. Raises FailedPrecondition."""
     if not any([answer.is_done async for answer in call_node(view, agents, node_id, call)]):
         raise FailedPrecondition(f"node {view.hostname(node_id)} did not confirm the change of {call.name}")
 
@@ -50,6 +50,7 @@ async def inspect_volume(view: Tables, agents: AgentCaller, node_id: str, name: 
 
 
 async def has_data(view: Tables, agents: AgentCaller, node_id: str, name: str) -> bool:
+    """Whether the node's volume is larger than an empty directory."""
     return (await inspect_volume(view, agents, node_id, name)).size_bytes > EMPTY_VOLUME_BYTES
 
 
@@ -72,18 +73,21 @@ async def _noticing_absence(
 
 
 def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_claim: bool) -> str:
-    """The id of the node whose volume is meant. Raises NotFound, and InvalidArgument if it is not clear."""
+    """Returns the id of the node that `reference` names, or else of the only node that has the volume.
+
+    With `uses_claim`, a claimed copy takes precedence. Raises NotFound, and InvalidArgument if ambiguous.
+    """
     copies = copies_of(view, claim_key(name).name)
     if reference:
         return find_host(view, reference, own_id=own_id).id
     claimed = [copy for copy in copies if copy.HasField("claim")]
-    meant = claimed if claimed and uses_claim else copies
-    if not meant:
+    candidates = claimed if claimed and uses_claim else copies
+    if not candidates:
         raise NotFound(f"no node has a local volume {name}")
-    if len(meant) > 1:
-        hostnames = ", ".join(copy.hostname for copy in meant)
+    if len(candidates) > 1:
+        hostnames = ", ".join(copy.hostname for copy in candidates)
         raise InvalidArgument(f"volume {name} is on several nodes ({hostnames}): choose one with --node")
-    return meant[0].node_id
+    return candidates[0].node_id
 
 
 async def export_volume(
@@ -138,7 +142,7 @@ async def import_volume(
 async def remove_volume(
     store: Store, agents: AgentCaller, request: pb.RemoveVolumeRequest, *, own_id: str
 ) -> AsyncGenerator[pb.VolumeAnswer, None]:
-    """Removes one node's volume with its claim. Of a removed node, and of a path, only the claim."""
+    """Removes one node's volume and its claim. For a removed node or a host path, removes only the claim."""
     view = store.view
     name = claim_key(request.name).name
     # The claim never chooses the node here: it names the current data, which is the one to keep.
@@ -160,10 +164,10 @@ async def remove_volume(
         async with _noticing_absence(view, agents, node_id, name):
             await complete_call(view, agents, node_id, pb.VolumeCall(name=name, remove=True))
 
-    def forget(transaction: Transaction) -> None:
+    def delete_claims(transaction: Transaction) -> None:
         for claim in claims:
             if transaction.get(pb.VolumeClaim, claim.id) == claim:
                 transaction.delete(pb.VolumeClaim, claim.id)
 
-    await store.update(forget)
+    await store.update(delete_claims)
     yield pb.VolumeAnswer(is_done=True)

@@ -28,11 +28,14 @@ from swarmlet.util.quantities import format_size
 def with_companions(
     view: Tables, key: VolumeKey, source: pb.Node, target: pb.Node, staying: Collection[VolumeKey]
 ) -> list[VolumeKey]:
-    """Returns the volume, and then its companions on the source. `staying` cannot move, and bring none."""
+    """Returns the volume, followed by the volumes on the source that must move with it.
+
+    Volumes in `staying` cannot move, so they and their own companions are left out.
+    """
     keys = [key]
     # The list grows while it is read.
-    for each in keys:
-        for task in _tasks_of(view, [each]):
+    for moving in keys:
+        for task in _tasks_of(view, [moving]):
             for other in claimable_keys(view, task):
                 is_new = other not in keys and other not in staying
                 if is_new and _has_to_move(view, other, task, source, target):
@@ -46,7 +49,7 @@ def describe_move(
     staying: Mapping[VolumeKey, str],
     target: pb.Node,
 ) -> list[str]:
-    """Says what the move does besides moving its first volume, and which services it leaves without data.
+    """Returns warnings about the other volumes that a move includes, and the services left without data.
 
     `staying` are the companions that cannot move, each with the reason.
     """
@@ -60,6 +63,7 @@ def describe_move(
 def _describe_companions(
     view: Tables, moves: Mapping[VolumeKey, pb.VolumeMove], tasks: list[pb.Task]
 ) -> Iterator[str]:
+    """Yields warnings that say which other volumes move too, and which services stop meanwhile."""
     first, *others = moves
     if not others:
         return
@@ -80,17 +84,17 @@ def _describe_missing(
     staying: Mapping[VolumeKey, str],
     target: pb.Node,
 ) -> Iterator[str]:
-    """Names the task's data that does not come along."""
+    """Yields a warning for each of the task's volumes that will be missing on the target."""
     hostname = view.hostname(target.id)
     for claim in awaited_claims(view, task, target.id):
         key = VolumeKey(claim.spec.name, claim.spec.replica)
         if key in moving:
             continue
-        way = way_off_node(view, claim.spec, claim.spec.node_id, hostname)
-        way = f"{staying[key]}; then {way}" if key in staying else way
+        advice = way_off_node(view, claim.spec, claim.spec.node_id, hostname)
+        advice = f"{staying[key]}; then {advice}" if key in staying else advice
         yield (
             f"service {task.service_name} will have nowhere to run until its {describe_claimed(key.name)} "
-            f"is on {hostname} too: {way}"
+            f"is on {hostname} too: {advice}"
         )
     for key in claimable_keys(view, task):
         if key in staying and claim_of(view, key) is None:
@@ -101,6 +105,7 @@ def _describe_missing(
 
 
 def _services(tasks: Iterable[pb.Task]) -> str:
+    """Formats the names of the tasks' services, such as "services db, web"."""
     names = sorted({task.service_name for task in tasks})
     return f"{plural(len(names), 'service')} {', '.join(names)}"
 
@@ -132,7 +137,7 @@ def _has_to_move(view: Tables, key: VolumeKey, task: pb.Task, source: pb.Node, t
         is_on_its_way = is_moving(claim) and claim.move.target_node_id == target.id
         return claim.spec.node_id == source.id and not is_on_its_way
     # Without a claim the task would not wait for the volume, but start with an empty one.
-    claims = (each.spec for each in view.volume_claims.find("name", key.name) if not each.spec.released)
+    claims = (other.spec for other in view.volume_claims.find("name", key.name) if not other.spec.released)
     if any(spec.node_id == source.id for spec in claims):
         # That copy is another replica's.
         return False

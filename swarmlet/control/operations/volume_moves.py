@@ -39,8 +39,8 @@ from swarmlet.util.quantities import format_size
 SPARE_BYTES = 16 << 20
 """What the target's disk must have left after the move."""
 
-_MAKE_FIT = "choose another node, or first let the service run on both"
-_LASTING_FILTERS = tuple(each for each in NEW_DATA_FILTERS if each.reason != "availability")
+_PLACEMENT_ADVICE = "choose another node, or first let the service run on both"
+_LASTING_FILTERS = tuple(check for check in NEW_DATA_FILTERS if check.reason != "availability")
 """A move outlasts a restart of its target's daemon, during which that node is not available."""
 
 
@@ -60,13 +60,14 @@ class _MovePlan:
     """The companions that cannot move, each with the reason."""
 
     def keys(self, view: Tables, key: VolumeKey, *, takes_others: bool) -> list[VolumeKey]:
+        """Returns the volumes to move: `key` and, with `takes_others`, its companions."""
         return with_companions(view, key, self.source, self.target, self.staying) if takes_others else [key]
 
 
 async def move_volume(
     store: Store, agents: AgentCaller, request: pb.MoveVolumeRequest, *, own_id: str
 ) -> AsyncGenerator[pb.MoveVolumeResponse, None]:
-    """Yields one response: a proposal, or that the move has begun.
+    """Starts or cancels a volume's move. Yields one response: the move, or a proposal to confirm first.
 
     Raises NotFound, InvalidArgument, FailedPrecondition.
     """
@@ -83,13 +84,13 @@ async def move_volume(
             yield response
             return
         plan = await _plan(view, agents, key, target, takes_others=request.takes_others)
-        claim_ids = [each.claim_id for each in plan.moves]
+        claim_ids = [moved.claim_id for moved in plan.moves]
         is_accepted = not request.takes_others or set(request.accepted_claim_ids) == set(claim_ids)
         if not is_accepted and (warnings := _warnings(view, plan)):
             yield pb.MoveVolumeResponse(is_proposal=True, claim_ids=claim_ids, warnings=warnings)
             return
         await store.update(lambda tx: _begin(tx, key, plan, request), operation_id=request.operation_id)
-    yield _begun(view, key)
+    yield _describe_last_move(view, key)
 
 
 def _earlier_move(view: Tables, key: VolumeKey, target: pb.Node) -> pb.MoveVolumeResponse | None:
@@ -106,12 +107,12 @@ def _earlier_move(view: Tables, key: VolumeKey, target: pb.Node) -> pb.MoveVolum
     move = claim.move
     if move.target_node_id != target.id or move.filled_volume or move.is_cancelled:
         return None
-    response = _begun(view, key)
+    response = _describe_last_move(view, key)
     response.was_moved = move.state == pb.VOLUME_MOVE_STATE_DONE and claim.spec.node_id == target.id
     return response if response.was_moved or is_moving(claim) else None
 
 
-def _begun(view: Tables, key: VolumeKey) -> pb.MoveVolumeResponse:
+def _describe_last_move(view: Tables, key: VolumeKey) -> pb.MoveVolumeResponse:
     """Describes the volume's last move, with all volumes that belong to it."""
     move = (claim_of(view, key) or pb.VolumeClaim()).move
     others = [
@@ -120,11 +121,11 @@ def _begun(view: Tables, key: VolumeKey) -> pb.MoveVolumeResponse:
         if claim.move.operation_id == move.operation_id != "" and claim.id != key.claim_id
     ]
     keys = [key, *sorted(others)]
-    users = [task for each in keys for task in users_of(view, each) if is_desired(task)]
+    users = [task for moved in keys for task in users_of(view, moved) if is_desired(task)]
     service_ids, warnings = starting_services(view, users, move.target_node_id)
     return pb.MoveVolumeResponse(
         claim_id=key.claim_id,
-        claim_ids=[each.claim_id for each in keys],
+        claim_ids=[moved.claim_id for moved in keys],
         operation_id=move.operation_id,
         service_ids=service_ids,
         warnings=warnings,
@@ -134,27 +135,27 @@ def _begun(view: Tables, key: VolumeKey) -> pb.MoveVolumeResponse:
 async def _plan(
     view: Tables, agents: AgentCaller, key: VolumeKey, target: pb.Node, *, takes_others: bool
 ) -> _MovePlan:
-    """Checks the move of the volume and its companions. Raises NotFound and FailedPrecondition."""
+    """Checks and plans the move of the volume and its companions. Raises NotFound and FailedPrecondition."""
     check_not_moving(view, key.name)
     plan = _MovePlan(_source(view, key), target)
     while unplanned := [k for k in plan.keys(view, key, takes_others=takes_others) if k not in plan.moves]:
-        each = unplanned[0]
+        next_key = unplanned[0]
         try:
-            _check(view, each, plan.source, target)
-            plan.moves[each] = await _survey(view, agents, each, plan)
+            _check(view, next_key, plan.source, target)
+            plan.moves[next_key] = await _survey(view, agents, next_key, plan)
         except (FailedPrecondition, NotFound) as error:
-            if each == key and isinstance(error, _Occupied):
+            if next_key == key and isinstance(error, _Occupied):
                 # After a move away, the node has old copies of the companions too.
                 others = [k.name for k in unplanned[1:] if k.name in target.description.volumes.names]
                 raise _Occupied(_describe_copies(view, target, [key.name, *others])) from error
-            if each == key or isinstance(error, TransientError):
+            if next_key == key or isinstance(error, TransientError):
                 raise
             # The service would wait for a claimed volume. A user may accept that only if it is easy to end.
-            if claim_of(view, each) is not None and not isinstance(error, _Occupied):
+            if claim_of(view, next_key) is not None and not isinstance(error, _Occupied):
                 raise FailedPrecondition(
-                    f"volume {key.name} can only move together with {each.name}: {error.message}"
+                    f"volume {key.name} can only move together with {next_key.name}: {error.message}"
                 ) from error
-            plan.staying[each] = error.message
+            plan.staying[next_key] = error.message
     return plan
 
 
@@ -179,6 +180,7 @@ def _warnings(view: Tables, plan: _MovePlan) -> list[str]:
 
 
 def _begin(transaction: Transaction, key: VolumeKey, plan: _MovePlan, request: pb.MoveVolumeRequest) -> None:
+    """Checks the plan again, and stores its moves in the volumes' claims. Raises FailedPrecondition."""
     # The state may have changed while the nodes were asked.
     view = transaction.view
     target = find_host(view, plan.target.id, own_id="")
@@ -186,12 +188,12 @@ def _begin(transaction: Transaction, key: VolumeKey, plan: _MovePlan, request: p
     keys = plan.keys(view, key, takes_others=request.takes_others)
     if source.id != plan.source.id or set(keys) != plan.moves.keys():
         raise FailedPrecondition(f"the claim or the users of volume {key.name} have just changed: try again")
-    for each, move in plan.moves.items():
-        _check(view, each, source, target)
+    for moved, move in plan.moves.items():
+        _check(view, moved, source, target)
         move.operation_id = request.operation_id
         move.id = move.id or request.operation_id
-        write_claim(transaction, each, source, has_data=True)
-        _store_move(transaction, each, move)
+        write_claim(transaction, moved, source, has_data=True)
+        _store_move(transaction, moved, move)
 
 
 def starting_services(view: Tables, users: Sequence[pb.Task], node_id: str) -> tuple[list[str], list[str]]:
@@ -201,10 +203,10 @@ def starting_services(view: Tables, users: Sequence[pb.Task], node_id: str) -> t
     for task in users:
         for claim in awaited_claims(view, task, node_id):
             waiting.add(task.service_id)
-            way = way_off_node(view, claim.spec, claim.spec.node_id, view.hostname(node_id))
+            advice = way_off_node(view, claim.spec, claim.spec.node_id, view.hostname(node_id))
             warnings[claim.id, task.service_id] = (
                 f"service {task.service_name} starts again only when its {describe_claimed(claim.spec.name)} "
-                f"is there too: {way}"
+                f"is there too: {advice}"
             )
     return sorted({task.service_id for task in users} - waiting), sorted(warnings.values())
 
@@ -243,7 +245,7 @@ def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:
         raise FailedPrecondition(f"node {hostname} is down, or its version of Swarmlet is too old")
     _check_target(view, key, node)
     if reason := why_never_fit(node, following_tasks(view, key)):
-        raise FailedPrecondition(f"{reason}: {_MAKE_FIT}")
+        raise FailedPrecondition(f"{reason}: {_PLACEMENT_ADVICE}")
 
 
 def following_tasks(view: Tables, key: VolumeKey) -> list[pb.Task]:
@@ -278,6 +280,7 @@ def _store_move(transaction: Transaction, key: VolumeKey, move: pb.VolumeMove) -
 
 
 def _cancel(transaction: Transaction, key: VolumeKey) -> None:
+    """Marks the volume's move as cancelled. Raises FailedPrecondition if it is not being moved."""
     claim = claim_of(transaction.view, key)
     if claim is None or not is_moving(claim):
         raise FailedPrecondition(f"volume {key.name} is not being moved")
@@ -308,17 +311,18 @@ def _check(view: Tables, key: VolumeKey, source: pb.Node, target: pb.Node) -> No
         if reason := _refusal_reason(service, task, source, follows_claim=task.id in users):
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
     if reason := why_never_fit(target, following_tasks(view, key)):
-        raise FailedPrecondition(f"cannot move volume {key.name}: {reason}: {_MAKE_FIT}")
+        raise FailedPrecondition(f"cannot move volume {key.name}: {reason}: {_PLACEMENT_ADVICE}")
 
 
 def check_still_fits(view: Tables, key: VolumeKey, target: pb.Node) -> None:
     """Raises FailedPrecondition if the volume's tasks may no longer run on the target of its move."""
     _check_target(view, key, target)
     if reason := why_never_fit(target, following_tasks(view, key), filters=_LASTING_FILTERS):
-        raise FailedPrecondition(f"{reason}: {_MAKE_FIT}")
+        raise FailedPrecondition(f"{reason}: {_PLACEMENT_ADVICE}")
 
 
 def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
+    """Raises FailedPrecondition if the target is not active, or has another replica's copy of the volume."""
     hostname = view.hostname(target.id)
     if target.spec.availability != pb.NODE_AVAILABILITY_ACTIVE:
         raise FailedPrecondition(

@@ -1,1 +1,1 @@
-"""Brings a request to the `Control` that can answer it, or explains why there is none."""
+"""Routes a request to the `Control` that can serve it, or explains why there is none."""

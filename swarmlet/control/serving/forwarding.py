@@ -55,7 +55,7 @@ PAUSE_SECONDS = 0.2
 APPLIED_SECONDS = 5.0
 """The longest wait until a committed write is visible here."""
 WRITE_SECONDS = 1.0
-"""What a wait leaves of the caller's time, for the write that follows it."""
+"""The part of the caller's timeout that a wait reserves for the write after it."""
 
 LAGS_BEHIND = (
     "This manager has not caught up with the swarm's leader in time; try again or ask another manager. "
@@ -88,6 +88,7 @@ class ForwardingControl(ControlInterface):
         return replace(self, options=options)
 
     def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+        """Returns the method that serves an operation, according to its `Handling`."""
         handlers: dict[Handling, Callable[..., Any]] = {
             Handling.READ: self._read,
             Handling.FOLLOW: self._follow,
@@ -98,16 +99,19 @@ class ForwardingControl(ControlInterface):
         return functools.partial(handlers[operation.handling], operation)
 
     async def _read(self, operation: Unary[Q, R], request: Q) -> R:
+        """Serves a read from this manager's state, after a read barrier."""
         await self.read_barrier()
         return await operation.of(self.control)(request)
 
     async def _follow(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
+        """Serves a stream from this manager's state, after a read barrier."""
         await self.read_barrier()
         async with aclosing(operation.of(self.control)(request)) as responses:
             async for response in responses:
                 yield response
 
     async def _write(self, operation: Unary[C, D], request: C) -> D:
+        """Sends a write to the leader, and retries it with the same operation id until the deadline."""
         requested = copy.deepcopy(request)
         requested.operation_id = request.operation_id or new_id(self.rng)
         deadline = self._deadline()
@@ -128,7 +132,7 @@ class ForwardingControl(ControlInterface):
         has_begun = False
         while True:
             try:
-                async with aclosing(self._leaders(operation, request)) as responses:
+                async with aclosing(self._stream_from_leader(operation, request)) as responses:
                     async for response in responses:
                         has_begun = True
                         yield response
@@ -140,13 +144,13 @@ class ForwardingControl(ControlInterface):
                     ) from error
                 seen = await self._pause(seen, deadline, is_uncertain=False)
 
-    def _leaders(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
+    def _stream_from_leader(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
         if self.consensus.is_leader:
             return self._own(operation)(request)
         return stream(self._remote(self._other_leader(), operation), request)
 
     async def remove_network(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:
-        """Waits for tasks that are stopping: scripts remove a network right after its services.
+        """Removes a network once its stopping tasks are gone: scripts remove it right after its services.
 
         The wait is here, so that it outlasts a leader, and works with an older one.
         """
@@ -165,7 +169,7 @@ class ForwardingControl(ControlInterface):
     async def _stream_duplex(
         self, operation: Stream[AsyncIterator[Q], R], requests: AsyncIterator[Q]
     ) -> AsyncGenerator[R, None]:
-        """Asks one leader, once: a command that was started must not be started again by another one."""
+        """Relays a bidirectional stream to the leader. Never retries: a command must not start twice."""
         deadline = self._deadline()
         seen = 0
         while (leader := self.consensus.leader) is None or (
@@ -185,26 +189,26 @@ class ForwardingControl(ControlInterface):
         except ConnectionLost as error:
             raise UnknownOutcome("the manager that relayed the command was lost") from error
 
-    # ---- the way to the leader
-
     def _own(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
-        """The method of this manager, while it leads."""
+        """Returns the operation's method on this manager's own control, audited for the caller."""
         return operation.of(self.control.by(self._author()))
 
     def _remote(self, leader: pb.RaftMember, operation: Operation[Q, A]) -> Any:
-        """The method of a stub for the leader. A change carries its author along."""
+        """Returns the operation's method on a stub for the leader. A change sends its author as metadata."""
         method = getattr(self.connect(leader), operation.rpc)
         if not operation.is_change:
             return method
         return functools.partial(method, metadata=[(AUTHOR_METADATA, self._author().SerializeToString())])
 
     def _author(self) -> pb.Author:
+        """Returns the author to record: the caller with this node's hostname, or else this node itself."""
         hostname = self.control.store.view.hostname(self.consensus.node_id)
         if (author := self.options.author) is None:
             return pb.Author(kind=NODE, name=hostname)
         return pb.Author(kind=author.kind, name=author.name, node=hostname)
 
     def _deadline(self) -> float:
+        """Returns the event loop time at which a call that starts now times out."""
         return asyncio.get_running_loop().time() + min(DEADLINE_SECONDS, self.options.timeout_seconds)
 
     async def read_barrier(self) -> None:
@@ -240,7 +244,7 @@ class ForwardingControl(ControlInterface):
         return (await self._attempt_elsewhere(leader, ControlInterface.read_index, request, deadline)).index
 
     async def _attempt(self, operation: Unary[C, D], request: C, deadline: float) -> D:
-        """Makes one attempt; waits up to APPLIED_SECONDS until the change is visible on this manager."""
+        """Tries a write once on the leader, and waits up to APPLIED_SECONDS until it is visible here."""
         if not self.consensus.is_leader:
             response = await self._attempt_elsewhere(self._other_leader(), operation, request, deadline)
             await self._wait_applied(response.index)
@@ -256,7 +260,7 @@ class ForwardingControl(ControlInterface):
     ) -> R:
         """Calls `leader`, but only until another manager leads: the old leader may be gone without a sign.
 
-        A read, which can be repeated, is also given up once there is no leader.
+        A read, which can be repeated, is also abandoned once there is no leader.
         """
         remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
         method: Callable[..., Awaitable[R]] = self._remote(leader, operation)
@@ -266,8 +270,8 @@ class ForwardingControl(ControlInterface):
             # Nearly every answer comes before it is worth looking out for another leader.
             await asyncio.wait(waits, timeout=PAUSE_SECONDS)
             if not response.done():
-                by_nobody = operation.handling is Handling.READ
-                waits.append(asyncio.ensure_future(self._is_succeeded(leader, by_nobody=by_nobody)))
+                or_leaderless = operation.handling is Handling.READ
+                waits.append(asyncio.ensure_future(self._until_replaced(leader, or_leaderless=or_leaderless)))
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
             if response.done():
                 return response.result()
@@ -275,16 +279,17 @@ class ForwardingControl(ControlInterface):
         finally:
             await cancel(*waits)
 
-    async def _is_succeeded(self, leader: pb.RaftMember, *, by_nobody: bool) -> None:
-        """Returns once a manager other than `leader` leads; with `by_nobody`, also once none leads."""
+    async def _until_replaced(self, leader: pb.RaftMember, *, or_leaderless: bool) -> None:
+        """Returns once a manager other than `leader` leads; with `or_leaderless`, also once none leads."""
         seen = 0
         while True:
             current = self.consensus.leader
-            if by_nobody if current is None else current.node_id != leader.node_id:
+            if or_leaderless if current is None else current.node_id != leader.node_id:
                 return
             seen = await self.consensus.leadership(seen)
 
     def _other_leader(self) -> pb.RaftMember:
+        """Returns the leader if it is another manager. Raises NotLeader otherwise."""
         leader = self.consensus.leader
         if leader is None or leader.node_id == self.consensus.node_id:
             # This manager is elected, but not up to date yet; or there is no leader.
@@ -292,7 +297,10 @@ class ForwardingControl(ControlInterface):
         return leader
 
     async def _pause(self, seen: int, deadline: float, *, is_uncertain: bool) -> int:
-        """Waits until leadership changes, but not for long. After the deadline, raises the user's error."""
+        """Waits before a retry, until leadership changes or for PAUSE_SECONDS. Returns the new `seen`.
+
+        Raises the error of `no_leader` after the deadline, or if the quorum is certainly lost.
+        """
         time = asyncio.get_running_loop().time
         if time() < deadline and not is_certainly_lost(self.consensus):
             try:

@@ -37,7 +37,7 @@ class Node(Protocol):
 
 
 async def send_request(control: ControlInterface, name: str, **fields: Any) -> Any:
-    """The response to the operation of that name, for callers that treat several kinds of objects alike."""
+    """Calls the operation `name` with a request built from `fields`, and returns its response."""
     operation: Unary[Any, Any] = getattr(ControlInterface, name)
     return await operation.of(control)(operation.request(**fields))
 
@@ -45,9 +45,9 @@ async def send_request(control: ControlInterface, name: str, **fields: Any) -> A
 async def followed_logs(
     control: Callable[[], ControlInterface], requested: pb.ServiceLogsRequest
 ) -> AsyncIterator[pb.ServiceLogsResponse]:
-    """Yields each line once, even if the leader that collects them is lost meanwhile."""
+    """Yields a service's log lines, and resumes without duplicates if the leader is lost."""
     clock = asyncio.get_running_loop()
-    position, led_at = LogPosition(requested.options, datetime.now(UTC)), clock.time()
+    position, leader_seen_at = LogPosition(requested.options, datetime.now(UTC)), clock.time()
     request = pb.ServiceLogsRequest()
     request.CopyFrom(requested)
     while True:
@@ -55,7 +55,7 @@ async def followed_logs(
         try:
             async with aclosing(control().service_logs(request)) as responses:
                 async for response in responses:
-                    led_at = clock.time()
+                    leader_seen_at = clock.time()
                     new = position.new_of(response.lines)
                     yield pb.ServiceLogsResponse(
                         lines=new, warnings=response.warnings, is_history=response.is_history
@@ -64,8 +64,8 @@ async def followed_logs(
         except Unavailable:
             if clock.time() - requested_at > _ATTEMPT_TIMEOUT_SECONDS:
                 # There was a leader until now, but no new line.
-                led_at = clock.time()
-            elif clock.time() - led_at > LEADERLESS_TIMEOUT_SECONDS:
+                leader_seen_at = clock.time()
+            elif clock.time() - leader_seen_at > LEADERLESS_TIMEOUT_SECONDS:
                 raise
         await asyncio.sleep(_PAUSE_SECONDS)
         request.options.CopyFrom(position.resumed())
@@ -100,8 +100,8 @@ async def rebuild_warnings(node: Node, current: pb.Service, spec: pb.ServiceSpec
 
 
 async def _is_for_containers(node: Node) -> bool:
-    """Whether any node has an engine. This one may be a manager without tasks."""
+    """Whether any node runs a Docker engine. This node may be a manager without tasks."""
     if node.info().runtime == "docker":
         return True
     listed = await node.control().list_nodes(pb.ListNodesRequest())
-    return any(each.description.engine.runtime == "docker" for each in listed.nodes)
+    return any(other.description.engine.runtime == "docker" for other in listed.nodes)

@@ -65,9 +65,6 @@ class ConnectionLost(Unavailable):
     """The connection broke during the call: the request may have been carried out."""
 
 
-# ---- the caller's side
-
-
 async def call(method: UnaryMethod[R], request: object, *, timeout: float | None = None) -> R:
     """Makes one unary call of a stub's method; `timeout` in seconds. Raises SwarmletErrors."""
     try:
@@ -109,7 +106,7 @@ async def duplex(method: Callable[[], Any], requests: AsyncIterator[object]) -> 
 
 
 def error_of(error: grpc.aio.AioRpcError) -> SwarmletError:
-    """The error that the other side raised, or what gRPC's own failure means for the caller."""
+    """Converts a gRPC error to the SwarmletError that the server raised, or that a failed transport means."""
     # A mapping, whatever the stubs say.
     trailers = dict(cast(Mapping[str, str | bytes], error.trailing_metadata() or {}))
     text = error.details() or ""
@@ -123,9 +120,6 @@ def error_of(error: grpc.aio.AioRpcError) -> SwarmletError:
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return UnknownOutcome("no answer in time; the request may or may not have been carried out")
     return from_code(error.code(), text)
-
-
-# ---- the server's side
 
 
 async def forwarded_author(context: _Context) -> pb.Author | None:
@@ -147,12 +141,13 @@ def add_control_to_server(
     """Registers `control` as the service that answers on `server`."""
     servicer = SimpleNamespace()
     for operation in OPERATIONS:
-        response = _responses if operation.is_stream else _respond
-        setattr(servicer, operation.rpc, functools.partial(response, control, identify, operation))
+        handler = _serve_stream if operation.is_stream else _serve_unary
+        setattr(servicer, operation.rpc, functools.partial(handler, control, identify, operation))
     control_pb2_grpc.add_ControlServicer_to_server(cast(control_pb2_grpc.ControlServicer, servicer), server)
 
 
 async def _options(context: _Context, identify: Identify, operation: Operation[Any, Any]) -> CallOptions:
+    """Returns the caller's options, with its author if the operation changes something."""
     return options_of(context, await identify(context) if operation.is_change else None)
 
 
@@ -165,7 +160,7 @@ def options_of(context: _Context, author: pb.Author | None = None) -> CallOption
     return CallOptions(may_be_stale, remaining - min(RESPONSE_MARGIN_SECONDS, remaining / 2), author)
 
 
-async def _respond(
+async def _serve_unary(
     control: ControlSource,
     identify: Identify,
     operation: Unary[Q, R],
@@ -177,7 +172,7 @@ async def _respond(
         return await operation.of(control(options))(request)
 
 
-async def _responses(
+async def _serve_stream(
     control: ControlSource,
     identify: Identify,
     operation: Stream[Q, R],

@@ -37,6 +37,7 @@ class NotManagerControl(ControlInterface):
         self._reason = reason
 
     def _handler(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
+        """Returns a method that refuses every request."""
         kind = Unavailable if self._reason == MANAGER_NOT_READY else FailedPrecondition
 
         def refuse(_: Q) -> A:

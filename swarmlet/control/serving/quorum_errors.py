@@ -76,7 +76,7 @@ def lost_seconds(consensus: Consensus) -> float:
     if not consensus.members or is_cut_off(consensus):
         return 0.0  # A new manager does not know the members yet.
     lost = sorted(consensus.unreachable().values(), reverse=True)
-    enough = len(consensus.members) - _quorum(consensus.members) + 1
+    enough = len(consensus.members) - _quorum_size(consensus.members) + 1
     return lost[enough - 1] if consensus.leader is None and len(lost) >= enough else 0.0
 
 
@@ -87,7 +87,7 @@ def no_leader(
     is_uncertain: bool,
     is_told_elsewhere: bool = False,
 ) -> Unavailable | UnknownOutcome:
-    """The error after waiting for a leader in vain.
+    """Builds the error for a call that no leader has served, with the likely cause and a remedy.
 
     `is_uncertain`: a write may have been carried out; `is_told_elsewhere`: the user is on another node than
     this manager.
@@ -97,7 +97,7 @@ def no_leader(
         return UnknownOutcome(f"{OUTCOME_UNKNOWN} {text}") if is_uncertain else CutOffFromLeader(text)
     members = consensus.members
     lost = consensus.unreachable()
-    is_majority_lost = len(members) - len(lost) < _quorum(members)
+    is_majority_lost = len(members) - len(lost) < _quorum_size(members)
     if clocks := _leader_with_other_clock(consensus, view):
         return UnknownOutcome(f"{OUTCOME_UNKNOWN} {clocks}") if is_uncertain else Unavailable(clocks)
     if is_uncertain and not is_majority_lost:
@@ -107,12 +107,16 @@ def no_leader(
     if not members:
         text = f"{text} {_NO_STATE}"
     elif not is_majority_lost and (why := _why_none_is_elected(consensus, view)):
-        text = f"{text} {_missing(members, lost, view)}; {why}" if lost else f"{text} All answer; {why}"
+        text = (
+            f"{text} {_describe_unreachable(members, lost, view)}; {why}"
+            if lost
+            else f"{text} All answer; {why}"
+        )
     elif lost:
         remedy = _remedy(members, lost)
         if is_majority_lost and would_have_majority(consensus):
             remedy = _refusals(consensus, view)
-        text = f"{text} {_missing(members, lost, view)}; {remedy}"
+        text = f"{text} {_describe_unreachable(members, lost, view)}; {remedy}"
     if is_told_elsewhere:
         text = text.replace(_HERE, f"on manager {view.hostname(consensus.node_id)}")
     if not is_majority_lost:
@@ -127,14 +131,15 @@ def would_have_majority(consensus: Consensus) -> bool:
     """
     refusing = {refusal.node_id for refusal in consensus.conditions().refusals}
     silent = consensus.unreachable().keys() - refusing
-    return bool(refusing) and len(consensus.members) - len(silent) >= _quorum(consensus.members)
+    return bool(refusing) and len(consensus.members) - len(silent) >= _quorum_size(consensus.members)
 
 
 def _refusals(consensus: Consensus, view: Tables) -> str:
+    """Explains why other managers refuse this manager's connections, with advice about their clocks."""
     own = view.hostname(consensus.node_id)
     listed = sorted(
-        f"{view.hostname(each.node_id)} {describe_refusal(each.cause, each.clock_seconds, own)}"
-        for each in consensus.conditions().refusals
+        f"{view.hostname(refusal.node_id)} {describe_refusal(refusal.cause, refusal.clock_seconds, own)}"
+        for refusal in consensus.conditions().refusals
     )
     return (
         f"{'; '.join(listed)}. {SET_CLOCK_ADVICE} The managers then find each other by themselves. "
@@ -143,7 +148,10 @@ def _refusals(consensus: Consensus, view: Tables) -> str:
 
 
 def _leader_with_other_clock(consensus: Consensus, view: Tables) -> str:
-    """Explains calls that fail while Raft's older connections last; empty unless the clocks are far apart."""
+    """Explains that calls to the leader fail because of clock skew; empty unless the skew is large.
+
+    Raft's connections are older, so they may still work.
+    """
     own, leader = view.nodes.get(consensus.node_id), consensus.leader
     if own is None or leader is None or abs(own.status.clock_offset_seconds) < CLOCKS_APART_SECONDS:
         return ""
@@ -156,10 +164,11 @@ def _leader_with_other_clock(consensus: Consensus, view: Tables) -> str:
 
 
 def _broken_link(consensus: Consensus, view: Tables) -> str:
+    """Explains that this manager cannot reach the leader that the other managers follow."""
     conditions = consensus.conditions()
     leader_id = conditions.unreachable_leader_id
     own, leader = view.hostname(consensus.node_id), view.hostname(leader_id)
-    address = "".join(f" at {each.address}" for each in consensus.members if each.node_id == leader_id)
+    address = "".join(f" at {member.address}" for member in consensus.members if member.node_id == leader_id)
     followers = sorted(map(view.hostname, conditions.follower_ids))
     return (
         f"The link between manager {own} and the swarm's leader, {leader}{address}, has been broken for "
@@ -169,11 +178,11 @@ def _broken_link(consensus: Consensus, view: Tables) -> str:
     )
 
 
-def _quorum(members: Sequence[pb.RaftMember]) -> int:
+def _quorum_size(members: Sequence[pb.RaftMember]) -> int:
     return len(members) // 2 + 1
 
 
-def _missing(members: Sequence[pb.RaftMember], lost: Mapping[str, float], view: Tables) -> str:
+def _describe_unreachable(members: Sequence[pb.RaftMember], lost: Mapping[str, float], view: Tables) -> str:
     listed = sorted(
         f"{view.hostname(member.node_id)} at {member.address} for {span(lost[member.node_id])}"
         for member in members
@@ -221,7 +230,8 @@ def _slow_disks(consensus: Consensus, view: Tables) -> str:
 
 
 def _remedy(members: Sequence[pb.RaftMember], lost: Mapping[str, float]) -> str:
-    needed = _quorum(members) - (len(members) - len(lost))
+    """Returns advice on regaining a leader: retry, bring managers back, or force a new cluster."""
+    needed = _quorum_size(members) - (len(members) - len(lost))
     if needed <= 0:
         return "the others are enough to elect a leader: try again shortly"
     if len(lost) == 1:

@@ -52,13 +52,18 @@ def without_data(change: ObjectChange) -> ObjectChange:
 
 
 def _metadata_only(value: StoredObject | None) -> StoredObject | None:
+    """Copies only the id, name and expiry of a secret, config or certificate; None for anything else."""
     if not isinstance(value, (pb.Secret, pb.Config, pb.Certificate)):
         return None
-    plate = type(value)(id=value.id)
-    plate.spec.name = value.spec.name
-    if isinstance(plate, pb.Certificate) and isinstance(value, pb.Certificate) and value.HasField("issued"):
-        plate.issued.not_after.CopyFrom(value.issued.not_after)
-    return plate
+    stripped = type(value)(id=value.id)
+    stripped.spec.name = value.spec.name
+    if (
+        isinstance(stripped, pb.Certificate)
+        and isinstance(value, pb.Certificate)
+        and value.HasField("issued")
+    ):
+        stripped.issued.not_after.CopyFrom(value.issued.not_after)
+    return stripped
 
 
 def events_of(change: ObjectChange) -> Iterator[pb.Event]:
@@ -122,6 +127,7 @@ def _is_by(author: pb.Author, wanted: Sequence[str]) -> bool:
 
 
 def _is_of(event: pb.Event, kind: str, references: Sequence[str]) -> bool:
+    """Whether the event concerns an object of that kind whose id or name starts with one of `references`."""
     if event.type == kind:
         known = [event.actor_id, event.attributes["name"]]
     else:
@@ -151,7 +157,7 @@ def _leaves_volumes(change: ObjectChange) -> bool:
 
 
 def _container_actions(old: StoredObject | None, new: StoredObject | None) -> Iterator[str]:
-    """What happened to a task's container between two reports."""
+    """Yields Docker's actions for a change of a task: "create", "start", "die" or "destroy"."""
     if not isinstance(new, pb.Task):
         if isinstance(old, pb.Task) and old.status.HasField("container_status"):
             yield "destroy"
@@ -200,11 +206,12 @@ def _name(
 
 def _difference(old: StoredObject, new: StoredObject) -> dict[str, tuple[str, str]]:
     """What changed, by Docker's names, with the values before and after."""
-    before, after = _facts(old), _facts(new)
+    before, after = _tracked_attributes(old), _tracked_attributes(new)
     return {name: (before.get(name, ""), word) for name, word in after.items() if before.get(name) != word}
 
 
-def _facts(value: StoredObject) -> dict[str, str]:
+def _tracked_attributes(value: StoredObject) -> dict[str, str]:
+    """Returns the object's attributes whose changes an event reports, by Docker's names."""
     match value:
         case pb.Service():
             facts = {"image": value.spec.task_template.container_spec.image}

@@ -27,41 +27,43 @@ from swarmlet.store.watch import ObjectChange
 
 CHANGES_KEPT = 1_000
 EVENTS_PER_PAGE = 300
-"""Made before other work gets a turn on the event loop."""
+"""The number of events to build before yielding to the event loop."""
 WAIT_SECONDS_MAX = 3600.0
 """The longest wait before the clock is checked again."""
 MISSED = "some events are missing: more occurred than are kept"
 
 
 class EventLog:
-    """Implements `store.watch.Listener`."""
+    """Buffers recent changes, and streams them as events. Implements `store.watch.Listener`."""
 
     def __init__(self, store: Store, *, now: Callable[[], datetime]) -> None:
         self._store = store
         self._now = now
         self._changes: deque[ObjectChange] = deque()
-        self._forgotten = 0
+        self._dropped_index = 0
         """The index up to which events may be missing."""
         self._updates = asyncio.Event()
         store.listen(self)
 
     def offer(self, changes: Iterable[ObjectChange]) -> None:
+        """Buffers the changes that cause events and are not in the audit log, and wakes the readers."""
         is_recorded = self._store.view.history.last_index == self._store.applied_index
-        noted = [
+        buffered = [
             without_data(change)
             for change in changes
             if (not is_recorded or isinstance(change.current, pb.Task)) and is_event(change)
         ]
-        self._changes.extend(noted)
+        self._changes.extend(buffered)
         while len(self._changes) > CHANGES_KEPT:
-            self._forgotten = self._changes.popleft().index
-        if noted or is_recorded:
-            self._wake()
+            self._dropped_index = self._changes.popleft().index
+        if buffered or is_recorded:
+            self._wake_readers()
 
     def overflow(self) -> None:
+        """Drops the buffer after changes were missed, so that readers get a warning."""
         self._changes.clear()
-        self._forgotten = self._store.applied_index
-        self._wake()
+        self._dropped_index = self._store.applied_index
+        self._wake_readers()
 
     async def read(self, request: pb.EventsRequest) -> AsyncGenerator[pb.EventsResponse, None]:
         """Yields events from `since`, `after_index` or now, until `until` or until the reader stops.
@@ -75,11 +77,11 @@ class EventLog:
         seen = 0 if is_from_start else request.after_index or self._store.applied_index
         while True:
             updates, history = self._updates, self._store.view.history
-            is_missing = not is_from_start and seen < max(self._forgotten, history.dropped_index)
+            is_missing = not is_from_start and seen < max(self._dropped_index, history.dropped_index)
             records = [r for r in history.records_after(seen) if _is_between(r.time_ns, since_ns, until_ns)]
             if is_from_start and request.recorded_max:
                 records = records[-request.recorded_max :]
-            changes = self._changes_after(max(seen, self._forgotten))
+            changes = self._changes_after(max(seen, self._dropped_index))
             seen, is_from_start = max(seen, self._store.applied_index), False
             if is_missing:
                 yield pb.EventsResponse(warnings=[MISSED])
@@ -103,7 +105,7 @@ class EventLog:
     def _changes_after(self, index: int) -> list[ObjectChange]:
         return list(takewhile(lambda change: change.index > index, reversed(self._changes)))[::-1]
 
-    def _wake(self) -> None:
+    def _wake_readers(self) -> None:
         updates, self._updates = self._updates, asyncio.Event()
         updates.set()
 
@@ -115,8 +117,8 @@ def _pages(records: list[Record], changes: list[ObjectChange]) -> Iterator[list[
     """
     page: list[pb.Event] = []
     recorded = (record.event() for record in records)
-    noted = (event for change in changes for event in events_of(change))
-    for event in heapq.merge(recorded, noted, key=lambda each: each.index):
+    buffered = (event for change in changes for event in events_of(change))
+    for event in heapq.merge(recorded, buffered, key=lambda event: event.index):
         if len(page) >= EVENTS_PER_PAGE and event.index != page[-1].index:
             yield page
             page = []

@@ -57,14 +57,14 @@ async def service_stats(
     # Nodes may be removed meanwhile.
     hostnames: dict[str, str] = {}
 
-    def ready() -> list[str]:
+    def ready_node_ids() -> list[str]:
         found = [node.id for node in view.nodes if node.status.state == pb.NODE_STATE_READY]
         hostnames.update((node_id, view.hostname(node_id)) for node_id in found if node_id not in hostnames)
         return found
 
     call = pb.AgentCall(stats=requested)
     async with aclosing(
-        request_all(agents, ready(), call, follow=ready if request.follow else None)
+        request_all(agents, ready_node_ids(), call, follow=ready_node_ids if request.follow else None)
     ) as responses:
         async for node_id, response in responses:
             if isinstance(response, SwarmletError):
@@ -94,6 +94,7 @@ def running_task(view: Tables, reference: str) -> pb.Task:
 
 
 def _named_task(view: Tables, reference: str) -> pb.Task:
+    """Finds a task by id or name. Raises NotFound, and FailedPrecondition if it is not running."""
     try:
         task = find_task(view, reference)
     except NotFound:

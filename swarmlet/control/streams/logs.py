@@ -51,6 +51,7 @@ class LogSubject:
         return changed.service_id == self.service_id or self._has_label(changed.service_labels)
 
     def _is_in_slot(self, task: pb.Task) -> bool:
+        """Whether the task is in the selected slot, if any. Pre-start steps match only without one."""
         if task.one_off:
             # The output of `service run` goes to its client alone.
             return not self.slot and task.one_off == pb.ONE_OFF_PRE_START
@@ -81,6 +82,7 @@ async def read_logs(
 
 
 def _subject(view: Tables, request: pb.ServiceLogsRequest) -> LogSubject:
+    """Resolves the request's label or reference to the tasks whose logs it selects."""
     if request.service_label:
         return LogSubject(service_label=request.service_label)
     service, tasks = find_service_or_tasks(view, request.reference)

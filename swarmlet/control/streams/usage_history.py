@@ -1,4 +1,4 @@
-"""What a service or a node has used in the last hour: asks the nodes, which keep it, and adds it up."""
+"""The resource usage of a service or node in the last hour: queries the nodes, and sums their series."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TIMEOUT_SECONDS: Final = 20.0
 async def usage_history(
     view: Tables, agents: AgentCaller, request: pb.UsageHistoryRequest, *, own_id: str
 ) -> AsyncGenerator[pb.UsageHistoryResponse, None]:
-    """Yields one response. Raises NotFound."""
+    """Yields one response with a service's or node's usage, summed over the nodes. Raises NotFound."""
     if request.node:
         service_id, expected = "", {find_node(view, request.node, own_id=own_id).id}
     else:
@@ -38,24 +38,24 @@ async def usage_history(
         expected = {task.node_id for task in tasks if view.nodes.get(task.node_id) is not None}
         if service.spec.endpoint_spec.routes and (router := router_service(view)) is not None:
             expected |= {task.node_id for task in view.tasks.find("service", router.id) if is_running(task)}
-    asks_all = bool(service_id) and len(view.nodes) <= ALL_NODES_MAX
+    queries_all = bool(service_id) and len(view.nodes) <= ALL_NODES_MAX
     waiting = [
         node.id
         for node in view.nodes
-        if node.status.state == pb.NODE_STATE_READY and (asks_all or node.id in expected)
+        if node.status.state == pb.NODE_STATE_READY and (queries_all or node.id in expected)
     ]
     call = pb.AgentCall(usage_history=pb.UsageHistoryCall(service_id=service_id))
-    sums = {each.name: [math.nan] * USAGE_POINTS for each in pb.UsageSeries.DESCRIPTOR.fields}
+    sums = {field.name: [math.nan] * USAGE_POINTS for field in pb.UsageSeries.DESCRIPTOR.fields}
 
-    async def ask_nodes() -> None:
+    async def query_nodes() -> None:
         while waiting:
             node_id = waiting.pop()
             with suppress(SwarmletError, TimeoutError):
                 async with (
                     asyncio.timeout(NODE_TIMEOUT_SECONDS),
-                    aclosing(agents.call(node_id, call)) as answers,
+                    aclosing(agents.call(node_id, call)) as responses,
                 ):
-                    series = (await anext(answers, pb.AgentAnswer())).usage_history
+                    series = (await anext(responses, pb.AgentAnswer())).usage_history
                 for name, values in sums.items():
                     _add(values, getattr(series, name))
                 expected.discard(node_id)
@@ -63,11 +63,12 @@ async def usage_history(
     with suppress(TimeoutError):
         async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as group:
             for _ in range(min(AT_ONCE_MAX, len(waiting))):
-                group.create_task(ask_nodes())
+                group.create_task(query_nodes())
     yield pb.UsageHistoryResponse(series=pb.UsageSeries(**sums), missing_nodes=len(expected))
 
 
 def _add(sums: MutableSequence[float], values: Iterable[float]) -> None:
+    """Adds `values` to `sums` point by point. Skips negative and non-finite values; NaN means no data."""
     for position, value in zip(range(len(sums)), values, strict=False):
         if 0 <= value < math.inf:
             sums[position] = value if math.isnan(sums[position]) else sums[position] + value

@@ -33,7 +33,7 @@ class Watches(ControlBase):
         services = frozenset([*request.service_ids, *filter(None, [request.service_id])])
         with self.store.watching(lambda change: _is_wanted(change.current, request, services)) as watcher:
             # There is no await between the subscription, or a loss of changes, and reading the objects.
-            events, is_snapshot = _everything(self.store.view, request, services), True
+            events, is_snapshot = _snapshot(self.store.view, request, services), True
             while True:
                 for response in self._responses(events, is_snapshot=is_snapshot):
                     yield response
@@ -41,10 +41,10 @@ class Watches(ControlBase):
                     changes = await watcher.next()
                     events, is_snapshot = [(c.kind, c.current) for c in changes], False
                 except WatchOverflow:
-                    events, is_snapshot = _everything(self.store.view, request, services), True
+                    events, is_snapshot = _snapshot(self.store.view, request, services), True
 
     def _responses(self, events: list[_Event], *, is_snapshot: bool) -> Iterator[pb.WatchResponse]:
-        """The events in as many responses as their size asks for; an empty snapshot is one response too."""
+        """Packs the events into responses of limited size; an empty snapshot is one response too."""
         response = pb.WatchResponse(snapshot=is_snapshot)
         size_bytes = 0
         for kind, value in events:
@@ -76,7 +76,8 @@ def _is_wanted(value: StoredObject, request: pb.WatchRequest, services: Abstract
             return False
 
 
-def _everything(view: Tables, request: pb.WatchRequest, services: AbstractSet[str]) -> list[_Event]:
+def _snapshot(view: Tables, request: pb.WatchRequest, services: AbstractSet[str]) -> list[_Event]:
+    """Returns a creation event for each stored object that the request selects."""
     candidates: list[StoredObject]
     if services:
         tasks = [task for service_id in services for task in view.tasks_of(service_id)]

@@ -41,7 +41,7 @@ _REMOVED_LABEL = "swarmlet.removed-hold."
 def check_import_guard(
     current: pb.ServiceSpec, requested: pb.ServiceSpec, *, is_removed: bool = False
 ) -> None:
-    """Raises FailedPrecondition with the edits that the file needs."""
+    """Raises FailedPrecondition, with the needed edits, if the spec drops what a Docker import added."""
     if edits := _edits(current, requested):
         text = f"the file would undo what the import from Docker did for {current.name}: {'; '.join(edits)}"
         if is_removed:
@@ -60,13 +60,15 @@ def save_import_guard(transaction: Transaction, removed: pb.ServiceSpec) -> None
     task = removed.task_template
     if cluster is None or IMPORT_GUARD_LABEL not in removed.labels:
         return
-    saved = pb.ServiceSpec(name=removed.name, labels=_labels(removed))
+    saved = pb.ServiceSpec(name=removed.name, labels=_guard_labels(removed))
     placement = saved.task_template.placement
     placement.pin_volumes = task.placement.pin_volumes
     placement.constraints.extend(
-        each for each in task.placement.constraints if not each.startswith(WAITS_FOR)
+        text for text in task.placement.constraints if not text.startswith(WAITS_FOR)
     )
-    saved.task_template.container_spec.mounts.extend(pb.Mount(**each._asdict()) for each in storages(task))
+    saved.task_template.container_spec.mounts.extend(
+        pb.Mount(**storage._asdict()) for storage in storages(task)
+    )
     with transaction.edit(cluster) as changed:
         changed.spec.labels[_REMOVED_LABEL + removed.name] = MessageToJson(saved, indent=None)
 
@@ -93,43 +95,46 @@ def inherit_import_guard(cluster: pb.Cluster, new: pb.ServiceSpec) -> bool:
 
 
 def restore_import_guard(transaction: Transaction, new: pb.ServiceSpec) -> None:
-    """Does `inherit_import_guard`, and forgets what was saved."""
+    """Gives a new service the saved guard of a removed service of that name, and deletes the saved one."""
     if (cluster := transaction.view.cluster()) is not None and inherit_import_guard(cluster, new):
         with transaction.edit(cluster) as changed:
             del changed.spec.labels[_REMOVED_LABEL + new.name]
 
 
 def keep_import_guard(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
-    """Gives the labels to the spec of a file that needs no edit, so that older files are still refused."""
-    if (labels := _labels(current)) and not _edits(current, requested):
+    """Copies the guard's labels to `requested` if that passes the guard, so older files are still refused."""
+    if (labels := _guard_labels(current)) and not _edits(current, requested):
         requested.labels.update({**labels, **requested.labels})
 
 
 def pass_import_guard_on(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> None:
-    """Gives the labels to the spec of a Compose project, unless the service still waits for a host's move."""
+    """Copies the guard's labels to a Compose project's spec, unless the service waits for a host's move."""
     if not awaited_constraints(current):
-        requested.labels.update({**_labels(current), **requested.labels})
+        requested.labels.update({**_guard_labels(current), **requested.labels})
 
 
 def awaited_constraints(spec: pb.ServiceSpec) -> list[str]:
-    return [each for each in spec.task_template.placement.constraints if each.startswith(WAITS_FOR)]
+    """Returns the constraints that keep the service waiting until a host has moved from Docker."""
+    return [text for text in spec.task_template.placement.constraints if text.startswith(WAITS_FOR)]
 
 
-def _labels(spec: pb.ServiceSpec) -> dict[str, str]:
+def _guard_labels(spec: pb.ServiceSpec) -> dict[str, str]:
     return {
         k: v for k, v in spec.labels.items() if k == IMPORT_GUARD_LABEL or k.startswith(DOCKER_NODE_LABEL)
     }
 
 
 def _edits(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> list[str]:
+    """Describes the edits that the Compose file needs to pass the import guard."""
     return list(dict.fromkeys([*_docker_ids(current, requested), *_dropped(current, requested)]))
 
 
 def _docker_ids(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str]:
-    for each in parse_constraints(requested.task_template.placement.constraints):
-        if each.key.lower() == "node.id" and (host := current.labels.get(DOCKER_NODE_LABEL + each.value)):
-            operator = "==" if each.is_equality else "!="
-            yield f"replace the constraint node.id{operator}{each.value} by node.hostname{operator}{host}"
+    """Yields an edit of the file for each constraint that names a node by its former Docker id."""
+    for rule in parse_constraints(requested.task_template.placement.constraints):
+        if rule.key.lower() == "node.id" and (host := current.labels.get(DOCKER_NODE_LABEL + rule.value)):
+            operator = "==" if rule.is_equality else "!="
+            yield f"replace the constraint node.id{operator}{rule.value} by node.hostname{operator}{host}"
 
 
 def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str]:
@@ -149,9 +154,10 @@ def _dropped(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str
 
 
 def _dropped_constraints(old: pb.TaskSpec, new: pb.TaskSpec, guarded: list[str]) -> Iterator[str]:
+    """Yields an instruction for each guarded constraint that the new spec lacks."""
     kept = parse_constraints(new.placement.constraints)
-    needed = [*parse_constraints([each for each in guarded if each not in ("", PIN)])]
-    if any(each.is_path for each in storages(old)):
+    needed = [*parse_constraints([text for text in guarded if text not in ("", PIN)])]
+    if any(storage.is_path for storage in storages(old)):
         # The user may have moved the path since the import, so the present hostname counts too.
         needed += (c for c in parse_constraints(old.placement.constraints) if c.key == "node.hostname")
     for text in old.placement.constraints:
@@ -165,6 +171,7 @@ def _dropped_constraints(old: pb.TaskSpec, new: pb.TaskSpec, guarded: list[str])
 
 
 def _dropped_mounts(current: pb.ServiceSpec, requested: pb.ServiceSpec) -> Iterator[str]:
+    """Yields an edit of the file for each mount of data that the requested spec lacks."""
     mounts = mounts_by_target(requested.task_template)
     stack = current.labels.get(STACK_LABEL) or requested.labels.get(STACK_LABEL)
     for storage in storages(current.task_template):

@@ -17,11 +17,11 @@ def restarted_router(current: pb.ServiceSpec, requested: pb.ServiceSpec | None) 
     if requested is not None:
         restarted.task_template.force_update = requested.task_template.force_update
         # Docker's clients send defaults back, and do not know the router's mark.
-        meant, allowed = (with_defaults(pb.Service(spec=each)).spec for each in (requested, restarted))
-        meant.endpoint_spec.is_router = True
+        desired, allowed = (with_defaults(pb.Service(spec=spec)).spec for spec in (requested, restarted))
+        desired.endpoint_spec.is_router = True
         # They are not told the login either.
-        meant.task_template.container_spec.pull_auth = allowed.task_template.container_spec.pull_auth
-        if meant == allowed:
+        desired.task_template.container_spec.pull_auth = allowed.task_template.container_spec.pull_auth
+        if desired == allowed:
             return restarted
     raise FailedPrecondition(
         f"the swarm manages {ROUTER_NAME}: it can be restarted, and changed with "

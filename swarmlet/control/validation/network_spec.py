@@ -174,7 +174,7 @@ def _validate_ipam(spec: pb.NetworkSpec) -> None:
                     "ipam configuration: a gateway, an ip range or an auxiliary address needs a subnet"
                 )
             continue
-        subnet = _subnet(config.subnet)
+        subnet = _parse_subnet(config.subnet)
         if subnet.version == 6 and not spec.ipv6_enabled:
             raise InvalidArgument(
                 f"ipam configuration: subnet {subnet} is IPv6, which is not enabled for the network (--ipv6)"
@@ -185,8 +185,9 @@ def _validate_ipam(spec: pb.NetworkSpec) -> None:
         raise InvalidArgument(POOL_OVERLAPS)
 
 
-def _subnet(text: str) -> IPNetwork:
-    subnet = _read(text, "subnet")
+def _parse_subnet(text: str) -> IPNetwork:
+    """Parses a subnet in CIDR notation. Raises InvalidArgument if a network cannot use it."""
+    subnet = _parse_cidr(text, "subnet")
     if subnet.network_address != ipaddress.ip_interface(text).ip:
         raise InvalidArgument(f"ipam configuration: invalid subnet {text}: it should be {subnet}")
     if subnet.prefixlen > PREFIX_MAX[subnet.version]:
@@ -196,7 +197,7 @@ def _subnet(text: str) -> IPNetwork:
     return subnet
 
 
-def _read(text: str, word: str) -> IPNetwork:
+def _parse_cidr(text: str, field_name: str) -> IPNetwork:
     """Parses ADDRESS/LENGTH; Python would also accept a mask or a zone. Raises InvalidArgument."""
     try:
         if not _CIDR.fullmatch(text):
@@ -204,25 +205,26 @@ def _read(text: str, word: str) -> IPNetwork:
         return ipaddress.ip_network(text, strict=False)
     except ValueError:
         raise InvalidArgument(
-            f"invalid network config:\ninvalid {word} {text}: invalid CIDR block notation"
+            f"invalid network config:\ninvalid {field_name} {text}: invalid CIDR block notation"
         ) from None
 
 
 def _validate_within(config: pb.IPAMConfig, subnet: IPNetwork) -> None:
+    """Raises InvalidArgument unless the subnet contains the range, gateway and auxiliary addresses."""
     if config.ip_range:
-        ip_range = _read(config.ip_range, "range")
+        ip_range = _parse_cidr(config.ip_range, "range")
         if not networks.overlap(subnet, ip_range) or ip_range.prefixlen < subnet.prefixlen:
             raise InvalidArgument(
                 f"ipam configuration: subnet {subnet} does not contain range {config.ip_range}"
             )
     addresses = [("gateway", config.gateway)] if config.gateway else []
     addresses += [("reserved ip", address) for address in config.auxiliary_addresses.values()]
-    for word, text in addresses:
+    for field_name, text in addresses:
         try:
             # Refuses a zone, which Python would accept.
             address = ipaddress.ip_address(text.replace("%", " "))
         except ValueError:
-            raise InvalidArgument(f"ipam configuration: invalid {word} {text}") from None
+            raise InvalidArgument(f"ipam configuration: invalid {field_name} {text}") from None
         ends = (subnet.network_address, subnet.broadcast_address) if subnet.version == 4 else ()
         if address not in subnet or address in ends:
-            raise InvalidArgument(f"ipam configuration: subnet {subnet} does not contain {word} {text}")
+            raise InvalidArgument(f"ipam configuration: subnet {subnet} does not contain {field_name} {text}")

@@ -27,7 +27,7 @@ def check_ports(
     service_id: str,
     moving: Collection[str] = (),
 ) -> None:
-    """Raises a SwarmletError that names the service with a port or route which `service_id` wants."""
+    """Raises a SwarmletError if another service or the swarm uses one of the spec's ports or routes."""
     for check in checks.service_endpoint:
         check(view, spec, moving)
     routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
@@ -59,6 +59,7 @@ def _chosen_ports(service: pb.Service) -> Iterator[pb.PortConfig]:
 
 
 def _check_port(port: pb.PortConfig, holder: pb.Service, routed: set[_Port], on_host: set[_Port]) -> None:
+    """Raises InvalidArgument if the holder's port conflicts with a requested ingress or host port."""
     key = (port.protocol, port.published_port)
     if port.publish_mode == pb.PUBLISH_MODE_HOST:
         taken, word = key in routed, "a host-published port"
@@ -92,4 +93,5 @@ def _check_own_ports(view: Tables, routed: set[_Port]) -> None:
 
 
 def _ports(ports: Iterable[pb.PortConfig], mode: pb.PublishMode.ValueType) -> set[_Port]:
+    """Returns (protocol, published port) of the ports in that mode that have a fixed number."""
     return {(p.protocol, p.published_port) for p in ports if p.published_port and p.publish_mode == mode}

@@ -47,17 +47,20 @@ def validate_templating(driver: pb.Driver) -> None:
 
 def validate_content(spec: pb.ConfigSpec | pb.SecretSpec) -> None:
     """Raises InvalidArgument for missing or too much data, and for an unknown template driver."""
-    word = "secret" if isinstance(spec, pb.SecretSpec) else "config"
-    end = DATA_BYTES_END[word]
+    kind = "secret" if isinstance(spec, pb.SecretSpec) else "config"
+    end = DATA_BYTES_END[kind]
     if not 0 < len(spec.data) < end:
-        raise InvalidArgument(f"{word} data must be larger than 0 and less than {end} bytes")
+        raise InvalidArgument(f"{kind} data must be larger than 0 and less than {end} bytes")
     if spec.HasField("templating") and spec.templating.name != TEMPLATE_DRIVER:
         raise InvalidArgument(f"unrecognized template type '{spec.templating.name}': use {TEMPLATE_DRIVER}")
 
 
-def outside_stack(word: str, name: str, verb: str) -> str:
-    """Why a stack may not replace the data of a secret or config; `verb` is "changed" or "created"."""
+def outside_stack(kind: str, name: str, verb: str) -> str:
+    """Returns the error text for a stack that would overwrite a secret or config from outside it.
+
+    `verb` is "changed" or "created".
+    """
     return (
-        f"{word} {name} was {verb} outside the stack, and the stack has other data for it: give the stack "
-        f"the {word}'s present data, or overwrite it with `swarmlet stack deploy --force`"
+        f"{kind} {name} was {verb} outside the stack, and the stack has other data for it: give the stack "
+        f"the {kind}'s present data, or overwrite it with `swarmlet stack deploy --force`"
     )

@@ -23,7 +23,7 @@ HOSTNAME_BYTES_MAX = 64
 FOLLOW_DAYS_MAX = 30
 PUBLISHED_PORTS_MAX = 5_000
 """A port costs every node two sockets and its rules, or in host mode a process of the engine."""
-_ID = "x" * 25
+_PLACEHOLDER_ID = "x" * 25
 
 
 def check_settings(spec: pb.ServiceSpec, current: pb.ServiceSpec | None = None) -> None:
@@ -43,11 +43,12 @@ def check_settings(spec: pb.ServiceSpec, current: pb.ServiceSpec | None = None) 
 
 
 def _refusals(spec: pb.ServiceSpec) -> Iterator[str]:
+    """Yields an error text for each setting of the spec that cannot be applied."""
     task, container = spec.task_template, spec.task_template.container_spec
-    yield from _of_hostname(spec)
-    yield from _of_following(spec)
-    yield from _of_resources(task.resources)
-    yield from _of_profiles(container.privileges)
+    yield from _hostname_errors(spec)
+    yield from _follow_image_errors(spec)
+    yield from _resource_errors(task.resources)
+    yield from _security_profile_errors(container.privileges)
     if (count := len(spec.endpoint_spec.ports)) > PUBLISHED_PORTS_MAX:
         yield (
             f"a service can publish at most {PUBLISHED_PORTS_MAX:,} ports, not {count:,}: narrow the range, "
@@ -69,7 +70,7 @@ def _refusals(spec: pb.ServiceSpec) -> Iterator[str]:
                 yield f"invalid mount at {mount.target}: {owner} options cannot be used with type {kind}"
 
 
-def _of_hostname(spec: pb.ServiceSpec) -> Iterator[str]:
+def _hostname_errors(spec: pb.ServiceSpec) -> Iterator[str]:
     """Yields why the hostname is invalid, if it is.
 
     A template is expanded with the shortest values that a task can have.
@@ -80,7 +81,12 @@ def _of_hostname(spec: pb.ServiceSpec) -> Iterator[str]:
             return
         slot = int(not is_global(spec.mode))
         task = pb.Task(
-            id=_ID, service_id=_ID, node_id=_ID, service_name=spec.name, service_labels=spec.labels, slot=slot
+            id=_PLACEHOLDER_ID,
+            service_id=_PLACEHOLDER_ID,
+            node_id=_PLACEHOLDER_ID,
+            service_name=spec.name,
+            service_labels=spec.labels,
+            slot=slot,
         )
         try:
             hostname = expand(hostname, context_for(task, "x", pb.Platform()), "hostname")
@@ -90,7 +96,7 @@ def _of_hostname(spec: pb.ServiceSpec) -> Iterator[str]:
         yield f"invalid hostname: Must be at most {HOSTNAME_BYTES_MAX} characters, but has {size}"
 
 
-def _of_following(spec: pb.ServiceSpec) -> Iterator[str]:
+def _follow_image_errors(spec: pb.ServiceSpec) -> Iterator[str]:
     if not spec.follow_image_ns:
         return
     if not 10**9 <= spec.follow_image_ns <= FOLLOW_DAYS_MAX * 86_400 * 10**9:
@@ -103,14 +109,14 @@ def _of_following(spec: pb.ServiceSpec) -> Iterator[str]:
         yield f"cannot follow the image {image}: it was pushed to the swarm, and is in no registry"
 
 
-def _of_resources(resources: pb.ResourceRequirements) -> Iterator[str]:
+def _resource_errors(resources: pb.ResourceRequirements) -> Iterator[str]:
     if resources.reservations.pids:
         yield "pids can be limited, but not reserved"
     if resources.limits.generic_resources:
         yield "generic resources can be reserved, but not limited"
 
 
-def _of_profiles(privileges: pb.Privileges) -> Iterator[str]:
+def _security_profile_errors(privileges: pb.Privileges) -> Iterator[str]:
     for name, off, mode, has_profile in (
         ("seccomp", "unconfined", privileges.seccomp.mode, bool(privileges.seccomp.profile)),
         ("AppArmor", "disabled", privileges.apparmor.mode, bool(privileges.apparmor.profile)),

@@ -103,13 +103,13 @@ def validate_name(name: str) -> None:
 
 def _validate_mode(mode: pb.ServiceMode) -> None:
     job = mode.replicated_job
-    for count, word in (
+    for count, message in (
         (mode.replicated.replicas, "Number of replicas must be non-negative"),
         (job.max_concurrent, "Maximum concurrent jobs must not be negative"),
         (job.total_completions, "Total completed jobs must not be negative"),
     ):
         if count > _COUNT_MAX:
-            raise InvalidArgument(word)
+            raise InvalidArgument(message)
     if mode.replicated.replicas > REPLICAS_MAX:
         raise InvalidArgument(f"Number of replicas must be at most {REPLICAS_MAX}")
     if job.total_completions > REPLICAS_MAX:
@@ -247,44 +247,44 @@ def _validate_mounts(mounts: Iterable[pb.Mount]) -> None:
 
 
 def _validate_health(health: pb.HealthConfig) -> None:
-    for word, duration_ns in (
+    for field, duration_ns in (
         ("Interval", health.interval_ns),
         ("Timeout", health.timeout_ns),
         ("StartPeriod", health.start_period_ns),
         ("StartInterval", health.start_interval_ns),
     ):
         if duration_ns and duration_ns < HEALTH_DURATION_NS_MIN:
-            raise InvalidArgument(f"ContainerSpec: {word} in HealthConfig cannot be less than 1ms")
+            raise InvalidArgument(f"ContainerSpec: {field} in HealthConfig cannot be less than 1ms")
     if health.retries < 0:
         raise InvalidArgument("ContainerSpec: Retries in HealthConfig cannot be negative")
 
 
-def _validate_files(word: str, references: Sequence[tuple[str, str, pb.FileTarget]]) -> None:
+def _validate_files(kind: str, references: Sequence[tuple[str, str, pb.FileTarget]]) -> None:
     """Raises InvalidArgument for an incomplete reference to a secret or config, or two to the same file."""
     taken: dict[tuple[str, int], str] = {}
     for object_id, name, file in references:
         if not object_id or not name:
-            raise InvalidArgument(f"malformed {word} reference")
+            raise InvalidArgument(f"malformed {kind} reference")
         if not file.name:
-            raise InvalidArgument(f"malformed file {word} reference, invalid target file name provided")
-        if word == "secret" and is_project_file(file):
+            raise InvalidArgument(f"malformed file {kind} reference, invalid target file name provided")
+        if kind == "secret" and is_project_file(file):
             raise InvalidArgument(f"secret {name} cannot be writable or an archive: only configs can")
-        place = (file.name, max(file.archive_part, 1))
-        if place in taken:
+        target = (file.name, max(file.archive_part, 1))
+        if target in taken:
             raise InvalidArgument(
-                f"{word} references '{taken[place]}' and '{name}' have a conflicting target: '{file.name}'"
+                f"{kind} references '{taken[target]}' and '{name}' have a conflicting target: '{file.name}'"
             )
-        taken[place] = name
+        taken[target] = name
 
 
-def _validate_update(config: pb.UpdateConfig, word: str) -> None:
+def _validate_update(config: pb.UpdateConfig, kind: str) -> None:
     if config.delay_ns < 0:
-        raise InvalidArgument(f"TaskSpec: {word}-delay cannot be negative")
+        raise InvalidArgument(f"TaskSpec: {kind}-delay cannot be negative")
     if config.monitor_ns < 0:
-        raise InvalidArgument(f"TaskSpec: {word}-monitor cannot be negative")
+        raise InvalidArgument(f"TaskSpec: {kind}-monitor cannot be negative")
     # Written so that NaN is refused.
     if not 0 <= config.max_failure_ratio <= 1:
-        raise InvalidArgument(f"TaskSpec: {word}-maxfailureratio cannot be less than 0 or bigger than 1")
+        raise InvalidArgument(f"TaskSpec: {kind}-maxfailureratio cannot be less than 0 or bigger than 1")
 
 
 def _validate_budget(spec: pb.ServiceSpec) -> None:
@@ -302,15 +302,16 @@ def _validate_budget(spec: pb.ServiceSpec) -> None:
 
 
 def _validate_gates(spec: pb.ServiceSpec) -> None:
+    """Validates the rollout's canary and pre_start steps. Raises InvalidArgument."""
     canary, steps = spec.canary, spec.pre_start.steps
     if is_job(spec.mode) and (canary.tasks or steps):
         raise InvalidArgument("jobs have no rollouts, and so neither a canary nor pre_start")
-    for word, duration_ns in (
+    for option, duration_ns in (
         ("update-canary-wait", canary.wait_ns),
         ("pre-start-timeout", spec.pre_start.timeout_ns),
     ):
         if not 0 <= duration_ns <= GATE_DAYS_MAX * 86_400 * 10**9:
-            raise InvalidArgument(f"{word} must be between 0 and {GATE_DAYS_MAX} days")
+            raise InvalidArgument(f"{option} must be between 0 and {GATE_DAYS_MAX} days")
     if canary.wait_ns and not canary.tasks:
         raise InvalidArgument("update-canary-wait needs update-canary: the number of tasks to hold after")
     if canary.tasks > REPLICAS_MAX:
@@ -372,6 +373,7 @@ def _describe_duplicate(endpoint: pb.EndpointSpec, port: pb.PortConfig) -> str:
 
 
 def _validate_publication(port: pb.PortConfig) -> None:
+    """Validates a published port's source mode and host IP. Raises InvalidArgument."""
     routed = port.publish_mode == pb.PUBLISH_MODE_INGRESS
     if port.source == pb.PORT_SOURCE_PRESERVE and not routed:
         raise InvalidArgument(

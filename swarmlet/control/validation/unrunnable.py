@@ -32,7 +32,7 @@ _OOM_SCORE_MAX = 1000
 
 
 def check_runnable(view: Tables, spec: pb.ServiceSpec) -> None:
-    """Raises InvalidArgument for the first such setting, unless it only gets a warning."""
+    """Raises InvalidArgument for a new setting that no engine can run, unless it only gets a warning."""
     current = view.services.by_name(spec.name) or pb.Service()
     known = {*_obstacles(view, current.spec), *_obstacles(view, current.previous_spec)}
     reason = next((reason for reason in _obstacles(view, spec) if reason not in known), "")
@@ -41,7 +41,7 @@ def check_runnable(view: Tables, spec: pb.ServiceSpec) -> None:
     if (
         reason
         and has_tasks
-        and not any(each.runtime == "process" or each.without_overlays for each in engines)
+        and not any(engine.runtime == "process" or engine.without_overlays for engine in engines)
     ):
         raise InvalidArgument(reason)
 
@@ -54,7 +54,8 @@ def unrunnable_warnings(view: Tables, spec: pb.ServiceSpec) -> list[str]:
 
 
 def _obstacles(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
-    yield from _of_networks(view, spec)
+    """Yields each reason why no Docker Engine would start the service's containers."""
+    yield from _network_conflicts(view, spec)
     container = spec.task_template.container_spec
     if container.stop_signal and not is_signal(container.stop_signal):
         yield f"invalid stop signal {container.stop_signal!r}: use a name such as SIGTERM, or a number"
@@ -76,17 +77,22 @@ def _obstacles(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
         address, *names = line.split() or [""]
         if not names or not (address == "host-gateway" or is_ip_address(address.strip("[]"))):
             yield f"invalid host entry {line!r}: write IP HOST [ALIAS...]"
-    files = [*(each.file for each in container.secrets), *(each.file for each in container.configs)]
+    files = [
+        *(reference.file for reference in container.secrets),
+        *(reference.file for reference in container.configs),
+    ]
     for file in files:
         if ".." in file.name.split("/"):
             yield f"invalid target {file.name} of a secret or config: it must not contain '..'"
 
 
-def _of_networks(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
-    """Yields what does not go with the network `host` or `none`, which a container can only have alone."""
-    targets = [each.target for each in spec.task_template.networks]
+def _network_conflicts(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
+    """Yields the spec's conflicts with the network `host` or `none`, which must be a task's only network."""
+    targets = [network.target for network in spec.task_template.networks]
     found = [view.networks.get(target) or view.networks.by_name(target) for target in targets]
-    drivers = {each.spec.name: networks.driver_of(each.spec) for each in found if each is not None}
+    drivers = {
+        network.spec.name: networks.driver_of(network.spec) for network in found if network is not None
+    }
     for name in (name for name, driver in drivers.items() if driver in ("host", "null")):
         if others := ", ".join(other for other in drivers if other != name):
             yield f"a task on the network {name} cannot be on another network too: remove {name}, or {others}"

@@ -41,7 +41,7 @@ class AcmeSession:
         self._host = urlsplit(settings.directory_url).netloc
         self._key = JWK.load(account_key_pem)
         self._network = _Network(self._key, settings.ca_cert)
-        with self._explained(is_about_one_name=False):
+        with self._translating_errors(is_about_one_name=False):
             directory = client.ClientV2.get_directory(settings.directory_url, self._network)
             self._client = client.ClientV2(directory, self._network)
             self._orders_url = self._register(settings.email, self._binding(settings.eab_key_id, binding_key))
@@ -85,11 +85,11 @@ class AcmeSession:
 
     def find_order(self, name: str) -> str:
         # Let's Encrypt has no list. It answers a new order with the unfinished one instead.
-        with suppress(OrderLost, OrderRejected), self._explained():
+        with suppress(OrderLost, OrderRejected), self._translating_errors():
             for url in reversed(self._listed_orders()):
                 order = messages.Order.from_json(self._post(url).json())
                 is_unfinished = order.status in (messages.STATUS_PENDING, messages.STATUS_READY)
-                if is_unfinished and [each.value for each in order.identifiers] == [name]:
+                if is_unfinished and [identifier.value for identifier in order.identifiers] == [name]:
                     return url
         return ""
 
@@ -104,19 +104,21 @@ class AcmeSession:
         return urls[-LISTED_ORDERS_MAX:]
 
     def new_order(self, name: str, key_pem: bytes) -> str:
-        with self._explained():
+        with self._translating_errors():
             return str(self._client.new_order(crypto_util.make_csr(key_pem, [name])).uri)
 
     def dns_value(self, url: str) -> str:
-        with self._explained():
+        """Returns the TXT value for the order's pending DNS challenge; empty if there is none."""
+        with self._translating_errors():
             order = messages.Order.from_json(self._post(url).json())
-            for each in order.authorizations if order.status == messages.STATUS_PENDING else ():
-                if (challenge := self._unanswered(each).get(challenges.DNS01)) is not None:
+            for authorization_url in order.authorizations if order.status == messages.STATUS_PENDING else ():
+                if (challenge := self._unanswered(authorization_url).get(challenges.DNS01)) is not None:
                     return str(challenge.chall.validation(self._key))
         return ""
 
     def advance(self, url: str, name: str, key_pem: bytes, by_dns: bool) -> Progress:
-        with self._explained():
+        """Takes the order's next step: answers its challenge, finalizes it, or downloads the certificate."""
+        with self._translating_errors():
             order = messages.Order.from_json(self._post(url).json())
             wait_seconds = self._retry_after() or POLL_SECONDS
             if order.status == messages.STATUS_VALID and order.certificate:
@@ -128,10 +130,11 @@ class AcmeSession:
                 for authorization_url in order.authorizations:
                     self._authorize(authorization_url, by_dns)
             if order.status == messages.STATUS_INVALID:
-                raise OrderRejected(f"{self._host} has ended the order: {_detail(order.error)}")
+                raise OrderRejected(f"{self._host} has ended the order: {_describe_acme_error(order.error)}")
             return Progress(wait_seconds=max(wait_seconds, self._retry_after() or 0))
 
     def _authorize(self, url: str, by_dns: bool) -> None:
+        """Answers the authorization's DNS or HTTP challenge, unless that is done. Raises OrderRejected."""
         if not (offered := self._unanswered(url)):
             return
         challenge = offered.get(challenges.DNS01 if by_dns else challenges.HTTP01)
@@ -147,14 +150,15 @@ class AcmeSession:
         if authorization.status == messages.STATUS_VALID:
             return {}
         if authorization.status != messages.STATUS_PENDING:
-            error = next((each.error for each in authorization.challenges if each.error is not None), None)
-            raise OrderRejected(f"{self._host} could not verify the name: {_detail(error)}")
-        if any(each.status != messages.STATUS_PENDING for each in authorization.challenges):
+            error = next((body.error for body in authorization.challenges if body.error is not None), None)
+            raise OrderRejected(f"{self._host} could not verify the name: {_describe_acme_error(error)}")
+        if any(body.status != messages.STATUS_PENDING for body in authorization.challenges):
             return {}
-        return {type(each.chall): each for each in authorization.challenges}
+        return {type(body.chall): body for body in authorization.challenges}
 
     def renewal_time(self, chain_pem: bytes) -> tuple[float | None, float]:
-        with self._explained():
+        """Returns when the authority suggests renewing, if it does, and when to query it again."""
+        with self._translating_errors():
             renew_at, ask_again_at = self._client.renewal_time(chain_pem)
         return None if renew_at is None else renew_at.timestamp(), ask_again_at.timestamp()
 
@@ -168,7 +172,7 @@ class AcmeSession:
         return None if response is None else parse_retry_after(response.headers.get("Retry-After", ""))
 
     @contextmanager
-    def _explained(self, *, is_about_one_name: bool = True) -> Iterator[None]:
+    def _translating_errors(self, *, is_about_one_name: bool = True) -> Iterator[None]:
         """Turns the libraries' exceptions into OrderErrors."""
         try:
             yield
@@ -194,7 +198,7 @@ class AcmeSession:
         response = self._network.last_response
         status = 0 if response is None else response.status_code
         code = error.code if isinstance(error, messages.Error) else None
-        detail = _detail(error) if isinstance(error, messages.Error) else f"HTTP status {status}"
+        detail = _describe_acme_error(error) if isinstance(error, messages.Error) else f"HTTP status {status}"
         seconds = self._retry_after()
         if status == 429 or code == "rateLimited" or (status == 503 and seconds is not None):
             return RateLimited(
@@ -232,13 +236,14 @@ class _Network(client.ClientNetwork):
 
 
 class _TrustingAdapter(HTTPAdapter):
-    """requests itself takes roots only from a file, and reads it again for every connection."""
+    """Trusts additional roots. requests takes roots only from a file, and reads it for every connection."""
 
     def __init__(self, roots_pem: str) -> None:
         super().__init__()
         self._context = _tls_context(roots_pem)
 
     def build_connection_pool_key_attributes(self, *args: Any, **kwargs: Any) -> Any:
+        """Makes every connection use the adapter's TLS context."""
         host, _ = super().build_connection_pool_key_attributes(*args, **kwargs)
         return host, {"ssl_context": self._context, "cert_reqs": "CERT_REQUIRED"}
 
@@ -248,7 +253,7 @@ class _TrustingAdapter(HTTPAdapter):
 
 @lru_cache(maxsize=1)
 def _tls_context(roots_pem: str) -> ssl.SSLContext:
-    """Trusts these roots and the host's; on a host without any, those that come with requests."""
+    """Builds a context that trusts these roots and the host's, or requests' bundle if the host has none."""
     context = ssl.create_default_context()
     # Since Python 3.13 that refuses many private roots.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -259,11 +264,11 @@ def _tls_context(roots_pem: str) -> ssl.SSLContext:
     return context
 
 
-def _detail(error: object) -> str:
+def _describe_acme_error(error: object) -> str:
     if not isinstance(error, messages.Error):
         return "it gave no reason"
     return "; ".join(
-        str(each.detail or each.description or each.typ) for each in error.subproblems or [error]
+        str(problem.detail or problem.description or problem.typ) for problem in error.subproblems or [error]
     )
 
 

@@ -45,6 +45,7 @@ def binding_key(view: Tables, name: str, data: bytes | None = None) -> str:
 
 
 def _text(view: Tables, name: str, data: bytes | None) -> str:
+    """Decodes the named secret, or `data` in its place, as text. Raises InvalidArgument."""
     secret = view.secrets.by_name(name)
     if secret is None:
         raise InvalidArgument(f'secret {name[:80]} not found: create it with "swarmlet secret create"')

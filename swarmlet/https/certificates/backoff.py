@@ -67,9 +67,9 @@ def applies(failure: pb.CertificateFailure, settings: pb.ACMEConfig) -> bool:
 
 
 def idle_until(failure: pb.CertificateFailure, settings: pb.ACMEConfig) -> float:
-    """Returns the time before which not even a check of the name can lead to an order."""
-    is_open_to_news = failure.check_result not in ("", _REACHED)
-    return failure.retry_at.seconds if applies(failure, settings) and not is_open_to_news else 0
+    """Returns the time before which no order is attempted, whatever a check of the name finds; else 0."""
+    may_end_early = failure.check_result not in ("", _REACHED)
+    return failure.retry_at.seconds if applies(failure, settings) and not may_end_early else 0
 
 
 def may_order(failure: pb.CertificateFailure, settings: pb.ACMEConfig, check: NameCheck, now: float) -> bool:
@@ -83,6 +83,7 @@ def may_order(failure: pb.CertificateFailure, settings: pb.ACMEConfig, check: Na
 
 
 def _result(check: NameCheck) -> str:
+    """Returns a name check in its stored form: "reached", or the addresses that the name resolved to."""
     return " ".join(check.addresses) if check.problem else _REACHED
 
 

@@ -56,28 +56,31 @@ class DnsChallenges:
         A wildcard and its base name share a record, and some providers keep only one value in it. DuckDNS has
         one value for all names of a customer's domain.
         """
-        key = ".".join(name.split(".")[-3:]) if provider == "duckdns" else _record_name(name)
+        key = ".".join(name.split(".")[-3:]) if provider == "duckdns" else _challenge_record_name(name)
         return self._locks[key]
 
     async def publish(
         self, certificate: pb.Certificate, settings: pb.ACMEConfig, order_url: str, value: str
     ) -> None:
-        """Returns once the zone's own servers have the record. Raises OrderError, and what `edit` raises."""
+        """Creates the challenge's TXT record, and waits until the zone's own servers have it.
+
+        Raises OrderError, and what `edit` raises.
+        """
         record = pb.ChallengeRecord(
-            name=_record_name(certificate.spec.name),
+            name=_challenge_record_name(certificate.spec.name),
             value=value,
             order_url=order_url,
             provider=settings.dns_provider,
             secret=settings.dns_secret,
         )
-        is_new = not any(_is_same(each, record) for each in certificate.challenge_records)
+        is_new = not any(_is_same(stored, record) for stored in certificate.challenge_records)
         options = self._options(record, settings)
         await self._edit(certificate, lambda changed: _store(changed, record))
         try:
             servers = await self._provider.create(record, options, settings.resolver)
         except ProviderError as error:
             if is_new and not error.is_sent:
-                await self._edit(certificate, lambda changed: _forget(changed, record))
+                await self._edit(certificate, lambda changed: _remove_record(changed, record))
             raise
         problem = await self._await_servers(record, servers)
         if problem and not settings.skip_check:
@@ -87,9 +90,9 @@ class DnsChallenges:
         await asyncio.sleep(min(first << min(rejections, 20), longest))
 
     async def remove_next(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> None:
-        """Removes the record that `removal_at` is for, or stores when to try again."""
+        """Deletes the obsolete challenge record that is due first, or stores when to retry."""
         record = pb.ChallengeRecord()
-        record.CopyFrom(min(_obsolete(certificate, settings), key=lambda each: each.retry_at.seconds))
+        record.CopyFrom(min(_obsolete(certificate, settings), key=lambda obsolete: obsolete.retry_at.seconds))
         try:
             # Providers with one value delete whichever they have.
             async with self.lock(certificate.spec.name, record.provider):
@@ -103,13 +106,13 @@ class DnsChallenges:
             if not is_final:
                 await self._edit(certificate, lambda changed: _store(changed, record))
                 return
-        await self._edit(certificate, lambda changed: _forget(changed, record))
+        await self._edit(certificate, lambda changed: _remove_record(changed, record))
 
     async def _await_servers(self, record: pb.ChallengeRecord, servers: Sequence[NameServer]) -> str:
         """Waits until every name server that answers has the record. Returns the error of a timeout."""
         deadline = self._seconds() + PROPAGATION_SECONDS
         while True:
-            answers = await asyncio.gather(*(self._provider.is_served(record, each) for each in servers))
+            answers = await asyncio.gather(*(self._provider.is_served(record, server) for server in servers))
             if True in answers and False not in answers:
                 return ""
             if self._seconds() < deadline:
@@ -122,6 +125,7 @@ class DnsChallenges:
                 return "no server of the zone answers the leader; to order anyway, use --acme-check off"
 
     def _options(self, record: pb.ChallengeRecord, settings: pb.ACMEConfig) -> dict[str, str]:
+        """Reads the DNS provider's credentials for the record from their secret. Raises OrderError."""
         secret = settings.dns_secret if settings.dns_provider == record.provider else record.secret
         try:
             return dns_options(self._store.view, secret)
@@ -129,26 +133,30 @@ class DnsChallenges:
             raise OrderError(str(error)) from None
 
 
-def _record_name(name: str) -> str:
+def _challenge_record_name(name: str) -> str:
     return "_acme-challenge." + name.removeprefix("*.")
 
 
 def _obsolete(certificate: pb.Certificate, settings: pb.ACMEConfig) -> list[pb.ChallengeRecord]:
     """The records that no order in progress needs."""
     needed = None if certificate.HasField("unused_since") else (certificate.order.url, settings.dns_provider)
-    return [each for each in certificate.challenge_records if (each.order_url, each.provider) != needed]
+    return [
+        record for record in certificate.challenge_records if (record.order_url, record.provider) != needed
+    ]
 
 
 def _is_same(one: pb.ChallengeRecord, other: pb.ChallengeRecord) -> bool:
+    """Whether both records have the same provider and value."""
     return (one.provider, one.value) == (other.provider, other.value)
 
 
 def _store(certificate: pb.Certificate, record: pb.ChallengeRecord) -> None:
-    _forget(certificate, record)
+    """Adds the record to the certificate object, in place of an earlier version."""
+    _remove_record(certificate, record)
     certificate.challenge_records.append(record)
 
 
-def _forget(certificate: pb.Certificate, record: pb.ChallengeRecord) -> None:
-    others = [each for each in certificate.challenge_records if not _is_same(each, record)]
+def _remove_record(certificate: pb.Certificate, record: pb.ChallengeRecord) -> None:
+    others = [other for other in certificate.challenge_records if not _is_same(other, record)]
     del certificate.challenge_records[:]
     certificate.challenge_records.extend(others)

@@ -48,6 +48,7 @@ class LexiconProvider:
     async def _call(
         self, action: str, record: pb.ChallengeRecord, options: Mapping[str, str], resolver: str
     ) -> dict[str, Any]:
+        """Creates or deletes a record in a subprocess, one at a time per domain. Raises ProviderError."""
         request = {
             "action": action,
             "provider": record.provider,
@@ -86,7 +87,7 @@ class _Domain:
 
 
 async def _run(request: dict[str, Any]) -> dict[str, Any]:
-    """Returns the response of `lexicon_call`. Raises TimeoutExpired or OSError."""
+    """Runs `lexicon_call` in a subprocess, and returns its response. Raises TimeoutExpired or OSError."""
     command = [sys.executable, "-P", "-m", f"{__package__}.lexicon_call"]
     # Providers log credentials, and tracebacks may have them.
     process = subprocess.Popen(  # noqa: ASYNC220
@@ -111,16 +112,17 @@ async def _run(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_served(name: str, value: str, server: NameServer) -> bool | None:
-    question = DNSRecord.question(name, "TXT")
+    """Whether the name server has the TXT record with that value; None if the query fails. Blocks."""
+    query = DNSRecord.question(name, "TXT")
     arguments = {"timeout": QUERY_TIMEOUT_SECONDS, "ipv6": ":" in server.address}
     try:
-        response = DNSRecord.parse(question.send(*server, **arguments))
+        response = DNSRecord.parse(query.send(*server, **arguments))
         if response.header.tc:
-            response = DNSRecord.parse(question.send(*server, tcp=True, **arguments))
+            response = DNSRecord.parse(query.send(*server, tcp=True, **arguments))
     except (OSError, DNSError):
         return None
     if response.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
         return None
     return any(
-        each.rtype == QTYPE.TXT and b"".join(each.rdata.data) == value.encode() for each in response.rr
+        record.rtype == QTYPE.TXT and b"".join(record.rdata.data) == value.encode() for record in response.rr
     )

@@ -50,7 +50,7 @@ from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Store, Transaction
 
 ATTEMPTS_MAX = 32
-"""At a time, for each source. Most of them only check a name."""
+"""The limit of concurrent attempts for each source. Most of them only check a name."""
 ORDERS_MAX = 4
 CHECK_SECONDS = (1.0, 30.0)
 """The shortest and the longest pause between two checks of a name."""
@@ -74,6 +74,8 @@ _root_digest = lru_cache(maxsize=2)(root_digest)
 
 
 def default_dependencies(default_directory: str) -> Outside:
+    """Returns the real ACME client, name check, thread pool and DNS provider for the issuer."""
+
     def connect(settings: pb.ACMEConfig, account_key_pem: bytes, binding_key: str) -> Session:
         # In a thread, and only on leaders that order.
         from swarmlet.https.certificates.acme_client import AcmeSession
@@ -87,7 +89,7 @@ def default_dependencies(default_directory: str) -> Outside:
 
 
 async def keep_certificates(store: Store, outside: Outside, now: Callable[[], datetime]) -> None:
-    """Runs on the leader until cancelled."""
+    """Creates, issues and renews the certificates of all routes. Runs on the leader until cancelled."""
     async with asyncio.TaskGroup() as group:
         group.create_task(
             ReconcileLoop(store, CertificateLifecycle(outside.default_directory), now=now).run()
@@ -101,14 +103,14 @@ class _Superseded(Exception):
 
 
 @dataclass
-class _Pace:
-    """What only this leader knows about one certificate's attempts."""
+class _Schedule:
+    """The timing of one certificate's attempts. Kept only in this leader's memory."""
 
     renewal_info_at: float
     not_before: float = 0
     unreachable_since: float | None = None
     check: NameCheck | None = None
-    """The one that has led to the present order."""
+    """The name check that led to the present order."""
     due_at: float = 0
     due_for: tuple[int, ...] | None = None
     """The versions of the certificate, cluster and secrets that `due_at` is for. Keeps scans short."""
@@ -119,25 +121,27 @@ class _Issuer:
         self._store = store
         self._outside = outside
         self._now = now
-        self._paces: dict[str, _Pace] = {}
+        self._schedules: dict[str, _Schedule] = {}
         self._running: dict[str, pb.CertificateSource.ValueType] = {}
         self._orders = asyncio.Semaphore(ORDERS_MAX)
         self._connecting = asyncio.Lock()
         self._wake = asyncio.Event()
-        self._dns = DnsChallenges(store, outside.dns_provider, self._edit, self._seconds)
+        self._dns = DnsChallenges(store, outside.dns_provider, self._edit, self._now_seconds)
 
     async def run(self) -> None:
+        """Starts an attempt for each certificate when it is due, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch())
             while True:
                 self._wake.clear()
-                seconds = self._begin_attempts(group) - self._seconds()
+                seconds = self._begin_attempts(group) - self._now_seconds()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(seconds, _SLEEP_SECONDS_MAX)):
                         await self._wake.wait()
                 await asyncio.sleep(_SCAN_GAP_SECONDS)
 
     async def _watch(self) -> None:
+        """Wakes the main loop whenever a certificate, a secret or the cluster changes."""
         kinds = (pb.Certificate, pb.Cluster, pb.Secret)
         with self._store.watching(lambda change: isinstance(change.current, kinds)) as watcher:
             while True:
@@ -145,23 +149,23 @@ class _Issuer:
                 await watcher.changed()
 
     def _begin_attempts(self, group: asyncio.TaskGroup) -> float:
-        """Begins those that are due, as far as there is room. Returns when the next one is."""
-        now, settings = self._seconds(), self._settings()
-        cluster, known = self._store.view.cluster() or pb.Cluster(), self._paces
-        self._paces, waiting = {}, []
+        """Starts the attempts that are due, up to ATTEMPTS_MAX per source. Returns when the next is due."""
+        now, settings = self._now_seconds(), self._settings()
+        cluster, known = self._store.view.cluster() or pb.Cluster(), self._schedules
+        self._schedules, waiting = {}, []
         for certificate in self._store.view.certificates:
             certificate_id = certificate.id
             versions = (certificate.version.index, cluster.version.index, *settings.secret_versions)
-            pace = self._paces[certificate_id] = known.get(certificate_id) or _Pace(
+            schedule = self._schedules[certificate_id] = known.get(certificate_id) or _Schedule(
                 now + RENEWAL_INFO_SECONDS[0]
             )
-            if pace.due_for != versions:
+            if schedule.due_for != versions:
                 due_at = min(
                     self._due_at(certificate, settings, now), self._removal_at(certificate, settings)
                 )
-                pace.due_at, pace.due_for = due_at, versions
+                schedule.due_at, schedule.due_for = due_at, versions
             if certificate_id not in self._running:
-                waiting.append((pace.due_at, certificate_id, certificate.spec.source))
+                waiting.append((schedule.due_at, certificate_id, certificate.spec.source))
         running = Counter(self._running.values())
         for due_at, certificate_id, source in sorted(waiting):
             if due_at > now:
@@ -169,11 +173,12 @@ class _Issuer:
             if running[source] < ATTEMPTS_MAX:
                 running[source] += 1
                 self._running[certificate_id] = source
-                group.create_task(self._attempt(certificate_id, self._paces[certificate_id]))
+                group.create_task(self._attempt(certificate_id, self._schedules[certificate_id]))
         return math.inf
 
     def _due_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig, now: float) -> float:
-        spec, pace = certificate.spec, self._paces[certificate.id]
+        """Returns when the certificate's next attempt is due; infinity if the swarm does not issue it now."""
+        spec, schedule = certificate.spec, self._schedules[certificate.id]
         if spec.source == pb.CERTIFICATE_SOURCE_USER:
             return math.inf
         if spec.source == pb.CERTIFICATE_SOURCE_ACME and are_paused(self._store.view):
@@ -184,46 +189,52 @@ class _Issuer:
             return math.inf
         due_at = self._renewal_at(certificate, settings)
         if due_at > now and _has_attempt(certificate):
-            return pace.not_before
+            return schedule.not_before
         if spec.source == pb.CERTIFICATE_SOURCE_ACME:
-            due_at = min(due_at, pace.renewal_info_at)
-        return max(due_at, pace.not_before, backoff.idle_until(certificate.failure, settings))
+            due_at = min(due_at, schedule.renewal_info_at)
+        return max(due_at, schedule.not_before, backoff.idle_until(certificate.failure, settings))
 
     def _removal_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> float:
+        """Returns when the certificate's next obsolete DNS record is to be deleted; infinity if none is."""
         if not certificate.challenge_records or are_paused(self._store.view):
             return math.inf
-        return max(removal_at(certificate, settings), self._paces[certificate.id].not_before)
+        return max(removal_at(certificate, settings), self._schedules[certificate.id].not_before)
 
     def _renewal_at(self, certificate: pb.Certificate, settings: pb.ACMEConfig) -> float:
+        """Returns when to renew the certificate; 0 if its present signer has not issued it."""
         is_acme = certificate.spec.source == pb.CERTIFICATE_SOURCE_ACME
         signer = settings.directory_url if is_acme else _root_digest(self._cluster().root_ca.certificate_pem)
         return certificate.renew_at.seconds if certificate.issued.signer == signer else 0
 
-    async def _attempt(self, certificate_id: str, pace: _Pace) -> None:
+    async def _attempt(self, certificate_id: str, schedule: _Schedule) -> None:
+        """Deletes an obsolete DNS record or advances the certificate, whichever is due. Logs errors."""
         try:
             certificate, settings = self._store.view.certificates.get(certificate_id), self._settings()
-            now = self._seconds()
+            now = self._now_seconds()
             if certificate is not None and self._removal_at(certificate, settings) <= now:
                 await self._dns.remove_next(certificate, settings)
             elif certificate is not None and self._due_at(certificate, settings, now) <= now:
-                await self._try(certificate, settings, pace)
+                await self._issue_or_renew(certificate, settings, schedule)
         except _Superseded:
             pass
         except SwarmletError as error:
             log.warning("certificate not stored", certificate=certificate_id, error=str(error))
-            pace.not_before = self._seconds() + CHECK_SECONDS[0]
+            schedule.not_before = self._now_seconds() + CHECK_SECONDS[0]
         except Exception:
             # A defect here must not interrupt the orders of other certificates.
             log.exception("certificate not issued", certificate=certificate_id)
-            pace.not_before = self._seconds() + backoff.UNAVAILABLE_SECONDS[1]
+            schedule.not_before = self._now_seconds() + backoff.UNAVAILABLE_SECONDS[1]
         finally:
             del self._running[certificate_id]
-            pace.due_for = None
+            schedule.due_for = None
             self._wake.set()
 
-    async def _try(self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace) -> None:
+    async def _issue_or_renew(
+        self, certificate: pb.Certificate, settings: pb.ACMEConfig, schedule: _Schedule
+    ) -> None:
+        """Signs or orders the certificate, or queries its renewal time. Stores any OrderError."""
         is_ordered = certificate.order.url and certificate.order.directory_url == settings.directory_url
-        is_current = self._renewal_at(certificate, settings) > self._seconds()
+        is_current = self._renewal_at(certificate, settings) > self._now_seconds()
         try:
             if is_current and _has_attempt(certificate):
                 # A change of the settings was taken back.
@@ -231,13 +242,14 @@ class _Issuer:
             elif certificate.spec.source == pb.CERTIFICATE_SOURCE_SWARM:
                 await self._sign(certificate)
             elif is_current:
-                await self._follow_renewal_info(certificate, settings, pace)
-            elif is_ordered or await self._may_order(certificate, settings, pace):
+                await self._follow_renewal_info(certificate, settings, schedule)
+            elif is_ordered or await self._may_order(certificate, settings, schedule):
                 await self._order(certificate, settings)
         except OrderError as error:
-            await self._store_failure(certificate, settings, error, pace.check)
+            await self._store_failure(certificate, settings, error, schedule.check)
 
     async def _sign(self, certificate: pb.Certificate) -> None:
+        """Issues the certificate with the swarm's root CA, and stores it."""
         stored = self._cluster().root_ca
         root = RootCA(stored.certificate_pem, stored.private_key_pem)
         try:
@@ -246,30 +258,32 @@ class _Issuer:
             raise OrderRejected(str(error)) from error
         await self._store_issued(certificate, issued)
 
-    async def _may_order(self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace) -> bool:
-        """Checks the name; if the answer is no, stores why and plans the next check."""
+    async def _may_order(
+        self, certificate: pb.Certificate, settings: pb.ACMEConfig, schedule: _Schedule
+    ) -> bool:
+        """Whether to order now. If the name fails its check, stores why and schedules the next check."""
         if settings.dns_provider:
             await self._edit(certificate, lambda changed: changed.ClearField("unreachable"))
-            pace.check = pace.unreachable_since = None
+            schedule.check = schedule.unreachable_since = None
             return True
         check = await self._check(certificate.spec.name, settings)
-        now = self._seconds()
-        if not check.problem or pace.unreachable_since is None:
-            pace.unreachable_since = now if check.problem else None
-        waited = now - (pace.unreachable_since or now)
+        now = self._now_seconds()
+        if not check.problem or schedule.unreachable_since is None:
+            schedule.unreachable_since = now if check.problem else None
+        waited = now - (schedule.unreachable_since or now)
         is_promising = not check.problem or (check.may_work and waited >= DOUBT_SECONDS)
         # Behind NAT every renewal begins with doubt, which needs nobody's attention.
         problem = "" if is_promising or (check.may_work and certificate.HasField("issued")) else check.problem
 
-        def note_problem(changed: pb.Certificate) -> None:
+        def store_problem(changed: pb.Certificate) -> None:
             changed.unreachable = problem
             changed.lacks_dns = check.lacks_dns and self._store.view.feature_level >= CAUSES_LEVEL
 
-        await self._edit(certificate, note_problem)
+        await self._edit(certificate, store_problem)
         if is_promising and backoff.may_order(certificate.failure, settings, check, now):
-            pace.check = check
+            schedule.check = check
             return True
-        pace.not_before = now + min(max(CHECK_SECONDS[0], waited / 10), CHECK_SECONDS[1])
+        schedule.not_before = now + min(max(CHECK_SECONDS[0], waited / 10), CHECK_SECONDS[1])
         return False
 
     async def _check(self, name: str, settings: pb.ACMEConfig) -> NameCheck:
@@ -325,7 +339,7 @@ class _Issuer:
     async def _place(
         self, session: Session, certificate: pb.Certificate, settings: pb.ACMEConfig
     ) -> pb.CertificateOrder:
-        """Returns the certificate's order, which exists at the authority and in the store."""
+        """Places or resumes the certificate's order at the authority, stores it, and returns it."""
         in_thread, name, order = self._outside.in_thread, certificate.spec.name, deepcopy(certificate.order)
         if order.directory_url != settings.directory_url:
             order = pb.CertificateOrder(directory_url=settings.directory_url, key_pem=new_key_and_csr()[0])
@@ -340,10 +354,11 @@ class _Issuer:
     async def _complete(
         self, session: Session, certificate: pb.Certificate, order: pb.CertificateOrder, *, by_dns: bool
     ) -> None:
-        in_thread, name, began_at = self._outside.in_thread, certificate.spec.name, self._seconds()
+        """Polls the order until the authority has issued the certificate, then validates and stores it."""
+        in_thread, name, began_at = self._outside.in_thread, certificate.spec.name, self._now_seconds()
         step = (order.url, name, order.key_pem, by_dns)
         while not (progress := await in_thread(session.advance, *step)).chain_pem:
-            waited = self._seconds() - began_at
+            waited = self._now_seconds() - began_at
             if progress.wait_seconds > ORDER_SECONDS:
                 message = "the authority needs more time for the order"
                 raise RateLimited(message, seconds=progress.wait_seconds, affects_all_names=False)
@@ -363,11 +378,11 @@ class _Issuer:
         await self._store_issued(certificate, issued)
 
     async def _follow_renewal_info(
-        self, certificate: pb.Certificate, settings: pb.ACMEConfig, pace: _Pace
+        self, certificate: pb.Certificate, settings: pb.ACMEConfig, schedule: _Schedule
     ) -> None:
         """Renews earlier if the authority asks for it (RFC 9773), as it does before it revokes."""
-        now, (shortest, longest) = self._seconds(), RENEWAL_INFO_SECONDS
-        pace.renewal_info_at = now + shortest
+        now, (shortest, longest) = self._now_seconds(), RENEWAL_INFO_SECONDS
+        schedule.renewal_info_at = now + shortest
         try:
             async with self._orders:
                 session = await self._connect(settings)
@@ -376,15 +391,16 @@ class _Issuer:
         except OrderError as error:
             log.info("no renewal information", name=certificate.spec.name, error=str(error))
             return
-        pace.renewal_info_at = min(max(again_at, now + shortest), now + longest)
-        if renew_at is not None and renew_at < min(pace.renewal_info_at, certificate.renew_at.seconds):
+        schedule.renewal_info_at = min(max(again_at, now + shortest), now + longest)
+        if renew_at is not None and renew_at < min(schedule.renewal_info_at, certificate.renew_at.seconds):
             await self._edit(certificate, lambda changed: changed.renew_at.FromSeconds(int(renew_at)))
 
     async def _connect(self, settings: pb.ACMEConfig) -> Session:
+        """Opens an ACME session. Raises OrderError, and RateLimited during the account's backoff."""
         # One at a time: a key that is registered twice at once may get two accounts.
         async with self._connecting:
             account = await self._account()
-            seconds = account.backoff_until.seconds - self._seconds()
+            seconds = account.backoff_until.seconds - self._now_seconds()
             if seconds > 0 and account.backoff_directory_url == settings.directory_url:
                 raise RateLimited(account.backoff_reason, seconds=seconds, affects_all_names=False)
             try:
@@ -397,6 +413,7 @@ class _Issuer:
                 raise
 
     async def _account(self) -> pb.ACMEAccount:
+        """Returns the cluster's ACME account, and creates and stores its key on first use."""
         if not self._cluster().HasField("acme_account"):
             account = await self._outside.in_thread(_new_account)
 
@@ -409,7 +426,11 @@ class _Issuer:
         return self._cluster().acme_account
 
     async def _store_issued(self, certificate: pb.Certificate, issued: pb.IssuedCertificate) -> None:
-        not_before, not_after, now = issued.not_before.seconds, issued.not_after.seconds, int(self._seconds())
+        not_before, not_after, now = (
+            issued.not_before.seconds,
+            issued.not_after.seconds,
+            int(self._now_seconds()),
+        )
         renew_at = not_after - (not_after - not_before) // 3
 
         def change(changed: pb.Certificate) -> None:
@@ -426,7 +447,7 @@ class _Issuer:
     async def _store_failure(
         self, certificate: pb.Certificate, settings: pb.ACMEConfig, error: OrderError, check: NameCheck | None
     ) -> None:
-        failure = backoff.failure_after(error, certificate.failure, settings, check, self._seconds())
+        failure = backoff.failure_after(error, certificate.failure, settings, check, self._now_seconds())
 
         def change(changed: pb.Certificate) -> None:
             changed.failure.CopyFrom(failure)
@@ -441,7 +462,7 @@ class _Issuer:
     async def _store_authority_backoff(self, settings: pb.ACMEConfig, error: RateLimited) -> None:
         if not error.affects_all_names:
             return
-        failure = backoff.failure_after(error, pb.CertificateFailure(), settings, None, self._seconds())
+        failure = backoff.failure_after(error, pb.CertificateFailure(), settings, None, self._now_seconds())
 
         def change(transaction: Transaction) -> None:
             with transaction.edit(self._cluster()) as changed:
@@ -452,7 +473,7 @@ class _Issuer:
         await self._store.update(change)
 
     async def _edit(self, certificate: pb.Certificate, change: Callable[[pb.Certificate], None]) -> None:
-        """Changes the certificate as it is now. Raises _Superseded, and what the store raises."""
+        """Applies `change` to the stored certificate. Raises _Superseded, and what the store raises."""
 
         def update(transaction: Transaction) -> None:
             current = transaction.get(pb.Certificate, certificate.id)
@@ -473,11 +494,12 @@ class _Issuer:
     def _settings(self) -> pb.ACMEConfig:
         return acme_settings(self._store.view, self._outside.default_directory)
 
-    def _seconds(self) -> float:
+    def _now_seconds(self) -> float:
         return self._now().timestamp()
 
 
 def _has_attempt(certificate: pb.Certificate) -> bool:
+    """Whether the certificate records an order, a failure or an unreachable name."""
     return certificate.HasField("order") or certificate.HasField("failure") or bool(certificate.unreachable)
 
 

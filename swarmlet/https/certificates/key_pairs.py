@@ -41,13 +41,13 @@ def parse_certificate(pem: bytes, now: datetime) -> tuple[pb.IssuedCertificate, 
     key = _key(pem)
     try:
         certificates = list(dict.fromkeys(split_certificates(pem)))
-        leaves = [each for each in certificates if each.public_key() == key.public_key()]
+        leaves = [certificate for certificate in certificates if certificate.public_key() == key.public_key()]
         if not leaves:
             raise InvalidArgument("the private key does not belong to the certificate")
-        leaf = max(leaves, key=lambda each: each.not_valid_after_utc)
+        leaf = max(leaves, key=lambda certificate: certificate.not_valid_after_utc)
         _check_usable(leaf, now)
         chain = _chain_of(leaf, certificates)
-        issued = _described(chain, key_to_pem(key))
+        issued = _to_issued_certificate(chain, key_to_pem(key))
     except _UNREADABLE as error:
         raise InvalidArgument("no certificate was found, or one is damaged") from error
     warnings = []
@@ -77,12 +77,13 @@ def sign_with_root(root: RootCA, name: str, now: datetime) -> pb.IssuedCertifica
     if now >= expiry:
         raise InvalidArgument(f"the swarm's root certificate expired on {expiry:%Y-%m-%d}")
     chain_pem, key_pem = root.sign_pages([name], now, SIGNED_COMMON_NAME, SIGNED_LIFETIME)
-    issued = _described(split_certificates(chain_pem)[:1], key_pem)
+    issued = _to_issued_certificate(split_certificates(chain_pem)[:1], key_pem)
     issued.signer = root.digest()
     return issued
 
 
 def _key(pem: bytes) -> SigningKey:
+    """Loads the only private key in the PEM data. Raises InvalidArgument."""
     blocks = set(_KEY.findall(pem))
     if not blocks:
         raise InvalidArgument("the private key is missing: give its file too")
@@ -118,26 +119,28 @@ def _check_usable(leaf: x509.Certificate, now: datetime) -> None:
 
 
 def _chain_of(leaf: x509.Certificate, certificates: Sequence[x509.Certificate]) -> list[x509.Certificate]:
-    """The leaf, then its issuers. Grows while it is read: a cross-signed issuer has two certificates."""
+    """Returns the leaf, followed by its issuers. A cross-signed issuer has two certificates."""
     chain = [leaf]
     for link in chain:
-        chain += [each for each in certificates if each.subject == link.issuer and each not in chain]
+        chain += [other for other in certificates if other.subject == link.issuer and other not in chain]
     return chain
 
 
 def _names_of(leaf: x509.Certificate) -> list[str]:
-    """The common name comes first, if it is among them: users know the certificate by it."""
+    """Returns the certificate's DNS names. The common name comes first: users know the certificate by it."""
     names = [
         name.lower()
         for extension in leaf.extensions
         if isinstance(extension.value, x509.SubjectAlternativeName)
         for name in extension.value.get_values_for_type(x509.DNSName)
     ]
-    common = [str(each.value).lower() for each in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+    common = [
+        str(attribute.value).lower() for attribute in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    ]
     return sorted(dict.fromkeys(filter(_NAME.fullmatch, names)), key=lambda name: name not in common)
 
 
-def _described(chain: list[x509.Certificate], key_pem: bytes) -> pb.IssuedCertificate:
+def _to_issued_certificate(chain: list[x509.Certificate], key_pem: bytes) -> pb.IssuedCertificate:
     leaf = chain[0]
     issuer = [
         str(attribute.value)

@@ -36,6 +36,7 @@ _SECRET_LENGTH_MIN = 4
 
 
 def main() -> None:
+    """Creates or deletes the TXT record that stdin describes as JSON, and writes the result to stdout."""
     request = json.load(sys.stdin)
     # The daemon may die before it can end this process.
     signal.alarm(request["timeout_seconds"] + 1)
@@ -59,7 +60,10 @@ def redacted(text: str, options: dict[str, str]) -> str:
 
 
 def _call(request: dict[str, Any], response: dict[str, Any]) -> None:
-    """Fills in `response` as it goes: `is_sent` from when the record may have changed, and `servers`."""
+    """Creates or deletes the TXT record at the provider.
+
+    Sets `servers` in `response`, and `is_sent` as soon as the record may have changed.
+    """
     name, resolver = request["name"], _resolver(request["resolver"])
     try:
         zone = dns.resolver.zone_for_name(name, resolver=resolver).to_text(omit_final_dot=True)
@@ -98,10 +102,13 @@ def _servers(zone: str, resolver: dns.resolver.Resolver) -> list[tuple[str, int]
             addresses += resolver.resolve_name(server.to_text()).addresses()
     if not addresses:
         raise LookupError(f"no name server of the zone {zone} has an address")
-    return [(each, resolver.port if each in resolver.nameservers else DNS_PORT) for each in addresses]
+    return [
+        (address, resolver.port if address in resolver.nameservers else DNS_PORT) for address in addresses
+    ]
 
 
 def _provider(name: str, zone: str, given: dict[str, str]) -> Any:
+    """Builds the lexicon provider for the zone with the given options. Raises LookupError or ValueError."""
     if not find_providers().get(name):
         raise LookupError("it needs packages that Swarmlet does not install: choose another --acme-dns")
     provider_class, parser = load_provider_module(name).Provider, ArgumentParser(add_help=False)
@@ -115,7 +122,9 @@ def _provider(name: str, zone: str, given: dict[str, str]) -> Any:
     config = ConfigResolver()  # type: ignore[no-untyped-call]
     try:
         # The provider "ddns" looks for the zone among its own options.
-        own = {key: _value(action, options.get(key)) for key, action in known.items()} | {"domain": zone}
+        own = {key: _parse_option(action, options.get(key)) for key, action in known.items()} | {
+            "domain": zone
+        }
         provider = provider_class(config.with_dict({"provider_name": name, "domain": zone, name: own}))
     except (AttributeError, TypeError, ValueError):
         raise ValueError(f"an option in the secret is missing or malformed; {usage}") from None
@@ -124,7 +133,7 @@ def _provider(name: str, zone: str, given: dict[str, str]) -> Any:
     return provider
 
 
-def _value(option: Action, text: str | None) -> Any:
+def _parse_option(option: Action, text: str | None) -> Any:
     if text is None:
         return option.default
     if option.nargs == 0:

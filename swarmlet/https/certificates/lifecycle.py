@@ -79,6 +79,7 @@ class CertificateLifecycle:
         return plan
 
     def _edits(self, view: Tables, now: datetime, plan: ReconcilePlan) -> Iterator[Edit | None]:
+        """Yields edits that create missing certificates, correct their sources, and remove unused ones."""
         settings = acme_settings(view, self._default_directory)
         used: set[str] = set()
         hosts = dict.fromkeys(routed_hosts(view))
@@ -90,7 +91,7 @@ class CertificateLifecycle:
                 is_waiting = (
                     wildcard != host and wildcard in hosts and view.certificates.by_name(wildcard) is None
                 )
-                yield None if is_waiting else _create(host, source_for(host, settings))
+                yield None if is_waiting else _create_automatic_certificate(host, source_for(host, settings))
                 continue
             source = source_for(certificate.spec.name, settings)
             used.add(certificate.id)
@@ -112,7 +113,7 @@ class CertificateLifecycle:
             if number < UNUSED_MAX and now < kept_until:
                 plan.requeue_at(kept_until)
             else:
-                yield _remove(certificate)
+                yield _remove_if_unchanged(certificate)
 
 
 def _kept_until(certificate: pb.Certificate) -> datetime:
@@ -130,7 +131,7 @@ def _kept_until(certificate: pb.Certificate) -> datetime:
 
 
 @edit
-def _create(tx: Transaction, host: str, source: pb.CertificateSource.ValueType) -> None:
+def _create_automatic_certificate(tx: Transaction, host: str, source: pb.CertificateSource.ValueType) -> None:
     if certificate_for(tx.view, host) is None:
         spec = pb.CertificateSpec(name=host, source=source, automatic=True)
         tx.create(pb.Certificate(id=tx.new_id(), spec=spec))
@@ -161,6 +162,6 @@ def _set_unused(tx: Transaction, certificate_id: str, since: datetime | None) ->
 
 
 @edit
-def _remove(tx: Transaction, certificate: pb.Certificate) -> None:
+def _remove_if_unchanged(tx: Transaction, certificate: pb.Certificate) -> None:
     if tx.get(pb.Certificate, certificate.id) == certificate:
         tx.delete(pb.Certificate, certificate.id)

@@ -33,7 +33,7 @@ _LOOPBACK = "127.0.0.1"
 _resolving = ThreadPoolExecutor(4, "name-check")
 
 
-class _Answer(Enum):
+class _Result(Enum):
     SWARM = auto()
     OTHER = auto()
     NONE = auto()
@@ -52,22 +52,23 @@ async def check_name(name: str, thumbprint: str, resolver: str, node_addresses: 
     addresses = sorted(set(found))[:ADDRESSES_MAX]
     if not addresses:
         return NameCheck(f"{name} has no address in DNS", lacks_dns=True)
-    answers = await asyncio.gather(*(_probe(name, address, thumbprint) for address in addresses))
+    results = await asyncio.gather(*(_probe(name, address, thumbprint) for address in addresses))
 
-    def having(*wanted: _Answer) -> str:
-        return ", ".join(a for a, answer in zip(addresses, answers, strict=True) if answer in wanted)
+    def having(*wanted: _Result) -> str:
+        """Lists the addresses whose probe had one of these results."""
+        return ", ".join(a for a, result in zip(addresses, results, strict=True) if result in wanted)
 
-    if others := having(_Answer.OTHER):
+    if others := having(_Result.OTHER):
         return NameCheck(f"{name} points to {others}, where another server answers", False, addresses)
-    if _Answer.SWARM in answers and _Answer.NONE not in answers:
+    if _Result.SWARM in results and _Result.NONE not in results:
         return NameCheck(addresses=addresses)
-    problem = f"{name} points to {having(_Answer.NONE, _Answer.NO_IPV6)}, where port 80 does not answer"
-    may_work = _Answer.SWARM in answers
+    problem = f"{name} points to {having(_Result.NONE, _Result.NO_IPV6)}, where port 80 does not answer"
+    may_work = _Result.SWARM in results
     if not may_work and _may_be_behind_nat(addresses, node_addresses):
         # A node that advertises the forwarded address cannot be reached there either.
         inside = dict.fromkeys(_LOOPBACK if a in addresses else a for a in node_addresses)
         own = await asyncio.gather(*(_probe(name, a, thumbprint) for a in list(inside)[:_NODES_PROBED]))
-        may_work = _Answer.SWARM in own
+        may_work = _Result.SWARM in own
     return NameCheck(problem, may_work, addresses)
 
 
@@ -98,15 +99,16 @@ def _resolve(name: str, resolver: str) -> list[str]:
     host, port = split_address(resolver, DNS_PORT)
     addresses = []
     for kind in ("A", "AAAA"):
-        question = DNSRecord.question(name, kind)
-        response = DNSRecord.parse(question.send(host, port, timeout=TIMEOUT_SECONDS, ipv6=":" in host))
+        query = DNSRecord.question(name, kind)
+        response = DNSRecord.parse(query.send(host, port, timeout=TIMEOUT_SECONDS, ipv6=":" in host))
         if response.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
             raise DNSError(f"{resolver} answers {RCODE.get(response.header.rcode)}")
         addresses += [str(record.rdata) for record in response.rr if record.rtype == getattr(QTYPE, kind)]
     return addresses
 
 
-async def _probe(name: str, address: str, thumbprint: str) -> _Answer:
+async def _probe(name: str, address: str, thumbprint: str) -> _Result:
+    """Requests a random HTTP challenge for the name at the address, and returns who has responded."""
     token = secrets.token_hex(16)
     path = f"/.well-known/acme-challenge/{token}"
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_SECONDS)
@@ -123,12 +125,12 @@ async def _probe(name: str, address: str, thumbprint: str) -> _Answer:
             except asyncio.IncompleteReadError as whole:
                 body = whole.partial
     except aiohttp.ClientResponseError:
-        return _Answer.OTHER
+        return _Result.OTHER
     except (aiohttp.ClientError, OSError) as error:
         has_no_route = getattr(error, "errno", 0) in (
             errno.ENETUNREACH,
             errno.EADDRNOTAVAIL,
             errno.EAFNOSUPPORT,
         )
-        return _Answer.NO_IPV6 if has_no_route and ":" in address else _Answer.NONE
-    return _Answer.SWARM if body.strip() == f"{token}.{thumbprint}".encode() else _Answer.OTHER
+        return _Result.NO_IPV6 if has_no_route and ":" in address else _Result.NONE
+    return _Result.SWARM if body.strip() == f"{token}.{thumbprint}".encode() else _Result.OTHER

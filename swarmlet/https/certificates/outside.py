@@ -49,13 +49,13 @@ class Progress(NamedTuple):
 
 
 class Session(Protocol):
-    """With an authority, as one account. The methods block, and raise OrderError."""
+    """A session of one account with an ACME authority. The methods block, and raise OrderError."""
 
     def find_order(self, name: str) -> str:
         """The URL of an unfinished order for the name, if the authority lists one; else empty."""
 
     def new_order(self, name: str, key_pem: bytes) -> str:
-        """Returns its URL."""
+        """Places an order for the name, and returns the order's URL."""
 
     def dns_value(self, url: str) -> str:
         """The value for the record of the order's DNS challenge; empty if none is waiting for an answer."""
@@ -88,21 +88,26 @@ class NameServer(NamedTuple):
 
 
 class DnsProvider(Protocol):
-    """`resolver` is as in ACMEConfig. Changes can be repeated, and raise ProviderError."""
+    """Manages the TXT records of challenges. Changes are idempotent, and raise ProviderError.
+
+    `resolver` is as in ACMEConfig.
+    """
 
     async def create(
         self, record: pb.ChallengeRecord, options: Mapping[str, str], resolver: str
     ) -> Sequence[NameServer]:
-        """Returns the servers of the record's zone."""
+        """Creates the record, and returns the name servers of its zone."""
 
     async def delete(self, record: pb.ChallengeRecord, options: Mapping[str, str], resolver: str) -> None:
-        """Leaves other values of the same name."""
+        """Deletes the record, but not other values of the same name."""
 
     async def is_served(self, record: pb.ChallengeRecord, server: NameServer) -> bool | None:
         """Whether the server has the record; None if it does not answer for the zone."""
 
 
 class Blocking(Protocol):
+    """Runs a blocking function in a thread."""
+
     def __call__(self, work: Callable[..., T], /, *arguments: Any) -> Awaitable[T]: ...
 
 
@@ -111,9 +116,9 @@ class Outside:
     default_directory: str
     """For swarms that have set none. Empty: the swarm's root signs all names."""
     connect: Callable[[pb.ACMEConfig, bytes, str], Session]
-    """With the account's key, which it registers if need be, and the key of the external account binding.
+    """Opens a session, given the account's key and the key of the external account binding.
 
-    Blocks, and raises OrderError.
+    Registers the account if needed. Blocks, and raises OrderError.
     """
     check_name: Callable[[str, str, str, Sequence[str]], Awaitable[NameCheck]]
     """As `name_check.check_name`."""

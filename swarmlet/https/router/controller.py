@@ -43,7 +43,9 @@ class RouterController:
         match change.current:
             case pb.Service() as service if service.spec.name == router.ROUTER_NAME or changes_routes(change):
                 return [_KEY]
-            case pb.Cluster() if change.differs(lambda each: (each.spec.router, each.router_pull_auth)):
+            case pb.Cluster() if change.differs(
+                lambda cluster: (cluster.spec.router, cluster.router_pull_auth)
+            ):
                 return [_KEY]
         return []
 
@@ -58,6 +60,7 @@ class RouterController:
 
 @edit
 def _reconcile(tx: Transaction, now: datetime) -> None:
+    """Creates, updates or deletes the router's service so that it matches the desired spec."""
     current, desired = router_service(tx.view), _desired_spec(tx.view)
     if current is None:
         if desired is not None:
@@ -69,6 +72,7 @@ def _reconcile(tx: Transaction, now: datetime) -> None:
 
 
 def _desired_spec(view: Tables) -> pb.ServiceSpec | None:
+    """Returns the spec that the router's service should have; None if there are no routes."""
     cluster, current = view.cluster(), router_service(view)
     if cluster is None or not view.services.count("routed", True):
         return None

@@ -29,7 +29,7 @@ def validate_acme(spec: pb.ClusterSpec) -> None:
     settings = spec.acme
     if settings.email and not _EMAIL.fullmatch(settings.email):
         raise InvalidArgument(f"invalid ACME e-mail address {settings.email[:80]!r}: want one NAME@DOMAIN")
-    if settings.directory_url and not _is_directory(settings.directory_url):
+    if settings.directory_url and not _is_directory_url(settings.directory_url):
         raise InvalidArgument("invalid ACME directory: want https://HOST/PATH, without a user or password")
     if settings.resolver and not is_ip_address(split_address(settings.resolver)[0]):
         raise InvalidArgument(f"invalid ACME resolver {settings.resolver[:80]!r}: want IP or IP:PORT")
@@ -70,7 +70,7 @@ def check_acme_secrets(view: Tables, spec: pb.ClusterSpec) -> None:
 
 
 def check_acme_secret_change(view: Tables, name: str, data: bytes | None) -> None:
-    """Raises InvalidArgument if orders could not go on with this data in a secret; None: without it."""
+    """Raises InvalidArgument if ACME uses the secret, and `data` is invalid or None (a removal)."""
     settings = (view.cluster() or pb.Cluster()).spec.acme
     for used, flag, read in (
         (settings.dns_secret, "--acme-dns-secret", dns_options),
@@ -92,7 +92,7 @@ def _dns_providers() -> list[str]:
     return sorted({module.stem for module in modules} - _NOT_PROVIDERS - _NEED_PACKAGES)
 
 
-def _is_directory(text: str) -> bool:
+def _is_directory_url(text: str) -> bool:
     try:
         url = urlsplit(text)
         return bool(_URL.fullmatch(text) and url.hostname and url.port != 0 and "@" not in url.netloc)

@@ -43,7 +43,7 @@ def check_options(view: Tables, spec: pb.ServiceSpec) -> None:
     for route in routes:
         if route.options.forward_auth not in accepted and (problem := login_problem(view, route, spec)):
             raise InvalidArgument(f"route {route_name(route)}: {problem}")
-    others = (each.route for each in all_routes(view) if each.service.spec.name != spec.name)
+    others = (routed.route for routed in all_routes(view) if routed.service.spec.name != spec.name)
     by_name = {route_name(route): route for route in (*others, *routes)}
     for route in routes:
         _check_redirect(route, by_name)
@@ -93,7 +93,7 @@ def option_warnings(spec: pb.ServiceSpec) -> Iterator[str]:
 
 
 def _check_redirect(start: pb.Route, by_name: Mapping[str, pb.Route]) -> None:
-    """Follows the redirects of a request for the route's own name and path."""
+    """Raises InvalidArgument if the route's redirects form a loop."""
     route: pb.Route | None = start
     path = start.path
     for _ in range(_REDIRECTS_MAX):

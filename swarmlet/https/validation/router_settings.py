@@ -25,9 +25,9 @@ def check_proxies(_view: Tables, spec: pb.ClusterSpec) -> None:
     """Validates the router's trusted proxies. Raises InvalidArgument."""
     if spec.router.proxy_protocol and not spec.router.trusted_proxies:
         raise InvalidArgument("--router-proxy-protocol needs a trusted proxy: add one, or turn it off")
-    for each in canonical_ranges(spec.router.trusted_proxies):
-        if each.endswith("/0"):
-            raise InvalidArgument(f"{each} cannot be a trusted proxy: every client could claim any address")
+    for cidr in canonical_ranges(spec.router.trusted_proxies):
+        if cidr.endswith("/0"):
+            raise InvalidArgument(f"{cidr} cannot be a trusted proxy: every client could claim any address")
 
 
 def apply_router_config(

@@ -69,7 +69,7 @@ def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = (
     if conflict := route_conflict(view, spec, moving):
         raise InvalidArgument(conflict)
     check_options(view, spec)
-    if sum(len(each.endpoint_spec.routes) for each in (spec, *(s.spec for s in routed))) > ROUTES_MAX:
+    if sum(len(other.endpoint_spec.routes) for other in (spec, *(s.spec for s in routed))) > ROUTES_MAX:
         raise InvalidArgument(f"a swarm can have at most {ROUTES_MAX} routes")
     for attachment in spec.task_template.networks:
         network = view.networks.get(attachment.target) or view.networks.by_name(attachment.target)
@@ -79,14 +79,15 @@ def check_routes(view: Tables, spec: pb.ServiceSpec, moving: Collection[str] = (
 
 
 def _check_router_can_run(view: Tables, spec: pb.ServiceSpec) -> None:
+    """Raises a SwarmletError if a service has the router's name or publishes one of its ports."""
     if view.services.by_name(ROUTER_NAME) is not None and router_service(view) is None:
         raise FailedPrecondition(
             f"routes need the service name {ROUTER_NAME}: remove the service that has it"
         )
-    for each in (spec, *(service.spec for service in view.services if service.spec.name != spec.name)):
-        if not each.endpoint_spec.is_router and (port := _router_port(view, each)):
+    for other in (spec, *(service.spec for service in view.services if service.spec.name != spec.name)):
+        if not other.endpoint_spec.is_router and (port := _router_port(view, other)):
             raise InvalidArgument(
-                f"routes need port '{port}', which is already in use by service '{each.name}': "
+                f"routes need port '{port}', which is already in use by service '{other.name}': "
                 "remove that published port first"
             )
 

@@ -85,10 +85,12 @@ def _unassigned_capacity(network: pb.Network, shared: int) -> int:
 
 
 def _held_in(view: Tables, network: pb.Network, given: Iterable[str]) -> Callable[[str], bool]:
+    """Returns a predicate for the addresses that are in use on the network or are among `given`."""
     return lambda address: address in given or addresses.is_held(view, network.id, address)
 
 
 def _free_range(network: pb.Network, shared: int, is_taken: Callable[[str], bool]) -> str | None:
+    """Returns a free range for a node's next share, in CIDR notation; None if there is none."""
     capacity = _unassigned_capacity(network, shared)
     if not capacity:
         return None

@@ -24,6 +24,7 @@ BOTH = (4, 6)
 
 
 def exhausted(network: pb.Network, family: int) -> AllocationError:
+    """Builds the error for a network that has no free address of that IP version."""
     return AddressesExhausted(
         f"no available IPv{family} addresses on this network's address pools: "
         f"{network.spec.name} ({network.id})",
@@ -33,7 +34,7 @@ def exhausted(network: pb.Network, family: int) -> AllocationError:
 
 def check_capacity(view: Tables, network: pb.Network, families: Collection[int] = BOTH) -> None:
     """Raises AllocationError when the network has no address left for one more."""
-    _check_capacity(network, families, _held(view, network.id))
+    _check_capacity(network, families, _held_count(view, network.id))
 
 
 def _check_capacity(network: pb.Network, families: Collection[int], held: int) -> None:
@@ -56,7 +57,7 @@ def take(tx: Transaction, network_id: str, families: Collection[int] = BOTH) -> 
     if network is None or not networks.is_allocated(network):
         raise AllocationError(f"network {network_id} no longer exists")
     capacities = _capacities(network)
-    held = _held(tx.view, network_id)
+    held = _held_count(tx.view, network_id)
     given = shared_by(tx, network_id) if networks.takes_standalone_containers(network) else frozenset()
     former = {vip.addr for vip in network.former_virtual_ips}
     if min(pool.capacity for _, pool in _pools(network)) - held - len(former) <= len(tx.changes):
@@ -89,6 +90,8 @@ def take_virtual_ip(tx: Transaction, network_id: str, family: int, service_name:
 
 
 def _next_address(view: Tables, network: pb.Network, family: int, given: frozenset[str]) -> str | None:
+    """Returns the next free address of the family, or None, and advances the network's search position."""
+
     def is_taken(address: str) -> bool:
         return address in given or is_held(view, network.id, address)
 
@@ -118,7 +121,7 @@ def shared(view: Tables, network_id: str) -> int:
     return sum(size * view.nodes.count("share", (network_id, size)) for size in sizes)
 
 
-def _leased(view: Tables, network_id: str) -> int:
+def _leased_count(view: Tables, network_id: str) -> int:
     """How many addresses of the pools are leased, in the family with more of them."""
     leases = (lease for node in view.nodes.find("lease_network", network_id) for lease in node.leases)
     counted = [
@@ -134,31 +137,32 @@ def _pools(network: pb.Network) -> Iterator[tuple[int, Pool]]:
 
 
 def _capacities(network: pb.Network) -> dict[int, int]:
+    """Returns the number of assignable addresses, by IP version."""
     capacities: dict[int, int] = {}
     for _, pool in _pools(network):
         capacities[pool.subnet.version] = capacities.get(pool.subnet.version, 0) + pool.capacity
     return capacities
 
 
-def _held(view: Tables, network_id: str) -> int:
+def _held_count(view: Tables, network_id: str) -> int:
     """An upper limit for the number of addresses that are taken of each family."""
     return (
         view.tasks.count("network", network_id)
         + view.services.count("virtual_ip_network", network_id)
         + view.nodes.count("network", network_id)
         + shared(view, network_id)
-        + _leased(view, network_id)
+        + _leased_count(view, network_id)
     )
 
 
 def shared_by(tx: Transaction, network_id: str) -> frozenset[str]:
-    """The addresses in shares and leases that the transaction makes: the next search may come to them."""
+    """Returns the network's addresses that the transaction has added to nodes' shares and leases."""
     found: set[tuple[str, str]] = set()
     for node in (change.object.node for change in tx.changes):
         if node.shares or node.leases:
             known = networks.standalone_addresses(tx.view.nodes.get(node.id) or pb.Node())
             found.update(set(networks.standalone_addresses(node)).difference(known))
-    return frozenset(address for of, address in found if of == network_id)
+    return frozenset(address for owner_id, address in found if owner_id == network_id)
 
 
 def given_by(tx: Transaction, network_id: str) -> frozenset[str]:
@@ -167,16 +171,16 @@ def given_by(tx: Transaction, network_id: str) -> frozenset[str]:
     for change in tx.changes:
         match change.object.WhichOneof("object"):
             case "task" if not is_terminal(change.object.task.status.state):
-                addresses.update(_on(change.object.task.networks_attachments, network_id))
+                addresses.update(_addresses_on(change.object.task.networks_attachments, network_id))
             case "service":
                 vips = change.object.service.endpoint.virtual_ips
                 addresses.update(vip.addr for vip in vips if vip.network_id == network_id)
             case "node":
-                addresses.update(_on([change.object.node.ingress], network_id))
+                addresses.update(_addresses_on([change.object.node.ingress], network_id))
     return frozenset(addresses | shared_by(tx, network_id))
 
 
-def _on(attachments: Iterable[pb.NetworkAttachment], network_id: str) -> Iterator[str]:
+def _addresses_on(attachments: Iterable[pb.NetworkAttachment], network_id: str) -> Iterator[str]:
     return (
         a for attachment in attachments if attachment.network.id == network_id for a in attachment.addresses
     )

@@ -61,7 +61,7 @@ class Allocator:
                 yield from _keys_of_network(change, network)
             case pb.Node() as node:
                 yield from _keys_of_leases(change, node)
-                if node.status.state == pb.NODE_STATE_DOWN and change.differs(lambda each: each.status.state):
+                if node.status.state == pb.NODE_STATE_DOWN and change.differs(lambda node: node.status.state):
                     yield "down", node.id
                 if change.new is None:
                     if node.HasField("ingress"):
@@ -115,7 +115,9 @@ class Allocator:
                 return ReconcilePlan(others=list(_waiting_for(view, network_id)))
             case ("down", str(node_id)):
                 held = (a for task in view.tasks.find("node", node_id) for a in task.networks_attachments)
-                return ReconcilePlan(others=list(dict.fromkeys(("room", each.network.id) for each in held)))
+                return ReconcilePlan(
+                    others=list(dict.fromkeys(("room", attachment.network.id) for attachment in held))
+                )
             case ("ports", _):
                 return ReconcilePlan(others=[("service", s.id) for s in view.services if not has_ports(s)])
             case ("subnets", _):
@@ -125,24 +127,24 @@ class Allocator:
         return ReconcilePlan(_plan_predefined(view))
 
 
-# ---- what a change affects
-
-
 def _freed_by_task(change: ObjectChange) -> Iterator[Key]:
+    """Yields a "room" key for each network on which the change may free a task's address."""
     old, new = change.old, change.new
     if not isinstance(old, pb.Task) or not old.networks_attachments or is_terminal(old.status.state):
         return
     # One that is told to stop may be on a node that is down.
-    if not isinstance(new, pb.Task) or is_terminal(new.status.state) or change.differs(_is_needed):
+    if not isinstance(new, pb.Task) or is_terminal(new.status.state) or change.differs(_retention_state):
         for attachment in old.networks_attachments:
             yield "room", attachment.network.id
 
 
-def _is_needed(task: pb.Task) -> tuple[bool, bool]:
+def _retention_state(task: pb.Task) -> tuple[bool, bool]:
+    """Returns whether the task should run and whether it may return: both keep its addresses reserved."""
     return is_desired_up(task), task.may_return
 
 
 def _freed_by_service(change: ObjectChange) -> Iterator[Key]:
+    """Yields the keys to plan because the change frees a service's ports or virtual IPs."""
     old, new = change.old, change.new
     if not isinstance(old, pb.Service):
         return
@@ -161,10 +163,10 @@ def _keys_of_leases(change: ObjectChange, node: pb.Node) -> Iterator[Key]:
     yield "leases", node.id
     yield _RECALLS
     old, new = (
-        set(networks.standalone_addresses(each)) if isinstance(each, pb.Node) else set()
-        for each in (change.old, change.new)
+        set(networks.standalone_addresses(version)) if isinstance(version, pb.Node) else set()
+        for version in (change.old, change.new)
     )
-    yield from (("room", network_id) for network_id in sorted({of for of, _ in old - new}))
+    yield from (("room", network_id) for network_id in sorted({network_id for network_id, _ in old - new}))
 
 
 def _keys_of_network(change: ObjectChange, network: pb.Network) -> Iterator[Key]:
@@ -181,11 +183,9 @@ def _keys_of_network(change: ObjectChange, network: pb.Network) -> Iterator[Key]
         yield "users", network.id
 
 
-# ---- plans
-
-
 def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
-    service = view.services.get(service_id) or _stand_in(service_id)
+    """Returns the edits that allocate the service's ports and virtual IPs or, after that, its NEW tasks."""
+    service = view.services.get(service_id) or _placeholder_service(service_id)
     if service is None:
         return []
     waiting = _new_tasks(view, service.id)
@@ -196,11 +196,11 @@ def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
         check_virtual_ips(view, service)
     except AllocationError as failure:
         return _plan_failure(view, failure, waiting, now)
-    explained = [_explain(task.id, "") for task in waiting if task.status.err]
-    return [_allocate_service(service.id), *explained]
+    cleared = [_set_task_error(task.id, "") for task in waiting if task.status.err]
+    return [_allocate_service(service.id), *cleared]
 
 
-def _stand_in(service_id: str) -> pb.Service | None:
+def _placeholder_service(service_id: str) -> pb.Service | None:
     """A service without ports and virtual IPs, for one-off tasks that have none."""
     return pb.Service(id=service_id) if needs_no_service(service_id) else None
 
@@ -220,17 +220,17 @@ def _plan_tasks(view: Tables, waiting: Iterable[pb.Task], now: datetime) -> list
         except AllocationError as failure:
             edits += _plan_failure(view, failure, tasks, now)
         else:
-            edits += (_advance(task.id, now) for task in tasks)
+            edits += (_allocate_task(task.id, now) for task in tasks)
     return edits
 
 
 def _plan_failure(
     view: Tables, failure: AllocationError, waiting: list[pb.Task], now: datetime
 ) -> list[Edit]:
-    """Frees addresses for the tasks if that is possible; else they say why they wait."""
+    """Returns edits that reclaim addresses of lost tasks, or else set the error of the waiting tasks."""
     error = str(failure)
     reclaimed = lost_tasks.reclaim(view, failure, len(waiting), now)
-    return reclaimed or [_explain(task.id, error) for task in waiting if task.status.err != error]
+    return reclaimed or [_set_task_error(task.id, error) for task in waiting if task.status.err != error]
 
 
 def _plan_network(view: Tables, network_id: str) -> ReconcilePlan:
@@ -246,6 +246,7 @@ def _plan_network(view: Tables, network_id: str) -> ReconcilePlan:
 
 
 def _users(view: Tables, network_id: str) -> Iterator[Key]:
+    """Yields the keys to plan for everything that uses the network: shares, services and nodes."""
     network = view.networks.get(network_id)
     yield "shares", network_id
     yield from (("service", service.id) for service in view.services.find("network", network_id))
@@ -286,11 +287,12 @@ def _plan_address_blocks(view: Tables, network_id: str) -> list[Edit]:
 
 
 def _plan_node(view: Tables, node_id: str) -> Iterator[Edit]:
+    """Yields the edits that give a node its ingress address and its shares of attachable networks."""
     node = view.nodes.get(node_id)
     if node is None:
         return
     ingress = view.ingress_network()
-    if ingress is not None and networks.is_allocated(ingress) and _lacks(node, ingress.id):
+    if ingress is not None and networks.is_allocated(ingress) and _lacks_ingress(node, ingress.id):
         yield _attach_node(node_id, ingress.id)
     if networks.is_attached(node):
         held = {block.network_id for block in node.shares}
@@ -301,12 +303,17 @@ def _plan_node(view: Tables, node_id: str) -> Iterator[Edit]:
 
 
 def _plan_predefined(view: Tables) -> list[Edit]:
+    """Returns the edits that create the missing predefined networks and the ingress network."""
     cluster = view.cluster()
     if cluster is None:
         return []
-    edits = [_make_predefined(name) for name in networks.PREDEFINED if view.networks.by_name(name) is None]
+    edits = [
+        _create_predefined_network(name)
+        for name in networks.PREDEFINED
+        if view.networks.by_name(name) is None
+    ]
     has_ingress = view.networks.count("ingress", True) or view.networks.by_name(networks.INGRESS_NAME)
-    return edits if cluster.ingress_removed or has_ingress else [*edits, _make_ingress]
+    return edits if cluster.ingress_removed or has_ingress else [*edits, _create_ingress_network]
 
 
 def _new_tasks(view: Tables, service_id: str) -> list[pb.Task]:
@@ -318,21 +325,20 @@ def _new_tasks(view: Tables, service_id: str) -> list[pb.Task]:
 
 
 def _has_networks(node: pb.Node) -> bool:
+    """Whether the node's runtime can attach containers to the swarm's networks."""
     return node.description.engine.runtime == networks.ATTACHED_RUNTIME
 
 
 def _needs_attachments(old: object, node: pb.Node) -> bool:
+    """Whether the node lacks its ingress address, or has just become able to use overlay networks."""
     if _has_networks(node) and not node.HasField("ingress"):
         return True
     return networks.is_attached(node) and not (isinstance(old, pb.Node) and networks.is_attached(old))
 
 
-def _lacks(node: pb.Node, ingress_id: str) -> bool:
+def _lacks_ingress(node: pb.Node, ingress_id: str) -> bool:
     """Whether the node should be on the ingress network and is not, or on one that was removed."""
     return _has_networks(node) and node.ingress.network.id != ingress_id
-
-
-# ---- edits
 
 
 @edit
@@ -352,22 +358,23 @@ def _allocate_service(tx: Transaction, service_id: str) -> None:
 
 
 @edit
-def _advance(tx: Transaction, task_id: str, now: datetime) -> None:
+def _allocate_task(tx: Transaction, task_id: str, now: datetime) -> None:
+    """Allocates a NEW task's addresses and makes it PENDING, or stores why that has failed."""
     task = tx.get(pb.Task, task_id)
     if task is None or task.status.state != pb.TASK_STATE_NEW:
         return
-    service = tx.get(pb.Service, task.service_id) or _stand_in(task.service_id)
+    service = tx.get(pb.Service, task.service_id) or _placeholder_service(task.service_id)
     if service is None or not is_allocated(tx.view, service):
         return
     try:
         with tx.edit(task) as changed:
             make_ready(tx, service, changed, now)
     except AllocationError as error:
-        _explain(task_id, str(error))(tx)
+        _set_task_error(task_id, str(error))(tx)
 
 
 @edit
-def _explain(tx: Transaction, task_id: str, error: str) -> None:
+def _set_task_error(tx: Transaction, task_id: str, error: str) -> None:
     task = tx.get(pb.Task, task_id)
     if task is None or task.status.state != pb.TASK_STATE_NEW or task.status.err == error:
         return
@@ -392,8 +399,9 @@ def _allocate_network(tx: Transaction, network_id: str) -> None:
 
 @edit
 def _attach_node(tx: Transaction, node_id: str, network_id: str) -> None:
+    """Gives the node an address on the ingress network, if one is free."""
     node, network = tx.get(pb.Node, node_id), tx.get(pb.Network, network_id)
-    if node is None or network is None or not _lacks(node, network_id):
+    if node is None or network is None or not _lacks_ingress(node, network_id):
         return
     with suppress(AllocationError), tx.edit(node) as changed:
         changed.ingress.Clear()
@@ -402,7 +410,7 @@ def _attach_node(tx: Transaction, node_id: str, network_id: str) -> None:
 
 
 @edit
-def _make_predefined(tx: Transaction, name: str) -> None:
+def _create_predefined_network(tx: Transaction, name: str) -> None:
     network = pb.Network(id=tx.new_id())
     network.spec.name = name
     network.spec.scope = networks.SCOPE_LOCAL
@@ -411,7 +419,7 @@ def _make_predefined(tx: Transaction, name: str) -> None:
     tx.create(network)
 
 
-def _make_ingress(tx: Transaction) -> None:
+def _create_ingress_network(tx: Transaction) -> None:
     if tx.view.networks.count("ingress", True):
         return
     network = pb.Network(id=tx.new_id())

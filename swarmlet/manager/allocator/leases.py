@@ -28,11 +28,11 @@ class _Obstacle(NamedTuple):
 
 
 def facts_of(node: pb.Node) -> object:
-    """What the plans of a node's leases depend on, and those of nodes that wait for its addresses."""
+    """Returns the fields that lease plans depend on; None without leases, requests or recalls."""
     description = node.description
     if not (node.leases or description.lease_requests or any(share.recalled for share in node.shares)):
         return None
-    used = [(each.address, each.address6) for each in description.guests]
+    used = [(guest.address, guest.address6) for guest in description.guests]
     return (
         [*node.leases],
         [*node.shares],
@@ -43,21 +43,23 @@ def facts_of(node: pb.Node) -> object:
 
 
 def plan_leases(view: Tables, node_id: str) -> list[Edit]:
+    """Returns the edits that drop the node's released leases and respond to its open lease requests."""
     node = view.nodes.get(node_id)
     if node is None:
         return []
     edits = [_drop_released(node_id)] if _without_released(node) != node else []
-    answers = {lease.id: lease for lease in node.leases}
+    responses = {lease.id: lease for lease in node.leases}
     for request in node.description.lease_requests[: networks.LEASES_MAX]:
-        answer = answers.get(request.id)
-        if answer is None or (answer.is_waiting and _is_answer_outdated(view, request, answer)):
-            edits.append(_answer(node_id, request.id))
+        response = responses.get(request.id)
+        if response is None or (response.is_waiting and _is_response_outdated(view, request, response)):
+            edits.append(_respond(node_id, request.id))
     return edits
 
 
-def _is_answer_outdated(view: Tables, request: pb.AddressLease, answer: pb.AddressLease) -> bool:
+def _is_response_outdated(view: Tables, request: pb.AddressLease, response: pb.AddressLease) -> bool:
+    """Whether the reason for which the request waits has changed or is gone."""
     obstacle = _obstacle(view, request)
-    return obstacle is None or obstacle.error != answer.error
+    return obstacle is None or obstacle.error != response.error
 
 
 @edit
@@ -68,15 +70,18 @@ def _drop_released(tx: Transaction, node_id: str) -> None:
 
 
 def _without_released(node: pb.Node) -> pb.Node:
+    """Returns a copy of the node without the leases and recalled addresses that it has released."""
     description, changed = node.description, deepcopy(node)
     wanted = {request.id for request in description.lease_requests}
     # A node that has lost its records, or runs an older version again, wants none of those in use.
-    used = {(each.network_id, a) for each in description.guests for a in (each.address, each.address6) if a}
+    used = {
+        (guest.network_id, a) for guest in description.guests for a in (guest.address, guest.address6) if a
+    }
     del changed.leases[:]
     changed.leases.extend(
         lease for lease in node.leases if lease.id in wanted or (lease.network_id, lease.address) in used
     )
-    released = {(each.network_id, each.address) for each in description.released_addresses}
+    released = {(entry.network_id, entry.address) for entry in description.released_addresses}
     for share in changed.shares:
         share.released.extend(
             [a for a in share.recalled if (share.network_id, a) in released and a not in share.released]
@@ -85,47 +90,51 @@ def _without_released(node: pb.Node) -> pb.Node:
 
 
 @edit
-def _answer(tx: Transaction, node_id: str, request_id: str) -> None:
+def _respond(tx: Transaction, node_id: str, request_id: str) -> None:
+    """Grants or refuses a node's lease request, and recalls the address if a node holds it unused."""
     node = tx.get(pb.Node, node_id)
     requests = node.description.lease_requests if node is not None else ()
-    request = next((each for each in requests if each.id == request_id), None)
+    request = next((lease for lease in requests if lease.id == request_id), None)
     if node is None or request is None:
         return
-    if any(each.id == request_id and not each.is_waiting for each in node.leases):
+    if any(lease.id == request_id and not lease.is_waiting for lease in node.leases):
         return
-    answer = pb.AddressLease(id=request.id, network_id=request.network_id)
+    response = pb.AddressLease(id=request.id, network_id=request.network_id)
     obstacle = _obstacle(tx.view, request)
     if obstacle is None:
         try:
-            _grant(tx, request, answer)
+            _grant(tx, request, response)
         except AllocationError as error:
-            answer.error = str(error)
+            response.error = str(error)
     else:
-        answer.error, answer.is_waiting = obstacle.error, bool(obstacle.holder_id)
+        response.error, response.is_waiting = obstacle.error, bool(obstacle.holder_id)
         _recall(tx, obstacle.holder_id, request)
     # Read again: it may be the holder itself.
     with tx.edit(tx.get(pb.Node, node_id) or node) as changed:
-        others = [deepcopy(each) for each in changed.leases if each.id != request_id]
+        others = [deepcopy(lease) for lease in changed.leases if lease.id != request_id]
         del changed.leases[:]
-        changed.leases.extend([*others, answer])
+        changed.leases.extend([*others, response])
 
 
-def _grant(tx: Transaction, request: pb.AddressLease, answer: pb.AddressLease) -> None:
-    """Puts the requested address, or a free one, into the answer. Raises AllocationError."""
+def _grant(tx: Transaction, request: pb.AddressLease, response: pb.AddressLease) -> None:
+    """Puts the requested address, or a free one, into the response. Raises AllocationError."""
     if not request.address:
-        (answer.address,) = _take_one(tx, request)
+        (response.address,) = _take_one(tx, request)
         return
     network = tx.get(pb.Network, request.network_id)
     if network is None or request.address in addresses.given_by(tx, request.network_id):
         raise AllocationError(f"address {request.address} has just been given to another container")
-    answer.address = request.address
+    response.address = request.address
     address = ipaddress.ip_interface(request.address).ip
-    answer.is_outside_pool = not any(pool_of(each).has(address) for each in network.ipam_options.configs)
+    response.is_outside_pool = not any(
+        pool_of(config).has(address) for config in network.ipam_options.configs
+    )
     # So that a transaction that takes an address of the network at the same time is made again.
     tx.update(network)
 
 
 def _take_one(tx: Transaction, request: pb.AddressLease) -> list[str]:
+    """Allocates a free address of the requested IP version. Raises AllocationError."""
     family = 6 if request.is_ipv6 else 4
     taken = addresses.take(tx, request.network_id, [family])
     if not taken:
@@ -134,6 +143,7 @@ def _take_one(tx: Transaction, request: pb.AddressLease) -> list[str]:
 
 
 def _recall(tx: Transaction, holder_id: str, request: pb.AddressLease) -> None:
+    """Marks the requested address as recalled in the holder's leases and shares."""
     holder = tx.get(pb.Node, holder_id) if holder_id else None
     if holder is None:
         return
@@ -150,6 +160,7 @@ def _recall(tx: Transaction, holder_id: str, request: pb.AddressLease) -> None:
 
 
 def _obstacle(view: Tables, request: pb.AddressLease) -> _Obstacle | None:
+    """Returns why the lease cannot be granted now; None if it can."""
     network = view.networks.get(request.network_id)
     if network is None or not networks.takes_standalone_containers(network):
         return _Obstacle(f"network {request.network_id} not found")
@@ -188,6 +199,7 @@ def _obstacles(view: Tables, network: pb.Network, address: str) -> Iterator[_Obs
 
 
 def _held_by(node: pb.Node) -> _Obstacle:
+    """Returns the obstacle for an address that the node holds. It is final if the node is down or too old."""
     held = f"is set aside for the containers of node {node.description.hostname}"
     if node.status.state == pb.NODE_STATE_DOWN:
         return _Obstacle(f"{held}, which is down: choose another address, or start or remove that node")

@@ -41,7 +41,7 @@ class Pool:
         return f"{self.subnet.network_address + self.first + place}/{self.subnet.prefixlen}"
 
     def has(self, address: IPAddress) -> bool:
-        """Whether it is one of the assignable ones."""
+        """Whether the address is in the pool's range and is not reserved."""
         is_within = address in self.subnet and self.first <= self._offset(address) <= self.last
         return is_within and not self.is_reserved(address)
 
@@ -104,6 +104,7 @@ def _pool(subnet_text: str, range_text: str, gateway: str, *reserved: str) -> Po
 
 
 def first_address(subnet: IPNetwork) -> str:
+    """Returns the subnet's first host address, which is the default gateway."""
     return str(subnet.network_address + 1)
 
 

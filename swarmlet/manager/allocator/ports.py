@@ -22,6 +22,7 @@ _Port = tuple[int, int]
 
 
 def has_ports(service: pb.Service) -> bool:
+    """Whether the service's ports are allocated for its present endpoint spec."""
     return service.endpoint.spec == service.spec.endpoint_spec and len(service.endpoint.ports) == len(
         service.spec.endpoint_spec.ports
     )
@@ -31,11 +32,11 @@ def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.Por
     """The ports that the service's spec asks for, all with a number. Raises AllocationError."""
     ports = []
     taken = {port: other for other in others for port in _ingress_ports(other.endpoint.ports)}
-    requested_for = [port for each in (service, *others) for port in each.spec.endpoint_spec.ports]
+    all_requested = [port for owner in (service, *others) for port in owner.spec.endpoint_spec.ports]
     # What another service asks for by number is left to it, even before it has it.
-    avoided = {*_ingress_ports(requested_for), *taken}
+    avoided = {*_ingress_ports(all_requested), *taken}
     # Host-mode ports: if one was an ingress port too, the routing mesh would take its connections.
-    of_hosts = {(port.protocol, port.published_port) for port in requested_for}
+    host_ports = {(port.protocol, port.published_port) for port in all_requested}
     held = _dynamic_ports(service.endpoint.ports)
     # A range continues the search where its previous port was found.
     unsearched: dict[int, Iterator[int]] = defaultdict(lambda: iter(DYNAMIC_PORTS))
@@ -48,7 +49,7 @@ def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.Por
         if not requested.published_port:
             kept = held.get((port.name, port.protocol, port.target_port), [])
             unused = (
-                number for number in unsearched[port.protocol] if (port.protocol, number) not in of_hosts
+                number for number in unsearched[port.protocol] if (port.protocol, number) not in host_ports
             )
             port.published_port = _first_free(requested, chain(kept, unused), avoided)
             avoided.add((port.protocol, port.published_port))

@@ -56,11 +56,11 @@ def allocated_network(
     families = {subnet.version for subnet in requested_for}
     used.extend(requested_for)
     if 4 not in families:
-        _add(changed, _free_ipv4(network, used, cluster, networks.host_subnets(nodes)), used)
+        _add_subnet(changed, _free_ipv4_subnet(network, used, cluster, networks.host_subnets(nodes)), used)
     for config in given:
         changed.ipam_options.configs.add().CopyFrom(config)
     if network.spec.ipv6_enabled and 6 not in families:
-        _add(changed, _free_ipv6(network, used, cluster), used)
+        _add_subnet(changed, _free_ipv6_subnet(network, used, cluster), used)
     for config in changed.ipam_options.configs:
         config.gateway = config.gateway or first_address(ipaddress.ip_network(config.subnet))
         changed.next_places.append(0)
@@ -77,13 +77,13 @@ def _check_subnets(requested_for: Iterable[IPNetwork], others: Iterable[pb.Netwo
             raise AllocationError(f"{POOL_OVERLAPS} (that of network {other.spec.name})")
 
 
-def _add(network: pb.Network, subnet: IPNetwork, used: list[IPNetwork]) -> None:
+def _add_subnet(network: pb.Network, subnet: IPNetwork, used: list[IPNetwork]) -> None:
     network.ipam_options.configs.add(subnet=str(subnet))
     used.append(subnet)
 
 
 def _free_vni(others: Iterable[pb.Network]) -> int:
-    """The one after the highest, so that a network's id is not soon another's; else the lowest free one."""
+    """Returns a free VXLAN id: the one after the highest, to delay reuse, or else the lowest free one."""
     taken = {networks.vxlan_id(other) for other in others}
     following = max(taken | {VNI_FIRST - 1}) + 1
     if VNI_FIRST <= following <= VNI_LAST:
@@ -94,21 +94,22 @@ def _free_vni(others: Iterable[pb.Network]) -> int:
     return free
 
 
-def _free_ipv4(
-    network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster, of_hosts: Collection[IPNetwork]
+def _free_ipv4_subnet(
+    network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster, host_subnets: Collection[IPNetwork]
 ) -> IPNetwork:
     """Returns the first free IPv4 subnet.
 
     If the hosts' subnets leave no room, the largest give way first: a VPN may route a whole pool.
     """
-    for shortest in [*sorted({each.prefixlen for each in of_hosts}), 33]:
-        avoided = [*used, *(each for each in of_hosts if each.prefixlen >= shortest)]
+    for shortest in [*sorted({subnet.prefixlen for subnet in host_subnets}), 33]:
+        avoided = [*used, *(subnet for subnet in host_subnets if subnet.prefixlen >= shortest)]
         if (found := _first_free(network, avoided, cluster)) is not None:
             return found
     raise AllocationError(NO_IPV4_SUBNET)
 
 
 def _first_free(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster) -> IPNetwork | None:
+    """Returns the first free subnet of the cluster's pools. Ingress prefers a larger one at the end."""
     size = cluster.subnet_size or networks.DEFAULT_SUBNET_SIZE
     texts = cluster.default_addr_pool or [networks.DEFAULT_ADDRESS_POOL]
     pools = [ipaddress.ip_network(text) for text in texts]
@@ -120,7 +121,7 @@ def _first_free(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster)
     return next((found for pool in pools if (found := free_subnet(pool, size, used)) is not None), None)
 
 
-def _free_ipv6(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster) -> IPNetwork:
+def _free_ipv6_subnet(network: pb.Network, used: list[IPNetwork], cluster: pb.Cluster) -> IPNetwork:
     own = int.from_bytes(b"\xfd" + hashlib.sha256(cluster.id.encode()).digest()[:5])
     pool = ipaddress.IPv6Network((own << 80, 48))
     found = free_subnet(pool, ULA_SUBNET_PREFIX, used)

@@ -22,7 +22,7 @@ from swarmlet.util.task_set import cancel
 RESPONSE_SECONDS = 20.0
 """How long an agent may take for its first answer, unless the caller gives it more time."""
 WAITING_MAX = 4
-"""Messages in each direction. One may have a megabyte."""
+"""The limit of queued messages in each direction. One may have a megabyte."""
 REFUSAL_LENGTH_MAX = 1_000
 
 
@@ -41,7 +41,7 @@ class AgentRpc:
         self._calls: dict[str, _Call] = {}
 
     async def connected(self, node_id: str, *, is_patient: bool = False) -> bool:
-        """Whether the node has a session; may wait for one. See `dispatcher.sessions.Sessions.connected`."""
+        """Whether the node has a session; may wait for one. See `Sessions.connected`."""
         return await self._sessions.connected(node_id, is_patient=is_patient)
 
     async def call(
@@ -67,8 +67,10 @@ class AgentRpc:
         try:
             if _carries_bulk_data(request):
                 transfer.enter_context(self._bulk_transfer())
-            is_there = await self._sessions.connected(node_id)
-            if not is_there or not self._sessions.send_request(node_id, pb.ManagerMessage(call=requested)):
+            is_connected = await self._sessions.connected(node_id)
+            if not is_connected or not self._sessions.send_request(
+                node_id, pb.ManagerMessage(call=requested)
+            ):
                 raise Unavailable("it is not available")
             helpers.append(asyncio.create_task(self._finish(call)))
             if inputs is not None:
@@ -105,27 +107,27 @@ class AgentRpc:
         if first is None or call is None or call.node_id != node_id or call.is_answered:
             raise NotFound("no call is waiting for this answer")
         call.is_answered = True
-        taking = asyncio.create_task(call.take(first, responses))
+        receiving = asyncio.create_task(call.take(first, responses))
         ended = asyncio.create_task(call.ended.wait())
         try:
             while True:
-                reported = asyncio.create_task(call.inputs.get())
+                next_input = asyncio.create_task(call.inputs.get())
                 try:
-                    waits: list[asyncio.Future[Any]] = [reported, taking, ended]
+                    waits: list[asyncio.Future[Any]] = [next_input, receiving, ended]
                     await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
                 finally:
-                    reported.cancel()
-                if taking.done():
-                    taking.result()
-                if taking.done() or ended.done():
+                    next_input.cancel()
+                if receiving.done():
+                    receiving.result()
+                if receiving.done() or ended.done():
                     return
-                yield reported.result()
+                yield next_input.result()
         finally:
             call.is_over.set()
-            await cancel(taking, ended)
+            await cancel(receiving, ended)
 
     async def _finish(self, call: _Call) -> None:
-        """Tells the caller when nothing more will come."""
+        """Ends the call's queue of responses once the agent's stream or its session has ended."""
         lost = asyncio.create_task(self._sessions.disconnected(call.node_id))
         over = asyncio.create_task(call.is_over.wait())
         try:
@@ -153,6 +155,7 @@ class _Call:
         self.is_answered = self.is_complete = False
 
     async def feed(self, inputs: AsyncIterator[pb.ExecInput]) -> None:
+        """Queues the caller's input for the agent."""
         async for message in inputs:
             await self.inputs.put(message)
 

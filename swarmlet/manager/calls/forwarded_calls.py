@@ -25,7 +25,7 @@ CALL_SECONDS = 8.0
 
 
 class CallsToLeader:
-    """The follower's side, for one node. The methods raise the leader's SwarmletErrors."""
+    """Forwards one node's calls from a follower to the leader. The methods raise the leader's errors."""
 
     def __init__(self, channel: grpc.aio.Channel, node_id: str) -> None:
         self._stub = dispatcher_pb2_grpc.ForwardedCallsStub(channel)
@@ -37,6 +37,7 @@ class CallsToLeader:
                 pass
 
     def answer(self, answers: AsyncIterator[pb.AgentAnswer]) -> AsyncGenerator[pb.ExecInput, None]:
+        """Forwards an agent's responses to the leader, and yields the caller's input."""
         return self._stream("Answer", answers)
 
     async def report_networks(self, report: pb.NetworkReport) -> None:
@@ -60,6 +61,7 @@ class CallsToLeader:
                     yield response
 
     def _method(self, rpc: str) -> Callable[..., Any]:
+        """Returns the stub's method for the rpc, with the node's id as metadata."""
         return partial(getattr(self._stub, rpc), metadata=[(NODE_METADATA, self._node_id)])
 
 

@@ -42,10 +42,10 @@ SESSION_END_SECONDS = 2.0
 RESPONSE_SECONDS = 5.0
 """How long a node may take to respond at all. It may count as Ready for much longer than that."""
 HISTORY_SECONDS = 5.0
-"""How long a reader who follows is told at most to wait for more of the existing lines."""
+"""For how long at most responses are marked as history, while nodes send their existing lines."""
 
 _END_OF_HISTORY = pb.ServiceLogsResponse()
-"""In a reader's queue, where it takes no room."""
+"""A marker in a reader's queue. It does not count towards the queue's limit."""
 
 log = structlog.get_logger(__name__)
 
@@ -58,7 +58,7 @@ class LogBroker:
         self.now = now
         self.store = store
         self._rng = rng
-        self._parts: dict[str, _Part] = {}
+        self._parts: dict[str, _NodeSubscription] = {}
 
     async def service_logs(
         self, subject: LogSubject, options: pb.LogOptions
@@ -68,11 +68,11 @@ class LogBroker:
         Without follow it ends when every node has sent its lines. With follow it ends when the selected tasks
         have ended or, for services, when all of the services were removed; a node that was disconnected
         continues where it stopped. Raises NotFound for services that do not exist. Lines of one task are in
-        order; lines of different tasks are not. A warning names each node that is away or does not respond.
+        order; lines of different tasks are not. A warning names each unreachable or unresponsive node.
         """
         if subject.has_services and not subject.services(self.store.view):
             raise NotFound(f"service {subject.service_id or 'with label ' + subject.service_label} not found")
-        reading = _Reading(self, options)
+        reading = _Reader(self, options)
         follower: asyncio.Task[None] | None = None
         try:
             reading.add(self._tasks(subject))
@@ -113,9 +113,8 @@ class LogBroker:
             if (unfinished := self._parts.get(subscription_id)) is not None:
                 unfinished.cut_off()
 
-    # ---- for _Reading
-
-    def open(self, part: _Part, options: pb.LogOptions) -> bool:
+    def open(self, part: _NodeSubscription, options: pb.LogOptions) -> bool:
+        """Sends the subscription to its node, under a new id. Returns False if the node has no session."""
         part.id = new_id(self._rng)
         subscription = pb.LogSubscription(
             id=part.id, selector=pb.LogSelector(task_ids=part.task_ids), options=options
@@ -128,7 +127,8 @@ class LogBroker:
         self._parts[part.id] = part
         return True
 
-    def close(self, part: _Part) -> None:
+    def close(self, part: _NodeSubscription) -> None:
+        """Cancels the subscription on its node, if it is open."""
         if self._parts.pop(part.id, None) is not None:
             closing = pb.LogSubscription(id=part.id, close=True)
             self.sessions.send_request(part.node_id, pb.ManagerMessage(log_subscription=closing))
@@ -138,20 +138,22 @@ class LogBroker:
         tasks = filter(None, map(self.store.view.tasks.get, sorted(task_ids)))
         return sorted({f"{task.service_name}.{taskstate.place_of(task)}" for task in tasks})
 
-    # ---- which tasks
-
     def _tasks(self, subject: LogSubject) -> list[pb.Task]:
+        """Returns the selected tasks that may have logs."""
         return [task for task in subject.tasks(self.store.view) if _may_have_logs(self.store.view, task)]
 
     def _changed_tasks(self, subject: LogSubject, changes: Iterable[ObjectChange]) -> list[pb.Task]:
-        """Those of `_tasks` that may be new: a service can have thousands, of which few change at once."""
+        """Returns the changed tasks that may have logs, or all selected ones if a service has changed.
+
+        A service can have thousands of tasks, of which few change at once.
+        """
         changed = [change.current for change in changes]
-        if any(isinstance(each, pb.Service) for each in changed):
+        if any(isinstance(value, pb.Service) for value in changed):
             return self._tasks(subject)
         tasks = filter(None, (self.store.view.tasks.get(task.id) for task in changed))
         return [task for task in tasks if _may_have_logs(self.store.view, task)]
 
-    async def _follow(self, reading: _Reading, subject: LogSubject) -> None:
+    async def _follow(self, reading: _Reader, subject: LogSubject) -> None:
         """Adds the tasks that the services get while their logs are read."""
         with self.store.watching(lambda change: subject.concerns(change.current)) as watcher:
             tasks = self._tasks(subject)
@@ -167,25 +169,25 @@ class LogBroker:
         reading.expect_no_more()
 
 
-class _Reading:
+class _Reader:
     """One reader: its queue and the nodes that it still expects something from."""
 
     def __init__(self, broker: LogBroker, options: pb.LogOptions) -> None:
         self.open_ended = False
         self.is_incomplete = False
-        """Whether a node has reported an error, or was given up before its last line."""
+        """Whether a node has reported an error, or was abandoned before its last line."""
         self._broker = broker
         self._options = options
         self._position = LogPosition(options, broker.now())
         self._waits_for_nodes = options.follow
         self._known: set[str] = set()
-        self._parts: dict[_Part, asyncio.Task[None]] = {}
+        self._parts: dict[_NodeSubscription, asyncio.Task[None]] = {}
         self._queue: asyncio.Queue[pb.ServiceLogsResponse | None] = asyncio.Queue()
         self._room = asyncio.Semaphore(QUEUE_BATCHES_MAX)
         self._warnings: dict[str, None] = {}
         self._reported: set[tuple[str, str, str]] = set()
         """Which nodes' and tasks' logs are missing, and why: what was said once is not repeated."""
-        self._with_history: set[_Part] = set()
+        self._with_history: set[_NodeSubscription] = set()
         """The parts that have more existing lines to send."""
         self._history_timer: asyncio.TimerHandle | None = None
         self._is_history = False
@@ -202,8 +204,8 @@ class _Reading:
                 self._known.add(task.id)
                 per_node[task.node_id].append(task.id)
         for node_id, task_ids in per_node.items():
-            part = _Part(self, node_id, frozenset(task_ids))
-            self._parts[part] = asyncio.create_task(self._keep(part))
+            part = _NodeSubscription(self, node_id, frozenset(task_ids))
+            self._parts[part] = asyncio.create_task(self._maintain(part))
 
     def begin_history(self) -> None:
         """Marks responses as history until the nodes added so far have sent their existing lines."""
@@ -233,16 +235,19 @@ class _Reading:
         """Stops waiting for new tasks, and for nodes that are not connected."""
         self.open_ended = False
         self._waits_for_nodes = False
-        for part in [part for part in self._parts if part.is_away]:
-            self._give_up(part)
+        for part in [part for part in self._parts if part.is_unreachable]:
+            self._abandon(part)
         self.wake()
 
     def wake(self) -> None:
-        """Makes `next` look again; what is in the queue does so by itself."""
+        """Wakes `next` if it is waiting on an empty queue."""
         if self._queue.empty():
             self._queue.put_nowait(None)
 
-    async def put(self, part: _Part, batch: pb.LogBatch) -> None:
+    async def put(self, part: _NodeSubscription, batch: pb.LogBatch) -> None:
+        """Queues a batch's new lines for the reader, once there is room. The last batch ends the
+        subscription.
+        """
         subscription_id = part.id
         await self._room.acquire()
         if part.id != subscription_id:
@@ -270,19 +275,22 @@ class _Reading:
             self._queue.get_nowait()
             self._room.release()
 
-    async def _keep(self, part: _Part) -> None:
-        """Reads until the node has sent everything or, without follow, is gone for more than a moment."""
+    async def _maintain(self, part: _NodeSubscription) -> None:
+        """Keeps a node's subscription open, and resumes it after a disconnection.
+
+        Without follow, it is abandoned unless the node reconnects at once.
+        """
         sessions, options = self._broker.sessions, self._options
-        self._start_timer(part)
-        is_there = await sessions.connected(part.node_id)
-        may_go_on = not options.follow
+        self._start_response_timer(part)
+        is_connected = await sessions.connected(part.node_id)
+        may_resume = not options.follow
         while True:
-            if is_there and self._broker.open(part, options):
+            if is_connected and self._broker.open(part, options):
                 await self._until_lost(part)
                 self._broker.close(part)
-                if may_go_on and await sessions.returns(part.node_id):
-                    may_go_on = False
-                    self._start_timer(part)
+                if may_resume and await sessions.returns(part.node_id):
+                    may_resume = False
+                    self._start_response_timer(part)
                     options = self._position.resumed(part.task_ids)
                     continue
                 self._warn_of(part, "was disconnected")
@@ -292,24 +300,28 @@ class _Reading:
                 break
             part.stop_timer()
             self._expect_no_history(part)
-            part.is_away = True
-            is_there = await sessions.connected(part.node_id, is_patient=True)
-            part.is_away = False
-            if not is_there:
+            part.is_unreachable = True
+            is_connected = await sessions.connected(part.node_id, is_patient=True)
+            part.is_unreachable = False
+            if not is_connected:
                 break
             options = self._position.resumed(part.task_ids)
-        self._give_up(part)
+        self._abandon(part)
 
-    def _start_timer(self, part: _Part) -> None:
+    def _start_response_timer(self, part: _NodeSubscription) -> None:
         part.stop_timer()
-        part.response_timer = asyncio.get_running_loop().call_later(RESPONSE_SECONDS, self._on_silence, part)
+        part.response_timer = asyncio.get_running_loop().call_later(
+            RESPONSE_SECONDS, self._on_response_timeout, part
+        )
 
-    def _on_silence(self, part: _Part) -> None:
+    def _on_response_timeout(self, part: _NodeSubscription) -> None:
+        """Warns that the node does not respond, and abandons it unless the reader follows."""
         self._warn_of(part, "does not respond")
         if not self._waits_for_nodes:
-            self._give_up(part)
+            self._abandon(part)
 
-    def _expect_no_history(self, part: _Part) -> None:
+    def _expect_no_history(self, part: _NodeSubscription) -> None:
+        """Stops waiting for this node's existing lines, and ends the history after the last node."""
         self._with_history.discard(part)
         if not self._with_history:
             self._end_history()
@@ -320,18 +332,19 @@ class _Reading:
             self._history_timer = None
             self._queue.put_nowait(_END_OF_HISTORY)
 
-    async def _until_lost(self, part: _Part) -> None:
+    async def _until_lost(self, part: _NodeSubscription) -> None:
         """Returns when the node's session has ended, or only the connection on which it sends the lines."""
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as part.timeout:
                 await self._broker.sessions.disconnected(part.node_id)
 
-    def _give_up(self, part: _Part) -> None:
+    def _abandon(self, part: _NodeSubscription) -> None:
+        """Ends the subscription, and marks the logs as incomplete unless the node was removed."""
         if self._broker.store.view.nodes.get(part.node_id) is not None:
             self.is_incomplete = True
         self._end(part)
 
-    def _end(self, part: _Part) -> None:
+    def _end(self, part: _NodeSubscription) -> None:
         part.stop_timer()
         self._expect_no_history(part)
         waiting = self._parts.pop(part, None)
@@ -340,7 +353,8 @@ class _Reading:
         self._broker.close(part)
         self.wake()
 
-    def _warn_of(self, part: _Part, what: str) -> None:
+    def _warn_of(self, part: _NodeSubscription, what: str) -> None:
+        """Warns that the logs of the subscription's tasks are incomplete, for the reason `what`."""
         self._warn(part.node_id, what, self._broker.names(part.task_ids) or [""])
 
     def _warn(self, node_id: str, what: str, tasks: Sequence[str]) -> None:
@@ -357,14 +371,14 @@ class _Reading:
 
 
 @dataclass(eq=False)
-class _Part:
-    """One node's share of a reading."""
+class _NodeSubscription:
+    """A reader's subscription to the logs of some tasks on one node."""
 
-    reading: _Reading
+    reading: _Reader
     node_id: str
     task_ids: frozenset[str]
     id: str = ""
-    is_away: bool = False
+    is_unreachable: bool = False
     timeout: asyncio.Timeout = field(default_factory=lambda: asyncio.timeout(None))
     """For the end of the node's session; without a limit until `cut_off`."""
     response_timer: asyncio.TimerHandle | None = None

@@ -51,7 +51,7 @@ class ReportCollector:
     ) -> AsyncGenerator[pb.NodeNetworkReport, None]:
         """Yields one result per node as it arrives: its report, or the reason why there is none."""
         requested = [
-            asyncio.ensure_future(self._retry(node.id, network_ids, service_id))
+            asyncio.ensure_future(self._request_with_retry(node.id, network_ids, service_id))
             for node in self._store.view.nodes
         ]
         try:
@@ -71,21 +71,22 @@ class ReportCollector:
             raise NotFound("no diagnosis is waiting for this report")
         awaited[1].set_result(report)
 
-    async def _retry(
+    async def _request_with_retry(
         self, node_id: str, network_ids: tuple[str, ...], service_id: str
     ) -> pb.NodeNetworkReport:
-        """Asks a second time if the node has lost its session and returns."""
-        of_node = await self._send_request(node_id, network_ids, service_id)
-        if of_node.error not in (NO_SESSION, DISCONNECTED) or not await self._sessions.returns(node_id):
-            return of_node
+        """Requests a node's network report, and retries once if the node reconnects after a lost session."""
+        result = await self._send_request(node_id, network_ids, service_id)
+        if result.error not in (NO_SESSION, DISCONNECTED) or not await self._sessions.returns(node_id):
+            return result
         return await self._send_request(node_id, network_ids, service_id)
 
     async def _send_request(
         self, node_id: str, network_ids: tuple[str, ...], service_id: str
     ) -> pb.NodeNetworkReport:
+        """Requests a node's network report once, and returns it or the reason why there is none."""
         async with self._requesting:
-            of_node = pb.NodeNetworkReport(node_id=node_id)
-            of_node.asked.FromDatetime(self._now())
+            result = pb.NodeNetworkReport(node_id=node_id)
+            result.asked.FromDatetime(self._now())
             examination = pb.NetworkExamination(
                 id=new_id(self._rng), network_ids=network_ids, service_id=service_id
             )
@@ -98,14 +99,14 @@ class ReportCollector:
                     await asyncio.wait(
                         waits, timeout=NODE_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED
                     )
-                    of_node.error = DISCONNECTED if lost.done() else NO_RESPONSE
+                    result.error = DISCONNECTED if lost.done() else NO_RESPONSE
                 else:
-                    of_node.error = NO_SESSION
+                    result.error = NO_SESSION
             finally:
                 del self._awaited[examination.id]
                 lost.cancel()
             if response.done():
-                of_node.error = ""
-                of_node.report.CopyFrom(response.result())
-            of_node.answered.FromDatetime(self._now())
-            return of_node
+                result.error = ""
+                result.report.CopyFrom(response.result())
+            result.answered.FromDatetime(self._now())
+            return result

@@ -75,14 +75,14 @@ class ImageFollower:
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
-        """Runs until cancelled."""
-        work = TaskSet()
-        work.spawn(self._watch())
+        """Checks each followed tag when it is due, and rolls new digests out, until cancelled."""
+        tasks = TaskSet()
+        tasks.spawn(self._watch())
         try:
             while True:
                 self._wake.clear()
-                await self._forget_unused()
-                due_at = self._begin_checks(work)
+                await self._delete_unused_tags()
+                due_at = self._begin_checks(tasks)
                 seconds = None if due_at is None else (due_at - self._now()).total_seconds()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(seconds):
@@ -90,15 +90,16 @@ class ImageFollower:
                 # Planning looks at every tag: once is enough for a burst of changes.
                 await asyncio.sleep(_PLAN_GAP_SECONDS)
         finally:
-            await work.cancel()
+            await tasks.cancel()
 
     async def _watch(self) -> None:
+        """Wakes the main loop at each relevant change of the store."""
         with self._store.watching(_is_relevant) as watcher:
             while True:
                 self._wake.set()
                 await watcher.changed()
 
-    async def _forget_unused(self) -> None:
+    async def _delete_unused_tags(self) -> None:
         view = self._store.view
 
         def remove(name: str) -> Callable[[Transaction], None]:
@@ -118,8 +119,8 @@ class ImageFollower:
             with suppress(SwarmletError):
                 await self._store.batch(map(remove, unused))
 
-    def _begin_checks(self, work: TaskSet) -> datetime | None:
-        """Begins the checks that are due, as far as there is room. Returns when the next one is."""
+    def _begin_checks(self, tasks: TaskSet) -> datetime | None:
+        """Starts the tag checks that are due, within the concurrency limits. Returns when the next is due."""
         view, now = self._store.view, self._now()
         if are_paused(view):
             return None
@@ -127,7 +128,7 @@ class ImageFollower:
         self._seen_at = {name: self._seen_at.get(name, now) for name in names}
         backoffs = {
             _registry_of(tag.spec.name): until
-            for tag in sorted(view.followed_tags, key=lambda each: each.backoff_until.seconds)
+            for tag in sorted(view.followed_tags, key=lambda tag: tag.backoff_until.seconds)
             if (until := tag.backoff_until.ToDatetime(UTC)) > now
         }
         running = Counter(map(_registry_of, self._running))
@@ -139,10 +140,11 @@ class ImageFollower:
             if has_room and registry not in backoffs:
                 running[registry] += 1
                 self._running.add(name)
-                work.spawn(self._follow(name))
+                tasks.spawn(self._follow(name))
         return min(backoffs.values(), default=None)
 
     def _due_at(self, name: str) -> datetime:
+        """Returns when the tag is to be checked next."""
         services = self._store.view.services.find("followed_tag", name)
         interval = interval_of(services)
         tag = self._store.view.followed_tags.by_name(name)
@@ -158,6 +160,7 @@ class ImageFollower:
         return next_check(tag, interval)
 
     async def _follow(self, name: str) -> None:
+        """Checks one tag. After a failure, pauses before the tag may be checked again."""
         try:
             await self._check(name)
         except Exception as error:
@@ -169,6 +172,7 @@ class ImageFollower:
             self._wake.set()
 
     async def _check(self, name: str) -> None:
+        """Queries the registry for the tag's digest, updates the tag's services, and stores the result."""
         view = self._store.view
         services = view.services.find("followed_tag", name)
         if not services:
@@ -257,6 +261,7 @@ def _image_of(service: pb.Service) -> str:
 
 
 def _record(tag: pb.FollowedTag, found: TagCheck, interval: timedelta, now: datetime) -> None:
+    """Writes a check's result into the tag: its digest, or its error and any backoff."""
     tag.error = found.error
     tag.failures = tag.failures + 1 if found.error else 0
     tag.ClearField("backoff_until")
@@ -274,8 +279,9 @@ def _registry_of(name: str) -> str:
 
 
 def _is_relevant(change: ObjectChange) -> bool:
+    """Whether the change concerns a followed tag, a service that follows one, or a recovery."""
     if isinstance(change.current, pb.Cluster):
         return change.differs(lambda cluster: cluster.HasField("recovery"))
     return isinstance(change.current, pb.FollowedTag) or any(
-        isinstance(each, pb.Service) and each.spec.follow_image_ns for each in (change.old, change.new)
+        isinstance(value, pb.Service) and value.spec.follow_image_ns for value in (change.old, change.new)
     )

@@ -58,7 +58,7 @@ class ImageReplicator:
         self._retry_at: dict[_Copy, float] = {}
 
     async def run(self) -> None:
-        """Runs until cancelled."""
+        """Copies pushed images to the nodes that need them, and removes unneeded ones, until cancelled."""
         try:
             for ended in await first_of(self._copy_loop(), self._cleanup_loop()):
                 ended.result()
@@ -97,15 +97,17 @@ class ImageReplicator:
                 is_settled &= not copies
                 if name in self._transfers.pushing or not (self._for_tasks | self._spare).isdisjoint(copies):
                     continue
-                if copy := next((each for each in copies if each not in self._retry_at), None):
+                if copy := next((candidate for candidate in copies if candidate not in self._retry_at), None):
                     self._begin(self._spare, copy, self._copy_spare(*copy))
         return is_settled
 
-    def _begin(self, running: set[_Copy], copy: _Copy, work: Coroutine[Any, Any, None]) -> None:
+    def _begin(self, running: set[_Copy], copy: _Copy, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Runs the coroutine in the background, and keeps `copy` in `running` until it ends."""
         running.add(copy)
-        self._jobs.spawn(work).add_done_callback(lambda _: running.discard(copy))
+        self._jobs.spawn(coroutine).add_done_callback(lambda _: running.discard(copy))
 
     async def _copy_for_tasks(self, name: str, node_id: str) -> None:
+        """Copies the image to a node whose tasks wait for it, or notifies the node of the failure."""
         try:
             await self._transfers.copy(name, node_id)
         except SwarmletError as error:
@@ -113,6 +115,7 @@ class ImageReplicator:
                 await self._transfers.complete(node_id, pb.ImageCall(name=name, reject=str(error)))
 
     async def _copy_spare(self, name: str, node_id: str) -> None:
+        """Copies the image to a node for redundancy. After a failure, the node is skipped for a while."""
         try:
             await self._transfers.copy(name, node_id)
             log.info("copied a pushed image", image=name, node=self._store.view.hostname(node_id))
@@ -127,6 +130,7 @@ class ImageReplicator:
                 await self._clean()
 
     async def _clean(self) -> None:
+        """Deletes expired images, and removes unknown images and surplus copies on full disks from nodes."""
         view = self._store.view
         await self._store.batch(partial(self._forget, image) for image in _expired(view, self._now()))
         await self._store.batch(
@@ -143,10 +147,12 @@ class ImageReplicator:
                     await self._remove(name, node.id)
 
     def _forget(self, image: pb.PushedImage, tx: Transaction) -> None:
+        """Deletes the image's object from the store, unless it has changed or is needed."""
         if tx.get(pb.PushedImage, image.id) == image and not self._is_needed(image.spec.name):
             tx.delete(pb.PushedImage, image.id)
 
     def _is_needed(self, name: str) -> bool:
+        """Whether a service, revision or task uses the image, or a client is pushing it."""
         view = self._store.view
         is_used = is_referenced(view, ("pushed_image", name)) or view.tasks.count("pushed_image", name)
         return bool(is_used) or name in self._transfers.pushing
@@ -171,6 +177,7 @@ def _forget_refusals(image_id: str, tx: Transaction) -> None:
 
 
 def _is_relevant(change: ObjectChange) -> bool:
+    """Whether the change may affect which nodes have or need a pushed image."""
     value = change.current
     if isinstance(value, pb.Task):
         return is_pushed(value.spec.container_spec.image) and _is_preparing(value)

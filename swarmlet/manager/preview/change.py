@@ -49,29 +49,30 @@ class ProposedChange:
         A file does not say that a service was renamed: one name goes, and another comes with the same image.
         But the services of an application often share their image, so their mounts and commands count too.
         """
-        found = [each for each in self.orphans.values() if self._may_succeed(spec, each.spec)]
+        found = [orphan for orphan in self.orphans.values() if self._may_replace(spec, orphan.spec)]
         return max(
             found,
-            key=lambda each: (_has_common_mount(spec, each.spec), is_same_program(spec, each.spec)),
+            key=lambda orphan: (_has_common_mount(spec, orphan.spec), is_same_program(spec, orphan.spec)),
             default=None,
         )
 
-    def _may_succeed(self, spec: pb.ServiceSpec, orphan: pb.ServiceSpec) -> bool:
+    def _may_replace(self, spec: pb.ServiceSpec, orphan: pb.ServiceSpec) -> bool:
+        """Whether the new service may be the orphan under another name, by image, mounts and command."""
         if not _has_same_image(spec, orphan):
             return False
-        places = {each.place for each in _written(orphan)}
+        places = {storage.place for storage in _writable_storages(orphan)}
         # Without mounts, the orphan may still have data in the volumes that its image declares.
         if not places or _has_common_mount(spec, orphan):
             return True
         if places <= self._places_in_use:
             return False
-        return is_same_program(spec, orphan) or bool(_written(spec))
+        return is_same_program(spec, orphan) or bool(_writable_storages(spec))
 
     @cached_property
     def _places_in_use(self) -> set[tuple[int, str]]:
         """The named volumes and paths that services other than orphans write to, after the change."""
-        staying = (each for each in self.specs_after() if each.name not in self.orphans)
-        return {storage.place for each in staying for storage in _written(each) if storage.source}
+        staying = (spec for spec in self.specs_after() if spec.name not in self.orphans)
+        return {storage.place for spec in staying for storage in _writable_storages(spec) if storage.source}
 
 
 def is_stopped(spec: pb.ServiceSpec) -> bool:
@@ -85,14 +86,16 @@ def is_same_program(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     return _has_same_image(one, other) and first.command == second.command and first.args == second.args
 
 
-def _written(spec: pb.ServiceSpec) -> list[Storage]:
+def _writable_storages(spec: pb.ServiceSpec) -> list[Storage]:
     mounts = spec.task_template.container_spec.mounts
-    return [Storage.of(each) for each in mounts if not each.read_only and each.type != pb.MOUNT_TYPE_TMPFS]
+    return [
+        Storage.of(mount) for mount in mounts if not mount.read_only and mount.type != pb.MOUNT_TYPE_TMPFS
+    ]
 
 
 def _has_common_mount(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     """Whether both write to the same volume or path, or to the same place in their containers."""
-    pairs = product(_written(one), _written(other))
+    pairs = product(_writable_storages(one), _writable_storages(other))
     return any(a.target == b.target or (a.source and a.place == b.place) for a, b in pairs)
 
 

@@ -15,12 +15,15 @@ from swarmlet.store.tables import Tables
 async def losses_from_listings(
     cluster: Callable[[str], Awaitable[Any]], **change: Any
 ) -> pb.PreviewLossesResponse:
-    """Runs the trial here, on what the managers list. Needs no event loop. Raises SwarmletError."""
+    """Finds a change's losses locally, from the managers' listings. Needs no event loop.
+
+    Raises SwarmletError.
+    """
     view = Tables()
     view.clusters.put((await cluster("get_cluster")).cluster)
     for kind in ("nodes", "networks", "services", "tasks"):
-        for each in getattr(await cluster(f"list_{kind}"), kind):
-            view.table_for(each).put(each)
+        for value in getattr(await cluster(f"list_{kind}"), kind):
+            view.table_for(value).put(value)
     if view.feature_level >= VOLUME_CLAIMS_LEVEL:
         for volume in (await cluster("list_volumes")).volumes:
             if volume.HasField("claim"):

@@ -60,7 +60,7 @@ class Outcome:
 
 
 class LossTrial(Trial):
-    """`before` is the state as it is; `view` becomes the state after the change."""
+    """Simulates a change. `before` is the present state; `view` becomes the state after the change."""
 
     def __init__(self, change: ProposedChange, now: datetime) -> None:
         """Reads all that it needs of the swarm's state. Stored objects never change, so that stays valid."""
@@ -70,8 +70,8 @@ class LossTrial(Trial):
         self.outcomes: list[Outcome] = []
         view = change.view
         self._affected = [
-            (each, view.tasks.find("service", each.former.id) if each.former else [])
-            for each in _affected(change)
+            (outcome, view.tasks.find("service", outcome.former.id) if outcome.former else [])
+            for outcome in _affected(change)
         ]
         is_needed = bool(self._affected or change.removed_nodes)
         tables = (view.clusters, view.nodes, view.networks, view.volume_claims)
@@ -93,10 +93,10 @@ class LossTrial(Trial):
                 outcome.slots.append(slot)
                 yield
         # A job runs wherever there is room, and a new run says nothing about the last one's node.
-        lasting = [each for each in self.outcomes if not is_job(each.spec.mode)]
+        lasting = [outcome for outcome in self.outcomes if not is_job(outcome.spec.mode)]
         if not lasting:
             return
-        services = [self.put_service(each.spec) for each in lasting]
+        services = [self.put_service(outcome.spec) for outcome in lasting]
         # A change that turns pinning on makes claims where the tasks run now, before it replaces any.
         yield from self.reconcile(VolumeClaims(), [("service", service.id) for service in services])
         yield from self._remove_and_change()
@@ -116,7 +116,7 @@ class LossTrial(Trial):
         return self.view.tasks.get(outcome.successor_ids.get(slot, ""))
 
     def _leave_out(self, outcome: Outcome, tasks: list[pb.Task]) -> Iterator[None]:
-        """Chooses the slots of a large service: first those on changed nodes, and one on every node."""
+        """Excludes a service's slots beyond SLOTS_MAX. Keeps changed nodes' first, and one per node."""
         if len(tasks) <= SLOTS_MAX:
             return
         changed = self.change.nodes.keys() | self.change.removed_nodes.keys()
@@ -141,8 +141,10 @@ class LossTrial(Trial):
         for value in self._objects:
             self._add(value)
             yield
-        left_out = {each.former.id: each.left_out for each in self.outcomes if each.former is not None}
-        models = [model_task(pb.Service(spec=each.spec), (1, "")) for each in self.outcomes]
+        left_out = {
+            outcome.former.id: outcome.left_out for outcome in self.outcomes if outcome.former is not None
+        }
+        models = [model_task(pb.Service(spec=outcome.spec), (1, "")) for outcome in self.outcomes]
         names = {name for task in models for name in claimable_names(task)}
         needs_room = any(map(_takes_room, models))
 
@@ -173,6 +175,7 @@ class LossTrial(Trial):
             yield
 
     def _add(self, value: StoredObject) -> None:
+        """Copies a stored object into both `before` and `view`."""
         self.before.table_for(value).put(value)
         if isinstance(value, pb.Task) and value.may_return:
             # What counts is where its stand-in goes once the wait for the silent node is over.
@@ -181,6 +184,7 @@ class LossTrial(Trial):
         self.view.table_for(value).put(value)
 
     def _remove_and_change(self) -> Iterator[None]:
+        """Applies the change's removals of services and nodes, and its new node specs, to `view`."""
         for service in self.change.removed.values():
             self.view.services.remove(service.id)
             yield from self._forget_tasks(service.id)
@@ -192,13 +196,13 @@ class LossTrial(Trial):
             self.view.nodes.put(changed)
 
     def _forget_tasks(self, service_id: str) -> Iterator[None]:
-        """The swarm keeps no history of a slot that no longer exists."""
+        """Removes the service's tasks from `view`: the swarm keeps no history of a slot that is gone."""
         for task in self.view.tasks_of(service_id):
             self.view.tasks.remove(task.id)
             yield
 
     def _replace_tasks(self, outcome: Outcome, service: pb.Service) -> Iterator[None]:
-        """Does what the orchestrator would, but for all slots at once."""
+        """Ends, creates and replaces the service's tasks as the orchestrator would, but all at once."""
         view = self.view
         change = self.change
         spec = outcome.spec
@@ -241,7 +245,7 @@ class LossTrial(Trial):
 
     def _start_later(self, outcome: Outcome) -> Iterator[None]:
         """Gives a stopped or removed service the tasks with which it would start again."""
-        slots = [each.slot for each in outcome.slots if each.data]
+        slots = [filled.slot for filled in outcome.slots if filled.data]
         spec = deepcopy(outcome.spec)
         if is_stopped(spec):
             spec.mode.replicated.replicas = max(len(outcome.slots), 1)
@@ -267,28 +271,28 @@ class LossTrial(Trial):
         yield from self.schedule()
 
     def _bring_nodes_back(self) -> bool:
-        """Returns whether a task has no node yet while others are away, and makes these available.
+        """Makes unavailable nodes available if a new task with data is pending. Returns whether it did.
 
         A task that only waits because they are down, paused or drained leaves its data when one returns.
         """
-        homes: set[str] = set()
+        data_node_ids: set[str] = set()
         for outcome in self.outcomes:
             for slot in outcome.slots:
                 task = self.successor(outcome, slot.slot)
                 if task is None or task.status.state != pb.TASK_STATE_PENDING:
                     continue
                 if self.before.tasks.get(task.id) is None:
-                    homes.update(data.node_id for data in slot.data)
-        # The nodes with the data stay away: the danger is that another node returns first.
+                    data_node_ids.update(data.node_id for data in slot.data)
+        # The nodes with the data stay unavailable: the danger is that another node returns first.
         unchanged = (node for node in self.view.nodes if node.id not in self.change.nodes)
-        away = [node for node in unchanged if node.id not in homes and not takes_tasks(node)]
-        if not homes or not away:
+        unavailable = [node for node in unchanged if node.id not in data_node_ids and not takes_tasks(node)]
+        if not data_node_ids or not unavailable:
             return False
         for task in self.view.tasks.find("state", pb.TASK_STATE_PENDING):
             if self.before.tasks.get(task.id) is not None:
                 # Those nodes would take it without this change too.
                 self.end_task(task.id)
-        for node in map(deepcopy, away):
+        for node in map(deepcopy, unavailable):
             node.status.state = pb.NODE_STATE_READY
             node.spec.availability = pb.NODE_AVAILABILITY_ACTIVE
             node.description.ClearField("departure")
@@ -333,7 +337,7 @@ def _may_affect_data(current: pb.ServiceSpec, spec: pb.ServiceSpec) -> bool:
         # The rest is looked at when it is started.
         return old.placement != new.placement or old.container_spec.mounts != new.container_spec.mounts
     fields = ("task_template", "mode", "endpoint_spec")
-    return any(getattr(current, each) != getattr(spec, each) for each in fields)
+    return any(getattr(current, name) != getattr(spec, name) for name in fields)
 
 
 def _gains_or_loses_node(change: ProposedChange, spec: pb.ServiceSpec) -> bool:
@@ -358,7 +362,10 @@ def _removed_namesake(view: Tables, spec: pb.ServiceSpec) -> pb.Service | None:
 
 
 def _may_have_data(outcome: Outcome, tasks: list[pb.Task], owners: Set[str]) -> Generator[None, None, bool]:
-    """A quick look, which spares most services the trial. `owners` have claimed volumes without a name."""
+    """Whether the service may have data. This cheap check spares most services the trial.
+
+    `owners` are the services that have claimed anonymous volumes.
+    """
     yield
     former = outcome.former
     if written_paths(pb.Task(spec=outcome.spec.task_template)):
@@ -379,7 +386,7 @@ def _may_have_data(outcome: Outcome, tasks: list[pb.Task], owners: Set[str]) -> 
 
 
 def _room_of(task: pb.Task) -> pb.Task:
-    """A task of no service that takes the same room on the same node, and is cheap to store."""
+    """Returns a minimal copy of the task that takes the same resources and ports on the same node."""
     return pb.Task(
         id=task.id,
         node_id=task.node_id,

@@ -28,7 +28,7 @@ def fewer_replicas(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
         return
     if outcome.left_out or not _have_own_data(outcome):
         return
-    running = [each.task for each in outcome.slots if is_running(each.task)]
+    running = [slot.task for slot in outcome.slots if is_running(slot.task)]
     revision = Revision(pb.Service(spec=spec), trial.view.nodes.get)
     if spec.name in trial.change.specs:
         config = spec.rollback_config if trial.change.request.is_rollback else spec.update_config
@@ -55,14 +55,14 @@ def _have_own_data(outcome: Outcome) -> bool:
     """Whether at least two slots each have a volume or path that no other slot has."""
     places = [{(data.name, data.node_id) for data in slot.data} for slot in outcome.slots]
     common = set.intersection(*places) if places else set()
-    return sum(bool(each - common) for each in places) >= 2
+    return sum(bool(slot_places - common) for slot_places in places) >= 2
 
 
 class DrainBudgets:
     """The replicas that have to leave changed nodes, and their budgets. Reads the state when it is made."""
 
     def __init__(self, view: Tables, nodes: dict[str, pb.Node], now: datetime) -> None:
-        """`nodes` are the changed ones, as they would be."""
+        """Collects the tasks that must leave `nodes`, as these would be after the change, with budgets."""
         leaving = [
             task
             for node_id in nodes
@@ -73,13 +73,13 @@ class DrainBudgets:
         self._drains = []
         for service in services:
             if (budget := Budget(view, service, now)).is_set:
-                members = {each.id for each in budget.members}
+                members = {member.id for member in budget.members}
                 tasks = [task for task in leaving if task.service_id in members]
                 missing = budget.missing_besides({slot_key(task) for task in tasks})
                 self._drains.append((service, budget, tasks, missing))
 
     def losses(self, trial: LossTrial) -> Iterator[pb.Loss]:
-        """Yields one for each service that cannot leave now. Call it after the trial has run."""
+        """Yields a loss for each service whose budget blocks the drain. Call it after the trial has run."""
         unplaced = {
             (outcome.former.id, slot)
             for outcome in trial.outcomes

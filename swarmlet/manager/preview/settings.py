@@ -1,4 +1,4 @@
-"""What a change of specs ends, misses or confuses: backups, sent files, stop settings, names on networks."""
+"""Side effects of changed specs: ended backups, unsent files, late stop settings and shared aliases."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from swarmlet.store.tables import Tables
 
 
 def of_settings(change: ProposedChange) -> Iterator[pb.Loss]:
+    """Yields the change's ended backups, late stop settings, unsent files and shared aliases."""
     successors = {former.id: change.specs[name] for name, former in change.renamed.items()}
     for service in change.removed.values():
         yield from _ended_backup(service.spec, successors.get(service.id))
@@ -35,7 +36,8 @@ def _ended_backup(before: pb.ServiceSpec, after: pb.ServiceSpec | None) -> Itera
 
 
 def _late_stop_settings(view: Tables, current: pb.Service, spec: pb.ServiceSpec) -> Iterator[pb.Loss]:
-    old, new = (each.task_template.container_spec for each in (current.spec, spec))
+    """Yields warnings about changed stop settings that do not apply to the tasks that run now."""
+    old, new = (version.task_template.container_spec for version in (current.spec, spec))
     if node_ids := {task.node_id for task in view.tasks.find("service", current.id) if is_occupying(task)}:
         nodes = (node.description for node in filter(None, map(view.nodes.get, node_ids)))
         older = (node.hostname for node in nodes if node.feature_level < STOP_SETTINGS_LEVEL)
@@ -44,7 +46,10 @@ def _late_stop_settings(view: Tables, current: pb.Service, spec: pb.ServiceSpec)
 
 
 def _unsent_files(before: pb.ServiceSpec, after: pb.ServiceSpec) -> Iterator[pb.Loss]:
-    """To `stack deploy`, the folder of a project is a path of the node."""
+    """Yields a loss for each bind mount that replaces a project's files which were sent to the nodes.
+
+    `stack deploy` treats a project's folder as a path on the node.
+    """
     files = {config.file.name for config in before.task_template.container_spec.configs}
     for mount in map(Storage.of, after.task_template.container_spec.mounts):
         if mount.is_path and mount.target in files:
@@ -60,19 +65,19 @@ def _unsent_files(before: pb.ServiceSpec, after: pb.ServiceSpec) -> Iterator[pb.
 def _shared_names(
     change: ProposedChange, spec: pb.ServiceSpec, current: pb.Service | None
 ) -> Iterator[pb.Loss]:
-    """The services of other stacks with which this one begins to answer to one name on a network."""
+    """Yields a warning for each service of another stack that has one of this service's new aliases."""
     view = change.view
     stack = spec.labels.get(STACK_LABEL)
     if not stack:
         return
-    known = set() if current is None else _names(view, current.spec)
-    new = _names(view, spec) - known
+    known = set() if current is None else _aliases(view, current.spec)
+    new = _aliases(view, spec) - known
     for network_id in sorted({network_id for network_id, _ in new}):
         network = (view.networks.get(network_id) or pb.Network()).spec.name
         for other in view.services.find("network", network_id):
             if other.spec.labels.get(STACK_LABEL) in (None, stack):
                 continue
-            if names := sorted(name for on, name in new & _names(view, other.spec) if on == network_id):
+            if names := sorted(name for on, name in new & _aliases(view, other.spec) if on == network_id):
                 yield pb.Loss(
                     kind=pb.LOSS_KIND_RISK,
                     service=spec.name,
@@ -83,7 +88,7 @@ def _shared_names(
                 )
 
 
-def _names(view: Tables, spec: pb.ServiceSpec) -> set[tuple[str, str]]:
+def _aliases(view: Tables, spec: pb.ServiceSpec) -> set[tuple[str, str]]:
     """The service's aliases, each with the id of its network."""
     found = set()
     for attachment in spec.task_template.networks:

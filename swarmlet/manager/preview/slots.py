@@ -79,9 +79,9 @@ def slots_with_data(view: Tables, service: pb.Service) -> Iterator[SlotData]:
 
 
 def filled_at(view: Tables, name: str, node_id: str) -> int | None:
-    """Returns None unless the node has data in this volume or path.
+    """Returns when a user put data into the node's volume or path, in nanoseconds.
 
-    Otherwise, when a user has put the data there, in nanoseconds; 0 if tasks have written all of it.
+    Returns 0 if tasks have written all of the data, and None if there is no data.
     """
     node = view.nodes.get(node_id)
     if node is None:
@@ -95,11 +95,14 @@ def filled_at(view: Tables, name: str, node_id: str) -> int | None:
         return None
     if is_superseded(view, name, node) or is_unwritten(view, name, node_id):
         return None
-    return next((each.at.ToNanoseconds() for each in inventory.imported if each.name == name), 0)
+    return next((entry.at.ToNanoseconds() for entry in inventory.imported if entry.name == name), 0)
 
 
 def _path_filled_at(view: Tables, path: str, node_id: str) -> int | None:
-    """Nodes do not list their paths. Only a claim, or a task that has written there, tells of data."""
+    """Returns when a user claimed the node's path; 0 if only tasks wrote to it; None without data.
+
+    Nodes do not list their paths, so claims and tasks are the only evidence.
+    """
     for claim in view.volume_claims.find("name", path):
         if claim.spec.node_id == node_id and claim.has_data and not claim.spec.released:
             return claim.chosen_at.ToNanoseconds()
@@ -109,7 +112,7 @@ def _path_filled_at(view: Tables, path: str, node_id: str) -> int | None:
 
 
 def _recency(task: pb.Task) -> tuple[bool, object]:
-    """A task that still runs counts before a later one that has failed."""
+    """Returns a sort key that ranks running tasks highest, and then newer ones."""
     return is_running(task), age_order(task)
 
 
@@ -173,6 +176,7 @@ def _possible_nodes(view: Tables, service: pb.Service, task: pb.Task, storage: S
 
 
 def _is_released(view: Tables, name: str, node: pb.Node) -> bool:
+    """Whether the volume's claim on this node was released."""
     claims = view.volume_claims.find("name", name)
     return any(claim.spec.released and claim.spec.node_id == node.id for claim in claims)
 
@@ -189,6 +193,6 @@ def _unnamed(view: Tables, task: pb.Task) -> Iterator[Data]:
     if is_desired(task) and not task.HasField("job_iteration"):
         volumes = (*task.unnamed_volumes, *task.status.container_status.unnamed_volumes)
         names = {volume.target: volume.name for volume in volumes}
-        targets = {each.target for each in unnamed_data(view, task)} - {each.target for each in claimed}
+        targets = {used.target for used in unnamed_data(view, task)} - {used.target for used in claimed}
         for target in sorted(targets):
             yield Data(names[target], target, task.node_id, is_unnamed=True)

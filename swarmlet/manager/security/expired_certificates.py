@@ -31,20 +31,20 @@ GAP_MIN = timedelta(minutes=1)
 """More time than this between two checks was time off."""
 SAVE_INTERVAL = timedelta(minutes=5)
 """How often the running time is taken off the grace periods."""
-_NONE = timedelta(0)
+_ZERO = timedelta(0)
 
 
 async def record_expiries(store: Store, now: Callable[[], datetime]) -> None:
-    """Works while this manager leads, until cancelled."""
+    """Keeps the renewal grace periods of nodes with expired certificates up to date, until cancelled."""
     checked_at: datetime | None = None
-    unsaved = _NONE
+    unsaved = _ZERO
     while True:
         at = now()
         cluster = store.view.cluster() or pb.Cluster()
-        check = _Check(
+        check = _ExpiryCheck(
             now=at,
             running_since=checked_at if checked_at and at - checked_at <= GAP_MIN else None,
-            spent=unsaved if unsaved >= SAVE_INTERVAL else _NONE,
+            spent=unsaved if unsaved >= SAVE_INTERVAL else _ZERO,
             grace=min(GRACE, node_lifetime(cluster.spec.ca_config.node_cert_expiry_ns)),
         )
         changed = [node.id for node in store.view.nodes if check.grace_for(node) != grace_left(node)]
@@ -56,7 +56,7 @@ async def record_expiries(store: Store, now: Callable[[], datetime]) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Check:
+class _ExpiryCheck:
     now: datetime
     running_since: datetime | None
     """The time of the check before; None after time off."""
@@ -64,21 +64,23 @@ class _Check:
     grace: timedelta
 
     def grace_for(self, node: pb.Node) -> timedelta | None:
+        """Returns how much longer the node may renew an expired certificate; None if that is not decided."""
         left = grace_left(node)
         if not has_expired(node, self.now):
             # A refusal stays: otherwise a boot in 1970 would lift it.
             return left
         is_seen_passing = self.running_since is not None and not has_expired(node, self.running_since)
         if is_seen_passing or self._was_refused_by_older_leader(node):
-            return _NONE
+            return _ZERO
         if left is None:
-            return self.grace if self.running_since is None else _NONE
-        return max(left - self.spent, _NONE)
+            return self.grace if self.running_since is None else _ZERO
+        return max(left - self.spent, _ZERO)
 
     def _was_refused_by_older_leader(self, node: pb.Node) -> bool:
-        """Leaders up to 0.6 mark every expired node, and one may have run between time off and an upgrade.
+        """Whether a leader up to 0.6 has marked the node as expired, and no grace period remains.
 
-        If it marked the node Down only after the expiry, it had been off, and the grace period began then.
+        Such leaders mark every expired node, and one may have run between time off and an upgrade. If it
+        marked the node Down only after the expiry, it had been off, and the grace period began then.
         """
         if down_cause(node) != pb.DOWN_CAUSE_CERTIFICATE_EXPIRED:
             return False
@@ -86,6 +88,7 @@ class _Check:
         return not has_expired(node, down_since) or self.now - down_since > self.grace
 
     def save(self, node_id: str, transaction: Transaction) -> None:
+        """Stores the node's remaining grace period, if it has changed."""
         node = transaction.get(pb.Node, node_id)
         left = None if node is None else self.grace_for(node)
         if node is not None and left is not None and left != grace_left(node):

@@ -28,7 +28,7 @@ KEYS_MAX = 3
 SECRET_BYTES = 32
 
 
-def _concerns(change: ObjectChange) -> bool:
+def _affects_key_rotation(change: ObjectChange) -> bool:
     match change.current:
         case pb.Network() as network:
             return networks.is_encrypted(network)
@@ -61,6 +61,10 @@ def rotated(
 
 
 def _due(cluster: pb.Cluster, view: Tables, now: datetime) -> Step | datetime | None:
+    """Returns the step that is due for the overlay keys, or the time of their next rotation.
+
+    Returns None without an encrypted network.
+    """
     if not any(networks.is_encrypted(network) for network in view.networks):
         return None
 
@@ -90,4 +94,4 @@ def _rotation_at(keys: pb.OverlayKeys, view: Tables, now: datetime) -> datetime:
     return now if is_worn else usual
 
 
-OVERLAY_KEYS = ClusterController("overlay-keys", _concerns, _due)
+OVERLAY_KEYS = ClusterController("overlay-keys", _affects_key_rotation, _due)

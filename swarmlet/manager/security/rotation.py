@@ -23,13 +23,14 @@ JOIN_TIMEOUT = timedelta(seconds=60)
 """From a node's first certificate to its first session: as long as `swarm join` waits."""
 
 
-def _concerns(change: ObjectChange) -> bool:
+def _affects_root_rotation(change: ObjectChange) -> bool:
     if isinstance(change.current, pb.Node):
         return change.differs(lambda node: node.description.tls_info)
     return isinstance(change.current, pb.Cluster)
 
 
 def _due(cluster: pb.Cluster, view: Tables, _: datetime) -> Step | None:
+    """Returns the next step of the root CA rotation once all nodes are prepared for it; else None."""
     root_ca = cluster.root_ca
     if not root_ca.HasField("rotation") or not all(rotation.trusts_next(root_ca, n) for n in view.nodes):
         return None
@@ -39,7 +40,7 @@ def _due(cluster: pb.Cluster, view: Tables, _: datetime) -> Step | None:
     return rotation.finish if is_done else None
 
 
-ROOT_ROTATION = ClusterController("root-rotation", _concerns, _due)
+ROOT_ROTATION = ClusterController("root-rotation", _affects_root_rotation, _due)
 
 
 class UnfinishedJoins:
@@ -64,14 +65,14 @@ class UnfinishedJoins:
         for node in filter(is_unfinished_join, view.nodes):
             deadline = ClockSteps(view).time_of(node, node.created_at) + JOIN_TIMEOUT
             if deadline <= now:
-                plan.edits.append(_remove_unfinished(node.id))
+                plan.edits.append(_remove_unfinished_join(node.id))
             else:
                 plan.requeue_at(deadline)
         return plan
 
 
 @edit
-def _remove_unfinished(tx: Transaction, node_id: str) -> None:
+def _remove_unfinished_join(tx: Transaction, node_id: str) -> None:
     node = tx.get(pb.Node, node_id)
     if node is not None and is_unfinished_join(node) and _is_rotating(tx.view):
         tx.delete(pb.Node, node_id)

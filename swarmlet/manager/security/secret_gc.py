@@ -44,12 +44,13 @@ class SecretGarbageCollector:
         match key:
             case "all":
                 return ReconcilePlan(gradual=_sweep(view))
-            case (str(word), str(object_id)) if _unused(view, word, object_id) is not None:
-                return ReconcilePlan([_forget(word, object_id)])
+            case (str(kind), str(object_id)) if _unused(view, kind, object_id) is not None:
+                return ReconcilePlan([_delete_if_unused(kind, object_id)])
         return ReconcilePlan()
 
 
 def _may_drop_revisions(old: object, new: object) -> bool:
+    """Whether a service's change or removal may drop revisions from its history."""
     if not isinstance(old, pb.Service):
         return False
     if not isinstance(new, pb.Service):
@@ -58,24 +59,25 @@ def _may_drop_revisions(old: object, new: object) -> bool:
 
 
 def _sweep(view: Tables) -> Iterator[Edit | None]:
-    for word in ("secret", "config"):
-        for version in view.table_of_kind(word).find("replaced", True):
-            yield None if _unused(view, word, version.id) is None else _forget(word, version.id)
+    """Yields a deletion for each unused earlier version of a secret or config, and None for a used one."""
+    for kind in ("secret", "config"):
+        for version in view.table_of_kind(kind).find("replaced", True):
+            yield None if _unused(view, kind, version.id) is None else _delete_if_unused(kind, version.id)
 
 
 @edit
-def _forget(tx: Transaction, word: str, object_id: str) -> None:
-    found = _unused(tx.view, word, object_id)
+def _delete_if_unused(tx: Transaction, kind: str, object_id: str) -> None:
+    found = _unused(tx.view, kind, object_id)
     if found is not None:
         tx.delete(type(found), object_id)
 
 
-def _unused(view: Tables, word: str, object_id: str) -> Any:
+def _unused(view: Tables, kind: str, object_id: str) -> Any:
     """The object, if it is an earlier version that no service uses or can go back to."""
-    found = view.table_of_kind(word).get(object_id)
+    found = view.table_of_kind(kind).get(object_id)
     return (
         found
-        if found is not None and found.replaced_by and not is_referenced(view, (word, object_id))
+        if found is not None and found.replaced_by and not is_referenced(view, (kind, object_id))
         else None
     )
 

@@ -116,7 +116,7 @@ class VolumeClaims:
 
 
 def _evict(view: Tables, claim: pb.VolumeClaim, now: datetime, plan: ReconcilePlan) -> None:
-    """Replaces the tasks on other nodes: their successors would not see what they write.
+    """Replaces the tasks that use the volume on other nodes than the claim's: their writes would be lost.
 
     Only a user's claim does that. After any other, such a task may have the newest data.
     """
@@ -171,7 +171,7 @@ def _path_adoptions(view: Tables, path: str) -> Iterator[Edit]:
 
 
 def _new_uses(view: Tables, name: str) -> Iterator[Edit]:
-    """Lists in the claims the tasks that have their node already. The scheduler lists all others."""
+    """Yields edits that record assigned tasks in the volume's claims. The scheduler records all others."""
     claims = {c.spec.node_id: c for c in view.volume_claims.find("name", name) if not c.spec.released}
     if not claims:
         return
@@ -184,7 +184,10 @@ def _new_uses(view: Tables, name: str) -> Iterator[Edit]:
 
 
 def _ended_uses(view: Tables, name: str, now: datetime) -> Iterator[Edit]:
-    """Notes when the writers of each claim stop. Their tasks may be deleted right after that."""
+    """Yields edits that set or clear `unused_since` in the volume's claims, as writers stop or start.
+
+    The tasks cannot show that later: they may be deleted right after they stop.
+    """
     writers = writers_of(view, name)
     awaited = {task.node_id for task in writers}
     running = {task.node_id for task in writers if is_running(task)}
@@ -255,17 +258,17 @@ def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
         # A shared path needs no claim. The node had not reported that mount yet, or the user has moved the
         # data there. But a user's claim says that a new path has the data, until a task has used it.
         awaits_first_use = claim.HasField("chosen_at") and not claim.uses
-        return None if awaits_first_use else _remove(claim)
+        return None if awaits_first_use else _remove_if_unchanged(claim)
     if is_path(spec.name) and spec.released:
         # While the swarm remembers tasks on that node, they would lead the next ones back there.
         earlier = view.tasks.find("local_volume", spec.name)
         is_remembered = any(task.node_id == spec.node_id for task in earlier)
-        return None if is_remembered else _remove(claim)
+        return None if is_remembered else _remove_if_unchanged(claim)
     if spec.released:
         # While any node has the volume, the released claim is needed. It keeps the next task from waiting
         # for the former node, and from taking another node's older data unasked.
         is_nowhere = is_absent and not view.nodes.count("volume", spec.name)
-        return _remove(claim) if is_nowhere else None
+        return _remove_if_unchanged(claim) if is_nowhere else None
     if node is None or node.status.state != pb.NODE_STATE_READY:
         return _follow_rejoined_host(view, claim)
     if claim.has_data:
@@ -278,7 +281,7 @@ def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
         return _claim(VolumeKey(spec.name, spec.replica), claim, node.id)
     # No task got as far as making the volume, and none is still trying.
     is_abandoned = is_absent and not any(map(is_occupying, users))
-    return _remove(claim) if is_abandoned else None
+    return _remove_if_unchanged(claim) if is_abandoned else None
 
 
 def _follow_rejoined_host(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
@@ -333,8 +336,8 @@ def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
     view = tx.view
     node = tx.get(pb.Node, task.node_id)
 
-    def rank(each: pb.Task) -> tuple[bool, object]:
-        return each.HasField("running_since"), age_order(each)
+    def rank(candidate: pb.Task) -> tuple[bool, object]:
+        return candidate.HasField("running_since"), age_order(candidate)
 
     later = [other for other in view.tasks.find("slot", slot_key(task)) if rank(other) > rank(task)]
     replaced = {v.target for other in later for v in other.status.container_status.unnamed_volumes}
@@ -356,6 +359,6 @@ def _rename_host(tx: Transaction, seen: pb.VolumeClaim, hostname: str) -> None:
 
 
 @edit
-def _remove(tx: Transaction, seen: pb.VolumeClaim) -> None:
+def _remove_if_unchanged(tx: Transaction, seen: pb.VolumeClaim) -> None:
     if tx.get(pb.VolumeClaim, seen.id) == seen:
         tx.delete(pb.VolumeClaim, seen.id)

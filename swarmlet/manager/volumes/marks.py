@@ -30,7 +30,7 @@ log = structlog.get_logger(__name__)
 
 
 async def reconcile_marks(store: Store, agents: AgentCaller) -> None:
-    """Runs until cancelled."""
+    """Sets the claims' pending marks on the nodes' volumes, and removes voided ones, until cancelled."""
     view = store.view
     with store.watching(_is_relevant) as watcher:
         while True:
@@ -44,13 +44,14 @@ async def reconcile_marks(store: Store, agents: AgentCaller) -> None:
 
 
 def _is_relevant(change: ObjectChange) -> bool:
+    """Whether the change affects a claim that is not moving, or a node's state, volumes or version."""
     if isinstance(change.current, pb.Node):
         return change.differs(lambda n: (n.status.state, n.description.volumes, n.description.feature_level))
     return isinstance(change.current, pb.VolumeClaim) and not is_moving(change.current)
 
 
 def _calls(view: Tables, claim: pb.VolumeClaim) -> Iterator[tuple[str, pb.VolumeCall]]:
-    """The calls that the claim needs now, each with its node's id."""
+    """Yields the calls that set or remove the claim's marks now, each with its node's id."""
     name = claim.spec.name
     node = view.nodes.get(claim.spec.node_id)
     mark = reported_mark(node, name) if node is not None and can_mark(node) else None
@@ -66,6 +67,7 @@ def _calls(view: Tables, claim: pb.VolumeClaim) -> Iterator[tuple[str, pb.Volume
 
 
 def _is_set(view: Tables, pending: pb.PendingVolumeMark) -> bool:
+    """Whether every node of the pending mark has the mark, or does not have the volume."""
     nodes = nodes_of_pending(view, pending)
     return bool(nodes) and all(can_mark(node) and _needs_no_mark(node, pending.mark) for node in nodes)
 
@@ -79,6 +81,7 @@ def _needs_no_mark(node: pb.Node, mark: pb.VolumeMark) -> bool:
 
 
 def _drop_settled(claim_id: str, tx: Transaction) -> None:
+    """Removes from the claim the pending marks that no node needs any more."""
     if (claim := tx.get(pb.VolumeClaim, claim_id)) is not None:
         with tx.edit(claim) as changed:
             del changed.pending_marks[:]

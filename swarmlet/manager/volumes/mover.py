@@ -43,7 +43,7 @@ log = structlog.get_logger(__name__)
 
 
 async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetime]) -> None:
-    """Runs until cancelled."""
+    """Carries out each volume move that is stored in the claims, until cancelled."""
     moves = TaskSet()
     running: dict[str, asyncio.Task[None]] = {}
     try:
@@ -62,7 +62,7 @@ async def run_moves(store: Store, agents: AgentCaller, now: Callable[[], datetim
 
 
 def _attempt(claim: pb.VolumeClaim) -> str:
-    """Returns what the claims that move together have in common.
+    """Returns a key that is equal for the claims that move together.
 
     The volumes of a restore do not: each may have another source, and installing its data cannot be undone.
     """
@@ -120,7 +120,7 @@ class _Move:
             await self._abort(f"internal error ({type(error).__name__}); see the leader's log")
 
     async def _prepare_with_retries(self) -> None:
-        """Begins again if a node loses its session, as a busy one may, above all under a new leader."""
+        """Prepares the target, and retries if a node loses its session, as a busy one may."""
         for _ in range(ATTEMPTS_MAX - 1):
             try:
                 return await self._prepare_target()
@@ -129,7 +129,7 @@ class _Move:
         return await self._prepare_target()
 
     async def _prepare_target(self) -> None:
-        """Does everything that comes before the claims move."""
+        """Stops the volumes' tasks, puts the data on the target, and marks the source as superseded."""
         view = self._store.view
         await self._stop_users()
         for volume in self._volumes:
@@ -137,17 +137,19 @@ class _Move:
                 await (self._install(volume) if self._filled else self._copy(volume))
                 volume.is_on_target = True
         source = view.nodes.get(self._source)
-        # Any other source gets its marks later, from `volume_marks`.
+        # Any other source gets its marks later, from `marks`.
         if self._source != self._target and source is not None and can_mark(source):
             for volume in self._volumes:
                 call = pb.VolumeCall(name=volume.key.name, mark=self._mark(volume))
                 await complete_call(view, self._agents, self._source, call)
 
     def _mark(self, volume: _Volume) -> pb.VolumeMark:
+        """Builds the mark that says that the target's copy supersedes this one."""
         successor = self._store.view.hostname(self._target)
         return pb.VolumeMark(name=volume.key.name, id=volume.mark_id, successor=successor)
 
     async def _install(self, volume: _Volume) -> None:
+        """Replaces the volume's data on the target with the restored data, and keeps the old data."""
         kept_as = volume.claim.move.kept_as
         install = pb.VolumeInstall(filled=self._filled, kept_as=kept_as, mark=self._mark(volume))
         call = pb.VolumeCall(name=volume.key.name, install=install)
@@ -163,7 +165,10 @@ class _Move:
             ended.result()
 
     async def _stop_users(self) -> None:
-        """Replaces them, whatever their restart policy: the scheduler keeps the new tasks waiting."""
+        """Stops the tasks that use the volumes on the source, and waits until they have ended.
+
+        They are replaced whatever their restart policy is: the scheduler keeps the new tasks waiting.
+        """
         view = self._store.view
         with self._store.watching(lambda change: isinstance(change.current, (pb.Task, pb.Node))) as watcher:
             while users := self._users_on_source():
@@ -180,11 +185,14 @@ class _Move:
                 await watcher.changed()
 
     def _users_on_source(self) -> list[pb.Task]:
-        users = {task.id: task for each in self._volumes for task in users_of(self._store.view, each.key)}
+        users = {task.id: task for volume in self._volumes for task in users_of(self._store.view, volume.key)}
         return [task for task in users.values() if task.node_id == self._source and is_occupying(task)]
 
     async def _read(self, volume: _Volume, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
-        """Ends only by an error: the copy is complete when the target says so."""
+        """Streams the volume from the source into `inputs`, and sets `checksum`.
+
+        Ends only by an error: the copy is complete when the target says so.
+        """
         async with aclosing(self._call(self._source, volume, pb.VolumeCall(export=True))) as responses:
             async for response in responses:
                 # Once, since each access copies it.
@@ -201,7 +209,7 @@ class _Move:
         await asyncio.Future()
 
     async def _write(self, volume: _Volume, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
-        """The target gives the data the volume's name only once both nodes have the same checksum."""
+        """Streams `inputs` to the target, and commits the copy once both nodes have the same checksum."""
         call = pb.VolumeCall(receive=pb.VolumeReceipt(labels=volume.claim.move.labels))
         async with aclosing(self._call(self._target, volume, call, inputs)) as responses:
             async for response in responses:
@@ -234,6 +242,7 @@ class _Move:
                 await self._store.update(report)
 
     def _finish(self, tx: Transaction) -> None:
+        """Moves the volumes' claims to the target, and marks their moves as done."""
         for volume in self._volumes:
             claim = _current(tx, volume)
             node = tx.get(pb.Node, self._target)
@@ -273,12 +282,13 @@ class _Move:
         if not failed:
             return
         log.warning("volume not moved", volume=self._names, reason=reason)
-        # If the target is away, the next attempt replaces what it has. All removals are sent at once, so that
-        # none of them comes after a copy of that attempt.
+        # If the target is unreachable, the next attempt replaces what it has. All removals are sent at once,
+        # so that none of them comes after a copy of that attempt.
         removals = (pb.VolumeCall(name=v.key.name, move_id=v.claim.move.id, remove=True) for v in failed)
         await asyncio.gather(*map(self._discard, removals))
 
     async def _discard(self, removal: pb.VolumeCall) -> None:
+        """Sends the removal to the target, and ignores a failure."""
         with suppress(SwarmletError):
             await complete_call(self._store.view, self._agents, self._target, removal)
 
@@ -303,11 +313,12 @@ def _current(tx: Transaction, volume: _Volume) -> pb.VolumeClaim:
     if claim is None or not _is_own_attempt(claim, volume) or claim.move.is_cancelled:
         raise FailedPrecondition("the move was cancelled")
     target = tx.view.nodes.get(claim.move.target_node_id)
-    # A restore goes on: its source has no data to which its tasks should return.
+    # A restore continues: its source has no data to which its tasks should return.
     if target is not None and not claim.move.filled_volume:
         check_still_fits(tx.view, volume.key, target)
     return claim
 
 
 def _is_own_attempt(claim: pb.VolumeClaim, volume: _Volume) -> bool:
+    """Whether the claim is still in the move that `volume` belongs to."""
     return is_moving(claim) and claim.move.operation_id == volume.claim.move.operation_id

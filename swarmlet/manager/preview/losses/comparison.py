@@ -1,6 +1,6 @@
-"""Compares the data that each slot has with what its next task has in the trial, and words the difference.
+"""Compares the data that each slot has with what its next task has in the trial, and reports the losses.
 
-A slot keeps its data if the next task mounts the same volume or path, on the same node. It may also go on
+A slot keeps its data if the next task mounts the same volume or path, on the same node. It may also continue
 with other data that exists. Users do that on purpose: they copy the data into a volume with a new name, or
 return to the old volume after a start on an empty one. It is a loss only if a user has filled the slot's
 present volume more recently than the other one, because the change then goes back to outdated data.
@@ -76,7 +76,7 @@ class _Comparison:
         self.has_new_mounts = self.is_renamed or old_mounts != new_mounts
 
     def of_slot(self, slot: SlotData) -> Iterator[pb.Loss]:
-        """A slot loses data in two ways: its next task runs on another node, or mounts something else.
+        """Yields the slot's losses of data: its next task runs on another node, or mounts something else.
 
         A service that the change turns into a cache, with `pin_volumes: false`, may start on any node. A
         changed mount is still reported for it.
@@ -93,14 +93,14 @@ class _Comparison:
             elif data.is_unnamed and data.target not in mounts and not self.is_renamed:
                 if not self.is_cache:
                     yield from self._of_unnamed(data, successor)
-            elif self.has_new_mounts and not is_scaled_away and not self._gives_way_to_files(data):
+            elif self.has_new_mounts and not is_scaled_away and not self._is_replaced_by_files(data):
                 yield self._of_other_mount(slot, data, task, mounts)
         changes_node = successor is not None and _node_of(successor) not in ("", slot.task.node_id)
         if changes_node and has_run(slot.task) and not self.is_cache:
             yield from self._task_files_left(slot.task)
 
     def of_global_service(self) -> Iterator[pb.Loss]:
-        """Its slots are nodes, so none moves. But one may begin on a new node in place of one with data.
+        """Yields the losses of a global service that starts on a new node in place of one with its data.
 
         Users tie a global database to one node by a label. When that label moves, one slot ends and another
         begins, and the database starts empty. So the data of the slot that ran last is compared with each new
@@ -137,10 +137,8 @@ class _Comparison:
             if runs_nowhere and data.node_id not in self.trial.change.removed_nodes:
                 yield self._stops(data)
 
-    # ---- the same mount
-
     def _of_node(self, slot: SlotData, data: Data, successor: pb.Task | None) -> Iterator[pb.Loss]:
-        """The next task mounts the same volume or path. Reports if it does so on another node, or on none."""
+        """Yields the losses for data that the next task still mounts, depending on the node that it gets."""
         node_id = _node_of(successor) if successor is not None else ""
         if data.node_id in self.trial.change.removed_nodes:
             # `removed_nodes` names claimed data, whether or not a service uses it.
@@ -167,13 +165,14 @@ class _Comparison:
             yield self._left_behind(data, self._how_to_stay(slot, data, successor))
 
     def _of_unnamed(self, data: Data, successor: pb.Task | None) -> Iterator[pb.Loss]:
-        """A volume without a name that no later task inherits."""
+        """Yields the loss of an anonymous volume that no later task inherits."""
         if successor is not None:
             yield self._unnamed_left(data)
         elif data.node_id in self.trial.change.removed_nodes:
             yield self._of_removed_node(data, "")
 
     def _of_waiting(self, slot: SlotData, data: Data, successor: pb.Task) -> Iterator[pb.Loss]:
+        """Yields a warning if the next task gets no node because it has to wait for its data."""
         if self.view.tasks.get(successor.id) is not None or data.is_shared:
             # It has been waiting before, or does not wait for this node.
             return
@@ -201,6 +200,7 @@ class _Comparison:
             yield self._loss(pb.LOSS_KIND_RISK, text)
 
     def _of_removed_node(self, data: Data, successor_node_id: str) -> pb.Loss:
+        """Returns the loss of unclaimed data whose node is removed."""
         remedy = way_off_node(self.view, VolumeKey(data.name), data.node_id, "NODE")
         if data.is_unnamed:
             remedy = f'"swarmlet volume export --node {self._host(data)} {data.name}" saves it'
@@ -211,7 +211,7 @@ class _Comparison:
             return self._left_behind(data, remedy)
         text = f"{self._host(data)} has the only copy of {data} of service {self.name}"
         gone = self.trial.change.removed_nodes
-        has_others = any(each.node_id not in gone for slot in self.outcome.slots for each in slot.data)
+        has_others = any(other.node_id not in gone for slot in self.outcome.slots for other in slot.data)
         if is_job(self.spec.mode) or (is_global(self.spec.mode) and has_others):
             # Each node has its own, so no service starts without its data.
             text = f"{self._host(data)} has its own {data} of service {self.name}"
@@ -246,10 +246,8 @@ class _Comparison:
         is_chosen = self.placement.constraints != self.former.task_template.placement.constraints
         return is_chosen and self._has_current_data(data, data.name, node_id)
 
-    # ---- another mount
-
     def _mounts(self, task: pb.Task) -> dict[str, Storage]:
-        """What the task has at each target, with the names that it has on its node."""
+        """Returns the task's storage by mount target, with the names that it has on the node."""
         found = {
             target: storage._replace(source=name_for(task, storage))
             for target, storage in mounts_by_target(task.spec).items()
@@ -262,7 +260,7 @@ class _Comparison:
     def _of_other_mount(
         self, slot: SlotData, data: Data, task: pb.Task, mounts: dict[str, Storage]
     ) -> pb.Loss:
-        """The next task does not mount the data. That is a loss, unless what it mounts instead has data."""
+        """Returns the loss of data that the next task does not mount; a risk if its new mount has data."""
         node_id = _node_of(task) or data.node_id
         known = claimable_names(slot.task)
         added = [name for name in claimable_names(task) if name not in known]
@@ -287,6 +285,7 @@ class _Comparison:
         return self._loss(pb.LOSS_KIND_EMPTY_VOLUME, text, remedy)
 
     def _how_to_take_along(self, slot: SlotData, data: Data, new_name: str) -> str:
+        """Returns the remedy for a changed mount: keep it, or copy the data to `new_name`."""
         node = self.view.nodes.get(data.node_id)
         if self.trial.change.request.is_rollback:
             return "that data stays there"
@@ -301,7 +300,7 @@ class _Comparison:
             copy = f"{how_to_stop(self.former.name)}, {copy}"
         return f"keep that mount; or {copy}"
 
-    def _gives_way_to_files(self, data: Data) -> bool:
+    def _is_replaced_by_files(self, data: Data) -> bool:
         """Whether a project's files take the place of a volume to which no task has written."""
         node = self.view.nodes.get(data.node_id)
         targets = archive_targets(self.spec.task_template.container_spec)
@@ -332,9 +331,8 @@ class _Comparison:
         copied_at = filled_at(self.view, name, node_id) or 0
         return 0 < copied_at < written_until
 
-    # ---- words
-
     def _risk_of_other_data(self, data: Data, name: str, node_id: str) -> pb.Loss:
+        """Builds the warning that the service continues with other existing data, and leaves its own."""
         text = (
             f"service {self.name} goes on with {describe_claimed(name)} on {self.view.hostname(node_id)}, "
             f"which has data already. Its {data} stays on {self._host(data)}"
@@ -342,12 +340,16 @@ class _Comparison:
         return self._loss(pb.LOSS_KIND_RISK, text)
 
     def _left_behind(self, data: Data, remedy: str) -> pb.Loss:
+        """Builds the loss for a service that would start on another node, without its data."""
         whose = f"the {data} of {self.former.name}" if self.is_renamed else f"its {data}"
         text = f"service {self.name} would start on another node, without {whose} on {self._host(data)}"
         return self._loss(pb.LOSS_KIND_LEFT_BEHIND, text, f"{remedy}; {NO_DATA}")
 
     def _task_files_left(self, task: pb.Task) -> Iterator[pb.Loss]:
-        """Below feature level 5, a folder is a directory of each task. Only its node can pass that on."""
+        """Yields a loss for each writable project folder that stays on the task's node.
+
+        Below feature level 5, such a folder is a directory of each task, which only its node can pass on.
+        """
         for target in sorted(writable_copies(task.spec.container_spec)):
             host = self.view.hostname(task.node_id)
             text = f"service {self.name} would start on another node, without its files in {target} on {host}"
@@ -355,6 +357,7 @@ class _Comparison:
             yield self._loss(pb.LOSS_KIND_LEFT_BEHIND, text, f"{remedy}; {NO_DATA}")
 
     def _unnamed_left(self, data: Data) -> pb.Loss:
+        """Builds the loss for an anonymous volume that the next task does not get."""
         if self.outcome.is_idle:
             return self._forgotten(data)
         text = (
@@ -367,7 +370,7 @@ class _Comparison:
         return self._loss(pb.LOSS_KIND_EMPTY_VOLUME, text, f"{keep}; {NO_DATA}")
 
     def _forgotten(self, data: Data) -> pb.Loss:
-        """Data that stays when all tasks of a service end, but to which nothing leads a later task."""
+        """Builds the loss for data of a stopped or removed service that a later task may not find."""
         text = (
             f"the data of service {self.name} at {data.target} stays in its {data} on {self._host(data)}, "
             "but a later task may start without it"
@@ -385,6 +388,7 @@ class _Comparison:
         return self._loss(kind, text, remedy)
 
     def _stops(self, data: Data, number: int = 0) -> pb.Loss:
+        """Builds the warning that the service, or replica `number`, waits for the node with its data."""
         who = (
             f"replica {self.name}.{number}"
             if self.spec.mode.replicated.replicas > 1
@@ -399,22 +403,23 @@ class _Comparison:
         return self._loss(pb.LOSS_KIND_WAIT, text, self._how_to_end_the_wait(data))
 
     def _how_to_end_the_wait(self, data: Data) -> str:
+        """Returns advice on moving or reclaiming the data so that its task starts; empty if unclaimed."""
         # The claim may be one that this change brings about.
         claims = self.trial.view.volume_claims.find("name", data.name)
-        claim = next((each.spec for each in claims if each.spec.node_id == data.node_id), None)
+        claim = next((stored.spec for stored in claims if stored.spec.node_id == data.node_id), None)
         if claim is None:
             return ""
         fitting = [node for node in self.trial.view.nodes if self._fits(node.id)]
-        taken = {each.spec.node_id for each in claims if not each.spec.released}
+        taken = {stored.spec.node_id for stored in claims if not stored.spec.released}
         others = {node.id for node in fitting} - {data.node_id}
         if others and others <= taken:
             what = describe_claimed(data.name)
             return f"its data can move only to a further node: the others have the {what} of another replica"
-        way = way_off_node(self.view, claim, data.node_id, "NODE")
+        advice = way_off_node(self.view, claim, data.node_id, "NODE")
         if self.placement.constraints and not others and self._fits(data.node_id):
-            return f"no other node meets its constraints. Once one does, {way}"
+            return f"no other node meets its constraints. Once one does, {advice}"
         if self._fits(data.node_id) or len(fitting) != 1:
-            return way
+            return advice
         host = self.view.hostname(fitting[0].id)
         has_volume = data.name in fitting[0].description.volumes.names
         if has_volume or filled_at(self.view, data.name, fitting[0].id) is not None:
@@ -426,6 +431,7 @@ class _Comparison:
         return pb.Loss(kind=kind, service=self.name, text=text, remedy=remedy)
 
     def _host(self, data: Data) -> str:
+        """Returns the hostname of the node that has the data."""
         claim = self.view.volume_claims.get(data.key.claim_id) if data.key is not None else None
         return claim.spec.hostname if claim is not None else self.view.hostname(data.node_id) or "its node"
 
@@ -435,6 +441,7 @@ class _Comparison:
         return node is None or node_matches(self.placement.constraints, node)
 
     def _shares(self, data: Data, node_id: str) -> bool:
+        """Whether the data is on a network file system that this node mounts too."""
         node = self.view.nodes.get(node_id)
         return data.is_shared and node is not None and is_shared(node, data.name)
 

@@ -42,7 +42,7 @@ def forgotten_data(change: ProposedChange) -> Iterator[pb.Loss]:
     users: dict[str, list[pb.ServiceSpec]] = {}
     for spec in specs:
         if spec.task_template.container_spec.mounts:
-            for name in claimable_names(_first_task(spec)):
+            for name in claimable_names(_model_first_replica(spec)):
                 users.setdefault(name, []).append(spec)
     claims = [claim for claim in view.volume_claims if not claim.spec.released]
     claims.sort(key=lambda claim: _last_use(claim).ToNanoseconds(), reverse=True)
@@ -58,13 +58,13 @@ def forgotten_data(change: ProposedChange) -> Iterator[pb.Loss]:
             mounting = users.get(claim.spec.name, [])
             if mounting:
                 # The data was not forgotten if this project still mounts it, or only other programs do.
-                if project == stack or not any(is_same_program(spec, each) for each in mounting):
+                if project == stack or not any(is_same_program(spec, user) for user in mounting):
                     continue
             elif project != stack and project in stacks:
                 # A project that is still deployed has dropped that data on purpose, and is not this one.
                 continue
             is_unused = all(map(is_stopped, mounting))
-            if loss := _judge(change, spec, name, claim, project, is_unused=is_unused):
+            if loss := _evaluate_claim(change, spec, name, claim, project, is_unused=is_unused):
                 found.append((project, loss))
         yield from _relevant(found, stack)
 
@@ -76,7 +76,7 @@ def _is_new_service(change: ProposedChange, spec: pb.ServiceSpec) -> bool:
     return spec.name in change.project and keeps_data and not has_predecessor
 
 
-def _judge(
+def _evaluate_claim(
     change: ProposedChange,
     spec: pb.ServiceSpec,
     name: str,
@@ -127,6 +127,7 @@ def _has_same_key(one: str, one_stack: str, other: str, other_stack: str) -> boo
 
 
 def _is_new(view: Tables, name: str) -> bool:
+    """Whether no node has the volume or path, and nothing claims it."""
     return not view.nodes.count("volume", name) and not view.volume_claims.count("name", name)
 
 
@@ -149,15 +150,15 @@ def _was_succeeded(view: Tables, name: str, other: pb.VolumeClaim) -> bool:
     return bool(other.uses) and _copied_at(view, other.spec.name) > max([*ends, _copied_at(view, name)])
 
 
-def _first_task(spec: pb.ServiceSpec) -> pb.Task:
+def _model_first_replica(spec: pb.ServiceSpec) -> pb.Task:
     return model_task(pb.Service(spec=spec), (1, ""))
 
 
 def _written(spec: pb.ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yields the local volumes and paths that the first replica may write to, each with its target."""
-    task = _first_task(spec)
+    task = _model_first_replica(spec)
     names = claimable_names(task)
-    for mount in (each for each in task.spec.container_spec.mounts if not each.read_only):
+    for mount in (mount for mount in task.spec.container_spec.mounts if not mount.read_only):
         storage = Storage.of(mount)
         if (name := name_for(task, storage)) in names:
             yield name, storage.target
@@ -168,7 +169,7 @@ def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, nam
     # A project's name is the prefix of its services and volumes. The rest of a name outlasts a renaming.
     key = spec.name.removeprefix(stack)
     suffix = name.removeprefix(stack) if name.startswith(f"{stack}_") else None
-    uses = [each for each in claim.uses if each.target == target and each.stack]
+    uses = [use for use in claim.uses if use.target == target and use.stack]
     if any(use.service == spec.name for use in uses):
         return stack
     if former := [use.stack for use in uses if use.service == use.stack + key]:
@@ -180,14 +181,15 @@ def _former_project(claim: pb.VolumeClaim, stack: str, spec: pb.ServiceSpec, nam
 
 
 def _how_to_keep(change: ProposedChange, name: str, old_name: str, project: str) -> str:
+    """Returns advice on how to keep using the old data: by the old project name, the old mount, or both."""
     stack = change.request.stack
-    steps = [_how_to_name(change, project)] if project != stack else []
+    steps = [_how_to_set_project_name(change, project)] if project != stack else []
     if not _has_same_key(old_name, project, name, stack):
         steps.append("mount it as before")
     return ", and ".join(steps)
 
 
-def _how_to_name(change: ProposedChange, project: str) -> str:
+def _how_to_set_project_name(change: ProposedChange, project: str) -> str:
     if change.request.overridden_stack:
         return f'use "--project-name {project}"'
     return f'write "name: {project}" at the top of the file'
@@ -196,6 +198,7 @@ def _how_to_name(change: ProposedChange, project: str) -> str:
 def _warning(
     change: ProposedChange, spec: pb.ServiceSpec, name: str, old: pb.VolumeClaimSpec, project: str
 ) -> pb.Loss:
+    """Builds the warning that a service starts on a new volume while a project has data for it."""
     return pb.Loss(
         kind=pb.LOSS_KIND_RISK,
         service=spec.name,
@@ -208,6 +211,7 @@ def _warning(
 def _refusal(
     change: ProposedChange, spec: pb.ServiceSpec, name: str, claim: pb.VolumeClaim, project: str
 ) -> pb.Loss:
+    """Builds the loss for a service that would start without the data that a project has left."""
     view = change.view
     old = claim.spec
     node = view.nodes.get(old.node_id) or pb.Node()

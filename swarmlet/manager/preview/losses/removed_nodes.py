@@ -52,7 +52,9 @@ def unused_volumes(trial: LossTrial) -> Iterator[pb.Loss]:
     if not trial.change.removed_nodes:
         return
     used = {data.name for outcome in trial.outcomes for slot in outcome.slots for data in slot.data}
-    used.update(mount.source for each in view.services for mount in local_mounts(each.spec.task_template))
+    used.update(
+        mount.source for service in view.services for mount in local_mounts(service.spec.task_template)
+    )
     for node in trial.change.removed_nodes.values():
         unused = []
         for name in set(node.description.volumes.names) - used:

@@ -47,7 +47,7 @@ def volume_writers(change: ProposedChange) -> Iterator[pb.Loss]:
             has_data = any(_has_data(change, name) for name in written_volumes(current.spec.task_template))
             yield _loss(spec, warning, "", has_data=has_data)
         known = _volumes(change, current.spec) if current is not None else {}
-        new = [each for name, each in _volumes(change, spec).items() if name not in known]
+        new = [storage for name, storage in _volumes(change, spec).items() if name not in known]
         if new and not writers:
             # This reads all services of the swarm, so it is done at most once.
             writers = _writers_by_volume(change)
@@ -89,7 +89,9 @@ def path_writers(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss | None]
             for other in _other_writers(trial, task, path):
                 if other.name == spec.name and was_alone and not is_refused:
                     text = f"several tasks of service {spec.name} would write to {storage}, {_RISK}"
-                    yield _loss(spec, text, f"use one replica, or {_intended(spec)}", has_data=has_data)
+                    yield _loss(
+                        spec, text, f"use one replica, or {_how_to_allow_writers(spec)}", has_data=has_data
+                    )
                 elif other.name != spec.name and is_new and _excludes(change, spec, other, storage):
                     yield _two_services(change, spec, other, storage, has_data=has_data)
         yield None
@@ -120,7 +122,7 @@ def _other_writers(trial: LossTrial, task: pb.Task, path: str) -> list[pb.Servic
 
 
 def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
-    """With start-first, two tasks write to one path, unless they are known to be single writers.
+    """Yields the paths that an old and a new task would write to at once, in a start-first rollout.
 
     The order of rollbacks counts as soon as it is set, because an automatic rollback can ask nobody. A
     service that has been overlapping is warned whenever its tasks are replaced, but stays deployable.
@@ -141,7 +143,7 @@ def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
     used = {data.name for slot in outcome.slots for data in slot.data} if current is not None else set()
     for path, kinds in sorted(added.items()):
         yield _overlap(spec, path, kinds, has_data=path in used)
-    replaced = (each.task for each in outcome.slots if each.slot in outcome.successor_ids)
+    replaced = (slot.task for slot in outcome.slots if slot.slot in outcome.successor_ids)
     if not outcome.is_idle and any(map(is_running, replaced)):
         shared = {kind: _shared_in(kind, view, old, spec) for kind in rollout_configs(spec)}
         for path in sorted(shared["rollback" if is_rollback else "update"] - added.keys()):
@@ -149,10 +151,11 @@ def _overlapping(trial: LossTrial, outcome: Outcome) -> Iterator[pb.Loss]:
 
 
 def _overlap(spec: pb.ServiceSpec, path: str, kinds: list[str], *, has_data: bool) -> pb.Loss:
+    """Builds the loss for a path that two tasks write to during a start-first update or rollback."""
     during = " or ".join("an update" if kind == "update" else "a rollback" for kind in kinds)
     keys = " and ".join(f"deploy.{kind}_config.order" for kind in kinds)
     text = f"with start-first, two tasks of service {spec.name} write to path {path} during {during}, {_RISK}"
-    remedy = f"use {stop_first_flags(kinds)} (in a stack: {keys}), or {_intended(spec)}"
+    remedy = f"use {stop_first_flags(kinds)} (in a stack: {keys}), or {_how_to_allow_writers(spec)}"
     return _loss(spec, text, remedy, has_data=has_data)
 
 
@@ -171,8 +174,8 @@ def _shared_in(kind: str, view: Tables, old: pb.ServiceSpec, new: pb.ServiceSpec
 
 def _may_share_a_node(old: pb.ServiceSpec, new: pb.ServiceSpec) -> bool:
     one, other = (
-        pb.Task(spec=each.task_template, endpoint=pb.Endpoint(ports=each.endpoint_spec.ports))
-        for each in (old, new)
+        pb.Task(spec=spec.task_template, endpoint=pb.Endpoint(ports=spec.endpoint_spec.ports))
+        for spec in (old, new)
     )
     is_limited = new.mode.HasField("replicated") and other.spec.placement.max_replicas == 1
     has_same_port = not set(host_ports(one)).isdisjoint(host_ports(other))
@@ -182,10 +185,11 @@ def _may_share_a_node(old: pb.ServiceSpec, new: pb.ServiceSpec) -> bool:
 def _volumes(change: ProposedChange, spec: pb.ServiceSpec) -> dict[str, Storage]:
     """The volumes with data that the service's tasks write to, by name. A stopped one has no tasks."""
     written = () if is_stopped(spec) else data_storages(change.view, spec.task_template)
-    return {each.source: each for each in written if not each.is_path}
+    return {storage.source: storage for storage in written if not storage.is_path}
 
 
 def _has_data(change: ProposedChange, name: str) -> bool:
+    """Whether a node has the volume, or a task has run with it."""
     view = change.view
     return bool(view.nodes.count("volume", name)) or any(map(has_run, view.tasks.find("local_volume", name)))
 
@@ -218,8 +222,9 @@ def _is_exclusive(spec: pb.ServiceSpec, storage: Storage) -> bool:
 def _two_services(
     change: ProposedChange, spec: pb.ServiceSpec, other: pb.ServiceSpec, storage: Storage, *, has_data: bool
 ) -> pb.Loss:
+    """Builds the loss for two services that would write to the same volume or path."""
     first, second = sorted((spec.name, other.name))
-    remedy = f"mount it read-only in one of them, or {_intended(spec)}"
+    remedy = f"mount it read-only in one of them, or {_how_to_allow_writers(spec)}"
     if other.name in change.orphans:
         flag = "--remove-orphans" if change.project else "--prune"
         remedy = f"the files no longer have {other.name}, and {flag} removes it first"
@@ -227,11 +232,12 @@ def _two_services(
     return _loss(spec, text, remedy, has_data=has_data)
 
 
-def _intended(spec: pb.ServiceSpec) -> str:
+def _how_to_allow_writers(spec: pb.ServiceSpec) -> str:
     return f"say that this is intended, with {several_writers_setting(spec)}"
 
 
 def _loss(spec: pb.ServiceSpec, text: str, remedy: str, *, has_data: bool) -> pb.Loss:
+    """Builds a loss about a second writer."""
     # Where no data exists yet, a second writer destroys nothing, and gets only a warning.
     kind = pb.LOSS_KIND_SECOND_WRITER if has_data else pb.LOSS_KIND_RISK
     return pb.Loss(kind=kind, service=spec.name, text=text, remedy=remedy)

@@ -93,7 +93,7 @@ def test_run_names_the_files_that_the_node_has_not_updated(shop, monkeypatch):
 def test_a_read_only_run_writes_to_no_volume_or_path(shop):
     request = pb.RunTaskRequest(reference="shop_db", spec=pb.ExecSpec(command=["sh"]), read_only_data=True)
 
-    task = shop.fixture.control.runs._task(shop.view, request, "task", "")
+    task = shop.fixture.control.runs._build_task(shop.view, request, "task", "")
 
     assert [mount.read_only for mount in task.spec.container_spec.mounts] == [True] * 3
 

@@ -189,7 +189,7 @@ async def test_following_a_crash_loop_forgets_the_tasks_that_were_deleted() -> N
     store = make_store(node, service, steady)
 
     async with leading(store) as dispatcher:
-        reading = logbroker._Reading(_broker(store, dispatcher), FOLLOW)
+        reading = logbroker._Reader(_broker(store, dispatcher), FOLLOW)
         for _ in range(20):
             task = a_task(service, slot=2, node_id=node.id)
             await store.update(lambda tx, task=task: tx.create(task))
