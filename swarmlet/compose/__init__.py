@@ -8,8 +8,8 @@ send. Pure, except that a function of the caller's reads the files that a Compos
 from __future__ import annotations
 
 IMAGE_LABEL = "com.docker.stack.image"
-"""The label of services with the image's name in the Compose file."""
+"""The service label that holds the image's name as written in the Compose file."""
 RESTART_WITH_LABEL = "swarmlet.restart-with"
-"""The label of a project's service with the names of those that it restarts with, separated by commas."""
+"""The service label that lists, separated by commas, the services that this one restarts with."""
 EXTENSION = "x-swarmlet"
 """The key for the settings that Docker's files do not have."""

@@ -19,7 +19,7 @@ _LISTS: Final = {
 _MAPPINGS: Final = {"args": "build-arg", "labels": "label", "additional_contexts": "build-context"}
 _SWITCHES: Final = {"no_cache": "--no-cache", "pull": "--pull", "privileged": "--allow=security.insecure"}
 SERVICE_CONTEXT: Final = "service:"
-"""Begins an additional context that is the image of another service."""
+"""The prefix of an additional context that is the image of another service."""
 
 
 def build_environment(
@@ -29,28 +29,28 @@ def build_environment(
 
     `variables` are the project's, which include those of `.env`.
     """
-    names = [each["environment"] for each in build.get("secrets", ()) if "environment" in each]
+    names = [secret["environment"] for secret in build.get("secrets", ()) if "environment" in secret]
     return {**inherited, **{name: variables[name] for name in names if name in variables}}
 
 
 def build_arguments(build: Mapping[str, Any], image: str, platform: str) -> list[str]:
-    """What follows `docker build`. An inline Dockerfile is read from standard input.
+    """Returns the arguments of `docker build`. An inline Dockerfile is read from standard input.
 
     Build arguments are passed with their values. In the environment they would change what Docker's client
     does, and buildx overwrites `DEBUG` there. `provenance` and `sbom` are left out: attestations are stored
     in registries, not in engines.
     """
-    return [f"--tag={image}", f"--platform={platform}", *_flags(build), "--", build["context"]]
+    return [f"--tag={image}", f"--platform={platform}", *_build_flags(build), "--", build["context"]]
 
 
-def _flags(build: Mapping[str, Any]) -> Iterator[str]:
+def _build_flags(build: Mapping[str, Any]) -> Iterator[str]:
     if "dockerfile_inline" in build:
         yield "--file=-"
     elif dockerfile := build.get("dockerfile"):
         is_local = os.path.isabs(build["context"])  # noqa: PTH117
         yield f"--file={os.path.join(build['context'], dockerfile) if is_local else dockerfile}"  # noqa: PTH118
     yield from (f"--{flag}={build[key]}" for key, flag in _TEXTS.items() if build.get(key))
-    yield from (f"--{flag}={each}" for key, flag in _LISTS.items() for each in build.get(key, ()))
+    yield from (f"--{flag}={item}" for key, flag in _LISTS.items() for item in build.get(key, ()))
     for key, flag in _MAPPINGS.items():
         yield from (f"--{flag}={name}={value}" for name, value in build.get(key, {}).items())
     yield from (flag for key, flag in _SWITCHES.items() if build.get(key))
@@ -65,19 +65,20 @@ def _flags(build: Mapping[str, Any]) -> Iterator[str]:
         )
     for secret in build.get("secrets", ()):
         source = f"src={secret['file']}" if "file" in secret else f"env={secret['environment']}"
-        yield "--secret=" + _csv(f"id={secret.get('target') or secret['source']}", source)
+        yield "--secret=" + _csv_line(f"id={secret.get('target') or secret['source']}", source)
 
 
-def _csv(*fields: str) -> str:
+def _csv_line(*fields: str) -> str:
     line = io.StringIO()
     csv.writer(line, lineterminator="").writerow(fields)
     return line.getvalue()
 
 
 def service_contexts(build: Mapping[str, Any]) -> dict[str, str]:
+    """Maps each additional context of the form `service:NAME` to the name of that service."""
     contexts = build.get("additional_contexts", {}).items()
     return {
-        name: each.removeprefix(SERVICE_CONTEXT)
-        for name, each in contexts
-        if each.startswith(SERVICE_CONTEXT)
+        name: context.removeprefix(SERVICE_CONTEXT)
+        for name, context in contexts
+        if context.startswith(SERVICE_CONTEXT)
     }

@@ -18,6 +18,8 @@ _REMOTE = re.compile(r"[a-z][a-z0-9+.-]*://|git@|github\.com/|service:")
 
 
 class _Build(TextOr):
+    """The field type of `build`: a context path, or a mapping."""
+
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> Any:
         return self.extend(base, later)
 
@@ -50,12 +52,14 @@ BUILD = _Build(
 
 
 def with_build(file: Record) -> Record:
-    """The schema of a stack's file, in which services may have `build`."""
+    """Returns the file schema with the `build` key added to services."""
     services = Merged(replace(SERVICE, fields={**SERVICE.fields, "build": BUILD}))
     return replace(file, fields={**file.fields, "services": services})
 
 
 def with_absolute_paths(build: Mapping[str, Any], directory: Path) -> dict[str, Any]:
+    """Returns the `build` section with its local context and SSH key paths resolved against `directory`."""
+
     def resolved(path: str) -> str:
         return path if _REMOTE.match(path) else os.path.normpath(directory / Path(path).expanduser())
 
@@ -68,10 +72,12 @@ def with_absolute_paths(build: Mapping[str, Any], directory: Path) -> dict[str, 
 
 
 def with_default_contexts(content: Mapping[str, Any], directory: Path) -> Mapping[str, Any]:
-    """The merged content of the project in `directory`, which its services build unless they name another."""
+    """Returns the content with `directory` as the context of each `build` section that names none."""
     services = {
-        name: {**each, "build": {"context": str(directory), **each["build"]}} if "build" in each else each
-        for name, each in content.get("services", {}).items()
+        name: {**service, "build": {"context": str(directory), **service["build"]}}
+        if "build" in service
+        else service
+        for name, service in content.get("services", {}).items()
     }
     return {**content, "services": services}
 
@@ -79,7 +85,7 @@ def with_default_contexts(content: Mapping[str, Any], directory: Path) -> Mappin
 def with_resolved_builds(
     content: Mapping[str, Any], variables: Variables, directory: Path
 ) -> Mapping[str, Any]:
-    """The merged content, with the defaults, variables and secrets of its `build` sections."""
+    """Returns the content with the defaults, arguments and secrets of its `build` sections filled in."""
     services = with_default_contexts(content, directory)["services"]
     for name, service in services.items():
         if "build" not in service:
@@ -95,11 +101,14 @@ def with_resolved_builds(
             }
             build["args"] = {key: text for key, text in args.items() if text is not None}
         if "secrets" in build:
-            build["secrets"] = [_with_origin(each, content.get("secrets", {})) for each in build["secrets"]]
+            build["secrets"] = [
+                _with_origin(secret, content.get("secrets", {})) for secret in build["secrets"]
+            ]
         services[name] = {**service, "build": build}
     return {**content, "services": services}
 
 
 def _with_origin(reference: Mapping[str, Any], secrets: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the secret reference with the `file` or `environment` of the secret's declaration."""
     declared = secrets.get(reference["source"], {})
     return {**reference, **{key: declared[key] for key in ("file", "environment") if key in declared}}

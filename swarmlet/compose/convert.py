@@ -45,7 +45,7 @@ class Stack:
     needs: Mapping[str, Sequence[str]]
     """For each service, those that must be healthy or complete before it is created or changed."""
     left_out_needs: Mapping[str, Sequence[str]] = field(default_factory=dict, kw_only=True)
-    """Further ones, which a deployment of only some services does not wait for."""
+    """Further dependencies, which a deployment of only some services does not wait for."""
     completing: Set[str] = frozenset()
     """Services that others need to be complete: jobs, and services that run once."""
     builds: Mapping[str, dict[str, Any]] = field(default_factory=dict)
@@ -60,9 +60,9 @@ class Stack:
     """The names of services that the files have, but that are neither deployed nor pruned now."""
     outside_values: OutsideValues = field(default_factory=OutsideValues, compare=False)
     is_project: bool = False
-    """Whether `compose up` has made it."""
+    """Whether the stack comes from `compose up`."""
     commit: str = ""
-    """Of a project's checkout; empty without git."""
+    """The git commit of a project's checkout; empty without git."""
     set_variables: Sequence[str] | None = None
     """The names of the variables that a project's files use, and that have a value; None if unknown."""
     overridden_name: str = ""
@@ -90,7 +90,7 @@ def convert(project: Project, stack: str) -> Stack:
         secrets=_file_objects(project, "secrets", pb.SecretSpec),
         configs=_file_objects(project, "configs", pb.ConfigSpec),
         services={
-            name: _service(project, name, must_complete=name in completing)
+            name: _service_spec(project, name, must_complete=name in completing)
             for name in creation_order(project, needs)
         },
         needs=needs,
@@ -105,6 +105,7 @@ def convert(project: Project, stack: str) -> Stack:
 
 
 def awaited_to_complete(services: Mapping[str, Any]) -> set[str]:
+    """Returns the services that others depend on with `service_completed_successfully`."""
     needs = (item for service in services.values() for item in service.get("depends_on", {}).items())
     return {other for other, dependency in needs if dependency.get("condition") == COMPLETED}
 
@@ -119,23 +120,24 @@ def _with_built_images(project: Project) -> Project:
 
 
 def _check_image(project: Project, name: str) -> None:
+    """Records an error if the service's image is missing or not a valid reference."""
     image = project.section("services")[name].get("image")
     reason = "invalid reference format" if image else "no image specified"
     if not image or not is_image_reference(image):
         project.refuse(("services", name, "image"), f"invalid image reference for service {name}: {reason}")
 
 
-def _service(project: Project, name: str, *, must_complete: bool) -> pb.ServiceSpec:
-    found = ServiceConverter(project, name, must_complete=must_complete).spec()
-    spec = _read(project, ("services", name), pb.ServiceSpec, found)
+def _service_spec(project: Project, name: str, *, must_complete: bool) -> pb.ServiceSpec:
+    docker_json = ServiceConverter(project, name, must_complete=must_complete).spec()
+    spec = _to_message(project, ("services", name), pb.ServiceSpec, docker_json)
     service = project.section("services")[name]
     try:
         set_host_settings(spec, service.get(EXTENSION, {}), project.read_relative)
     except ValueError as error:
         project.refuse(("services", name, EXTENSION), f"service {name}: {error}")
-    chosen = {each.get("target"): each.get(EXTENSION) for each in service.get("volumes", ())}
+    extensions = {volume.get("target"): volume.get(EXTENSION) for volume in service.get("volumes", ())}
     for mount in spec.task_template.container_spec.mounts:
-        if mount.type == pb.MOUNT_TYPE_BIND and (options := chosen.get(mount.target)):
+        if mount.type == pb.MOUNT_TYPE_BIND and (options := extensions.get(mount.target)):
             set_bind_options(mount, options)
     if must_complete:
         drop_inherited_check(spec)
@@ -152,23 +154,24 @@ def drop_inherited_check(spec: pb.ServiceSpec) -> None:
         container.healthcheck.test.append("NONE")
 
 
-def _read(project: Project, path: KeyPath, kind: type[M], found: Mapping[str, Any]) -> M:
-    """The message for Docker's JSON; empty, with an error recorded, if it is invalid."""
+def _to_message(project: Project, path: KeyPath, kind: type[M], docker_json: Mapping[str, Any]) -> M:
+    """Parses Docker's JSON into a message. If it is invalid, records an error and returns an empty one."""
     try:
-        return from_docker(kind, found)
+        return from_docker(kind, docker_json)
     except InvalidArgument as error:
         project.refuse(path, f"{dotted(path)}: {error}")
         return kind()
 
 
 def _needs(project: Project, name: str) -> list[str]:
+    """Returns the services in `depends_on` that the deployment waits for; reports unusable entries."""
     services = project.section("services")
     found = []
     for other, dependency in services[name].get("depends_on", {}).items():
         condition = dependency.get("condition")
         # A task that starts too early is restarted. But a step of pre_start that fails ends the rollout, and
         # the other service's steps may be the migration that this one needs.
-        has_steps = other in services and (_has_steps(services[name]) or _has_steps(services[other]))
+        has_steps = other in services and (_has_pre_start(services[name]) or _has_pre_start(services[other]))
         if condition not in (HEALTHY, COMPLETED) and not has_steps:
             project.warn(("services", name, "depends_on"), NOT_AWAITED)
             continue
@@ -185,8 +188,8 @@ def _needs(project: Project, name: str) -> list[str]:
     return found
 
 
-def _has_steps(service: Mapping[str, Any]) -> bool:
-    return any(each.get("pre_start") for each in (service, service.get(EXTENSION, {})))
+def _has_pre_start(service: Mapping[str, Any]) -> bool:
+    return any(section.get("pre_start") for section in (service, service.get(EXTENSION, {})))
 
 
 def creation_order(project: Project, needs: Mapping[str, Sequence[str]]) -> list[str]:
@@ -215,11 +218,11 @@ def _networks(project: Project) -> tuple[list[pb.NetworkSpec], list[str]]:
         if network.get("external"):
             external.append(network["name"])
         else:
-            own.append(_network(project, name, network))
+            own.append(_network_spec(project, name, network))
     return own, external
 
 
-def _network(project: Project, name: str, network: Mapping[str, Any]) -> pb.NetworkSpec:
+def _network_spec(project: Project, name: str, network: Mapping[str, Any]) -> pb.NetworkSpec:
     found, ipam = NETWORK.to_api(network), network.get("ipam", {})
     driver = {"Name": network.get("driver", "overlay"), "Options": network.get("driver_opts")}
     ipam_driver = {"Name": ipam.get("driver", "default"), "Options": ipam.get("options")}
@@ -231,7 +234,7 @@ def _network(project: Project, name: str, network: Mapping[str, Any]) -> pb.Netw
     }
     if template := network.get(EXTENSION, {}).get("config_from"):
         found["ConfigFrom"] = {"Network": template}
-    return _read(project, ("networks", name), pb.NetworkSpec, found)
+    return _to_message(project, ("networks", name), pb.NetworkSpec, found)
 
 
 def _file_objects(project: Project, object_kind: str, kind: type[F]) -> list[F]:
@@ -247,7 +250,7 @@ def _file_objects(project: Project, object_kind: str, kind: type[F]) -> list[F]:
             "Driver": {"Name": driver, "Options": declared.get("driver_opts")} if driver else None,
             "Templating": {"Name": template_driver} if template_driver else None,
         }
-        spec = _read(project, (object_kind, name), kind, described)
+        spec = _to_message(project, (object_kind, name), kind, described)
         if not driver:
             spec.data = _data(project, object_kind, name)
             project.variables.budget.data_bytes.use(len(spec.data))
@@ -256,7 +259,7 @@ def _file_objects(project: Project, object_kind: str, kind: type[F]) -> list[F]:
 
 
 def _data(project: Project, kind: str, name: str) -> bytes:
-    """The data from the file, the variable or the Compose file itself, whichever is named."""
+    """Returns the data of a secret or config, from its `content`, `environment` or `file`."""
     declared = project.section(kind)[name]
     place = (kind, name)
     if "content" in declared:
@@ -278,5 +281,5 @@ def _data(project: Project, kind: str, name: str) -> bytes:
 
 
 def _bytes(text: str) -> bytes:
-    """The original bytes from the environment, even if they are not valid UTF-8."""
+    """Encodes the text, restoring bytes from the environment that were not valid UTF-8."""
     return text.encode(errors="surrogateescape")

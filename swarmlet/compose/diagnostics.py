@@ -10,7 +10,7 @@ from swarmlet.compose.yaml_loader import ComposeError
 
 PROBLEMS_REPORTED_MAX = 50
 PROBLEMS_MAX = 500
-"""Reading ends with this many: each takes a search for what was meant."""
+"""Reading stops after this many errors, since each may cost a search for a suggestion."""
 
 
 @dataclass
@@ -28,7 +28,7 @@ class Diagnostics:
         """Records an error, to be reported with all others. Raises TooLarge if there are too many."""
         self.problems.append(problem)
         if len(self.problems) >= PROBLEMS_MAX:
-            error = TooLarge(f"{self._text()}\nReading stopped after {PROBLEMS_MAX} errors")
+            error = TooLarge(f"{self._format_errors()}\nReading stopped after {PROBLEMS_MAX} errors")
             error.is_located = True
             raise error
 
@@ -39,9 +39,9 @@ class Diagnostics:
     def check(self) -> None:
         """Raises ComposeError with all errors, a line each."""
         if self.problems:
-            raise ComposeError(self._text())
+            raise ComposeError(self._format_errors())
 
-    def _text(self) -> str:
+    def _format_errors(self) -> str:
         reported: dict[tuple[str, int, str], str] = {}
         for problem in self.problems:
             reported.setdefault((problem.file, problem.line, problem.reason), str(problem))
@@ -59,7 +59,7 @@ class Diagnostics:
 
 
 def ignored_options(ignored: set[str], deprecated: Mapping[str, str]) -> list[str]:
-    """The warnings of Docker's client."""
+    """Returns the warnings about unsupported and deprecated keys, worded as by Docker's client."""
     warnings = []
     unsupported = sorted(ignored - deprecated.keys())
     if unsupported:

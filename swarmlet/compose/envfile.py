@@ -16,8 +16,8 @@ _DOTENV_ENTRY = re.compile(
         [^\S\n]*+(?:\#[^\n]*+)?(?:\n|\Z)""",
     re.VERBOSE | re.DOTALL,
 )
-"""Unlike Compose, it keeps a backslash before a single quote if only that quote can end the value."""
-_NOTHING = re.compile(r"(?:\s++|#[^\n]*+)*+")
+"""One entry. Unlike in Compose, a backslash before a single quote is kept if only that quote can end it."""
+_BLANKS_AND_COMMENTS = re.compile(r"(?:\s++|#[^\n]*+)*+")
 WARNINGS = (
     (re.compile(r"^['\"]"), "quotes are part of the value in an env file: leave them out"),
     (re.compile(r"\s#"), "no comment can follow a value in an env file: it is part of the value"),
@@ -32,7 +32,7 @@ _NAME = re.compile(r"(?:export[ \t]+)?[\w.-]+[ \t]*(?=[:=])")
 NO_VALUE = "a variable without a value here or in the environment is left out"
 NO_COMMENT = "a comment needs a value and a space before it: this # is part of the value. Use quotes"
 _ESCAPE = re.compile(r"""\\(0[0-9]{0,3}|[abfnrtv$"\\])""")
-"""Those between double quotes. Any other backslash is kept."""
+"""The escape sequences between double quotes. Any other backslash is kept."""
 # "$$" becomes a dollar when variables are replaced.
 _ESCAPES = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"$": "$$"}
 _OCTAL_BYTE = re.compile(r"0[0-3][0-7]{2}")
@@ -62,8 +62,8 @@ def variables_in(
             text = f"invalid env file ({name}): line {number}: {reason}"
             findings.add(ComposeError(text, file=name, line=number))
         elif equals:
-            for sign, warning in WARNINGS:
-                if sign.search(value):
+            for pattern, warning in WARNINGS:
+                if pattern.search(value):
                     findings.warn(name, number, warning)
             yield entry
         elif key in environment:
@@ -87,7 +87,7 @@ def add_dotenv(
 ) -> dict[str, str]:
     """Adds the variables of a `.env` file, read as by Compose, and returns the file's own values.
 
-    The variables named in `given` stay; by default, all that are there already. Raises ComposeError for an
+    The variables in `given` are not overwritten; by default, no existing one is. Raises ComposeError for an
     invalid line, and TooLarge.
     """
     given = set(variables) if given is None else given
@@ -119,9 +119,9 @@ def add_dotenv(
 
 
 def _dotenv_entries(text: str, name: str) -> Iterator[tuple[int, re.Match[str]]]:
-    """The entries, each with its line."""
+    """Yields each entry of a `.env` file with its line number. Raises ComposeError for an invalid line."""
     line, counted, position = 1, 0, 0
-    while (nothing := _NOTHING.match(text, position)) and (start := nothing.end()) < len(text):
+    while (skipped := _BLANKS_AND_COMMENTS.match(text, position)) and (start := skipped.end()) < len(text):
         line, counted = line + text.count("\n", counted, start), start
         entry = _DOTENV_ENTRY.match(text, start)
         if entry is None:
@@ -133,6 +133,7 @@ def _dotenv_entries(text: str, name: str) -> Iterator[tuple[int, re.Match[str]]]
 
 
 def _dotenv_value(entry: re.Match[str], variables: Variables) -> str:
+    """Returns the entry's unquoted value, with variables replaced unless it is in single quotes."""
     if entry["single"] is not None:
         return entry["single"].replace("\\'", "'")
     if entry["double"] is not None:

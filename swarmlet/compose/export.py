@@ -39,27 +39,29 @@ def describe(
 
     `networks` and `configs` must include all that the services use; configs with their data.
     """
-    found = _Description(stack, services, networks, configs)
+    exporter = _Exporter(stack, services, networks, configs)
     described = {
-        found.short(service.spec.name): found.service(to_docker(service.spec))
+        exporter.short(service.spec.name): exporter.service(to_docker(service.spec))
         for service in sorted(services, key=lambda service: service.spec.name)
     }
-    return dump(_kept({"services": described, **found.parts()}))
+    return dump(_without_empty({"services": described, **exporter.declarations()}))
 
 
 def describe_service(stack: str, spec: pb.ServiceSpec) -> dict[str, Any]:
-    """Returns the keys of one service, whose spec has the names of its networks.
+    """Returns the Compose keys of one service, whose spec must refer to networks by name.
 
-    Those of its own volumes are added as `volumes.NAME`.
+    The declarations of its own volumes are added as `volumes.NAME`.
     """
     networks = [
-        pb.Network(id=each.target, spec=pb.NetworkSpec(name=each.target))
-        for each in spec.task_template.networks
+        pb.Network(id=attachment.target, spec=pb.NetworkSpec(name=attachment.target))
+        for attachment in spec.task_template.networks
     ]
-    found = _Description(stack, (), networks, ())
-    keys = found.service(to_docker(spec))
-    volumes = found.parts()["volumes"].items()
-    return keys | {f"volumes.{name}": each for name, each in volumes if each and "external" not in each}
+    exporter = _Exporter(stack, (), networks, ())
+    keys = exporter.service(to_docker(spec))
+    volumes = exporter.declarations()["volumes"].items()
+    return keys | {
+        f"volumes.{name}": volume for name, volume in volumes if volume and "external" not in volume
+    }
 
 
 def changed(before: Any, after: Any, current: Any) -> Any:
@@ -85,23 +87,25 @@ def _with_entries(before: list[Any], after: list[Any], current: list[Any]) -> li
     # Lists of variables or ports are long, and their entries mostly need no search.
     partial = known - whole
     return [
-        _as_present(item, current) if isinstance(item, dict) and repr(item) in partial else item
+        _full_entry(item, current) if isinstance(item, dict) and repr(item) in partial else item
         for item in after
     ]
 
 
-def _as_present(item: Any, current: Sequence[Any]) -> Any:
+def _full_entry(item: Any, current: Sequence[Any]) -> Any:
     """The entry of `current` that `item` describes, with the settings that a file cannot express."""
-    return next((each for each in current if _is_part(item, each)), item)
+    return next((entry for entry in current if _is_subset(item, entry)), item)
 
 
-def _is_part(described: Any, whole: Any) -> bool:
+def _is_subset(described: Any, whole: Any) -> bool:
     if not (isinstance(described, dict) and isinstance(whole, dict)):
         return bool(described == whole)
-    return all(_is_part(value, whole.get(key, {})) for key, value in described.items())
+    return all(_is_subset(value, whole.get(key, {})) for key, value in described.items())
 
 
-class _Description:
+class _Exporter:
+    """Converts service specs to Compose keys, and collects declarations for the objects that they use."""
+
     def __init__(
         self,
         stack: str,
@@ -113,31 +117,34 @@ class _Description:
         self._service_names = {service.spec.name for service in services}
         self._networks = {network.id: network for network in networks}
         self._configs = {config.spec.name: config for config in configs}
-        self._parts: dict[str, dict[str, Any]] = {
+        self._declarations: dict[str, dict[str, Any]] = {
             kind: {} for kind in ("networks", "volumes", "secrets", "configs")
         }
 
     def short(self, name: str) -> str:
+        """Returns the name without the stack's prefix."""
         return name.removeprefix(f"{self._stack}_")
 
-    def parts(self) -> dict[str, Any]:
-        if self._parts["networks"].get(DEFAULT_NETWORK, self) is None:
+    def declarations(self) -> dict[str, Any]:
+        """Returns the top-level sections that declare the networks, volumes, secrets and configs."""
+        if self._declarations["networks"].get(DEFAULT_NETWORK, self) is None:
             # Every stack has it without a declaration.
-            del self._parts["networks"][DEFAULT_NETWORK]
-        return {kind: dict(sorted(found.items())) for kind, found in self._parts.items()}
+            del self._declarations["networks"][DEFAULT_NETWORK]
+        return {kind: dict(sorted(found.items())) for kind, found in self._declarations.items()}
 
     def _declare(self, kind: str, name: str, described: Mapping[str, Any]) -> str:
         """Declares an object, as `described`, and returns its name in the file."""
         # A volume's name may be a template.
         short = _NOT_IN_KEYS.sub("_", self.short(name))
         is_named = described.get("external") or name != f"{self._stack}_{short}"
-        self._parts[kind][short] = {**({"name": name} if is_named else {}), **described} or None
+        self._declarations[kind][short] = {**({"name": name} if is_named else {}), **described} or None
         return short
 
     def service(self, spec: Mapping[str, Any]) -> dict[str, Any]:
+        """Converts a service's spec in Docker's JSON to Compose keys, and declares the objects it uses."""
         template = spec["TaskTemplate"]
         container = template.get("ContainerSpec", {})
-        return _kept(
+        return _without_empty(
             {
                 "image": _image(container.get("Image", ""), spec["Labels"].get(IMAGE_LABEL, "")),
                 **schema.SERVICE.to_file(container),
@@ -149,9 +156,9 @@ class _Description:
                 "secrets": self._files("secrets", container.get("Secrets", ())),
                 "configs": self._files("configs", container.get("Configs", ())),
                 **schema.DNS.to_file(container.get("DNSConfig", {})),
-                "labels": _labels(container.get("Labels", {})),
+                "labels": _without_stack_labels(container.get("Labels", {})),
                 "logging": schema.LOGGING.to_file(template.get("LogDriver", {})),
-                "deploy": _deploy(spec, template),
+                "deploy": _deploy_section(spec, template),
                 schema.EXTENSION: _extension({**spec, "Routes": self._routes(spec)}, template),
             }
         )
@@ -167,6 +174,7 @@ class _Description:
         return routes
 
     def _attachments(self, attachments: Sequence[Mapping[str, Any]], service: str) -> dict[str, Any] | None:
+        """Declares the service's networks and returns its `networks` key; None for just the default."""
         found = {}
         for attachment in attachments:
             network = self._networks.get(attachment["Target"])
@@ -178,29 +186,37 @@ class _Description:
                 "internal": spec.internal_only,
                 "driver": spec.driver_configuration.name if is_node_local(network) else "",
                 "driver_opts": dict(spec.driver_configuration.options),
-                schema.EXTENSION: _kept({"config_from": spec.config_from.network}),
+                schema.EXTENSION: _without_empty({"config_from": spec.config_from.network}),
             }
             own = spec.labels.get(STACK_LABEL) == self._stack
-            name = self._declare("networks", spec.name, _kept(described) if own else {"external": True})
+            name = self._declare(
+                "networks", spec.name, _without_empty(described) if own else {"external": True}
+            )
             aliases = [alias for alias in attachment.get("Aliases", ()) if alias != self.short(service)]
-            found[name] = _kept({"aliases": aliases, "driver_opts": attachment.get("DriverOpts")}) or None
+            found[name] = (
+                _without_empty({"aliases": aliases, "driver_opts": attachment.get("DriverOpts")}) or None
+            )
         return None if [*found] == [DEFAULT_NETWORK] and not found[DEFAULT_NETWORK] else found
 
     def _volume(self, mount: Mapping[str, Any]) -> dict[str, Any]:
+        """Converts a mount to an entry of `volumes`, and declares its named volume."""
         kind, source = mount["Type"], mount.get("Source", "")
         options = mount.get("VolumeOptions", {})
         if kind == "volume" and source:
             own = options.get("Labels", {}).get(STACK_LABEL) == self._stack
             driver = options.get("DriverConfig", {})
-            labels = _labels(options.get("Labels", {}))
-            described = _kept(
+            labels = _without_stack_labels(options.get("Labels", {}))
+            described = _without_empty(
                 {"driver": driver.get("Name"), "driver_opts": driver.get("Options"), "labels": labels}
             )
             source = self._declare("volumes", source, described if own else {"external": True})
         extension = host_settings.bind_options_to_file(mount.get("BindOptions", {}))
-        return schema.MOUNT.to_file({**mount, "Source": source}) | _kept({schema.EXTENSION: extension})
+        return schema.MOUNT.to_file({**mount, "Source": source}) | _without_empty(
+            {schema.EXTENSION: extension}
+        )
 
     def _files(self, kind: str, references: Sequence[Mapping[str, Any]]) -> list[Any]:
+        """Converts secret or config references to Compose entries, and declares the objects."""
         found: list[Any] = []
         for reference in references:
             file = reference.get("File")
@@ -217,7 +233,7 @@ class _Description:
         return found
 
     def _own_config(self, name: str) -> dict[str, Any] | None:
-        """A config that the stack owns; None for others, and for data that is not text."""
+        """Returns the declaration of one of the stack's configs; None for others, and for binary data."""
         config = self._configs.get(name)
         if config is None or config.spec.labels.get(STACK_LABEL) != self._stack:
             return None
@@ -225,11 +241,11 @@ class _Description:
             text = config.spec.data.decode()
         except UnicodeDecodeError:
             return None
-        labels, driver = _labels(config.spec.labels), config.spec.templating.name
-        return {"content": text, **_kept({"labels": labels, "template_driver": driver})}
+        labels, driver = _without_stack_labels(config.spec.labels), config.spec.templating.name
+        return {"content": text, **_without_empty({"labels": labels, "template_driver": driver})}
 
 
-def _kept(found: Mapping[str, Any]) -> dict[str, Any]:
+def _without_empty(found: Mapping[str, Any]) -> dict[str, Any]:
     """Leaves out keys with empty values."""
     return {key: value for key, value in found.items() if value not in (None, "", [], {}, False)}
 
@@ -239,18 +255,18 @@ def _image(image: str, deployed: str) -> str:
     return deployed if deployed and image.partition("@")[0] == with_tag(deployed) else image
 
 
-def _labels(labels: Mapping[str, str]) -> dict[str, str]:
+def _without_stack_labels(labels: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in labels.items() if not name.startswith("com.docker.stack.")}
 
 
-def _deploy(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+def _deploy_section(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
     ((mode, settings),) = spec["Mode"].items()
     replicas = settings.get("Replicas", settings.get("TotalCompletions"))
-    found = _kept(
+    found = _without_empty(
         {
             "mode": _MODES[mode],
             "endpoint_mode": "dnsrr" if spec.get("EndpointSpec", {}).get("Mode") == "dnsrr" else None,
-            "labels": _labels(spec["Labels"]),
+            "labels": _without_stack_labels(spec["Labels"]),
             **schema.DEPLOY.to_file({**spec, **template}),
         }
     )
@@ -258,6 +274,7 @@ def _deploy(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, A
 
 
 def _extension(spec: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the service's `x-swarmlet` section."""
     ((_, settings),) = spec["Mode"].items()
     found = {
         **spec,

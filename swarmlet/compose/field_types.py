@@ -64,7 +64,7 @@ class Location:
         return replace(self, path=(*self.path, key))
 
     def read(self, kind: FieldType, value: Any) -> Any:
-        """The value here as `kind` reads it; BROKEN, with an error recorded, if it is invalid."""
+        """Parses the value as `kind`. If it is invalid, records an error and returns BROKEN."""
         if value is BROKEN:
             return BROKEN
         if isinstance(value, str) and _IN_CURLY_QUOTES.fullmatch(value):
@@ -80,11 +80,11 @@ class Location:
 
     @property
     def written(self) -> str | None:
-        """The source of an unquoted value that is not text, or not to other YAML readers; else None."""
+        """The source text of an unquoted value that some YAML parser reads as a non-string; else None."""
         return self.document.written.get(self.path)
 
     def error(self, text: str) -> ComposeError:
-        """The error `services.web.image must be a string`, with file and line."""
+        """Builds an error such as `services.web.image must be a string`, with file and line."""
         return self.document.error(self.path, f"{dotted(self.path) or '(root)'} {text}", reason=text)
 
     def warn(self, text: str) -> None:
@@ -98,7 +98,7 @@ class Location:
 
     def warn_of_extension(self, value: Any) -> None:
         """Warns that the keys of this `x-swarmlet` are not read here, and names the places where they are."""
-        places = sorted(self.records[0][1].extensions(""), key=lambda each: len(each[0]))
+        places = sorted(self.records[0][1].extensions(""), key=lambda extension: len(extension[0]))
         moved: dict[str, list[str]] = {}
         for key in value if isinstance(value, dict) else ():
             if place := next((path for path, record in places if key in record.fields), ""):
@@ -119,11 +119,11 @@ class FieldType:
     """Whether extending adds to the value, so that an empty one changes nothing."""
 
     def read(self, value: Any, place: Location) -> Any:
-        """The value in its long form. Raises ComposeError for an invalid one."""
+        """Validates the value and returns its long form. Raises ComposeError for an invalid one."""
         raise NotImplementedError
 
     def merge(self, base: Any, later: Any) -> Any:
-        """The result of merging a later file's value, `later`."""
+        """Merges a later file's value into an earlier file's."""
         return later or base
 
     def extend(self, base: Any, own: Any) -> Any:
@@ -135,7 +135,7 @@ class FieldType:
         return value is None or value in ("", [], {}, False)
 
     def to_api(self, value: Any) -> Any:
-        """A value that was read, as Docker's API has it."""
+        """Converts a parsed value to its form in Docker's API."""
         return value
 
     def to_file(self, value: Any) -> Any:
@@ -182,6 +182,8 @@ class Value(Scalar):
 
 @dataclass(frozen=True)
 class Word(FieldType):
+    """One of a fixed set of words, in any case."""
+
     words: Sequence[str]
     default: str = ""
     """The API's value for a key that a file can leave out."""
@@ -209,13 +211,13 @@ class Integer(FieldType):
             value = int(value)
         if not isinstance(value, int) or isinstance(value, bool):
             raise place.error("must be a integer")
-        self._compare(value, place)
+        self._warn_of_radix(value, place)
         if not self.least <= value < 2**63:
             raise place.error(f"must be at least {self.least}" if value < self.least else "is too large")
         return value
 
-    def _compare(self, value: int, place: Location) -> None:
-        """Warns if the value differs from what its source suggests."""
+    def _warn_of_radix(self, value: int, place: Location) -> None:
+        """Warns if the number is read in another base than its author probably meant."""
         if _OCTAL_LOOKING.fullmatch(place.written or ""):
             place.warn(OCTAL)
 
@@ -248,16 +250,16 @@ class FileMode(Count):
             return int(value, 8)
         return super().read(value, place)
 
-    def _compare(self, value: int, place: Location) -> None:
+    def _warn_of_radix(self, value: int, place: Location) -> None:
         text = place.written or ""
         is_decimal = _OCTAL.fullmatch(text) and not text.startswith("0")
         # 511 is how programs write 0777.
-        if is_decimal and _is_usual(int(text, 8)) and value != 0o777:
+        if is_decimal and _is_plausible_mode(int(text, 8)) and value != 0o777:
             place.warn(DECIMAL_MODE)
 
 
-def _is_usual(mode: int) -> bool:
-    """Whether it lets the group do no more than the owner, and others no more than the group."""
+def _is_plausible_mode(mode: int) -> bool:
+    """Whether the owner may read, the group may do no more than the owner, and others no more than that."""
     owner, group, others = mode >> 6 & 7, mode >> 3 & 7, mode & 7
     return owner in (4, 5, 6, 7) and group | owner == owner and others | group == group
 
@@ -419,7 +421,7 @@ class Pairs(FieldType):
 
 
 class Environment(Pairs):
-    """An empty variable in a later file does not change the value."""
+    """Environment variables. An empty value in a later file does not override an earlier one."""
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         return {**later, **base, **{key: value for key, value in later.items() if value}}
@@ -472,7 +474,7 @@ class Record(FieldType):
             elif key == EXTENSION:
                 (inside / key).warn_of_extension(item)
             elif not key.startswith("x-"):
-                place.findings.add(self._unknown(key, item, inside))
+                place.findings.add(self._unknown_key_error(key, item, inside))
         for key in self.required:
             if key not in found:
                 raise place.error(f"{key} is required")
@@ -480,7 +482,7 @@ class Record(FieldType):
                 return BROKEN
         return {key: item for key, item in found.items() if item is not BROKEN}
 
-    def _unknown(self, key: str, item: Any, place: Location) -> ComposeError:
+    def _unknown_key_error(self, key: str, item: Any, place: Location) -> ComposeError:
         """Returns the error for an unknown key, in the words of Docker's client and with a suggestion."""
         reason = f"Additional property {key} is not allowed"
         odd, meant = odd_character(key), self._suggested_path(key, place)
@@ -505,10 +507,11 @@ class Record(FieldType):
         return (*place.path, name) if name else ()
 
     def _path_to(self, key: str) -> KeyPath:
+        """Returns the path to the key in this record or a nested one; empty if there is none."""
         if key in self.fields:
             return (key,)
-        ways = ((name, kind._path_to(key)) for name, kind in self.fields.items() if isinstance(kind, Record))
-        return next(((name, *way) for name, way in ways if way), ())
+        paths = ((name, kind._path_to(key)) for name, kind in self.fields.items() if isinstance(kind, Record))
+        return next(((name, *path) for name, path in paths if path), ())
 
     def merge(self, base: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
         both = {key: self.fields[key].merge(base[key], later[key]) for key in base if key in later}
@@ -519,7 +522,7 @@ class Record(FieldType):
         return {**base, **own, **both}
 
     def to_api(self, value: Mapping[str, Any]) -> dict[str, Any]:
-        """The values that Docker's API has too, by their names there."""
+        """Converts the fields that have an equivalent in Docker's API, and keys them by their API names."""
         known = {key: kind for key, kind in self.fields.items() if kind.api and key in value}
         return {kind.api: kind.to_api(value[key]) for key, kind in known.items()}
 

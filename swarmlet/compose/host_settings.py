@@ -51,6 +51,7 @@ class _Gpus(Items):
 
 
 def _short_device(text: str) -> dict[str, str]:
+    """Parses the short syntax `SOURCE[:TARGET[:PERMISSIONS]]`."""
     source, *rest = text.split(":")
     if len(rest) > 2:
         raise ValueError("too many colons")
@@ -75,7 +76,7 @@ DEVICE_REQUEST = Record(
     }
 )
 FIELDS: Mapping[str, FieldType] = {
-    "devices": Unique(TextOr(_DEVICE, _short_device), lambda each: each.get("target", each["source"])),
+    "devices": Unique(TextOr(_DEVICE, _short_device), lambda device: device.get("target", device["source"])),
     "gpus": _Gpus(DEVICE_REQUEST),
     "mem_swappiness": Count(least=-1),
     "memswap_limit": _SizeOrUnlimited(),
@@ -94,7 +95,7 @@ def set_host_settings(
     read_file: Callable[[str], bytes],
     requests: Sequence[Mapping[str, Any]] = (),
 ) -> None:
-    """Gives the spec what the `keys` of FIELDS say, and further `requests` for devices. Raises ValueError."""
+    """Sets privileges, devices and swap from the Compose `keys` and device `requests`. Raises ValueError."""
     privileges = _privileges(keys, read_file, requests)
     spec.task_template.container_spec.privileges.MergeFrom(privileges)
     resources = spec.task_template.resources
@@ -108,7 +109,7 @@ def set_host_settings(
 
 
 def set_bind_options(mount: pb.Mount, keys: Mapping[str, Any]) -> None:
-    """Gives a bind mount what the `keys` of BIND_FIELDS say."""
+    """Sets a bind mount's options from the keys `create_host_path` and `recursive`."""
     options, recursion = mount.bind_options, keys.get("recursive")
     options.create_mountpoint = keys.get("create_host_path", False)
     options.non_recursive = recursion == "disabled"
@@ -117,20 +118,25 @@ def set_bind_options(mount: pb.Mount, keys: Mapping[str, Any]) -> None:
 
 
 def to_file(template: Mapping[str, Any]) -> dict[str, Any]:
-    """The keys of FIELDS for a task's spec in Docker's JSON.
+    """Converts the privileges, devices and swap of a task's spec in Docker's JSON to Compose keys.
 
     A custom seccomp profile is left out, since a file can only name the path of one.
     """
     privileges = template.get("ContainerSpec", {}).get("Privileges", {})
-    requests = [DEVICE_REQUEST.to_file(each) for each in privileges.get("DeviceRequests", ())]
-    named = [name for each in requests if each.get("driver") == "cdi" for name in each.get("device_ids", ())]
+    requests = [DEVICE_REQUEST.to_file(request) for request in privileges.get("DeviceRequests", ())]
+    cdi_devices = [
+        name
+        for request in requests
+        if request.get("driver") == "cdi"
+        for name in request.get("device_ids", ())
+    ]
     found = {
         "privileged": privileges.get("Privileged"),
-        "devices": [*map(_DEVICE.to_file, privileges.get("Devices", ())), *named],
-        "gpus": [_gpu_to_file(each) for each in requests if "gpu" in each.get("capabilities", ())],
+        "devices": [*map(_DEVICE.to_file, privileges.get("Devices", ())), *cdi_devices],
+        "gpus": [_gpu_to_file(request) for request in requests if "gpu" in request.get("capabilities", ())],
         "security_opt": [*_security_options(privileges)],
     }
-    found = _given(found)
+    found = _without_empty(found)
     resources = template.get("Resources", {})
     if "MemorySwappiness" in resources:
         found["mem_swappiness"] = resources["MemorySwappiness"]
@@ -141,20 +147,21 @@ def to_file(template: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def bind_options_to_file(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The keys of BIND_FIELDS for the options of a bind mount in Docker's JSON."""
+    """Converts a bind mount's options in Docker's JSON to `create_host_path` and `recursive`."""
     recursion = next((word for word, name in _RECURSIONS.items() if options.get(name)), None)
-    return _given({"create_host_path": options.get("CreateMountpoint"), "recursive": recursion})
+    return _without_empty({"create_host_path": options.get("CreateMountpoint"), "recursive": recursion})
 
 
 def _privileges(
-    keys: Mapping[str, Any], read_file: Callable[[str], bytes], further: Sequence[Mapping[str, Any]]
+    keys: Mapping[str, Any], read_file: Callable[[str], bytes], extra_requests: Sequence[Mapping[str, Any]]
 ) -> pb.Privileges:
+    """Builds the privileges from the keys `privileged`, `security_opt`, `devices` and `gpus`."""
     privileges = pb.Privileges(privileged=keys.get("privileged", False))
     written = keys.get("security_opt", ())
     options = [text.lower() if text.startswith("no-new-privileges") else text for text in written]
     set_security_options(privileges, options, "security_opt", read_file)
     gpus = ({**gpu, "capabilities": [*gpu.get("capabilities", ()), "gpu"]} for gpu in keys.get("gpus", ()))
-    requests = [*further, *gpus]
+    requests = [*extra_requests, *gpus]
     for device in keys.get("devices", ()):
         if "=" in device["source"] and not device["source"].startswith("/"):
             requests.append({"driver": "cdi", "device_ids": [device["source"]]})
@@ -171,16 +178,17 @@ def _privileges(
 
 
 def _gpu_to_file(request: Mapping[str, Any]) -> dict[str, Any]:
-    """Leaves out the capability that `gpus` stands for."""
-    capabilities = [each for each in request["capabilities"] if each != "gpu"]
-    return _given({**request, "capabilities": capabilities})
+    """Converts a device request to an entry of `gpus`, without the implied capability `gpu`."""
+    capabilities = [capability for capability in request["capabilities"] if capability != "gpu"]
+    return _without_empty({**request, "capabilities": capabilities})
 
 
-def _given(found: Mapping[str, Any]) -> dict[str, Any]:
+def _without_empty(found: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in found.items() if value}
 
 
 def _security_options(privileges: Mapping[str, Any]) -> Iterator[str]:
+    """Yields the `security_opt` entries for privileges in Docker's JSON."""
     if privileges.get("NoNewPrivileges"):
         yield "no-new-privileges"
     modes = {"default": "builtin", "unconfined": "unconfined"}

@@ -52,7 +52,7 @@ class Variables(dict[str, str]):
         self.lookups: Lookups = values.lookups if isinstance(values, Variables) else Lookups()
 
     def look_up(self, name: str, *, has_default: bool = False) -> str | None:
-        """Returns the value, or None if it is not set. The files get every variable through this."""
+        """Returns the value, or None if unset, and records the lookup. Files read all variables this way."""
         value = self.get(name)
         if value:
             self.lookups.filled.add(name)
@@ -63,7 +63,7 @@ class Variables(dict[str, str]):
         return value
 
     def inserted(self, name: str) -> str:
-        """The value, for a text that names it. Raises TooLarge."""
+        """Returns the value to substitute ("" if unset), and charges it to the budget. Raises TooLarge."""
         if name not in self:
             self.missing.add(name)
         value = self.look_up(name) or ""
@@ -79,11 +79,11 @@ class MissingVariable(ValueError):
 def interpolate(document: Document, variables: Variables, findings: Diagnostics) -> Document:
     """The document with its variables replaced; values in which that fails are BROKEN."""
 
-    def replaced(path: KeyPath, value: Any) -> Any:
+    def interpolated(path: KeyPath, value: Any) -> Any:
         if isinstance(value, dict):
-            return {key: replaced((*path, key), item) for key, item in value.items()}
+            return {key: interpolated((*path, key), item) for key, item in value.items()}
         if isinstance(value, list):
-            return [replaced((*path, number), item) for number, item in enumerate(value)]
+            return [interpolated((*path, number), item) for number, item in enumerate(value)]
         if not isinstance(value, str) or "$" not in value:
             return value
         try:
@@ -99,7 +99,7 @@ def interpolate(document: Document, variables: Variables, findings: Diagnostics)
             findings.add(document.error(path, text, reason=reason))
         return BROKEN
 
-    return replace(document, content=replaced((), document.content))
+    return replace(document, content=interpolated((), document.content))
 
 
 def substitute(text: str, variables: Variables) -> str:
@@ -113,29 +113,29 @@ def substitute(text: str, variables: Variables) -> str:
     # A default may hold variables, templates (`{{.Task.Slot}}`) and JSON, or a brace that is never closed.
     closings = (_closing_braces(text, _ALL_BRACES), _closing_braces(text, _VARIABLE_BRACES))
 
-    def part(position: int, end: int) -> str:
-        done: list[str] = []
+    def expand_range(position: int, end: int) -> str:
+        pieces: list[str] = []
         while (dollar := text.find("$", position, end)) >= 0:
-            done.append(text[position:dollar])
+            pieces.append(text[position:dollar])
             position = dollar + 1
             if text.startswith("$", position, end):
-                done.append("$")
+                pieces.append("$")
                 position += 1
             elif text.startswith("{", position, end):
                 start = position + 1
-                closing = next((each[start] for each in closings if each.get(start, end) < end), None)
+                closing = next((braces[start] for braces in closings if braces.get(start, end) < end), None)
                 if closing is None:
                     raise ValueError(text)
-                done.append(expression(start, closing))
+                pieces.append(expand_braced(start, closing))
                 position = closing + 1
             elif name := _NAME.match(text, position, end):
-                done.append(variables.inserted(name[0]))
+                pieces.append(variables.inserted(name[0]))
                 position = name.end()
             else:
-                done.append("$")
-        return "".join(done) + text[position:end]
+                pieces.append("$")
+        return "".join(pieces) + text[position:end]
 
-    def expression(start: int, end: int) -> str:
+    def expand_braced(start: int, end: int) -> str:
         name = _NAME.match(text, start, end)
         if name is None:
             raise ValueError(text)
@@ -146,18 +146,18 @@ def substitute(text: str, variables: Variables) -> str:
             raise ValueError(text)
         value = variables.look_up(name[0], has_default=True)
         # With a colon, an empty value counts as none.
-        is_there = bool(value) if operator[0].startswith(":") else value is not None
+        is_set = bool(value) if operator[0].startswith(":") else value is not None
         if operator[0].endswith("+"):
-            return part(operator.end(), end) if is_there else ""
-        if is_there:
+            return expand_range(operator.end(), end) if is_set else ""
+        if is_set:
             return variables.inserted(name[0])
         if operator[0].endswith("?"):
             reason = f"required variable {name[0]} is missing a value"
-            message = part(operator.end(), end)
+            message = expand_range(operator.end(), end)
             raise MissingVariable(f"{reason}: {message}" if operator.end() < end else reason)
-        return part(operator.end(), end)
+        return expand_range(operator.end(), end)
 
-    return part(0, len(text))
+    return expand_range(0, len(text))
 
 
 def _closing_braces(text: str, opening_or_closing: re.Pattern[str]) -> dict[int, int]:

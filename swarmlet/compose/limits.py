@@ -11,11 +11,11 @@ from swarmlet.api.errors import InvalidArgument
 
 FILE_BYTES_MAX: Final = 8 << 20
 DEPTH_MAX: Final = 100
-"""Of mappings and lists, and of services that extend each other."""
+"""The deepest nesting of mappings and lists, and the longest chain of `extends`."""
 
 
 class TooLarge(InvalidArgument):
-    """A limit is exceeded. Not a ComposeError, which is collected while reading goes on."""
+    """A limit is exceeded. Not a ComposeError, which is collected while reading continues."""
 
     is_located = False
 
@@ -38,11 +38,11 @@ class Quota:
 
 
 class Budget:
-    """What is left for a project."""
+    """The size quotas of one project."""
 
     def __init__(self) -> None:
         self.values = Quota(100_000, "values")
-        """In YAML, with each use of an alias; and lines of env files."""
+        """Counts YAML values, again for each use of an alias, and lines of env files."""
         self.copies = Quota(500_000, "repeated values")
         """What `extends`, `env_file` and variables insert."""
         self.characters = Quota(32_000_000, "characters")
@@ -52,7 +52,7 @@ class Budget:
 
 @contextmanager
 def located(place: str) -> Iterator[None]:
-    """Begins the text of TooLarge with the place, unless it has a more exact one."""
+    """Prefixes the message of a TooLarge from the block with the place, unless it already has one."""
     try:
         yield
     except TooLarge as error:
@@ -62,7 +62,7 @@ def located(place: str) -> Iterator[None]:
 
 
 def read_stream(stream: BinaryIO) -> bytes:
-    """Reads up to one byte more than a file may have: the stream may have no end."""
+    """Reads at most FILE_BYTES_MAX + 1 bytes, so that an oversized or endless stream can be detected."""
     return stream.read(FILE_BYTES_MAX + 1)
 
 

@@ -16,7 +16,7 @@ class _Dumper(yaml.SafeDumper):
     def represent_text(self, text: str) -> yaml.ScalarNode:
         style = None if isinstance(plain_value(text), str) else "'"
         if "\n" in text:
-            # The style that people use.
+            # A literal block keeps the lines readable.
             style = "|"
         return self.represent_scalar("tag:yaml.org,2002:str", text, style=style)
 
@@ -29,20 +29,20 @@ def write(project: Project, *, interpolated: bool = True) -> str:
 
     `interpolated`: whether the project's variables were replaced, so that each `$` is literal.
     """
-    return dump(project.content) if interpolated else _dumped(_listed(project.content))
+    return dump(project.content) if interpolated else _to_yaml(_listed(project.content))
 
 
 def dump(content: Any) -> str:
-    """A Compose file with literal values: each `$` is escaped."""
-    return _dumped(escaped(content))
+    """Returns the content as YAML with each `$` escaped, so that its values are read back literally."""
+    return _to_yaml(escaped(content))
 
 
-def _dumped(content: Any) -> str:
+def _to_yaml(content: Any) -> str:
     return yaml.dump(content, Dumper=_Dumper, sort_keys=False, allow_unicode=True)
 
 
 def _listed(value: Any) -> Any:
-    """Writes a mapping as a list if its keys have variables, which are only replaced in values."""
+    """Turns each mapping with variables in its keys into a `KEY=value` list: keys are not interpolated."""
     if isinstance(value, list):
         return [_listed(item) for item in value]
     if not isinstance(value, dict):

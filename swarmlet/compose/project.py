@@ -29,7 +29,7 @@ from swarmlet.util.textfile import decode
 ReadFile = Callable[[Path], bytes]
 ANOTHER_DOCUMENT = "another document begins here, which is not read"
 INCLUDED_MAX = 100
-"""Limits small projects whose files include each other many times."""
+"""The most files that a project may include, counting repeats."""
 _PROFILES_VARIABLE = "COMPOSE_PROFILES"
 _INCLUDED = ("services", "networks", "volumes", "secrets", "configs")
 """The sections that are taken from an included file."""
@@ -51,12 +51,12 @@ class Project:
     read_file: ReadFile
     variables: Variables
     findings: Diagnostics
-    misfits: Set[KeyPath] = frozenset()
+    invalid_paths: Set[KeyPath] = frozenset()
     """Paths of invalid values, which were left out."""
     directory: Path = Path()
     """The base of the relative paths that reading has left as they are."""
     stack: str = ""
-    """The stack's name in the cluster, from `convert`: files are read without it."""
+    """The stack's name in the cluster; empty until `convert` sets it."""
 
     @property
     def warnings(self) -> Sequence[str]:
@@ -77,7 +77,7 @@ class Project:
         return declared.get("name") or f"{self.stack}_{name}"
 
     def labels(self, labels: Mapping[str, str] | None) -> dict[str, str]:
-        """An object's labels in the cluster."""
+        """Returns the labels with the stack's namespace label added."""
         return {**(labels or {}), STACK_LABEL: self.stack}
 
     def read_relative(self, path: str) -> bytes:
@@ -86,7 +86,7 @@ class Project:
 
     def refuse(self, path: KeyPath, text: str) -> None:
         """Records an error at `path` in the last file that has it, unless its value was already invalid."""
-        if not any(path[: len(error)] == error for error in self.misfits):
+        if not any(path[: len(error)] == error for error in self.invalid_paths):
             document, known = self._place_of(path)
             self.findings.add(document.error(known, text))
 
@@ -95,6 +95,7 @@ class Project:
         self.findings.warn(document.name, document.line_of(known), text)
 
     def _place_of(self, path: KeyPath) -> tuple[Document, KeyPath]:
+        """Finds the longest prefix of `path` in any file; returns the last such document and the prefix."""
         for end in range(len(path), 0, -1):
             for document in reversed(self.documents):
                 if path[:end] in document.lines:
@@ -111,7 +112,7 @@ def read(
     interpolated: bool = True,
     with_builds: bool = False,
 ) -> Project:
-    """The project that the files describe together; later ones override earlier ones.
+    """Reads and merges Compose files into a project; later files override earlier ones.
 
     `directory` is the base of relative paths, and has the `.env` file. Invalid values are left out and
     recorded in the project's findings: `convert` reports them with its own. Callers that do not call
@@ -158,6 +159,8 @@ def read_text(path: Path, read_file: ReadFile) -> str:
 
 @dataclass(frozen=True)
 class File:
+    """A parsed and validated Compose file, before `include` and `extends` are resolved."""
+
     document: Document
     directory: Path
     content: Mapping[str, Any] = field(repr=False)
@@ -172,7 +175,7 @@ class Reader:
 
     environment: Mapping[str, str]
     variables: Variables
-    """Those of the environment and of `.env`."""
+    """The variables of the environment and of `.env`."""
     read_file: ReadFile
     findings: Diagnostics
     interpolated: bool
@@ -189,11 +192,12 @@ class Reader:
         return self.variables.budget
 
     def project(self, content: Mapping[str, Any], files: Sequence[File], directory: Path) -> Project:
+        """Builds the Project from merged content: resolves `build` sections and warns of unused keys."""
         content = with_resolved_builds(content, self.variables, directory)
-        misfits = frozenset(problem.path for problem in self.findings.problems if problem.path)
+        invalid_paths = frozenset(problem.path for problem in self.findings.problems if problem.path)
         documents = [*self.included, *(file.document for file in files)]
         project = Project(
-            content, documents, self.read_file, self.variables, self.findings, misfits, directory
+            content, documents, self.read_file, self.variables, self.findings, invalid_paths, directory
         )
         for path, text in unused_keys(content) if self.interpolated else ():
             project.warn(path, text)
@@ -208,6 +212,7 @@ class Reader:
         add_dotenv(self._env_text(path), str(path), self.variables, self.findings)
 
     def _env_text(self, path: Path) -> str:
+        """Reads an env file, and charges its size to the budget."""
         text = read_text(path, self.read_file)
         with located(str(path)):
             self.budget.values.use(text.count("\n"), "counting the lines of env files")
@@ -215,12 +220,14 @@ class Reader:
         return text
 
     def file(self, source: Source, directory: Path) -> File:
+        """Parses, interpolates and validates the first YAML document of the source."""
         document = parse(source.text, source.name, self.budget)
         if document.next_line:
             self.findings.warn(source.name, document.next_line, ANOTHER_DOCUMENT)
         return self.file_of(document, directory)
 
     def file_of(self, document: Document, directory: Path) -> File:
+        """Interpolates a parsed document and validates it against the schema, recording its errors."""
         for problem in document.problems:
             self.findings.add(problem)
         if self.interpolated:
@@ -240,7 +247,7 @@ class Reader:
         return content
 
     def completed(self, file: File, replaced: Set[KeyPath]) -> dict[str, Any]:
-        """The file's content with included and extended parts, and absolute paths.
+        """Returns the file's content with `include` and `extends` resolved, and with absolute paths.
 
         Leaves out the paths in `replaced`: later files replace them, so they are not even read.
         """
@@ -253,7 +260,8 @@ class Reader:
         }
         for kind in {"secrets", "configs"} & content.keys():
             content[kind] = {
-                name: _with_absolute(file.directory, "file", found) for name, found in content[kind].items()
+                name: _with_absolute_path(file.directory, "file", found)
+                for name, found in content[kind].items()
             }
         for number, include in enumerate(includes):
             try:
@@ -279,7 +287,7 @@ class Reader:
         if "env_file" not in include:
             reader.add_dotenv(directory)
         files = [reader.file(Source(str(path), read_text(path, self.read_file)), directory) for path in paths]
-        self.included.extend(each.document for each in files)
+        self.included.extend(included_file.document for included_file in files)
         content = reader.together(files)
         self.variables.missing.update(reader.variables.missing)
         return with_default_contexts(content, directory)
@@ -297,6 +305,7 @@ class Reader:
             content[section] = {**included[section], **own}
 
     def _completed_service(self, file: File, name: str, replaced: Set[KeyPath]) -> dict[str, Any]:
+        """Resolves a service's `extends` and environment. On an error, records it and returns {}."""
         try:
             with located(f"{file.document.name}:{file.document.line_of(('services', name))}"):
                 return self._with_environment(self._service(file, name, (), replaced))
@@ -308,7 +317,11 @@ class Reader:
     def _service(
         self, file: File, name: str, heirs: tuple[tuple[str, str], ...], replaced: Set[KeyPath]
     ) -> dict[str, Any]:
-        """The service with what it extends. `heirs` extend this one, and replace its paths in `replaced`."""
+        """Returns the service merged over the services that it extends.
+
+        `heirs` is the chain of services that extend this one. The overridden paths in `replaced` are left
+        out.
+        """
         service = dict(without(file.content["services"][name], replaced))
         extended = service.pop("extends", None)
         service = self._with_files(file, name, service)
@@ -337,6 +350,7 @@ class Reader:
         return dict(extended_services[name] or base)
 
     def _extended_file(self, file: File, name: str) -> File:
+        """Loads and caches the file that an `extends` names, relative to `file`."""
         path = Path(absolute(file.directory, name))
         if path not in self.extended:
             source = Source(str(path), read_text(path, self.read_file))
@@ -357,6 +371,7 @@ class Reader:
         return service
 
     def _entries(self, path: Path) -> tuple[str, ...]:
+        """Returns the `KEY=VALUE` entries of an env file, and charges each use to the budget."""
         if path not in self.env_files:
             text = self._env_text(path)
             self.env_files[path] = tuple(variables_in(text, str(path), self.variables, self.findings))
@@ -367,7 +382,10 @@ class Reader:
         return entries
 
     def _with_environment(self, service: dict[str, Any]) -> dict[str, Any]:
-        """The service with the values of its variables. `environment` wins, even if it is inherited."""
+        """Merges the env files into `environment`, and fills in variables that have no value.
+
+        `environment` wins over the env files, even if it is inherited.
+        """
         entries = (entry.split("=", 1) for entries in service.pop("env_file", ()) for entry in entries)
         given = {**dict(entries), **service.get("environment", {})}
         if given:
@@ -384,14 +402,17 @@ class Reader:
         return service
 
     def _of_user(self, name: str) -> str:
+        """Returns a variable of the user's environment, or "", and records the value for redaction."""
         value = self.environment.get(name, "")
         self.variables.outside.inserted.add(value)
         return value
 
     def _passed_on(self, name: str) -> str | None:
+        """Returns the project's value for a variable that a file names without one; None if unset."""
         return None if self.variables.look_up(name) is None else self.variables.inserted(name)
 
     def _with_source(self, file: File, volume: dict[str, Any] | str) -> dict[str, Any] | str:
+        """Makes a bind mount's source absolute, and records a relative one. Other mounts are unchanged."""
         if isinstance(volume, str) or volume.get("type") != "bind":
             return volume
         source = volume.get("source", "")
@@ -399,21 +420,22 @@ class Reader:
             self.findings.relative_mounts.add(source)
         if source.startswith("~") and "HOME" in self.variables:
             return {**volume, "source": self.variables["HOME"] + source[1:]}
-        return _with_absolute(file.directory, "source", volume)
+        return _with_absolute_path(file.directory, "source", volume)
 
 
-def without(found: Any, replaced: Set[KeyPath], path: KeyPath = ()) -> Any:
-    if not replaced or not isinstance(found, Mapping):
-        return found
+def without(content: Any, replaced: Set[KeyPath], path: KeyPath = ()) -> Any:
+    """Returns the nested mapping without the keys at the paths in `replaced`."""
+    if not replaced or not isinstance(content, Mapping):
+        return content
     return {
         key: without(value, replaced, (*path, key))
-        for key, value in found.items()
+        for key, value in content.items()
         if (*path, key) not in replaced
     }
 
 
 def _by_service(paths: Set[KeyPath]) -> dict[str, set[KeyPath]]:
-    """The paths within services, relative to them."""
+    """Groups the paths below `services.NAME` by service, without that prefix."""
     found: dict[str, set[KeyPath]] = {}
     for path in paths:
         if len(path) > 2 and path[0] == "services":
@@ -422,23 +444,23 @@ def _by_service(paths: Set[KeyPath]) -> dict[str, set[KeyPath]]:
 
 
 def _size(value: Any) -> tuple[int, int]:
-    """The number of values in it, and of their characters."""
+    """Counts the values and the characters in a nested structure."""
     values = characters = 0
-    left = [value]
-    while left:
-        item = left.pop()
+    pending = [value]
+    while pending:
+        item = pending.pop()
         values += 1
         if isinstance(item, str):
             characters += len(item)
         elif isinstance(item, dict):
             characters += sum(map(len, item))
-            left += item.values()
+            pending += item.values()
         elif isinstance(item, list | tuple):
-            left += item
+            pending += item
     return values, characters
 
 
-def _with_absolute(directory: Path, key: str, found: dict[str, Any]) -> dict[str, Any]:
+def _with_absolute_path(directory: Path, key: str, found: dict[str, Any]) -> dict[str, Any]:
     return {**found, key: absolute(directory, found[key])} if key in found else found
 
 

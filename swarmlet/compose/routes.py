@@ -39,13 +39,13 @@ _OPTIONS = Record(
     }
 )
 _LONG_FORM = Record({**_TARGET.fields, **_OPTIONS.fields}, required=("host",))
-_GUARDS = ("basic_auth", "forward_auth", "allow")
+_ACCESS_CONTROL_KEYS = ("basic_auth", "forward_auth", "allow")
 
 Written = str | dict[str, Any]
 
 
 class Route(FieldType):
-    """Read as a string if it has no options."""
+    """The field type of one route. A route without options is read as a string."""
 
     def read(self, value: Any, place: Location) -> Any:
         try:
@@ -60,7 +60,7 @@ class Route(FieldType):
             raise place.error(f"has an {error.message}") from None
 
     def _read_long_form(self, value: dict[str, Any], place: Location) -> Any:
-        for key in _GUARDS:
+        for key in _ACCESS_CONTROL_KEYS:
             # For example, from a variable that is not set.
             if value.get(key, True) in ("", [], None):
                 raise (place / key).error("is empty, which would leave the route open to everybody")
@@ -88,7 +88,7 @@ class Routes(Items):
     """A later file adds routes, and replaces those with the same name and path."""
 
     def merge(self, base: list[Written], later: list[Written]) -> list[Written]:
-        return [*{_name(route): route for route in (*base, *later)}.values()]
+        return [*{_host_and_path(route): route for route in (*base, *later)}.values()]
 
     def extend(self, base: list[Written], own: list[Written]) -> list[Written]:
         return self.merge(base, own)
@@ -107,5 +107,5 @@ def _from_long_form(value: dict[str, Any]) -> pb.Route:
     return route
 
 
-def _name(route: Written) -> str:
+def _host_and_path(route: Written) -> str:
     return route.rpartition(":")[0] if isinstance(route, str) else route["host"] + route.get("path", "")

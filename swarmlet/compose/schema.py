@@ -82,7 +82,7 @@ _UNUSED_IN_SERVICES = (
     *("security_opt", "shm_size", "storage_opt", "tmpfs", "use_api_socket", "userns_mode", "uts"),
     "volumes_from",
 )
-_MEANT_FOR_DEPLOY = {
+_DEPLOY_SHORTHANDS = {
     "cpus": ("resources", "limits", "cpus"),
     "mem_limit": ("resources", "limits", "memory"),
     "mem_reservation": ("resources", "reservations", "memory"),
@@ -236,7 +236,7 @@ EXTRAS = Record(
         **host_settings.FIELDS,
     }
 )
-"""What Docker's services do not have; its client lets a service have any key that begins with x-."""
+"""A service's `x-swarmlet`: the settings that Docker lacks. Its client accepts any key with the prefix x-."""
 MOUNT = Record(
     {
         "type": Word(("volume", "bind", "tmpfs", "npipe", "cluster"), api="Type"),
@@ -338,22 +338,23 @@ LOGGING = Logging({"driver": Text(api="Name"), "options": Options(api="Options")
 
 class _Service(Record):
     def read(self, value: Any, place: Location) -> Any:
+        """Reads a service, and moves shorthand keys such as `mem_limit` and `scale` into `deploy`."""
         if isinstance(value, dict) and _FORBIDDEN in value:
             place.findings.add((place / _FORBIDDEN).error(_WHY_FORBIDDEN))
         found = super().read(value, place)
         if found is BROKEN:
             return found
-        for key, way in _MEANT_FOR_DEPLOY.items():
+        for key, path in _DEPLOY_SHORTHANDS.items():
             if (*place.path, key) in place.emptied:
-                place.emptied.add((*place.path, "deploy", *way))
+                place.emptied.add((*place.path, "deploy", *path))
             if key in found:
                 amount = found.pop(key)
                 inner = found.setdefault("deploy", {})
-                for step in way[:-1]:
+                for step in path[:-1]:
                     inner = inner.setdefault(step, {})
-                kept, to_api = inner.setdefault(way[-1], amount), self.fields[key].to_api
+                kept, to_api = inner.setdefault(path[-1], amount), self.fields[key].to_api
                 if not place.keeps_variables and to_api(kept) != to_api(amount):
-                    (place / key).warn(f"{key} is not used: deploy.{'.'.join(way)} wins")
+                    (place / key).warn(f"{key} is not used: deploy.{'.'.join(path)} wins")
         return found
 
 
@@ -408,8 +409,8 @@ SERVICE = _Service(
 )
 
 
-class _Owned(Record):
-    """A network, volume, secret or config, which may be external: then it has a name at least."""
+class _Declaration(Record):
+    """A top-level network, volume, secret or config. An external one is always given a `name`."""
 
     def read(self, value: Any, place: Location) -> Any:
         found = super().read(value, place)
@@ -438,7 +439,7 @@ _POOL = Record(
         "aux_addresses": Options(api="AuxiliaryAddresses"),
     }
 )
-NETWORK = _Owned(
+NETWORK = _Declaration(
     {
         **_COMMON,
         "driver": Text(),
@@ -471,9 +472,9 @@ FILE = Record(
         "include": Items(TextOr(_INCLUDE, lambda text: {"path": [text]})),
         "services": Merged(SERVICE),
         "networks": Named(NETWORK),
-        "volumes": Named(_Owned({**_COMMON, "driver": Text(), "driver_opts": Options()})),
-        "secrets": Named(_Owned({**_FILE_OBJECT, "driver": Text(), "driver_opts": Options()})),
-        "configs": Named(_Owned({**_FILE_OBJECT, "content": Text()})),
+        "volumes": Named(_Declaration({**_COMMON, "driver": Text(), "driver_opts": Options()})),
+        "secrets": Named(_Declaration({**_FILE_OBJECT, "driver": Text(), "driver_opts": Options()})),
+        "configs": Named(_Declaration({**_FILE_OBJECT, "content": Text()})),
     },
     unused=("models",),
 )

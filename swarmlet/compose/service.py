@@ -20,7 +20,7 @@ _MOUNT_OPTIONS = {"volume": "volume", "bind": "bind", "npipe": "bind", "tmpfs": 
 _RESTART = re.compile(r"(no|always|unless-stopped|on-failure)(?::(\d{1,9}))?")
 DEFAULT_FILE = {"UID": "0", "GID": "0", "Mode": 0o444}
 _JOB_MODES = ("replicated-job", "global-job")
-_MODES_OF = {
+_MODES_BY_KEY = {
     "autoscale": ("replicated",),
     "max_concurrent": ("replicated-job",),
     **dict.fromkeys(schema.SCHEDULE.fields, _JOB_MODES),
@@ -47,7 +47,7 @@ class ServiceConverter:
     """Converts one service. Every method returns a part of its JSON; None leaves it out."""
 
     def __init__(self, project: Project, name: str, *, must_complete: bool = False) -> None:
-        """`must_complete`: whether other services wait for its completion."""
+        """Prepares to convert the service. `must_complete`: whether others wait for its completion."""
         self._project = project
         self._name = name
         self._must_complete = must_complete
@@ -91,16 +91,21 @@ class ServiceConverter:
                 "Ports": self._ports(),
                 "Routes": self._routes(),
             },
-            "Canary": _given(Tasks=self._extras.get("CanaryTasks"), Wait=self._extras.get("CanaryWait")),
-            "DisruptionBudget": self._budget(),
-            "PreStart": _given(Steps=self._pre_start(), Timeout=self._extras.get("PreStartTimeout")),
+            "Canary": _non_empty_or_none(
+                Tasks=self._extras.get("CanaryTasks"), Wait=self._extras.get("CanaryWait")
+            ),
+            "DisruptionBudget": self._disruption_budget(),
+            "PreStart": _non_empty_or_none(
+                Steps=self._pre_start(), Timeout=self._extras.get("PreStartTimeout")
+            ),
         }
 
     def _refuse(self, text: str, *keys: str) -> None:
+        """Records an error at the given keys below this service."""
         path = ("services", self._name, *keys)
         self._project.refuse(path, f"service {self._name}: {text}")
 
-    def _budget(self) -> dict[str, Any] | None:
+    def _disruption_budget(self) -> dict[str, Any] | None:
         limit, group = self._extras.get("MaxUnavailable"), self._extras.get("Group")
         if limit is None and group:
             self._refuse("max_unavailable_group needs max_unavailable", "x-swarmlet", "max_unavailable_group")
@@ -127,7 +132,7 @@ class ServiceConverter:
     def _mode(self) -> dict[str, Any]:
         mode = self._deploy.get("mode", "replicated")
         replicas = self._deploy.get("replicas")
-        for key, modes in _MODES_OF.items():
+        for key, modes in _MODES_BY_KEY.items():
             if key in self._extension and mode not in modes:
                 self._refuse(f"{key} can only be used with {' or '.join(modes)} mode", schema.EXTENSION, key)
         if mode.startswith("global"):
@@ -135,14 +140,14 @@ class ServiceConverter:
                 self._refuse(
                     "replicas can only be used with replicated or replicated-job mode", "deploy", "replicas"
                 )
-            return {"Global": {}} if mode == "global" else {"GlobalJob": {"Schedule": self._schedule()}}
+            return {"Global": {}} if mode == "global" else {"GlobalJob": {"Schedule": self._cron_schedule()}}
         if mode == "replicated":
             autoscale = self._extras.get("Autoscale")
             if autoscale and replicas is None:
                 replicas = autoscale["Min"]
             return {"Replicated": {"Replicas": replicas, "Autoscale": autoscale}}
         concurrent = self._extras.get("MaxConcurrent", replicas)
-        job = {"MaxConcurrent": concurrent, "TotalCompletions": replicas, "Schedule": self._schedule()}
+        job = {"MaxConcurrent": concurrent, "TotalCompletions": replicas, "Schedule": self._cron_schedule()}
         return {"ReplicatedJob": job}
 
     def _routes(self) -> list[dict[str, Any]] | None:
@@ -174,7 +179,7 @@ class ServiceConverter:
                 step["Command"] = [""]
         return found
 
-    def _schedule(self) -> dict[str, Any] | None:
+    def _cron_schedule(self) -> dict[str, Any] | None:
         if not self._extension.get("cron"):
             for key in schema.SCHEDULE.fields:
                 if key in self._extension:
@@ -253,6 +258,7 @@ class ServiceConverter:
         return [{"ConfigName": self._project.name_of("configs", source), "Runtime": {}}]
 
     def _restart_policy(self, given: dict[str, Any] | None) -> dict[str, Any] | None:
+        """Returns the given policy, or else the one from `restart`, with `restart_max_delay` added."""
         policy, max_delay = given or self._container_restart(), self._extras.get("MaxDelay")
         return policy if max_delay is None else {**(policy or {}), "MaxDelay": max_delay}
 
@@ -275,7 +281,7 @@ class ServiceConverter:
         return {"Condition": "any"}
 
 
-def _given(**values: Any) -> dict[str, Any] | None:
+def _non_empty_or_none(**values: Any) -> dict[str, Any] | None:
     return {name: value for name, value in values.items() if value} or None
 
 

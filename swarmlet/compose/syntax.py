@@ -117,16 +117,16 @@ class Hosts(Items):
 
     def read(self, value: Any, place: Location) -> list[str]:
         if isinstance(value, dict):
-            single = {host: each for host, each in value.items() if not isinstance(each, list)}
+            single = {host: address for host, address in value.items() if not isinstance(address, list)}
             pairs = list(Pairs().read(single, place).items())
             for host in (host for host in value if host not in single):
-                pairs += ((host, each) for each in Items(Text()).read(value[host], place / host))
-            return sorted(f"{host}:{_bare(str(address))}" for host, address in pairs)
+                pairs += ((host, address) for address in Items(Text()).read(value[host], place / host))
+            return sorted(f"{host}:{_strip_brackets(str(address))}" for host, address in pairs)
         found = []
         for entry in super().read(value, place):
             host, separator, address = entry.partition("=" if "=" in entry else ":")
             if separator:
-                found.append(f"{host}:{_bare(address)}")
+                found.append(f"{host}:{_strip_brackets(address)}")
             else:
                 place.warn(HOST_WITHOUT_ADDRESS)
         return found
@@ -139,7 +139,7 @@ class Hosts(Items):
         return [f"{name}:{words[0]}" for words in map(str.split, value) for name in words[1:]]
 
 
-def _bare(address: str) -> str:
+def _strip_brackets(address: str) -> str:
     return address[1:-1] if address.startswith("[") and address.endswith("]") else address
 
 
@@ -163,7 +163,7 @@ class TextOr(FieldType):
 
 
 class EntryExtension(Record):
-    """The `x-swarmlet` of a port or a mount. Its mistakes are warnings, as files with them were deployed."""
+    """The `x-swarmlet` of a port or a mount. Mistakes are only warnings, since deployed files have them."""
 
     def read(self, value: Any, place: Location) -> Any:
         given = value if isinstance(value, dict) else {}
@@ -215,10 +215,10 @@ class FileReferences(Keyed):
     directory: str
 
     def extend(self, base: list[dict[str, Any]], own: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        found = {self._file_of(entry): entry for entry in (*base, *own)}
+        found = {self._container_path(entry): entry for entry in (*base, *own)}
         return sorted(found.values(), key=self._key_of)
 
-    def _file_of(self, entry: dict[str, Any] | str) -> str:
+    def _container_path(self, entry: dict[str, Any] | str) -> str:
         name = entry if isinstance(entry, str) else entry.get("target") or entry["source"]
         return posixpath.join(self.directory, name)
 
@@ -243,7 +243,7 @@ class Ports(Items):
 
         Compose keeps two targets for one published port, and then cannot start the service.
         """
-        return _override_ports(base, own, lambda port: (_published_as(port), _own_address(port)))
+        return _override_ports(base, own, lambda port: (_published_as(port), _host_mode_address(port)))
 
 
 def _override_ports(
@@ -254,16 +254,16 @@ def _override_ports(
     """Replaces the base's ports by later ones with the same key. Within one list, every address stays."""
     overridden = set(map(key, later))
     ports = [port for port in base if key(port) not in overridden] + later
-    unique = {(key(port), _address(port)): port for port in ports}
+    unique = {(key(port), _host_ip(port)): port for port in ports}
     return sorted(unique.values(), key=key)
 
 
-def _address(port: dict[str, Any] | str) -> str:
+def _host_ip(port: dict[str, Any] | str) -> str:
     return port.get("host_ip", "") if isinstance(port, dict) else ""
 
 
-def _own_address(port: dict[str, Any] | str) -> str:
-    """Returns the host address of a host-mode port, else empty. Each address has its own port of a number."""
+def _host_mode_address(port: dict[str, Any] | str) -> str:
+    """Returns the host IP of a host-mode port, else "". A number can be published once per address."""
     return port.get("host_ip", "") if isinstance(port, dict) and port.get("mode") == "host" else ""
 
 
@@ -282,18 +282,18 @@ class Port(FieldType):
 
     def read(self, value: Any, place: Location) -> list[dict[str, Any]]:
         if isinstance(value, dict):
-            return self._long(value, place)
+            return self._read_long_form(value, place)
         if isinstance(value, float):
             raise place.error(f'is the number {value:g}: write "HOST:CONTAINER", in quotes')
         if not isinstance(value, str | int) or isinstance(value, bool):
             raise place.error("must be a number, a string or a mapping")
         Value().read(value, place)
         try:
-            return [_long_port(port) for port in parse_port(str(value))]
+            return [_to_long_form(port) for port in parse_port(str(value))]
         except ValueError as error:
             raise place.error(f"is not a valid port: {error}") from None
 
-    def _long(self, entry: dict[str, Any], place: Location) -> list[dict[str, Any]]:
+    def _read_long_form(self, entry: dict[str, Any], place: Location) -> list[dict[str, Any]]:
         published = entry.get("published")
         if isinstance(published, str) and re.fullmatch(r"[0-9]{1,20}-[0-9]{1,20}", published):
             first, last = (int(end) for end in published.split("-"))
@@ -314,7 +314,7 @@ def _published_as(port: dict[str, Any] | str) -> tuple[int, str, int]:
     return published, port.get("protocol", "tcp"), 0 if published else port.get("target", 0)
 
 
-def _long_port(port: pb.PortConfig) -> dict[str, Any]:
+def _to_long_form(port: pb.PortConfig) -> dict[str, Any]:
     found = {
         "mode": word_of(pb.PublishMode, port.publish_mode),
         "target": port.target_port,
@@ -327,7 +327,7 @@ def _long_port(port: pb.PortConfig) -> dict[str, Any]:
 
 
 class Mount(TextOr):
-    """An entry of `volumes`. Options of the short syntax that `expand` leaves out are named as ignored."""
+    """An entry of `volumes`. Unsupported options of the short syntax are reported as ignored."""
 
     def read(self, value: Any, place: Location) -> Any:
         found = super().read(value, place)
@@ -380,7 +380,7 @@ class Attachments(Named):
 
 
 class Ulimit(FieldType):
-    """One number for both limits, or one for each."""
+    """A ulimit: one number, or a mapping with `soft` and `hard`."""
 
     def read(self, value: Any, place: Location) -> Any:
         number = Count(least=-1)
@@ -391,12 +391,12 @@ class Ulimit(FieldType):
 
 class Ulimits(Named):
     def to_api(self, value: dict[str, Any]) -> list[dict[str, Any]]:
-        # An invalid one, which has been reported, has neither.
+        # An invalid ulimit, which has been reported, has neither `soft` nor `hard`.
         pairs = {k: v if isinstance(v, dict) else {"soft": v, "hard": v} for k, v in value.items()}
         return [{"Name": k, "Soft": v.get("soft"), "Hard": v.get("hard")} for k, v in sorted(pairs.items())]
 
     def to_file(self, value: list[dict[str, Any]]) -> dict[str, Any]:
-        return {each["Name"]: {"soft": each["Soft"], "hard": each["Hard"]} for each in value}
+        return {limit["Name"]: {"soft": limit["Soft"], "hard": limit["Hard"]} for limit in value}
 
 
 class Spread(Text):

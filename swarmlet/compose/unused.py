@@ -14,23 +14,23 @@ from swarmlet.compose.yaml_loader import KeyPath
 Findings = Iterator[tuple[KeyPath, str]]
 
 _ORIGINS = ("content", "environment", "file")
-"""Of a secret's or config's data; the first that is given wins."""
+"""The sources of a secret's or config's data; the first that is given wins."""
 _CONDITIONS = {"always": "any", "unless-stopped": "any", "no": "none", "false": "none"}
 """For the values of `restart`, the conditions of a restart policy, where they differ."""
 
 
 def unused_keys(content: Mapping[str, Any]) -> Findings:
-    """Yields the findings that hold for stacks and projects."""
+    """Yields a path and a warning for each key that has no effect, in stacks and projects alike."""
     for name, service in content.get("services", {}).items():
-        for finder in (_of_service, _of_mounts, _of_build):
+        for finder in (_unused_service_keys, _unused_mount_keys, _unused_build_keys):
             yield from ((("services", name, *path), text) for path, text in finder(service))
     for section in ("networks", "secrets", "configs"):
         for name, declared in content.get(section, {}).items():
-            yield from (((section, name, *path), text) for path, text in _of_object(declared))
+            yield from (((section, name, *path), text) for path, text in _unused_declaration_keys(declared))
 
 
 def unused_in_stack(content: Mapping[str, Any]) -> Findings:
-    """Yields the further findings of a stack."""
+    """Yields a path and a warning for each key that only `compose up` uses."""
     for name, service in content.get("services", {}).items():
         for other, dependency in service.get("depends_on", {}).items():
             if dependency.get("restart"):
@@ -40,7 +40,7 @@ def unused_in_stack(content: Mapping[str, Any]) -> Findings:
                 )
 
 
-def _of_service(service: Mapping[str, Any]) -> Findings:
+def _unused_service_keys(service: Mapping[str, Any]) -> Findings:
     deploy = service.get("deploy", {})
     if "restart" in service and "restart_policy" in deploy:
         word = service["restart"].partition(":")[0]
@@ -58,7 +58,7 @@ def _of_service(service: Mapping[str, Any]) -> Findings:
             yield (key,), f"{key} is not used: {EXTENSION}.{key} wins"
 
 
-def _of_mounts(service: Mapping[str, Any]) -> Findings:
+def _unused_mount_keys(service: Mapping[str, Any]) -> Findings:
     for mount in service.get("volumes", ()):
         if mount["type"] == "volume" and not mount.get("source"):
             for key in sorted(mount.get("volume", {}).keys() & {"nocopy", "subpath"}):
@@ -68,7 +68,7 @@ def _of_mounts(service: Mapping[str, Any]) -> Findings:
                 yield ("volumes",), f"{key} is not used for a mount of type {mount['type']}"
 
 
-def _of_build(service: Mapping[str, Any]) -> Findings:
+def _unused_build_keys(service: Mapping[str, Any]) -> Findings:
     build = service.get("build", {})
     for key in ("provenance", "sbom"):
         if build.get(key, "false") != "false":
@@ -80,7 +80,7 @@ def _of_build(service: Mapping[str, Any]) -> Findings:
             yield ("build", "secrets"), f"{key} is not used for a secret of a build"
 
 
-def _of_object(declared: Mapping[str, Any]) -> Findings:
+def _unused_declaration_keys(declared: Mapping[str, Any]) -> Findings:
     if declared.get("external"):
         for key in sorted(declared.keys() - {"external", "name"}):
             yield (key,), f"{key} is not used: what is external stays as it is"

@@ -26,7 +26,7 @@ from swarmlet.rules.routes.spec import password_secrets
 def validate(project: Project, stack: Stack) -> None:
     """Validates the stack's services, networks, secrets and configs. Raises ComposeError with all errors."""
     for name, service in stack.services.items():
-        _try(project, ("services", name), f"service {name}", _validate_service, service)
+        _run_check(project, ("services", name), f"service {name}", _validate_service, service)
     project = replace(project, stack=stack.name)
     for section, word, specs, check in (
         ("networks", "network", stack.networks, _validate_network),
@@ -38,13 +38,16 @@ def validate(project: Project, stack: Stack) -> None:
         }
         for spec in specs:
             name = names[spec.name]
-            _try(project, (section, name), f"{word} {name}", check, spec)
+            _run_check(project, (section, name), f"{word} {name}", check, spec)
     _check_passwords(project, stack)
     _check_ports(project, stack.services)
     project.findings.check()
 
 
-def _try(project: Project, place: KeyPath, subject: str, check: Callable[..., object], spec: Message) -> None:
+def _run_check(
+    project: Project, place: KeyPath, subject: str, check: Callable[..., object], spec: Message
+) -> None:
+    """Runs the check on a copy of the spec, and records its error at `place`."""
     try:
         check(deepcopy(spec))
     except SwarmletError as error:
@@ -68,11 +71,14 @@ def _validate_network(spec: pb.NetworkSpec) -> None:
 
 
 def _check_passwords(project: Project, stack: Stack) -> None:
+    """Records an error for each of the stack's `basic_auth` secrets that is not a valid password file."""
     own = {secret.name: secret for secret in stack.secrets}
     for name, service in stack.services.items():
         for secret in filter(None, map(own.get, password_secrets(service))):
             place = ("services", name, EXTENSION, "routes")
-            _try(project, place, f"service {name}", lambda spec: read_passwords(spec.name, spec.data), secret)
+            _run_check(
+                project, place, f"service {name}", lambda spec: read_passwords(spec.name, spec.data), secret
+            )
 
 
 def _check_ports(project: Project, services: Mapping[str, pb.ServiceSpec]) -> None:

@@ -33,8 +33,8 @@ GLUED_KEY = re.compile(r" *([a-z_]+):(?![ \t\n/]|$)")
 """A key whose colon is not followed by a space, which is a mistake."""
 _DIGITS_MAX = 70
 """Enough for 64 bits in any base."""
-_HALF_CHARACTER = re.compile(r"[\ud800-\udfff]")
-_NO_TEXT_ELSEWHERE = re.compile(r"(?i:y|n|yes|no|on|off)|[0-9]+(:[0-5]?[0-9])+")
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
+_NON_STRING_IN_YAML_1_1 = re.compile(r"(?i:y|n|yes|no|on|off)|[0-9]+(:[0-5]?[0-9])+")
 """What YAML 1.1 takes for a boolean, or for a number in base 60."""
 _WORDS = {
     **dict.fromkeys(("true", "True", "TRUE"), True),
@@ -76,7 +76,7 @@ class _Loader(_Resolver, yaml.SafeLoader):
             super().scan_to_next_token()
 
     def scan_plain_spaces(self, indent: int, start_mark: yaml.Mark) -> list[str]:
-        blanks = self.prefix(self._blanks())
+        blanks = self.prefix(self._count_blanks())
         if "\t" not in blanks:
             return super().scan_plain_spaces(indent, start_mark) or []
         self.forward(len(blanks))
@@ -84,7 +84,7 @@ class _Loader(_Resolver, yaml.SafeLoader):
             return self.scan_plain_spaces(indent, start_mark)
         return [blanks]
 
-    def _blanks(self) -> int:
+    def _count_blanks(self) -> int:
         """How many spaces and tabs follow."""
         length = 0
         while self.peek(length) in (" ", "\t"):
@@ -92,7 +92,7 @@ class _Loader(_Resolver, yaml.SafeLoader):
         return length
 
     def _rest_is_blank(self) -> bool:
-        return self.peek(self._blanks()) in (*_LINE_ENDS, "#")
+        return self.peek(self._count_blanks()) in (*_LINE_ENDS, "#")
 
 
 _FastLoader: Any = type("_FastLoader", (_Resolver, getattr(yaml, "CSafeLoader", yaml.SafeLoader)), {})
@@ -135,7 +135,7 @@ def dotted(path: KeyPath) -> str:
 
 
 def parse(text: str, name: str, budget: Budget | None = None) -> Document:
-    """The first document of a file.
+    """Parses the first YAML document of the text.
 
     Raises ComposeError for invalid YAML, or anything but a mapping; and TooLarge.
     """
@@ -169,7 +169,7 @@ def parse(text: str, name: str, budget: Budget | None = None) -> Document:
 
 
 def _compose(text: str, budget: Budget) -> tuple[yaml.Node | None, int, bool]:
-    """The first document's root, the line of the next document, and whether the first has aliases."""
+    """Parses the first document; returns its root node, the next one's line, and whether it has aliases."""
     has_aliases, may_be_slow = True, len(text) <= _SMALL_LENGTH_MAX
     try:
         # Before anything is built: libyaml recurses without a limit. It refuses some tabs that YAML allows.
@@ -183,7 +183,7 @@ def _compose(text: str, budget: Budget) -> tuple[yaml.Node | None, int, bool]:
 
 
 def _measure(text: str, budget: Budget) -> bool:
-    """Whether the first document has aliases. Raises TooLarge if it is too large even without them."""
+    """Checks the first document's size and depth, and returns whether it has aliases. Raises TooLarge."""
     loader, depth, has_aliases = _FastLoader(text), 0, False
     # A value has one key at most.
     nodes_left = 2 * budget.values.left
@@ -215,7 +215,7 @@ def _first_document(loader: Any) -> tuple[yaml.Node | None, int]:
 
 
 def _format_error(error: yaml.MarkedYAMLError, text: str) -> str:
-    """The line, and what is wrong there."""
+    """Formats a YAML error as "LINE: reason", naming common mistakes where it can."""
     marks = [mark for mark in (error.problem_mark, error.context_mark) if mark]
     lines = text.split("\n")
     numbers = [mark.line for mark in marks if mark.line < len(lines)]
@@ -247,6 +247,8 @@ def _cause(line: str) -> str:
 
 
 class _Builder:
+    """Converts YAML nodes to plain data, and records their lines, tags and errors."""
+
     def __init__(self, name: str, budget: Budget, cause: str) -> None:
         self._name = name
         self._budget = budget
@@ -264,9 +266,11 @@ class _Builder:
         if isinstance(node, yaml.ScalarNode):
             value = self._scalar(node)
             text = str(node.value)
-            is_odd = not node.style and (not isinstance(value, str) or _NO_TEXT_ELSEWHERE.fullmatch(text))
+            is_ambiguous = not node.style and (
+                not isinstance(value, str) or _NON_STRING_IN_YAML_1_1.fullmatch(text)
+            )
             # Merged values come last, and replace none.
-            if is_odd and path not in self._scalars:
+            if is_ambiguous and path not in self._scalars:
                 self.written[path] = text
             self._scalars.add(path)
             return value
@@ -327,7 +331,7 @@ class _Builder:
     def _scalar(self, node: yaml.ScalarNode) -> Any:
         text = str(node.value)
         self._budget.characters.use(len(text), self._cause)
-        if _HALF_CHARACTER.search(text):
+        if _SURROGATE.search(text):
             raise self._error(node, "invalid Unicode character")
         is_plain = node.tag in _PLAIN_TAGS or (node.tag == _OVERRIDE and not node.style)
         return plain_value(text) if is_plain else text
@@ -350,6 +354,7 @@ def plain_value(text: str) -> Any:
 
 
 def _integer(sign: str, digits: str) -> int | float:
+    """Parses an integer in base 2, 8, 10 or 16. Like Go's parser, returns a float for "08" or on overflow."""
     if digits[0] == "0" and digits.isdigit():
         # "010" is octal, and "08" is no whole number.
         return int(sign + digits, 8) if set(digits) <= set("01234567") else float(sign + digits)

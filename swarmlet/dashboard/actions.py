@@ -41,9 +41,9 @@ from swarmlet.stack.rollback import plan_rollback, rollback_target
 _ATTEMPTS: Final = 5
 """How often a change is tried while it conflicts with others."""
 _HIDDEN: Final = "…"
-_SECRET: Final = frozenset({"set", "file", "base"})
-"""What has values of variables in it."""
-_NOTED_MAX: Final = 500
+_SECRET_KEYS: Final = frozenset({"set", "file", "base"})
+"""The request keys that may hold values of variables, and so are not logged."""
+_LOGGED_LENGTH_MAX: Final = 500
 
 log = structlog.get_logger(__name__)
 
@@ -59,7 +59,7 @@ class ActionRequest:
     worker: Worker
 
     async def check_losses(self, **change: Any) -> None:
-        """Raises _Unconfirmed if the page wants to show first what the change would lose."""
+        """Raises _Unconfirmed if the request has "askFirst" and the change would lose something."""
         if self.body.get("askFirst") is True:
             losses = await read_losses(stacks.cluster_of(self.control), **change)
             if losses:
@@ -67,57 +67,54 @@ class ActionRequest:
 
 
 class _Unconfirmed(Exception):
-    """Nothing was changed. The arguments are the losses."""
+    """The action needs the user's confirmation, and nothing was changed. The arguments are the losses."""
 
 
 Action = Callable[[ActionRequest], Awaitable[Warnings]]
 
 
 async def act(request: web.Request) -> web.Response:
-    """Carries out the action in the body; the answer has its warnings.
+    """Runs the action that the body names, and responds with its warnings.
 
-    It is done to the end even if the page is closed meanwhile. With "askFirst", an action that would lose
-    something is not carried out, and the answer has the losses.
+    The action completes even if the page is closed meanwhile. With "askFirst", an action that would lose
+    something is not run, and the response lists the losses.
     """
     access, control = await access_of(request), await control_of(request)
-    body, parts = await body_of(request, access), request.app[PARTS]
+    body, state = await body_of(request, access), request.app[PARTS]
     name = text_in(body, "do")
     action = ACTIONS.get(name)
     if action is None:
         raise InvalidArgument(f"unknown action {name!r}")
-    logger = log.bind(user=access.name, peer=request.remote, action=name, request=_noted(body))
+    logger = log.bind(user=access.name, peer=request.remote, action=name, request=_redacted_body(body))
     logger.info("the dashboard was used")
 
     warnings: Warnings = []
-    answer = {"warnings": warnings}
+    response = {"warnings": warnings}
 
     async def execute() -> None:
         try:
             # Some actions begin with a registry, which control does not see.
             require_operator(access)
-            warnings.extend(await action(ActionRequest(parts.node, control, body, parts.worker)))
+            warnings.extend(await action(ActionRequest(state.node, control, body, state.worker)))
         except _Unconfirmed as unconfirmed:
             logger.info("the dashboard's change waits for a confirmation")
-            answer["losses"] = list(unconfirmed.args)
+            response["losses"] = list(unconfirmed.args)
         except SwarmletError as error:
             logger.info("the dashboard's change was refused", reason=error.message)
             raise
 
-    await parts.at_work.run_shielded(execute())
-    return web.json_response(answer)
+    await state.running_actions.run_shielded(execute())
+    return web.json_response(response)
 
 
-def _noted(body: Mapping[str, Any]) -> str:
+def _redacted_body(body: Mapping[str, Any]) -> str:
     """Returns the request body for the log, shortened and without what may be a secret."""
-    shown = {key: _HIDDEN if key in _SECRET else value for key, value in body.items() if key != "do"}
+    shown = {key: _HIDDEN if key in _SECRET_KEYS else value for key, value in body.items() if key != "do"}
     text = json.dumps(shown, ensure_ascii=False)
-    return text if len(text) <= _NOTED_MAX else f"{text[:_NOTED_MAX]}{_HIDDEN}"
+    return text if len(text) <= _LOGGED_LENGTH_MAX else f"{text[:_LOGGED_LENGTH_MAX]}{_HIDDEN}"
 
 
-# ---- services
-
-
-async def _written(change: Callable[[], Awaitable[Any]]) -> Warnings:
+async def _retry_on_conflict(change: Callable[[], Awaitable[Any]]) -> Warnings:
     """Runs `change`, which reads and writes an object, and returns its warnings. Retries after a conflict."""
     for _ in range(_ATTEMPTS - 1):
         with contextlib.suppress(Conflict):
@@ -125,9 +122,14 @@ async def _written(change: Callable[[], Awaitable[Any]]) -> Warnings:
     return list((await change()).warnings)
 
 
-async def _changed(
+async def _edit_service(
     requested: ActionRequest, edit: Callable[[pb.ServiceSpec], None] = lambda _: None, **request: Any
 ) -> Warnings:
+    """Applies `edit` to the requested service's spec, checks for losses, and updates the service.
+
+    `request` holds further fields of the UpdateServiceRequest. Retries after a conflict.
+    """
+
     async def change() -> pb.UpdateServiceResponse:
         found = await requested.control.get_service(
             pb.GetServiceRequest(reference=text_in(requested.body, "id"))
@@ -149,12 +151,12 @@ async def _changed(
             )
         )
 
-    return await _written(change)
+    return await _retry_on_conflict(change)
 
 
-async def _scale(requested: ActionRequest) -> Warnings:
+async def _scale_service(requested: ActionRequest) -> Warnings:
     replicas = number_in(requested.body, "replicas")
-    return await _changed(requested, partial(set_replicas, replicas=replicas))
+    return await _edit_service(requested, partial(set_replicas, replicas=replicas))
 
 
 async def _update(requested: ActionRequest) -> Warnings:
@@ -180,7 +182,7 @@ async def _update(requested: ActionRequest) -> Warnings:
             pinned = PinnedImage(template.container_spec.image, tuple(template.placement.platforms))
             pinned.apply_to(spec.task_template)
         replaced = {*changed, *removed}
-        kept = [each for each in container.env if each.partition("=")[0] not in replaced]
+        kept = [entry for entry in container.env if entry.partition("=")[0] not in replaced]
         added = [f"{name}={value}" for name, value in changed.items()]
         if changed or removed:
             del container.env[:]
@@ -190,31 +192,28 @@ async def _update(requested: ActionRequest) -> Warnings:
         edited = deepcopy(found.service.spec)
         edit(edited)
         warnings = [*warnings, *await rebuild_warnings(requested.node, found.service, edited)]
-    return [*warnings, *await _changed(requested, edit)]
+    return [*warnings, *await _edit_service(requested, edit)]
 
 
-async def _roll_back(requested: ActionRequest) -> Warnings:
+async def _roll_back_service(requested: ActionRequest) -> Warnings:
     if "to" in requested.body:
-        return await _changed(requested, rollback="revision", revision=number_in(requested.body, "to"))
-    return await _changed(requested, rollback="previous")
+        return await _edit_service(requested, rollback="revision", revision=number_in(requested.body, "to"))
+    return await _edit_service(requested, rollback="previous")
 
 
-async def _restart(requested: ActionRequest) -> Warnings:
+async def _restart_service(requested: ActionRequest) -> Warnings:
     def edit(spec: pb.ServiceSpec) -> None:
         spec.task_template.force_update += 1
 
-    return await _changed(requested, edit)
+    return await _edit_service(requested, edit)
 
 
-async def _rebalance(requested: ActionRequest) -> Warnings:
-    def announce(spec: pb.ServiceSpec) -> None:
+async def _rebalance_service(requested: ActionRequest) -> Warnings:
+    def confirm_warnings(spec: pb.ServiceSpec) -> None:
         if requested.body.get("askFirst") is True and (warnings := rebalance_warnings([spec])):
             raise _Unconfirmed(*warnings)
 
-    return await _changed(requested, announce, rebalance=True)
-
-
-# ---- nodes
+    return await _edit_service(requested, confirm_warnings, rebalance=True)
 
 
 async def _update_node(requested: ActionRequest) -> Warnings:
@@ -237,13 +236,12 @@ async def _update_node(requested: ActionRequest) -> Warnings:
             pb.UpdateNodeRequest(node_id=node.id, version=node.version.index, spec=node.spec)
         )
 
-    return await _written(change)
-
-
-# ---- removing
+    return await _retry_on_conflict(change)
 
 
 def _removing(kind: str) -> Action:
+    """Returns the action that removes an object of this kind."""
+
     async def remove(requested: ActionRequest) -> Warnings:
         force = {"force": True} if kind == "node" and requested.body.get("force") is True else {}
         object_id = text_in(requested.body, "id")
@@ -278,11 +276,11 @@ async def _remove_stack(requested: ActionRequest) -> Warnings:
                 # A network that a late task is on gets its warning below.
                 with suppress(FailedPrecondition):
                     await until_ended(control, stack, {service.spec.name for service in found["service"]})
-            for each in objects:
+            for resource in objects:
                 try:
-                    await cluster(f"remove_{kind}", **{f"{kind}_id": each.id})
+                    await cluster(f"remove_{kind}", **{f"{kind}_id": resource.id})
                 except SwarmletError as error:
-                    warnings.append(f"{each.spec.name} stays: {error.message}")
+                    warnings.append(f"{resource.spec.name} stays: {error.message}")
     return warnings
 
 
@@ -301,12 +299,12 @@ async def _roll_back_stack(requested: ActionRequest) -> Warnings:
 
 
 ACTIONS: Final[Mapping[str, Action]] = {
-    "service scale": _scale,
+    "service scale": _scale_service,
     "service update": _update,
-    "service restart": _restart,
-    "service rollback": _roll_back,
-    "service promote": partial(_changed, promote=True),
-    "service rebalance": _rebalance,
+    "service restart": _restart_service,
+    "service rollback": _roll_back_service,
+    "service promote": partial(_edit_service, promote=True),
+    "service rebalance": _rebalance_service,
     "service rm": _removing("service"),
     "node update": _update_node,
     "node rm": _removing("node"),

@@ -15,13 +15,13 @@ from swarmlet.dashboard.assets import Asset, Assets
 from swarmlet.dashboard.auth import Authenticator
 from swarmlet.dashboard.failover import other_pages
 from swarmlet.dashboard.handoff_tokens import PASS_LENGTH_MAX
-from swarmlet.dashboard.middleware import POLICY, SHELL_POLICY, WEBHOOKS, Handler, guard, sign
+from swarmlet.dashboard.middleware import POLICY, SHELL_POLICY, WEBHOOKS, Handler, add_security_headers, guard
 from swarmlet.dashboard.request_context import BODY_BYTES_MAX, PARTS, AppState, body_of, text_in
 from swarmlet.dashboard.usage.plots import Plots
 from swarmlet.dashboard.usage.poller import UsagePoller
 from swarmlet.monitoring.feed import Feed
 
-_FOR_GOOD: Final = "public, max-age=31536000, immutable"
+_CACHE_FOREVER: Final = "public, max-age=31536000, immutable"
 
 log = structlog.get_logger(__name__)
 
@@ -33,10 +33,10 @@ def make_application(
 
     `names` are the host names that it accepts, besides addresses and localhost.
     """
-    application = web.Application(middlewares=[guard(names), _answering], client_max_size=BODY_BYTES_MAX)
+    application = web.Application(middlewares=[guard(names), _handle_errors], client_max_size=BODY_BYTES_MAX)
     application[PARTS] = AppState(node, authenticator, assets, Feed(node), UsagePoller(node), Plots(node))
-    application.on_response_prepare.append(sign)
-    application.on_shutdown.append(_end)
+    application.on_response_prepare.append(add_security_headers)
+    application.on_shutdown.append(_shut_down)
     application.router.add_routes(
         [
             web.post("/api/login", _login),
@@ -46,7 +46,7 @@ def make_application(
             web.post(f"{WEBHOOKS}{{secret}}", webhooks.call),
             web.get("/api/stack/{name}", stacks.file),
             web.get("/api/who", details.current_user),
-            web.get("/api/here", _here),
+            web.get("/api/here", _ping),
             web.get("/api/tab", websocket.serve),
             web.get("/api/shell", shell.serve),
             web.get("/api/inspect/{kind}/{id}", details.inspect),
@@ -55,10 +55,10 @@ def make_application(
             web.get("/api/diagnose", details.diagnose),
             web.get("/api/routes", details.routes),
             web.get("/api/volume-sizes", details.volume_sizes),
-            web.get("/api/{path:.*}", _nothing),
-            web.get(f"{assets.base}/{{name:.+}}", _asset),
-            web.get("/static/{path:.*}", _nothing),
-            web.get("/shell/{id}", _shell_page),
+            web.get("/api/{path:.*}", _not_found),
+            web.get(f"{assets.base}/{{name:.+}}", _serve_asset),
+            web.get("/static/{path:.*}", _not_found),
+            web.get("/shell/{id}", _serve_shell_page),
             web.get("/{path:.*}", _page),
         ]
     )
@@ -66,7 +66,8 @@ def make_application(
 
 
 @web.middleware
-async def _answering(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Turns a handler's exception into a JSON error response."""
     try:
         return await handler(request)
     except SwarmletError as error:
@@ -79,21 +80,19 @@ async def _answering(request: web.Request, handler: Handler) -> web.StreamRespon
         path = WEBHOOKS if request.path.startswith(WEBHOOKS) else request.path
         log.exception("a request of the dashboard failed", path=path)
         if request.writer.output_size:
-            # The browser must not take half an answer for a whole one.
+            # The browser must not take a truncated response for a whole one.
             raise ConnectionResetError from None
         return web.json_response({"error": "internal error; see the daemon's log"}, status=500)
 
 
-async def _end(application: web.Application) -> None:
+async def _shut_down(application: web.Application) -> None:
+    """Closes the tabs' WebSockets and stops the background tasks."""
     for socket in [*application[PARTS].tabs]:
         await socket.close(code=WSCloseCode.GOING_AWAY)
     await application[PARTS].feed.stop()
     await application[PARTS].uses.stop()
     await application[PARTS].plots.stop()
     application[PARTS].worker.stop()
-
-
-# ---- logging in
 
 
 async def _login(request: web.Request) -> web.Response:
@@ -111,13 +110,10 @@ async def _logout(request: web.Request) -> web.Response:
     return response
 
 
-# ---- files
-
-
 async def _page(request: web.Request) -> web.Response:
     """Serves the same document for every URL; its script reads the URL."""
-    response = _served(request, request.app[PARTS].assets["index.html"])
-    # It may find out which other manager is there, once this one is not.
+    response = _asset_response(request, request.app[PARTS].assets["index.html"])
+    # Lets the page probe the other managers if this one becomes unreachable.
     others = " ".join(["'self'", *(page["url"] for page in await other_pages(request))])
     response.headers["Content-Security-Policy"] = POLICY.replace(
         "connect-src 'self'", f"connect-src {others}"
@@ -125,31 +121,32 @@ async def _page(request: web.Request) -> web.Response:
     return response
 
 
-async def _here(_: web.Request) -> web.Response:
-    """Tells pages of other managers that this one answers, and nothing else."""
+async def _ping(_: web.Request) -> web.Response:
+    """Answers the liveness probe of pages from other managers, with an empty response."""
     return web.Response(status=204, headers={"Access-Control-Allow-Origin": "*"})
 
 
-async def _shell_page(request: web.Request) -> web.Response:
-    response = _served(request, request.app[PARTS].assets["shell.html"])
+async def _serve_shell_page(request: web.Request) -> web.Response:
+    response = _asset_response(request, request.app[PARTS].assets["shell.html"])
     response.headers["Content-Security-Policy"] = SHELL_POLICY
     return response
 
 
-async def _asset(request: web.Request) -> web.Response:
+async def _serve_asset(request: web.Request) -> web.Response:
     asset = request.app[PARTS].assets.get(request.match_info["name"])
     if asset is None:
-        return await _nothing(request)
-    response = _served(request, asset)
-    response.headers["Cache-Control"] = _FOR_GOOD
+        return await _not_found(request)
+    response = _asset_response(request, asset)
+    response.headers["Cache-Control"] = _CACHE_FOREVER
     return response
 
 
-async def _nothing(_: web.Request) -> web.Response:
+async def _not_found(_: web.Request) -> web.Response:
     return web.json_response({"error": "not found"}, status=404)
 
 
-def _served(request: web.Request, asset: Asset) -> web.Response:
+def _asset_response(request: web.Request, asset: Asset) -> web.Response:
+    """Returns a response with the asset, compressed if the client accepts gzip."""
     is_packed = "gzip" in request.headers.get("Accept-Encoding", "")
     response = web.Response(body=asset.packed if is_packed else asset.body, content_type=asset.content_type)
     response.charset = "utf-8"

@@ -21,7 +21,7 @@ _TYPES: Final = {
     ".txt": "text/plain",
 }
 _BASE = "{base}"
-"""Stands for that path in documents."""
+"""The placeholder for the versioned base path in HTML documents."""
 
 
 @dataclass(frozen=True)

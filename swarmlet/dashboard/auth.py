@@ -41,49 +41,53 @@ class _Entry:
 
 class Authenticator:
     def __init__(self, node: Node, shared_key: GetKey = bytes) -> None:
-        """`shared_key` is one that all managers have and nobody else."""
+        """Starts without sessions. `shared_key` returns the managers' key for signing handoff tokens."""
         self._node = node
         self._shared_key = shared_key
-        self._ended: dict[str, float] = {}
-        """Sessions and passes that were ended early, and when they would have expired."""
+        self._revoked: dict[str, float] = {}
+        """Logged-out sessions and used handoff tokens, each with the time until which it is refused."""
         self._links: dict[bytes, _Entry] = {}
         self._sessions: dict[bytes, _Entry] = {}
 
     def link(self, access: pb.AccessToken) -> str:
-        """Returns a secret that `enter` accepts once."""
-        return _remember(self._links, access, LINK_SECONDS)
+        """Creates the secret of a one-time login link with these permissions."""
+        return _issue_secret(self._links, access, LINK_SECONDS)
 
     async def enter(self, secret: str) -> str:
-        """Checks a secret and returns the cookie for its user. Raises Unauthenticated."""
-        found = handoff_tokens.read(secret, self._shared_key())
-        if found is not None:
-            return await self._continue(found)
+        """Logs in with a link's secret, an access token or a handoff token, and returns the cookie.
+
+        Raises Unauthenticated.
+        """
+        handoff = handoff_tokens.read(secret, self._shared_key())
+        if handoff is not None:
+            return await self._accept_handoff(handoff)
         if not 0 < len(secret) <= SECRET_LENGTH_MAX:
             raise Unauthenticated(REFUSED)
         entry = self._links.pop(_digest(secret), None)
         if entry is not None and entry.ends > time.monotonic():
-            return _remember(self._sessions, entry.access, SESSION_SECONDS)
-        if entry is None and await self._token(_digest(secret)) is not None:
-            self._ended.pop(_digest(secret).hex(), None)
+            return _issue_secret(self._sessions, entry.access, SESSION_SECONDS)
+        if entry is None and await self._find_access_token(_digest(secret)) is not None:
+            self._revoked.pop(_digest(secret).hex(), None)
             return secret
         raise Unauthenticated(REFUSED)
 
     async def leave(self, cookie: str) -> None:
+        """Logs out: ends the cookie's session, and revokes its handoff tokens at this manager."""
         if await self.authenticate(cookie) is None:
             # Only valid cookies take up memory.
             return
         self._sessions.pop(_digest(cookie), None)
-        self._end(_digest(cookie).hex(), time.time() + handoff_tokens.PASS_SECONDS)
+        self._revoke(_digest(cookie).hex(), time.time() + handoff_tokens.PASS_SECONDS)
 
     async def pass_on(self, cookie: str) -> str:
-        """A pass that logs the cookie's user in at other managers; empty if none can be made."""
+        """Returns a handoff token that logs the cookie's user in at other managers; empty if impossible."""
         access, key, digest = await self.authenticate(cookie), self._shared_key(), _digest(cookie)
         if access is None or not key:
             return ""
         entry = self._sessions.get(digest)
         seconds = SESSION_SECONDS if entry is None else entry.ends - time.monotonic()
         token = digest if entry is None else entry.token
-        found = HandoffToken(
+        handoff = HandoffToken(
             name=access.name,
             role=access.role,
             shell=access.shell,
@@ -91,22 +95,25 @@ class Authenticator:
             session=(token or digest).hex(),
             is_token=bool(token),
         )
-        return handoff_tokens.write(found, key)
+        return handoff_tokens.write(handoff, key)
 
-    async def _continue(self, found: HandoffToken) -> str:
+    async def _accept_handoff(self, handoff: HandoffToken) -> str:
         """Continues another manager's session here, with the same expiry."""
-        if found.number in self._ended or found.session in self._ended:
+        if handoff.number in self._revoked or handoff.session in self._revoked:
             raise Unauthenticated(REFUSED)
-        self._end(found.number, found.ends)
-        token = bytes.fromhex(found.session) if found.is_token else b""
-        if token and await self._token(token) is None:
+        self._revoke(handoff.number, handoff.ends)
+        token = bytes.fromhex(handoff.session) if handoff.is_token else b""
+        if token and await self._find_access_token(token) is None:
             raise Unauthenticated(REFUSED)
-        access = pb.AccessToken(name=found.name, role=found.role, shell=found.shell)
-        return _remember(self._sessions, access, found.session_ends - time.time(), token)
+        access = pb.AccessToken(name=handoff.name, role=handoff.role, shell=handoff.shell)
+        return _issue_secret(self._sessions, access, handoff.session_ends - time.time(), token)
 
-    def _end(self, what: str, until: float) -> None:
+    def _revoke(self, identifier: str, until: float) -> None:
+        """Marks a session or handoff token as revoked until that time, and drops expired marks."""
         now = time.time()
-        self._ended = {known: ends for known, ends in self._ended.items() if ends > now} | {what: until}
+        self._revoked = {known: ends for known, ends in self._revoked.items() if ends > now} | {
+            identifier: until
+        }
 
     async def authenticate(self, cookie: str) -> pb.AccessToken | None:
         """The permissions of the cookie's user; None if the cookie is not, or no longer, valid."""
@@ -114,12 +121,13 @@ class Authenticator:
             return None
         entry = self._sessions.get(_digest(cookie))
         if entry is None:
-            return await self._token(_digest(cookie))
+            return await self._find_access_token(_digest(cookie))
         if entry.ends <= time.monotonic():
             return None
-        return await self._token(entry.token) if entry.token else entry.access
+        return await self._find_access_token(entry.token) if entry.token else entry.access
 
-    async def _token(self, digest: bytes) -> pb.AccessToken | None:
+    async def _find_access_token(self, digest: bytes) -> pb.AccessToken | None:
+        """Looks up an access token by its digest; None if unknown. Raises Unauthenticated on failure."""
         # Also when there is no majority: that is when the pages are needed.
         control = self._node.control(CallOptions(may_be_stale=True))
         try:
@@ -134,9 +142,10 @@ def _digest(secret: str) -> bytes:
     return hashlib.sha256(secret.encode(errors="replace")).digest()
 
 
-def _remember(
+def _issue_secret(
     entries: dict[bytes, _Entry], access: pb.AccessToken, seconds: float, token: bytes = b""
 ) -> str:
+    """Stores a link or session under a new secret, which it returns. Evicts expired and excess entries."""
     now = time.monotonic()
     for known in [known for known, entry in entries.items() if entry.ends <= now]:
         del entries[known]

@@ -22,12 +22,12 @@ KEY_HEADER: Final = "Swarmlet-Key"
 _KEY_PARAMETER: Final = "key"
 """For WebSockets and downloads, to which a page cannot add a header."""
 _ENCRYPTED: Final = "encrypted."
-"""Credentials contain no dot."""
+"""The prefix of an encrypted cookie. Plain credentials contain no dot."""
 
 
 def credential_of(request: web.Request) -> str:
     """The session's secret or the access token; empty without a cookie, or without the cookie's key."""
-    cookie, cipher = request.cookies.get(_name(request), ""), _cipher(request)
+    cookie, cipher = request.cookies.get(_cookie_name(request), ""), _cipher(request)
     if not cookie.startswith(_ENCRYPTED):
         return cookie
     if cipher is None:
@@ -46,11 +46,12 @@ def require_key_of_browsers(request: web.Request) -> None:
 
 
 def set_cookie(request: web.Request, response: web.Response, credential: str) -> None:
+    """Sets the login cookie, encrypted with the page's key if the request has one."""
     cipher = _cipher(request)
     if cipher is not None:
         credential = _ENCRYPTED + cipher.encrypt(credential.encode()).decode().rstrip("=")
     response.set_cookie(
-        _name(request),
+        _cookie_name(request),
         credential,
         max_age=SESSION_SECONDS,
         httponly=True,
@@ -60,22 +61,23 @@ def set_cookie(request: web.Request, response: web.Response, credential: str) ->
 
 
 def encrypt_plain_cookie(request: web.Request, response: web.Response) -> None:
-    """Replaces the cookie that a browser got from an older version."""
-    cookie = request.cookies.get(_name(request), "")
+    """Replaces an unencrypted cookie from an older version by an encrypted one, if the page has a key."""
+    cookie = request.cookies.get(_cookie_name(request), "")
     if cookie and not cookie.startswith(_ENCRYPTED) and _cipher(request) is not None:
         set_cookie(request, response, cookie)
 
 
 def delete_cookie(request: web.Request, response: web.Response) -> None:
-    response.del_cookie(_name(request), httponly=True, samesite="Strict", secure=request.secure)
+    response.del_cookie(_cookie_name(request), httponly=True, samesite="Strict", secure=request.secure)
 
 
-def _name(request: web.Request) -> str:
-    """Contains the port, so that tunnels to several dashboards do not replace each other's cookies."""
+def _cookie_name(request: web.Request) -> str:
+    """Returns the cookie's name. It has the port, so that tunnels to several dashboards do not clash."""
     return f"swarmlet-{request.url.port}"
 
 
 def _cipher(request: web.Request) -> Fernet | None:
+    """Returns the cookie's cipher, derived from the key that the page has sent; None without a key."""
     key = request.headers.get(KEY_HEADER) or request.query.get(_KEY_PARAMETER)
     if not key:
         return None

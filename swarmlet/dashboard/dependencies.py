@@ -51,16 +51,17 @@ class PageProgress:
             await until_ended(self._control, self._stack, names)
 
     def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
+        """Registers the service, so that `is_up` and `failure` can watch it on demand."""
         self._unwatched[key] = partial(
             until_up, self._control, service, must_complete=must_complete, is_changed=is_changed
         )
 
     def is_up(self, key: str) -> bool:
-        ended = self._ended(key)
+        ended = self._finished_watch(key)
         return ended is not None and ended.result() is None
 
     def failure(self, key: str) -> str | None:
-        ended = self._ended(key)
+        ended = self._finished_watch(key)
         return None if ended is None else ended.result()
 
     async def wait(self, is_enough: Callable[[], bool]) -> None:
@@ -68,8 +69,8 @@ class PageProgress:
             running = [task for task in self._watching.values() if not task.done()]
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
 
-    def _ended(self, key: str) -> asyncio.Task[str | None] | None:
-        """The watch of a service, if it has ended. It begins here: most services are never waited for."""
+    def _finished_watch(self, key: str) -> asyncio.Task[str | None] | None:
+        """Returns the service's watch if it has finished. Starts it lazily, since few are ever needed."""
 
         async def watch(until: Callable[[], Coroutine[Any, Any, None]]) -> str | None:
             try:

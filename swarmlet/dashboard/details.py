@@ -127,7 +127,7 @@ async def download_logs(request: web.Request) -> web.StreamResponse:
         {"of": request.query.get("of", ""), "stack": request.query.get("stack", ""), "tail": -1}
     )
     name = re.sub(r"[^\w.-]", "_", reference)[:100] or "logs"
-    answer = web.StreamResponse(
+    download = web.StreamResponse(
         headers={
             "Content-Type": "text/plain; charset=utf-8",
             "Content-Disposition": f'attachment; filename="{name}.log"',
@@ -136,27 +136,27 @@ async def download_logs(request: web.Request) -> web.StreamResponse:
     try:
         async with aclosing(followed_logs(lambda: control, requested)) as responses:  # type: ignore[type-var]
             async for response in responses:
-                if not answer.prepared:
+                if not download.prepared:
                     # Not before, so that a request for an unknown service gets an error instead of a file.
-                    await answer.prepare(request)
+                    await download.prepare(request)
                 lines = [b"# " + warning.encode() + b"\n" for warning in response.warnings]
                 for line in response.lines:
                     at = datetime.fromtimestamp(line.timestamp.seconds, UTC)
                     head = f"{at:%Y-%m-%dT%H:%M:%S}.{line.timestamp.nanos:09d}Z {line.task_id[:12]} "
                     lines.append(head.encode() + line.data + b"\n")
-                await answer.write(b"".join(lines))
+                await download.write(b"".join(lines))
     except SwarmletError as error:
-        if not answer.prepared:
+        if not download.prepared:
             raise
-        await answer.write(f"# {error.message}\n".encode())
-    if not answer.prepared:
-        await answer.prepare(request)
-    await answer.write_eof()
-    return answer
+        await download.write(f"# {error.message}\n".encode())
+    if not download.prepared:
+        await download.prepare(request)
+    await download.write_eof()
+    return download
 
 
 async def diagnose(request: web.Request) -> web.Response:
-    """The findings of `network diagnose`; takes some seconds."""
+    """Runs `network diagnose` and responds with its findings; takes some seconds."""
     control = await control_of(request)
     requested = pb.DiagnoseNetworksRequest(reference=request.query.get("of", ""))
     diagnosis = pb.NetworkDiagnosis()
@@ -187,9 +187,9 @@ async def routes(request: web.Request) -> web.Response:
     response = await control.list_routes(pb.ListRoutesRequest())
     now = datetime.now(UTC)
     certificates = {
-        route_name(each.route): state_of(each.certificate, now)._asdict() for each in response.routes
+        route_name(status.route): state_of(status.certificate, now)._asdict() for status in response.routes
     }
-    problems = {route_name(each.route): each.problem for each in response.routes if each.problem}
+    problems = {route_name(status.route): status.problem for status in response.routes if status.problem}
     return web.json_response(
         {"certificates": certificates, "problems": problems, "warnings": list(response.warnings)}
     )

@@ -26,7 +26,7 @@ async def other_pages(request: web.Request) -> list[Row]:
         if manager.id == node.info().node_id:
             continue
         host = _host_of(manager, node.hostname.lower(), (request.url.host or "").lower())
-        # Without TLS there is none but on loopback.
+        # Without TLS, dashboards listen only on loopback.
         if host and (request.secure or is_loopback(host)):
             scheme = "https" if request.secure else "http"
             found.append({"name": node_row(manager)["name"], "url": f"{scheme}://{join_address(host, port)}"})

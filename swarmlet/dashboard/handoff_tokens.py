@@ -1,8 +1,8 @@
 """Signed handoff tokens, with which a page whose manager is lost logs in at another one.
 
-All managers have the signing key. An open page keeps a pass in memory and gets a new one every few
-minutes. Passes are neither stored nor looked up, so they also work without a majority. Each manager
-accepts a pass once.
+All managers have the signing key. An open page keeps a token (its "pass") in memory and gets a new one every
+few minutes. Tokens are neither stored nor looked up, so they also work without a majority. Each manager
+accepts a token once.
 """
 
 from __future__ import annotations
@@ -43,29 +43,30 @@ class HandoffToken:
     number: str = ""
 
 
-def write(found: HandoffToken, key: bytes) -> str:
-    body = asdict(found) | {"ends": time.time() + PASS_SECONDS, "number": secrets.token_hex(8)}
+def write(token: HandoffToken, key: bytes) -> str:
+    """Serializes and signs the handoff token, with a new expiry time and nonce."""
+    body = asdict(token) | {"ends": time.time() + PASS_SECONDS, "number": secrets.token_hex(8)}
     text = json.dumps(body, separators=(",", ":")).encode()
     return base64.urlsafe_b64encode(_mac(text, key) + text).decode().rstrip("=")
 
 
 def read(text: str, key: bytes) -> HandoffToken | None:
-    """The pass in the text; None if it is invalid or has expired."""
+    """Verifies and parses a handoff token; None if it is invalid or has expired."""
     if not key or not _MAC_BYTES < len(text) <= PASS_LENGTH_MAX or not text.isascii():
         return None
     try:
-        found = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
+        decoded = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
     except binascii.Error:
         return None
-    mac, body = found[:_MAC_BYTES], found[_MAC_BYTES:]
+    mac, body = decoded[:_MAC_BYTES], decoded[_MAC_BYTES:]
     if not hmac.compare_digest(mac, _mac(body, key)):
         return None
     try:
-        known = HandoffToken(**json.loads(body))
+        token = HandoffToken(**json.loads(body))
     except TypeError:
-        # Another version's, which says other things.
+        # A token from another version, with other fields.
         return None
-    return known if time.time() < min(known.ends, known.session_ends) else None
+    return token if time.time() < min(token.ends, token.session_ends) else None
 
 
 def _mac(body: bytes, key: bytes) -> bytes:

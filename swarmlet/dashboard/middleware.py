@@ -18,9 +18,9 @@ POLICY: Final = (
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
 SHELL_POLICY: Final = POLICY.replace("style-src 'self'", "style-src 'self' 'unsafe-inline'")
-"""The terminal writes its own styles. No other page has it."""
+"""The policy of the shell page alone, whose terminal needs inline styles."""
 WEBHOOKS: Final = "/hooks/"
-"""Followed by a secret, which is all that a sender needs, under any host name."""
+"""The path prefix of webhooks. The secret that follows it is their only authentication."""
 
 _HEADERS: Final = {
     "Server": "Swarmlet",
@@ -34,9 +34,9 @@ _HEADERS: Final = {
 
 
 def guard(names: Collection[str]) -> Middleware:
-    """Accepts requests for an address or one of the names; changes only from the dashboard's own pages.
+    """Returns middleware that refuses unknown host names, and cross-origin changes and WebSockets.
 
-    A site that points its own name to this address (DNS rebinding) would request that name.
+    Addresses, localhost and `names` are known; checking the name prevents DNS rebinding. Webhooks are exempt.
     """
     known = {"localhost", *(name.lower() for name in names)}
 
@@ -59,7 +59,7 @@ def guard(names: Collection[str]) -> Middleware:
     return guarded
 
 
-async def sign(_: web.Request, response: web.StreamResponse) -> None:
+async def add_security_headers(_: web.Request, response: web.StreamResponse) -> None:
     for name, value in _HEADERS.items():
         response.headers.setdefault(name, value)
 
@@ -72,5 +72,5 @@ def _host_of(authority: str) -> str:
 
 
 def _is_same_origin(request: web.Request) -> bool:
-    """Whether the page that asks came from here. Browsers always say where it came from."""
+    """Whether the Origin header matches the Host header. Browsers send it with changes and WebSockets."""
     return urlsplit(request.headers.get("Origin", "")).netloc.lower() == request.host.lower() != ""

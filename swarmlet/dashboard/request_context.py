@@ -39,7 +39,7 @@ class AppState:
     plots: Plots
     tabs: set[web.WebSocketResponse] = field(default_factory=set)
     """All open tabs' connections, closed when the daemon stops."""
-    at_work: TaskSet = field(default_factory=TaskSet)
+    running_actions: TaskSet = field(default_factory=TaskSet)
     """Changes that are being made."""
     worker: Worker = field(default_factory=Worker)
 
@@ -56,7 +56,7 @@ async def access_of(request: web.Request) -> pb.AccessToken:
 
 
 async def pass_of(request: web.Request) -> str:
-    """A pass that logs the user in at other managers; empty if none can be made. Raises Unauthenticated."""
+    """Returns a handoff token for logging in at other managers, or "". Raises Unauthenticated."""
     return await request.app[PARTS].authenticator.pass_on(credential_of(request))
 
 
@@ -70,7 +70,7 @@ async def control_of(request: web.Request, options: CallOptions = CallOptions())
 async def body_of(request: web.Request, access: pb.AccessToken | None = None) -> dict[str, Any]:
     """The request's JSON object; `access` is the user's, if logged in. Raises SwarmletError."""
     if request.content_type != "application/json":
-        # What a form of another site can send has another type.
+        # Prevents CSRF: a form on another site cannot send this content type.
         raise InvalidArgument("expected a JSON document")
     body = await request.read()
     if len(body) > SMALL_BODY_BYTES_MAX:

@@ -35,9 +35,9 @@ NOWHERE: Final = "none"
 DEFAULT_ADDRESS: Final = "127.0.0.1:8377"
 _STOP_SECONDS: Final = 0.2
 _RENEW_SECONDS: Final = 300.0
-"""The pause between looks for a certificate that others have renewed, or for a new root."""
+"""The interval between checks for a renewed certificate, or for a new root."""
 _PROVISIONAL_SECONDS: Final = 1.0
-"""The pause between looks for a certificate that replaces a provisional one."""
+"""The interval between those checks while the certificate is provisional."""
 
 log = structlog.get_logger(__name__)
 
@@ -57,11 +57,11 @@ class Certificate:
 
 
 GetCertificate = Callable[[], Awaitable[Certificate]]
-"""Raises SwarmletError."""
+"""Returns the dashboard's current certificate. Raises SwarmletError."""
 
 
 class Dashboard:
-    """Call `start`, then `open` any number of times, then `stop`. One event loop."""
+    """The dashboard's HTTP server. On one event loop, call `start`, `open` as needed, then `stop`."""
 
     def __init__(
         self,
@@ -73,11 +73,12 @@ class Dashboard:
         is_always_certified: bool = False,
         shared_key: Callable[[], bytes] = bytes,
     ) -> None:
-        """`address` is HOST:PORT or "none"; empty: DEFAULT_ADDRESS, or any free port there, once asked for.
+        """Configures the server without listening yet.
 
-        `names` are those that browsers may ask for it by, beside its addresses. Without a
-        `certificate` it is served on loopback alone, where it is used only if `is_always_certified`.
-        `shared_key` is one that all managers have and nobody else: with it they take over each other's pages.
+        `address` is HOST:PORT or "none". If it is empty, the first `open` listens on DEFAULT_ADDRESS, or on
+        any free port there. `names` are the host names that browsers may use, besides addresses. Without a
+        `certificate` only loopback can be served; there, TLS is used only if `is_always_certified`.
+        `shared_key` returns the managers' key for signing handoff tokens.
         """
         self._node = node
         self._address = address
@@ -119,7 +120,7 @@ class Dashboard:
             if self._authenticator is None:
                 await self._serve()
             elif self._certificate is not None and self._certificate.is_provisional:
-                await self._certify()
+                await self._reload_certificate()
         assert self._authenticator is not None
         from swarmlet.dashboard.auth import LINK_SECONDS
 
@@ -136,14 +137,17 @@ class Dashboard:
         )
 
     async def _serve(self) -> None:
+        """Binds the address and starts the web application, with TLS where it is required."""
         expected = f'such as {DEFAULT_ADDRESS}, or "none"'
         host, port = split_listen_address(self._address or DEFAULT_ADDRESS, "--dashboard-addr", expected)
         listener = await asyncio.to_thread(_listen, host, port, is_free_choice=not self._address)
         try:
             host, port = listener.getsockname()[:2]
             if self._is_always_certified or not (host.startswith("127.") or host == "::1"):
-                await self._certify()
-                self._renewing = asyncio.create_task(self._renew(), name="dashboard certificate")
+                await self._reload_certificate()
+                self._renewing = asyncio.create_task(
+                    self._reload_certificate_periodically(), name="dashboard certificate"
+                )
             runner, authenticator = await asyncio.to_thread(
                 _make_runner, self._node, self._names, self._shared_key
             )
@@ -159,7 +163,7 @@ class Dashboard:
         self._authenticator, self._bound = authenticator, (host, port)
         log.info("the dashboard is served", address=join_address(host, port))
 
-    async def _certify(self) -> None:
+    async def _reload_certificate(self) -> None:
         """Loads the current certificate for new connections."""
         if self._get_certificate is None:
             raise FailedPrecondition("the dashboard needs a certificate to be served to other hosts")
@@ -168,12 +172,12 @@ class Dashboard:
             await asyncio.to_thread(_load, self._context, found)
             self._certificate = found
 
-    async def _renew(self) -> None:
+    async def _reload_certificate_periodically(self) -> None:
         while True:
             is_provisional = self._certificate is not None and self._certificate.is_provisional
             await asyncio.sleep(_PROVISIONAL_SECONDS if is_provisional else _RENEW_SECONDS)
             try:
-                await self._certify()
+                await self._reload_certificate()
             except SwarmletError as error:
                 log.warning("the dashboard keeps its certificate", reason=error.message)
 
@@ -183,9 +187,9 @@ def _load(context: ssl.SSLContext, certificate: Certificate) -> None:
     file = syscalls.memfd_create("certificate")
     try:
         os.write(file, certificate.key_pem + b"\n" + certificate.chain_pem)
-        # First elsewhere: a context that refuses a certificate has lost its former one.
-        for each in (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), context):
-            each.load_cert_chain(f"/proc/self/fd/{file}")
+        # Try a scratch context first: one that refuses a certificate has lost its former one.
+        for target in (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), context):
+            target.load_cert_chain(f"/proc/self/fd/{file}")
     except (ssl.SSLError, OSError) as error:
         raise FailedPrecondition(
             f"the dashboard's certificate cannot be used: {error.strerror or error}"
@@ -197,7 +201,7 @@ def _load(context: ssl.SSLContext, certificate: Certificate) -> None:
 def _make_runner(
     node: Node, names: tuple[str, ...], shared_key: Callable[[], bytes]
 ) -> tuple[web.AppRunner, Authenticator]:
-    """Loads the HTTP library and the pages: a third of a second."""
+    """Builds the application's runner and authenticator. Blocks for a third of a second while loading."""
     from aiohttp import web
 
     from swarmlet.dashboard.application import make_application
@@ -213,7 +217,7 @@ def _make_runner(
 
 
 def _listen(host: str, port: int, *, is_free_choice: bool) -> socket.socket:
-    """Listens on any free port if this one is taken and the user did not choose it."""
+    """Opens the listening socket. If that fails and `is_free_choice`, falls back to any free port."""
     try:
         return _bind(host, port)
     except OSError as error:

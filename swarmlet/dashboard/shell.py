@@ -20,13 +20,14 @@ from swarmlet.util.task_set import cancel
 _SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash || exec sh")
 _CELLS_MAX: Final = 1_000
 _MESSAGE_BYTES_MAX: Final = 1024 * 1024
-_BEAT_SECONDS: Final = 20.0
+_HEARTBEAT_SECONDS: Final = 20.0
 _CHECK_SECONDS: Final = 10.0
 
 log = structlog.get_logger(__name__)
 
 
 async def serve(request: web.Request) -> web.WebSocketResponse:
+    """Runs an interactive shell in a task, and relays it over a WebSocket."""
     access, control = await access_of(request), await control_of(request)
     reference = request.query.get("of", "")
     first = pb.ExecRequest(reference=reference)
@@ -34,21 +35,23 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
     first.spec.env.append("TERM=xterm-256color")
     first.spec.tty = first.spec.stdin = True
     first.spec.size.CopyFrom(_size(request.query.get("rows", ""), request.query.get("columns", "")))
-    socket = web.WebSocketResponse(heartbeat=_BEAT_SECONDS, max_msg_size=_MESSAGE_BYTES_MAX, compress=False)
+    socket = web.WebSocketResponse(
+        heartbeat=_HEARTBEAT_SECONDS, max_msg_size=_MESSAGE_BYTES_MAX, compress=False
+    )
     await socket.prepare(request)
     request.app[PARTS].tabs.add(socket)
     log.info("a shell was opened", user=access.name, task=reference, peer=request.remote)
     inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
 
-    async def typed() -> AsyncGenerator[pb.ExecRequest, None]:
+    async def exec_requests() -> AsyncGenerator[pb.ExecRequest, None]:
         yield first
         while True:
             yield pb.ExecRequest(input=await inputs.get())
 
-    async def show() -> None:
+    async def forward_output() -> None:
         last: dict[str, object] = {}
         try:
-            async with aclosing(control.exec(typed())) as outputs:
+            async with aclosing(control.exec(exec_requests())) as outputs:
                 async for output in outputs:
                     if output.stdout or output.stderr:
                         await socket.send_bytes(output.stdout or output.stderr)
@@ -71,10 +74,10 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
             await socket.send_str(dumps({"error": refusal.message}))
             await socket.close()
 
-    showing, checking = asyncio.create_task(show()), asyncio.create_task(check())
+    forwarding, checking = asyncio.create_task(forward_output()), asyncio.create_task(check())
     try:
         async for message in socket:
-            if showing.done():
+            if forwarding.done():
                 break
             if message.type is WSMsgType.BINARY:
                 await inputs.put(pb.ExecInput(stdin=message.data))
@@ -82,10 +85,10 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
                 size = json.loads(message.data)
                 await inputs.put(pb.ExecInput(size=_size(str(size["rows"]), str(size["columns"]))))
     except (ValueError, KeyError, TypeError, SwarmletError):
-        # Only our own pages speak here.
+        # The dashboard's pages send no invalid messages, so just end the shell.
         pass
     finally:
-        await cancel(showing, checking)
+        await cancel(forwarding, checking)
         request.app[PARTS].tabs.discard(socket)
         log.info("a shell was closed", user=access.name, task=reference)
     return socket

@@ -37,7 +37,7 @@ FILE_LENGTH_MAX: Final = 1_000_000
 
 
 async def file(request: web.Request) -> web.Response:
-    """The stack as a Compose file. Only for operators: it has the values of variables."""
+    """Responds with the stack as a Compose file. Only for operators: it has the values of variables."""
     access, control = await access_of(request), await control_of(request, CallOptions(may_be_stale=True))
     if access.role != pb.ACCESS_ROLE_OPERATOR:
         raise PermissionDenied("only operators see a stack's file, as there may be passwords in it")
@@ -53,14 +53,14 @@ async def file(request: web.Request) -> web.Response:
 
 
 async def preview(request: web.Request) -> web.Response:
-    """The changes that `deploy` would make, and the difference between the two files."""
+    """Responds with the changes that deploying the edited file would make, and with the file's diff."""
     access = await access_of(request)
     require_operator(access)
-    body, parts = await body_of(request, access), request.app[PARTS]
-    plan, state, warnings = await _plan(body, parts.node, parts.worker)
+    body, app_state = await body_of(request, access), request.app[PARTS]
+    plan, state, warnings = await _plan(body, app_state.node, app_state.worker)
     # The operator has the stack's file, with all its values, on the same page.
-    found = await preview_plan(cluster_of(parts.node.control()), plan, state, is_redacted=False)
-    lines = await parts.worker.run(difference, body.get("base", ""), body.get("file", ""))
+    found = await preview_plan(cluster_of(app_state.node.control()), plan, state, is_redacted=False)
+    lines = await app_state.worker.run(difference, body.get("base", ""), body.get("file", ""))
     return web.json_response(
         {
             "changes": [headline(change) for change in found.changes],
@@ -84,7 +84,10 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
 async def carry_out(
     plan: DeploymentPlan, control: ControlInterface, warnings: list[str], verb: str
 ) -> list[str]:
-    """Returns `warnings` with those of the deployment. `verb` is that of `recorded`. Raises SwarmletError."""
+    """Runs the plan under a command record for `verb`, and returns `warnings` plus the deployment's.
+
+    Raises SwarmletError.
+    """
     name = plan.stack.name
     async with recorded(control, name, verb) as cluster, PageProgress(control, name) as progress:
         progress.warnings += warnings
@@ -96,21 +99,21 @@ async def carry_out(
 
 
 async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[DeploymentPlan, State, list[str]]:
-    """The plan with pinned images, the state that it is for, and warnings about the file and images.
+    """Plans the edit from the body's `base` to its `file`, with pinned images. For operators only.
 
-    For operators only. `file` is what `base` was changed to. Raises SwarmletError with all errors.
+    Returns the plan, the state that it is based on, and warnings. Raises SwarmletError with all errors.
     """
     name = text_in(body, "id")
     base, edited = (text_in(body, key, length_max=FILE_LENGTH_MAX) for key in ("base", "file"))
-    project = await worker.run(_project, edited)
+    project = await worker.run(_parse_project, edited)
     after = await worker.run(convert, project, name)
-    before = await worker.run(lambda: convert(_project(base), name))
+    before = await worker.run(lambda: convert(_parse_project(base), name))
     # The daemon's own rights: the checks need the cluster's settings, which no token may read.
     cluster = partial(send_request, node.control())
     state = await read_state(cluster, after)
     in_use = await configs_in_use(cluster, name, state.services.values())
     plan = await worker.run(plan_edit, before, after, project, state, in_use)
-    warnings = [each.strip() for each in project.warnings]
+    warnings = [warning.strip() for warning in project.warnings]
     for change in plan.services:
         template, current = change.spec.task_template, change.current
         if (
@@ -121,7 +124,7 @@ async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[Deplo
     return plan, state, warnings
 
 
-def _project(text: str) -> Project:
+def _parse_project(text: str) -> Project:
     return read([Source("compose.yml", text)], {}, Path("/"), _no_file)
 
 
@@ -137,10 +140,14 @@ def _change_row(change: PreviewedChange) -> Row:
         "action": change.action,
         "title": headline(change),
         "settings": [
-            {"path": each.path}
-            if each.is_hidden
-            else {"path": each.path, "old": each.text_of(each.old), "new": each.text_of(each.new)}
-            for each in shown_settings(change)
+            {"path": setting.path}
+            if setting.is_hidden
+            else {
+                "path": setting.path,
+                "old": setting.text_of(setting.old),
+                "new": setting.text_of(setting.new),
+            }
+            for setting in shown_settings(change)
         ],
         "tasks": describe_tasks(change),
         "unplaced": list(describe_unplaced(change)),
@@ -148,7 +155,7 @@ def _change_row(change: PreviewedChange) -> Row:
 
 
 def cluster_of(control: ControlInterface) -> Cluster:
-    """Returns a connection that also finds losses while the leader is too old for that."""
+    """Wraps control as a Cluster, which computes `preview_losses` itself if the leader is too old."""
 
     async def call(operation: str, /, **fields: Any) -> Any:
         try:

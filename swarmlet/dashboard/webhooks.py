@@ -12,5 +12,6 @@ from swarmlet.transport.hooks import respond_to_hook
 
 
 async def call(request: web.Request) -> web.Response:
+    """Handles a request to the webhook whose secret is in the path."""
     control_for = request.app[PARTS].node.control
     return await respond_to_hook(request, request.match_info["secret"], partial(call_as_hook, control_for))

@@ -35,16 +35,16 @@ from swarmlet.util.task_set import cancel
 
 STREAMS_MAX: Final = 10_000
 LOGS_AT_ONCE: Final = 16
-"""Others wait: the overview asks for the last lines of every service that fails."""
+"""A tab's concurrent log streams. More must wait: the overview requests logs of every failing service."""
 MESSAGE_BYTES_MAX: Final = 16 * 1024
 LINES_WAITING_MAX: Final = 5_000
 """Waiting lines of a log; a tab that reads too slowly is told how many older ones were dropped."""
 LETTERS_WAITING_MAX: Final = 4 * 1024 * 1024
 LINES_AT_ONCE: Final = 1_000
 LINE_LENGTH_MAX: Final = 16 * 1024
-_COMBINED_SECONDS: Final = 0.1
+_BATCH_SECONDS: Final = 0.1
 _USE_SECONDS: Final = 2.0
-_BEAT_SECONDS: Final = 20.0
+_HEARTBEAT_SECONDS: Final = 20.0
 _CHECK_SECONDS: Final = 10.0
 LOGGED_OUT: Final = 4401
 """The code with which a connection is closed after its token was removed."""
@@ -55,8 +55,11 @@ Messages = AsyncGenerator[Row, None]
 
 
 async def serve(request: web.Request) -> web.WebSocketResponse:
+    """Serves an authenticated tab's WebSocket until it closes."""
     access = await access_of(request)
-    socket = web.WebSocketResponse(heartbeat=_BEAT_SECONDS, max_msg_size=MESSAGE_BYTES_MAX, compress=False)
+    socket = web.WebSocketResponse(
+        heartbeat=_HEARTBEAT_SECONDS, max_msg_size=MESSAGE_BYTES_MAX, compress=False
+    )
     await socket.prepare(request)
     tab = _Tab(request, socket, access)
     request.app[PARTS].tabs.add(socket)
@@ -76,22 +79,24 @@ class _Tab:
         self._logs_at_once = asyncio.Semaphore(LOGS_AT_ONCE)
 
     async def run(self) -> None:
-        feeding = asyncio.create_task(self._feed())
-        checking = asyncio.create_task(self._check())
+        """Sends the feed and handles the page's stream requests until the socket closes."""
+        feeding = asyncio.create_task(self._send_feed())
+        checking = asyncio.create_task(self._watch_login())
         try:
             async for message in self._socket:
                 try:
-                    self._take(message.data if message.type is WSMsgType.TEXT else "")
+                    self._handle_message(message.data if message.type is WSMsgType.TEXT else "")
                 except (ValueError, KeyError, SwarmletError):
-                    # Only our own pages speak here.
+                    # The dashboard's pages send no invalid messages.
                     await self._socket.close(code=WSCloseCode.POLICY_VIOLATION)
         finally:
             await cancel(feeding, checking, *self._streams.values())
 
     def _control(self, options: CallOptions = CallOptions()) -> ControlInterface:
+        """Returns control, limited to the user's permissions."""
         return PermittedControl(self._request.app[PARTS].node.control(options), self._access)
 
-    async def _feed(self) -> None:
+    async def _send_feed(self) -> None:
         frames = self._request.app[PARTS].feed.frames(self._request.query.get("mark", ""))
         try:
             async with aclosing(frames):
@@ -103,8 +108,8 @@ class _Tab:
         except ConnectionError:
             pass
 
-    async def _check(self) -> None:
-        """Renews the tab's pass for failover, and closes the socket once the user is logged out."""
+    async def _watch_login(self) -> None:
+        """Renews the tab's handoff token, and closes the socket once the user is logged out."""
         passed_at = -math.inf
         while True:
             try:
@@ -120,7 +125,7 @@ class _Tab:
                 return
             await asyncio.sleep(_CHECK_SECONDS)
 
-    def _take(self, text: str) -> None:
+    def _handle_message(self, text: str) -> None:
         """Starts or stops the stream that a message names.
 
         Raises ValueError, KeyError or InvalidArgument if invalid.
@@ -137,20 +142,21 @@ class _Tab:
         if len(self._streams) >= STREAMS_MAX:
             raise InvalidArgument("too many streams")
         begin: Mapping[str, Callable[[Row], Messages]] = {
-            "logs": self._logs,
-            "events": self._events,
-            "use": self._use,
-            "plots": self._plots,
+            "logs": self._stream_logs,
+            "events": self._stream_events,
+            "use": self._stream_usage,
+            "plots": self._stream_plots,
         }
         task = asyncio.create_task(self._send(number, begin[requested["do"]](requested)))
         self._streams[number] = task
-        task.add_done_callback(lambda done: self._forget(number, done))
+        task.add_done_callback(lambda done: self._unregister_stream(number, done))
 
-    def _forget(self, number: int, task: asyncio.Task[None]) -> None:
+    def _unregister_stream(self, number: int, task: asyncio.Task[None]) -> None:
         if self._streams.get(number) is task:
             del self._streams[number]
 
     async def _send(self, number: int, messages: Messages) -> None:
+        """Sends a stream's messages under its id, then a final one with "end" and any error."""
         last: Row = {"end": True}
         try:
             async with aclosing(messages):
@@ -166,9 +172,7 @@ class _Tab:
         with suppress(ConnectionError):
             await self._socket.send_str(dumps({"id": number, **last}))
 
-    # ---- what pages ask for
-
-    async def _logs(self, requested: Row) -> Messages:
+    async def _stream_logs(self, requested: Row) -> Messages:
         request = logs_request(requested)
         async with (
             self._logs_at_once,
@@ -177,7 +181,7 @@ class _Tab:
             async for batch in batches:
                 yield batch
 
-    async def _events(self, requested: Row) -> Messages:
+    async def _stream_events(self, requested: Row) -> Messages:
         request = pb.EventsRequest(recorded_max=number_in(requested, "most") if "most" in requested else 0)
         request.since.FromSeconds(number_in(requested, "since", most=2**40))
         options = CallOptions(may_be_stale=True)
@@ -188,18 +192,18 @@ class _Tab:
                     "warnings": [*response.warnings],
                 }
 
-    async def _use(self, requested: Row) -> Messages:
+    async def _stream_usage(self, requested: Row) -> Messages:
         uses, object_id = self._request.app[PARTS].uses, text_in(requested, "of")
         with uses.wanted():
             # Nodes answer once a second.
-            pause = _COMBINED_SECONDS
+            pause = _BATCH_SECONDS
             while True:
                 await asyncio.sleep(pause)
                 found = {**uses.sums(), "tasks": uses.tasks_of(object_id) if object_id else {}}
-                pause = _USE_SECONDS if found["nodes"] else 10 * _COMBINED_SECONDS
+                pause = _USE_SECONDS if found["nodes"] else 10 * _BATCH_SECONDS
                 yield {"use": found, "at": round(time.time(), 1)}
 
-    async def _plots(self, requested: Row) -> Messages:
+    async def _stream_plots(self, requested: Row) -> Messages:
         kind = "node" if requested.get("kind") == "node" else "service"
         while True:
             yield {"plots": await self._request.app[PARTS].plots.of(kind, text_in(requested, "of"))}
@@ -226,19 +230,19 @@ async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Mes
     """
     waiting: deque[list[Any]] = deque()
     warnings: list[str] = []
-    left_out = letters = 0
+    left_out = characters = 0
     is_history = False
     updates = asyncio.Event()
 
     async def read() -> None:
-        nonlocal waiting, left_out, letters, is_history
+        nonlocal waiting, left_out, characters, is_history
         try:
             async for response in responses:
                 for row in map(line_row, response.lines):
                     waiting.append(row)
-                    letters += len(row[3])
-                while len(waiting) > LINES_WAITING_MAX or letters > LETTERS_WAITING_MAX:
-                    letters -= len(waiting.popleft()[3])
+                    characters += len(row[3])
+                while len(waiting) > LINES_WAITING_MAX or characters > LETTERS_WAITING_MAX:
+                    characters -= len(waiting.popleft()[3])
                     left_out += 1
                 warnings.extend(response.warnings)
                 if is_history and not response.is_history:
@@ -253,10 +257,10 @@ async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Mes
     try:
         while not reading.done() or waiting or warnings or left_out:
             await updates.wait()
-            await asyncio.sleep(0 if reading.done() else _COMBINED_SECONDS)
+            await asyncio.sleep(0 if reading.done() else _BATCH_SECONDS)
             updates.clear()
             lines = [waiting.popleft() for _ in range(min(LINES_AT_ONCE, len(waiting)))]
-            letters -= sum(len(line[3]) for line in lines)
+            characters -= sum(len(line[3]) for line in lines)
             reported, missing = warnings[:], left_out
             warnings.clear()
             left_out = 0
@@ -270,6 +274,7 @@ async def _newest_lines(responses: AsyncIterator[pb.ServiceLogsResponse]) -> Mes
 
 
 def line_row(line: pb.LogLine) -> list[Any]:
+    """Converts a log line to `[time, task id, is stderr, text]`, truncating long text."""
     text = line.data[:LINE_LENGTH_MAX].decode(errors="replace")
     if len(line.data) > LINE_LENGTH_MAX:
         text += f" … {len(line.data) - LINE_LENGTH_MAX} more bytes"

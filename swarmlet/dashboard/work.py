@@ -1,4 +1,4 @@
-"""Records a page's work on a stack, as `client.work` does for commands, so that the newest of either wins."""
+"""Keeps a command record for a page's change to a stack, as the CLI does, so that the newest change wins."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from swarmlet.util.task_set import cancel
 
 @asynccontextmanager
 async def recorded(control: ControlInterface, stack: str, verb: str) -> AsyncIterator[Cluster]:
-    """Yields a connection whose changes belong to the work. `verb` is "edit", or a command of `stack`."""
+    """Holds a command record for the stack during the block, and yields a connection bound to it.
+
+    `verb` is "edit", or a subcommand of `stack`.
+    """
     is_edit = verb == "edit"
     command = "" if is_edit else shlex.join(["swarmlet", "stack", verb, stack])
     spec = pb.WorkSpec(name=stack_subject(stack), kind=f"stack {verb}", command=command, is_partial=is_edit)

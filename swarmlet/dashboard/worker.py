@@ -15,15 +15,15 @@ T = TypeVar("T")
 
 
 class Worker:
-    """One thread: each that computes takes its turns at the interpreter's lock from the event loop."""
+    """Runs jobs in a single thread, since every busy thread competes with the event loop for the GIL."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="dashboard")
         self._jobs: list[Future[Any]] = []
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
-        """The result of `work`. Raises Unavailable if JOBS_MAX are running or waiting."""
-        # Not a counter of callers: a job goes on if its page is closed.
+        """Runs `work` in the thread and returns its result. Raises Unavailable if JOBS_MAX are pending."""
+        # Not a counter of callers: a job continues if its page is closed.
         self._jobs = [job for job in self._jobs if not job.done()]
         if len(self._jobs) >= JOBS_MAX:
             raise Unavailable("the dashboard is busy with other requests: try again shortly")

@@ -42,15 +42,16 @@ def check(
     removed: Collection[pb.Service],
     moving: Collection[str],
 ) -> tuple[list[str], list[str]]:
-    """The services' keys, ordered so that each finds its ports free; and all errors.
+    """Validates the stack against the cluster. Returns the service keys in deployment order, and all errors.
 
+    In that order, each service finds its ports free.
     `specs` are the stack's services as they will be sent. `moving` names the routes of `route_moves`.
     """
-    view = _copy(state)
+    view = _tables_from(state)
     for service in removed:
         view.services.remove(service.id)
     problems = [
-        *_external_networks(stack, state),
+        *_external_network_errors(stack, state),
         *_external_files(stack, state),
         *_add_networks(view, stack),
     ]
@@ -65,7 +66,7 @@ def check(
                 inherit_import_guard(state.cluster, deepcopy(spec))
         except SwarmletError as error:
             problems.append(f"service {spec.name}: {error}")
-    keys, taken = _by_free_ports(view, specs, state.services, moving)
+    keys, taken = _order_by_ports(view, specs, state.services, moving)
     return keys, [*problems, *taken]
 
 
@@ -95,9 +96,9 @@ def refused_secrets(stack: Stack, state: State, specs: Iterable[pb.ServiceSpec])
                 checks.append(partial(variable_value, reference, own[reference.secret_name]))
         checks += (partial(read_passwords, name, own[name]) for name in password_secrets(spec) if name in own)
     problems = []
-    for each in checks:
+    for run_check in checks:
         try:
-            each()
+            run_check()
         except SwarmletError as error:
             problems.append(str(error))
     return list(dict.fromkeys(problems))
@@ -107,7 +108,7 @@ def checked_update(
     state: State, current: pb.Service, requested: pb.ServiceSpec, *, is_rollback: bool = False
 ) -> pb.ServiceSpec:
     """The spec that the update of one service would store. Raises what the cluster would refuse it with."""
-    view = _copy(state)
+    view = _tables_from(state)
     if current.spec.endpoint_spec.is_router:
         return restarted_router(current.spec, None if is_rollback else requested)
     if is_rollback:
@@ -124,7 +125,7 @@ def checked_update(
     return spec
 
 
-def _copy(state: State) -> Tables:
+def _tables_from(state: State) -> Tables:
     view = Tables()
     view.clusters.put(state.cluster)
     for node in state.nodes:
@@ -136,7 +137,7 @@ def _copy(state: State) -> Tables:
     return view
 
 
-def _external_networks(stack: Stack, state: State) -> Iterator[str]:
+def _external_network_errors(stack: Stack, state: State) -> Iterator[str]:
     for name in stack.external_networks:
         network = state.networks.get(name)
         if network is None:
@@ -152,6 +153,7 @@ def _external_networks(stack: Stack, state: State) -> Iterator[str]:
 
 
 def _external_files(stack: Stack, state: State) -> Iterator[str]:
+    """Yields an error for each external secret or config that does not exist."""
     containers = [spec.task_template.container_spec for spec in stack.services.values()]
     secrets = {secret.secret_name for container in containers for secret in container.secrets}
     secrets.update(*map(password_secrets, stack.services.values()))
@@ -165,7 +167,10 @@ def _external_files(stack: Stack, state: State) -> Iterator[str]:
 
 
 def _add_networks(view: Tables, stack: Stack) -> Iterator[str]:
-    """Adds all that are missing, even refused ones: they are no errors of their services too."""
+    """Adds the stack's missing networks to the view, and yields errors for conflicting or invalid ones.
+
+    Invalid ones are added too, so that their services do not report further errors.
+    """
     for spec in stack.networks:
         current = view.networks.by_name(spec.name)
         if current is not None:
@@ -189,6 +194,7 @@ def _add_networks(view: Tables, stack: Stack) -> Iterator[str]:
 
 
 def _changed_mode(spec: pb.ServiceSpec, current: pb.Service) -> str:
+    """Returns an error message if the spec would change the service's mode; else ""."""
     old, new = (
         (mode.WhichOneof("mode") or "replicated").replace("_", "-") for mode in (current.spec.mode, spec.mode)
     )
@@ -219,13 +225,13 @@ def _check_service(view: Tables, requested: pb.ServiceSpec, current: pb.Service 
         raise FailedPrecondition(f"its spec is too large: {size} bytes, at most {TRANSACTION_BYTES_MAX}")
 
 
-def _by_free_ports(
+def _order_by_ports(
     view: Tables,
     specs: Mapping[str, pb.ServiceSpec],
     existing: Mapping[str, pb.Service],
     moving: Collection[str],
 ) -> tuple[list[str], list[str]]:
-    """The keys, services that give up a port before those that take it; and errors for ports in use."""
+    """Orders the keys so that a port is released before it is taken. Also returns errors for ports in use."""
     ordered: list[str] = []
     left = list(specs)
     while left:

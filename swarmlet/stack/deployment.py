@@ -59,7 +59,7 @@ class Progress(Protocol):
 
 
 class Deployment:
-    """The caller shows `losses_of_plan` first.
+    """Applies one plan to the cluster. The caller shows `losses_of_plan` first.
 
     `is_edit`: the plan is `plan_edit`'s, so changes that others make to a service meanwhile are kept.
     """
@@ -110,7 +110,7 @@ class Deployment:
         # The last tasks of a service that was just removed may still use the volumes of the new one.
         await self._progress.wait_for_former_tasks({c.spec.name for c in plan.services if c.current is None})
         for key, service in plan.untouched.items():
-            self._follow(key, service, is_changed=False)
+            self._follow_progress(key, service, is_changed=False)
         postponed = _postponed(plan.services, plan.moves)
         postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
         for change in list(self.pending.values()):
@@ -121,6 +121,7 @@ class Deployment:
         await self._finish_moves()
 
     def _moves_from(self, service: pb.Service | None, handover: Handover) -> list[RouteMove]:
+        """Returns the planned moves of routes away from the service that use this kind of handover."""
         source_id = "" if service is None else service.id
         return [move for move in self._plan.moves if (move.source.id, move.handover) == (source_id, handover)]
 
@@ -155,6 +156,7 @@ class Deployment:
             await self._cluster("remove_service", service_id=service.id)
 
     async def _create(self, kind: str, spec: Any, **fields: Any) -> Any:
+        """Reports and sends the request that creates an object of this kind; returns the response."""
         self._progress.report(f"Creating {kind} {spec.name}")
         with _failing_to(f"create {kind} {spec.name}"):
             return await self._cluster(f"create_{kind}", spec=spec, **fields)
@@ -183,7 +185,7 @@ class Deployment:
         return str(getattr(response, kind).id)
 
     async def _deploy_next(self, needs: Mapping[str, Sequence[str]]) -> None:
-        """Waits until the needs of a pending service are met, or cannot be."""
+        """Waits for dependencies, then deploys the pending services that can start; refuses blocked ones."""
         await self._progress.wait(lambda: any(self._is_decided(needs[key]) for key in self.pending))
         for key, change in list(self.pending.items()):
             if obstacle := self._failed_dependency(needs[key]):
@@ -193,10 +195,11 @@ class Deployment:
                 await self._deploy(change)
 
     def _is_decided(self, needs: Sequence[str]) -> bool:
+        """Whether all of the services are up, or one of them has failed."""
         return bool(self._failed_dependency(needs)) or all(map(self._progress.is_up, needs))
 
     def _failed_dependency(self, needs: Sequence[str]) -> str:
-        """Names one of the services that will not run; empty if there is none."""
+        """Returns "depends on SERVICE ..." for the first of the services that will not come up; else ""."""
         for need in needs:
             reason = "" if need in self.refused else self._progress.failure(need)
             if reason is not None:
@@ -204,11 +207,13 @@ class Deployment:
         return ""
 
     def _spec_of(self, change: ServiceChange) -> pb.ServiceSpec:
+        """Returns a copy of the change's spec that refers to networks, secrets and configs by id."""
         spec = deepcopy(change.spec)
         refer_by_id(spec, {**self._ids, **change.kept_versions})
         return spec
 
     async def _deploy(self, change: ServiceChange) -> None:
+        """Creates the service or updates it if needed, and starts watching its progress."""
         spec, service, is_changed = self._spec_of(change), change.current, change.is_changed
         if kept := [move.route for move in self._moves_from(service, Handover.KEEPS)]:
             routes = in_order([*change.spec.endpoint_spec.routes, *kept])
@@ -237,7 +242,7 @@ class Deployment:
         del self.pending[change.key]
         for warning in warnings:
             self._progress.warn(warning)
-        self._follow(change.key, service, is_changed=is_changed)
+        self._follow_progress(change.key, service, is_changed=is_changed)
 
     def _needs_update(self, change: ServiceChange, service: pb.Service) -> bool:
         """Whether the service has to be sent an update.
@@ -252,6 +257,7 @@ class Deployment:
         return self._plan.is_deployment and (change.starts_rollout or was_rolled_back)
 
     def _has_other_dependencies(self, change: ServiceChange, service: pb.Service) -> bool:
+        """Whether the deployment changes the dependencies that are stored with the service."""
         dependencies = dependencies_of(self._options(change).get("deployment", pb.Deployment()))
         stack = self._plan.stack
         # Most stacks have none, and their services stay untouched.
@@ -261,7 +267,7 @@ class Deployment:
         return bool(is_relevant) and dependencies is not None and dependencies != service.dependencies
 
     def _options(self, change: ServiceChange) -> dict[str, Any]:
-        """The other fields of the request that creates or updates the service."""
+        """Returns the extra fields of the create or update request, such as the deployment record."""
         stack = self._plan.stack
         options: dict[str, Any] = {"moving_routes": self._moving, "losses_shown": True}
         if not self._plan.is_deployment:
@@ -284,6 +290,7 @@ class Deployment:
         return options | {"deployment": record}
 
     async def _update(self, change: ServiceChange, spec: pb.ServiceSpec, planned: pb.Service) -> Any:
+        """Updates the service, and retries after a conflict. A partial update keeps concurrent changes."""
         # A port may move if its callers change too, also if they wait for this service first.
         later = [other.spec.name for other in self.pending.values() if other.starts_rollout]
 
@@ -302,14 +309,14 @@ class Deployment:
                 return await attempt()
         return await attempt()
 
-    def _follow(self, key: str, service: pb.Service, *, is_changed: bool) -> None:
+    def _follow_progress(self, key: str, service: pb.Service, *, is_changed: bool) -> None:
         must_complete = key in self._plan.stack.completing
         self._progress.follow(key, service, is_changed=is_changed, must_complete=must_complete)
 
 
 @contextmanager
 def _failing_to(action: str) -> Iterator[None]:
-    """Begins the text of an error with the change that has failed."""
+    """Prefixes the message of a SwarmletError from the block with "failed to ACTION"."""
     try:
         yield
     except SwarmletError as error:

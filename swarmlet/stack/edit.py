@@ -27,7 +27,7 @@ async def configs_in_use(cluster: Cluster, stack: str, services: Iterable[pb.Ser
     So after a rollback the file describes what runs.
     """
     used: dict[str, list[str]] = {}
-    for service in sorted(services, key=lambda each: each.spec.name):
+    for service in sorted(services, key=lambda service: service.spec.name):
         for reference in service.spec.task_template.container_spec.configs:
             used.setdefault(reference.config_name, []).append(reference.config_id)
     own = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])
@@ -54,7 +54,7 @@ def plan_edit(
         known, current = before.services.get(key, pb.ServiceSpec()), state.services.get(spec.name)
         if spec != known:
             services[key] = spec if current is None else merged(known, spec, current.spec)
-    attached = {each.target for spec in services.values() for each in spec.task_template.networks}
+    attached = {attachment.target for spec in services.values() for attachment in spec.task_template.networks}
     known_configs = {spec.name: spec for spec in before.configs}
     touched = replace(
         after,
@@ -66,7 +66,7 @@ def plan_edit(
         configs=[spec for spec in after.configs if spec != known_configs.get(spec.name)],
     )
     validate(project, touched)
-    shown = {each.spec.name: each.spec.data for each in (*state.configs.values(), *in_use)}
+    shown = {config.spec.name: config.spec.data for config in (*state.configs.values(), *in_use)}
     for desired in touched.configs:
         config, seen = state.configs.get(desired.name), known_configs.get(desired.name, desired)
         if config is not None and config.spec.data != desired.data and shown[desired.name] != seen.data:

@@ -19,7 +19,7 @@ def of_removed_services(tasks: Iterable[pb.Task], services: Iterable[pb.Service]
 
 
 class EndingTasks:
-    """The state of one wait. Give it the responses of a watch, and the nodes, until no task is `left`."""
+    """Tracks tasks until they have ended. Feed it watch responses and nodes until none is `left`."""
 
     def __init__(self, tasks: Iterable[pb.Task]) -> None:
         self.left = {task.id: task for task in tasks}
@@ -56,12 +56,13 @@ class EndingTasks:
         return lost
 
     def describe_late(self) -> str:
+        """Returns the message that the remaining tasks did not end in time."""
         return f"{self.names(self.left.values())} did not end in time"
 
     def names(self, tasks: Iterable[pb.Task]) -> str:
-        return ", ".join(sorted(map(self._name, tasks)))
+        return ", ".join(sorted(map(self._display_name, tasks)))
 
-    def _name(self, task: pb.Task) -> str:
+    def _display_name(self, task: pb.Task) -> str:
         if task.slot or task.one_off:
             return task.name
         node = self._nodes.get(task.node_id, pb.Node())
@@ -69,5 +70,5 @@ class EndingTasks:
 
 
 def _is_undeployed_run(task: pb.Task) -> bool:
-    """Whether it goes on until its client leaves: no removal of a service ends it."""
+    """Whether the task runs without a deployed service, so that only its client's exit ends it."""
     return needs_no_service(task.service_id) and is_to_run(task.desired_state)

@@ -29,10 +29,13 @@ class ServiceHistory:
 
     @property
     def role(self) -> pb.Deployment:
-        """What the files have said of the service. `up --no-deps` names no dependencies, so all count."""
-        known = [each.revision.deployment for each in self.entries if each.revision.deployment.key]
+        """The service's latest deployment record, with the dependencies of all its records.
+
+        All count because `up --no-deps` records none.
+        """
+        known = [entry.revision.deployment for entry in self.entries if entry.revision.deployment.key]
         role = deepcopy(known[-1]) if known else pb.Deployment()
-        role.needs[:] = {need for each in known for need in each.needs}
+        role.needs[:] = {need for record in known for need in record.needs}
         return role
 
     @property
@@ -65,6 +68,7 @@ class ServiceHistory:
 
     @property
     def runs_once(self) -> bool:
+        """Whether the service is an unscheduled job, or others wait for its completion."""
         mode = self.service.spec.mode
         return self.role.must_complete or (is_job(mode) and not schedule_of(mode))
 
@@ -73,7 +77,10 @@ Histories = Mapping[str, ServiceHistory]
 
 
 def deployment_id(specs: Iterable[pb.ServiceSpec]) -> str:
-    """The same for the same files, so that a deployment that is tried again stays one. Changes the specs."""
+    """Hashes the specs, ignoring replicas, credentials and restarts, so that a retry gets the same id.
+
+    Clears those fields in the specs.
+    """
     digest = sha256()
     for spec in sorted(specs, key=lambda spec: spec.name):
         spec.task_template.force_update = 0
@@ -85,22 +92,29 @@ def deployment_id(specs: Iterable[pb.ServiceSpec]) -> str:
 
 
 async def read_histories(cluster: Cluster, stack: str) -> Histories:
-    """By name, the stack's services and those that share its secrets and configs. Raises SwarmletError."""
+    """Reads, by name, the histories of the stack's services and of those sharing their secrets or configs.
+
+    Raises SwarmletError.
+    """
     services = (await cluster("list_services", status=True)).services
-    own = {each.id: each for each in services if each.spec.labels.get(STACK_LABEL) == stack}
+    own = {service.id: service for service in services if service.spec.labels.get(STACK_LABEL) == stack}
     if not own:
         raise NotFound(f"nothing found in stack: {stack}")
-    used = {key for each in own.values() for key in versions_of(each.spec)}
-    found = [each for each in services if each.id in own or used.intersection(versions_of(each.spec))]
-    revisions = {each.id: await cluster("list_revisions", reference=each.id) for each in found}
-    return {each.spec.name: ServiceHistory(each, [*history_of(revisions[each.id])]) for each in found}
+    used = {key for service in own.values() for key in versions_of(service.spec)}
+    found = [
+        service for service in services if service.id in own or used.intersection(versions_of(service.spec))
+    ]
+    revisions = {service.id: await cluster("list_revisions", reference=service.id) for service in found}
+    return {
+        service.spec.name: ServiceHistory(service, [*history_of(revisions[service.id])]) for service in found
+    }
 
 
 async def plan_specs(
     cluster: Cluster, name: str, histories: Histories, specs: Iterable[pb.ServiceSpec], reverse: bool = False
 ) -> tuple[DeploymentPlan, State]:
     """Plans to give services these specs, in the order of their dependencies. Raises SwarmletError."""
-    roles = {each: h.role for each, h in histories.items() if h.role.stack == name}
+    roles = {service: history.role for service, history in histories.items() if history.role.stack == name}
     by_key = {roles[s.name].key if s.name in roles else histories[s.name].service.id: s for s in specs}
     needs = _all_needs(roles.values())
     order = {(key, need) for key in by_key for need in needs.get(key, ()) if need in by_key.keys() - {key}}
@@ -111,7 +125,9 @@ async def plan_specs(
         inactive=histories.keys() - {spec.name for spec in by_key.values()},
         is_project=any(role.is_project for role in roles.values()),
     )
-    state = replace(await read_state(cluster, stack), services={n: h.service for n, h in histories.items()})
+    state = replace(
+        await read_state(cluster, stack), services={n: history.service for n, history in histories.items()}
+    )
     plan = make_plan(stack, state)
     exact = [replace(c, spec=by_key[c.key], kept_versions=versions_of(by_key[c.key])) for c in plan.services]
     return replace(plan, services=exact, warnings=(), is_deployment=False, is_partial=True), state
@@ -148,6 +164,7 @@ async def removal_order(
 
 
 def _all_needs(roles: Iterable[pb.Deployment]) -> dict[str, set[str]]:
+    """Returns the transitive dependencies of each service, by key."""
     needs = {role.key: set(role.needs) for role in roles}
     for between, further in needs.items():
         # A service that stays as it is still orders those before and after it.
@@ -162,6 +179,6 @@ def is_by_hand(entry: HistoryEntry) -> bool:
 
 
 def matters(changes: Iterable[Difference]) -> bool:
-    """Whether they are more than restarts, and the backup settings and budget that a rollback keeps."""
+    """Whether a rollback would undo any of the changes. Restarts, backups and the budget do not count."""
     kept = ("TaskTemplate.ForceUpdate", "Backup", "DisruptionBudget")
-    return not all(each.path.startswith(kept) for each in changes)
+    return not all(change.path.startswith(kept) for change in changes)

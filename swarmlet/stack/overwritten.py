@@ -27,7 +27,7 @@ Setting = tuple[str, str]
 """The path of a key; and an entry, if the key has a list of texts."""
 Settings = Mapping[Setting, Any]
 Edit = tuple[pb.ServiceRevision, pb.ServiceRevision]
-"""A revision that no files have made, after the one before it."""
+"""Two consecutive revisions, of which the second was made outside the files."""
 
 _NAMES_MAX = 20
 _WHOLE_LISTS = ("command", "entrypoint", "test", "pre_start", "gpus", "preferences", "generic_resources")
@@ -36,7 +36,7 @@ _ENTRY_NAMES = (("published", "protocol"), ("target",), ("source",), ("host", "p
 
 
 async def overwritten_settings(cluster: Cluster, plan: DeploymentPlan, state: State) -> list[str]:
-    """Returns a warning for each service with such settings. Raises SwarmletError."""
+    """Returns warnings about manual changes that the plan would overwrite. Raises SwarmletError."""
     if state.cluster.feature_level < DEPLOYMENT_RECORDS_LEVEL:
         return []
     networks = {network.id: name for name, network in state.networks.items()}
@@ -54,6 +54,7 @@ async def overwritten_settings(cluster: Cluster, plan: DeploymentPlan, state: St
 def _warnings(
     stack: str, current: pb.Service, revisions: Sequence[pb.ServiceRevision], planned: pb.ServiceRevision
 ) -> Iterator[str]:
+    """Yields warnings about the manual scaling and settings that `planned` would undo in one service."""
     name, settings_of = planned.spec.name, partial(_settings, stack, planned.spec.mode)
     present, new = settings_of(revisions[-1]), settings_of(planned)
     changed = _differing(present, new)
@@ -76,7 +77,7 @@ def _warnings(
             )
         return
     if undone := origins.keys() & _differing(settings_of(deployed), present):
-        authors = sorted({origins[each].author.name or "somebody" for each in undone})
+        authors = sorted({origins[setting].author.name or "somebody" for setting in undone})
         yield (
             f"service {name}: this deployment undoes what {', '.join(authors)} changed outside the files: "
             f"{_listed(undone)}. To keep it, write it into the file: {_values_advice(current, revisions[-1])}"
@@ -102,7 +103,7 @@ def _since_deployment(
 
     The newest edit comes first. Those that a rollback has undone are left out.
     """
-    by_number = {each.number: each for each in revisions}
+    by_number = {revision.number: revision for revision in revisions}
     revision = revisions[-1]
     edits: list[Edit] = []
     while not revision.deployment.key or revision.deployment.is_partial:
@@ -130,6 +131,7 @@ def _settings(stack: str, mode: pb.ServiceMode, revision: pb.ServiceRevision) ->
 
 
 def _flattened(value: Any, path: str) -> Iterator[tuple[Setting, Any]]:
+    """Flattens nested Compose keys into pairs of a setting and a comparable value."""
     if isinstance(value, dict) and value:
         for key, item in value.items():
             yield from _flattened(item, f"{path}.{key}".removeprefix("."))
@@ -151,7 +153,7 @@ def _differing(one: Settings, other: Settings) -> set[Setting]:
 
 
 def _listed(settings: set[Setting]) -> str:
-    """The paths of the settings, without those inside an entry that is named as a whole."""
+    """Joins the settings' paths for a message, omitting those inside an entry that is listed itself."""
     paths = {path for path, _ in settings}
     outer = sorted(path for path in paths if "]." not in path or path.partition("].")[0] + "]" not in paths)
     return first_few(outer, _NAMES_MAX)

@@ -124,7 +124,7 @@ class DeploymentPlan:
 
     stack: Stack
     networks: Sequence[pb.NetworkSpec]
-    """To create."""
+    """The networks to create."""
     payloads: Sequence[PayloadChange]
     removed: Sequence[pb.Service]
     services: Sequence[ServiceChange]
@@ -134,7 +134,7 @@ class DeploymentPlan:
     untouched: Mapping[str, pb.Service]
     """By key, the services that a partial stack leaves out, but depends on."""
     ids: Ids
-    """Those that stay valid."""
+    """The ids of existing networks, secrets and configs that stay valid."""
     warnings: Sequence[str]
     moves: Sequence[RouteMove]
     is_deployment: bool = True
@@ -203,6 +203,7 @@ def keep_scale(mode: pb.ServiceMode, current: pb.ServiceMode) -> None:
 
 
 def _payload_changes(stack: Stack, state: State) -> Iterator[PayloadChange]:
+    """Yields the stack's secrets and configs that must be created or updated."""
     users: dict[tuple[str, str], list[str]] = {}
     for service in state.users:
         for key in versions_of(service.spec):
@@ -226,7 +227,7 @@ def _payload_changes(stack: Stack, state: State) -> Iterator[PayloadChange]:
 
 
 def _overwritten(payloads: Sequence[PayloadChange]) -> Iterator[str]:
-    """Errors for data that no stack has written, and that the file would replace."""
+    """Yields an error for each secret or config whose data was set outside a stack and would be replaced."""
     for change in payloads:
         current = change.current
         if current is None or not change.has_new_data:
@@ -237,6 +238,7 @@ def _overwritten(payloads: Sequence[PayloadChange]) -> Iterator[str]:
 
 
 def _lasting_ids(state: State, payloads: Sequence[PayloadChange]) -> Ids:
+    """Returns the ids of existing networks, and of the secrets and configs that get no new version."""
     ids = {("network", name): network.id for name, network in state.networks.items()}
     ids |= {("secret", name): secret.id for name, secret in state.secrets.items()}
     ids |= {("config", name): config.id for name, config in state.configs.items()}
@@ -259,9 +261,12 @@ def _kept_versions(state: State, name: str) -> Ids:
 def _other_users(
     stack: Stack, state: State, ids: Ids, planned: Sequence[ServiceChange], removed: Sequence[pb.Service]
 ) -> Iterator[ServiceChange]:
-    """Every other service without the file's data, so also those that an earlier deployment did not reach."""
+    """Yields updates for unplanned services that use an outdated version of a stack's secret or config.
+
+    That includes services that an earlier deployment did not reach.
+    """
     own = payloads_of(stack)
-    named = {each.spec.name for each in planned} | {each.spec.name for each in removed}
+    named = {change.spec.name for change in planned} | {service.spec.name for service in removed}
     users_of: dict[tuple[str, str], list[str]] = {}
     for change in planned:
         for key in versions_of(change.spec):
@@ -281,6 +286,7 @@ def _other_users(
 
 
 def _early_data(state: State, payloads: Sequence[PayloadChange]) -> Iterator[str]:
+    """Yields a warning if an older leader might roll out new secrets and configs before other changes."""
     is_replaced = any(change.current is not None and change.is_new_version for change in payloads)
     if is_replaced and state.users and state.cluster.feature_level < DEFERRED_DATA_LEVEL:
         yield (
@@ -299,7 +305,7 @@ def _scaled_down(services: Sequence[ServiceChange]) -> Iterator[str]:
 
 
 def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpec:
-    """A copy with ids, and with what the cluster decides rather than the file."""
+    """Copies the spec with ids, keeping the deployed restart counter, autoscaled count and import guard."""
     spec = deepcopy(desired)
     refer_by_id(spec, ids)
     current = state.services.get(spec.name)
@@ -314,6 +320,7 @@ def _completed(desired: pb.ServiceSpec, state: State, ids: Ids) -> pb.ServiceSpe
 
 
 def _kept_networks(stack: Stack, state: State) -> Iterator[str]:
+    """Yields a warning for each existing network that differs from the file, since it is not changed."""
     for spec in stack.networks:
         current = state.networks.get(spec.name)
         changed = differences(spec, current.spec) if current is not None else []

@@ -31,7 +31,7 @@ CREATE, UPDATE, RESUME, REMOVE = "create", "update", "resume", "remove"
 NEW_VERSION: Final = "(new version)"
 """Stands for the id of a secret or config that does not exist yet."""
 _DIFF_BYTES_MAX: Final = 64 * 1024
-"""Of a config whose changed lines are shown."""
+"""The size of the largest config whose changed lines are shown."""
 _CREDENTIALS: Final = Difference("RegistryAuth", is_hidden=True)
 
 
@@ -42,7 +42,7 @@ class PreviewedChange:
     """One of "network", "secret", "config", "service" and "router"."""
     name: str
     settings: list[Difference] = field(default_factory=list)
-    """Of a new object: all that it has."""
+    """The changed settings; for a new object, all of them."""
     lines: list[str] = field(default_factory=list)
     """The difference of a config's text, as in `diff -u`."""
     after: Sequence[str] = ()
@@ -74,16 +74,16 @@ async def preview_plan(
 ) -> Preview:
     """Returns what the plan would change. Call it once the images are pinned. Raises SwarmletError.
 
-    Only who may read the stack's passwords, and keeps no log of it, may ask for a plan that is not redacted.
+    Turn off `is_redacted` only for a user who may read the stack's passwords, and where nothing is logged.
     """
     targets = [_Target(service, None) for service in plan.removed]
     for change in (*plan.services, *plan.other_users):
         after = [f"{plan.stack.name}_{need}" for need in change.needs]
         targets.append(_Target(change.current, change.requested, after, is_rollback=bool(change.revision)))
-    preview = await _of_services(cluster, targets, state, plan.networks)
+    preview = await _preview_services(cluster, targets, state, plan.networks)
     preview.changes[:0] = [
         *(PreviewedChange(CREATE, "network", spec.name, differences(None, spec)) for spec in plan.networks),
-        *map(_of_payload, plan.payloads),
+        *map(_preview_payload, plan.payloads),
     ]
     preview.warnings[:0] = plan.warnings
     if is_redacted:
@@ -98,7 +98,7 @@ async def preview_update(cluster: Cluster, current: pb.Service, requested: pb.Se
     Raises SwarmletError, also for what the update would be refused with.
     """
     state = await read_service_state(cluster, current, requested)
-    return await _of_one(cluster, _Target(current, checked_update(state, current, requested)), state)
+    return await _preview_single(cluster, _Target(current, checked_update(state, current, requested)), state)
 
 
 async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
@@ -108,19 +108,20 @@ async def preview_rollback(cluster: Cluster, current: pb.Service) -> Preview:
     if not current.HasField("previous_spec"):
         raise FailedPrecondition(f"service {current.id} does not have a previous spec")
     state = await read_service_state(cluster, current, current.previous_spec)
-    previous, present = deepcopy(current.previous_spec), {each.id for each in state.networks.values()}
-    gone = [each for each in previous.task_template.networks if each.target not in present]
+    previous, present = deepcopy(current.previous_spec), {network.id for network in state.networks.values()}
+    gone = [attachment for attachment in previous.task_template.networks if attachment.target not in present]
     if gone and state.cluster.feature_level >= DEPLOYMENTS_LEVEL:
         # A network that has the name now takes its place.
         names = network_names((await cluster("list_revisions", reference=current.id)).revisions)
         for attachment in gone:
             attachment.target = names.get(attachment.target, attachment.target)
     spec = checked_update(state, current, previous, is_rollback=True)
-    return await _of_one(cluster, _Target(current, spec, is_rollback=True), state)
+    return await _preview_single(cluster, _Target(current, spec, is_rollback=True), state)
 
 
-async def _of_one(cluster: Cluster, target: _Target, state: State) -> Preview:
-    preview = await _of_services(cluster, [target], state)
+async def _preview_single(cluster: Cluster, target: _Target, state: State) -> Preview:
+    """Previews the change of a single service, with its losses; redacted if it belongs to a stack."""
+    preview = await _preview_services(cluster, [target], state)
     specs = [spec for spec in (target.current and target.current.spec, target.spec) if spec is not None]
     if redaction := Redaction.of_specs(specs):
         _redact(preview.changes, redaction)
@@ -129,13 +130,11 @@ async def _of_one(cluster: Cluster, target: _Target, state: State) -> Preview:
     )
 
 
-# ---- secrets and configs
-
-
-def _of_payload(payload: PayloadChange) -> PreviewedChange:
+def _preview_payload(payload: PayloadChange) -> PreviewedChange:
+    """Previews the creation or update of a secret or config."""
     spec, current = payload.spec, payload.current
     if current is None:
-        settings = [each for each in differences(None, spec) if not each.is_hidden]
+        settings = [setting for setting in differences(None, spec) if not setting.is_hidden]
         return PreviewedChange(CREATE, payload.kind, spec.name, settings)
     before = deepcopy(current.spec)
     if not payload.has_new_data:
@@ -147,7 +146,10 @@ def _of_payload(payload: PayloadChange) -> PreviewedChange:
     # Nobody has declared a mounted file a config: it may be a key, or have passwords.
     is_mounted = SOURCE_LABEL in {*before.labels, *spec.labels}
     if payload.kind == "config" and not is_mounted and (lines := _changed_lines(before.data, spec.data)):
-        change.lines, change.settings = lines, [each for each in change.settings if each.path != "Data"]
+        change.lines, change.settings = (
+            lines,
+            [setting for setting in change.settings if setting.path != "Data"],
+        )
     return change
 
 
@@ -170,37 +172,40 @@ def _redact(changes: Iterable[PreviewedChange], redaction: Redaction) -> None:
                 change.settings.append(Difference("Data", is_hidden=True))
 
 
-# ---- services
-
-
-async def _of_services(
+async def _preview_services(
     cluster: Cluster, targets: Sequence[_Target], state: State, networks: Sequence[pb.NetworkSpec] = ()
 ) -> Preview:
+    """Previews the changes of the services, with their effect on tasks, placement and the router."""
     names = {network.id: name for name, network in state.networks.items()}
-    found = [(target, _of_service(target, names)) for target in targets]
+    found = [(target, _preview_service(target, names)) for target in targets]
     # Only a manager can compare credentials.
-    found = [(target, change) for target, change in found if change.action or _credentials(target.spec)]
+    found = [
+        (target, change) for target, change in found if change.action or _registry_credentials(target.spec)
+    ]
     if not found:
         return Preview([], [])
-    responses, warnings = await _ask_manager(cluster, [target for target, _ in found], networks)
+    responses, warnings = await _query_manager(cluster, [target for target, _ in found], networks)
     for target, change in found:
         if target.spec is None:
             continue
         response = responses.get(change.name)
         change.unplaced = response.unplaced if response is not None and response.is_tried else None
         has_new_credentials = response is None or response.has_new_credentials
-        if target.current is not None and _credentials(target.spec) and has_new_credentials:
+        if target.current is not None and _registry_credentials(target.spec) and has_new_credentials:
             change.action = UPDATE
             change.settings.append(_CREDENTIALS)
         if change.action and response is not None:
             warnings += response.warnings
     found = [(target, change) for target, change in found if change.action]
     await _add_tasks(cluster, found, state)
-    changes = [*(change for _, change in found), *await _of_router(cluster, [target for target, _ in found])]
+    changes = [
+        *(change for _, change in found),
+        *await _preview_router(cluster, [target for target, _ in found]),
+    ]
     return Preview(changes, list(dict.fromkeys(warnings)))
 
 
-def _of_service(target: _Target, networks: Mapping[str, str]) -> PreviewedChange:
+def _preview_service(target: _Target, networks: Mapping[str, str]) -> PreviewedChange:
     """Returns the change of one service; without an action if nothing happens to it."""
     current, spec = target.current, target.spec
     if spec is None:
@@ -216,6 +221,7 @@ def _of_service(target: _Target, networks: Mapping[str, str]) -> PreviewedChange
 
 
 def _readable(stored: pb.ServiceSpec, networks: Mapping[str, str]) -> pb.ServiceSpec:
+    """Copies the spec for display: with network names, NEW_VERSION for missing ids, and no credentials."""
     spec = deepcopy(stored)
     for attachment in spec.task_template.networks:
         attachment.target = networks.get(attachment.target, attachment.target)
@@ -228,14 +234,14 @@ def _readable(stored: pb.ServiceSpec, networks: Mapping[str, str]) -> pb.Service
     return spec
 
 
-def _credentials(spec: pb.ServiceSpec | None) -> bytes:
+def _registry_credentials(spec: pb.ServiceSpec | None) -> bytes:
     return b"" if spec is None else spec.task_template.container_spec.pull_auth
 
 
-async def _ask_manager(
+async def _query_manager(
     cluster: Cluster, targets: Sequence[_Target], networks: Sequence[pb.NetworkSpec]
 ) -> tuple[dict[str, pb.ServicePreview], list[str]]:
-    """What only a manager knows, by the names of services; and warnings about what it cannot tell."""
+    """Requests the manager's preview of placement and credentials. Returns it by service, with warnings."""
     specs = [target.spec for target in targets if target.spec is not None]
     if not specs:
         return {}, []
@@ -246,16 +252,17 @@ async def _ask_manager(
         )
     except TooOld:
         return {}, ["it is unknown whether all tasks would find a node: this manager runs an older version"]
-    return {each.name: each for each in response.services}, [
-        f"it is unknown whether the tasks of {each.name} would find a node: there are too many to try"
-        for each in response.services
-        if not each.is_tried
+    return {service.name: service for service in response.services}, [
+        f"it is unknown whether the tasks of {service.name} would find a node: there are too many to try"
+        for service in response.services
+        if not service.is_tried
     ]
 
 
 async def _add_tasks(
     cluster: Cluster, found: Sequence[tuple[_Target, PreviewedChange]], state: State
 ) -> None:
+    """Sets each change's `tasks` to those that would be created, replaced, removed and kept."""
     nodes = {node.id: node for node in state.nodes or (await cluster("list_nodes")).nodes}
     tasks: dict[str, list[pb.Task]] = {t.current.id: [] for t, _ in found if t.current is not None}
     if tasks:
@@ -277,8 +284,8 @@ async def _add_tasks(
                 change.tasks.replaced = []
 
 
-async def _of_router(cluster: Cluster, targets: Sequence[_Target]) -> list[PreviewedChange]:
-    """The swarm creates the router's service with the first route, and removes it with the last."""
+async def _preview_router(cluster: Cluster, targets: Sequence[_Target]) -> list[PreviewedChange]:
+    """Returns the router's creation if the targets add the first route, or its removal with the last."""
     had = {t.current.id for t in targets if t.current is not None and t.current.spec.endpoint_spec.routes}
     will_have = any(target.spec is not None and target.spec.endpoint_spec.routes for target in targets)
     if bool(had) == will_have:

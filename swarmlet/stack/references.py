@@ -14,8 +14,8 @@ def versions_of(spec: pb.ServiceSpec) -> Ids:
     """The versions of secrets and configs that a stored spec uses."""
     container = spec.task_template.container_spec
     return {
-        **{("secret", each.secret_name): each.secret_id for each in container.secrets},
-        **{("config", each.config_name): each.config_id for each in container.configs},
+        **{("secret", secret.secret_name): secret.secret_id for secret in container.secrets},
+        **{("config", config.config_name): config.config_id for config in container.configs},
     }
 
 

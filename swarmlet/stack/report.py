@@ -16,7 +16,7 @@ from swarmlet.stack.preview import CREATE, REMOVE, RESUME, UPDATE, Preview, Prev
 _SIGNS: Final = {CREATE: "+", UPDATE: "~", RESUME: "~", REMOVE: "-"}
 _IMAGE: Final = "TaskTemplate.ContainerSpec.Image"
 _SUMMARY: Final = (_IMAGE, "Mode.", "EndpointSpec.Ports", "EndpointSpec.Routes")
-"""What the text says of a new object: its file has the rest."""
+"""The settings that are shown for a new object; its file has the rest."""
 
 
 def as_text(preview: Preview) -> list[str]:
@@ -26,7 +26,7 @@ def as_text(preview: Preview) -> list[str]:
     lines = []
     for change in preview.changes:
         lines.append(f"{_SIGNS[change.action]} {headline(change)}")
-        details = [*_settings(change), *change.lines, describe_tasks(change), *describe_unplaced(change)]
+        details = [*_setting_lines(change), *change.lines, describe_tasks(change), *describe_unplaced(change)]
         lines += [f"    {text}" for text in details if text]
     counts = Counter(change.action for change in preview.changes)
     totals = ", ".join(f"{counts[action]} to {action}" for action in _SIGNS if counts[action])
@@ -36,7 +36,7 @@ def as_text(preview: Preview) -> list[str]:
 def as_json(preview: Preview) -> dict[str, Any]:
     return {
         "Changed": bool(preview.changes),
-        "Changes": [_change(change) for change in preview.changes],
+        "Changes": [_change_as_json(change) for change in preview.changes],
         "Warnings": warnings_of(preview),
         "Losses": [
             {"Kind": word_of(pb.LossKind, loss.kind), "Service": loss.service, "Text": describe_loss(loss)}
@@ -59,17 +59,18 @@ def headline(change: PreviewedChange) -> str:
 
 
 def shown_settings(change: PreviewedChange) -> list[Difference]:
+    """Returns the settings to display: a summary for a new object, else all but a redundant image label."""
     if change.action == CREATE:
-        return [each for each in change.settings if each.path.startswith(_SUMMARY)]
+        return [setting for setting in change.settings if setting.path.startswith(_SUMMARY)]
     # A stack's label only repeats the image.
-    repeated = f"Labels[{IMAGE_LABEL}]" if any(each.path == _IMAGE for each in change.settings) else ""
-    return [each for each in change.settings if each.path != repeated]
+    repeated = f"Labels[{IMAGE_LABEL}]" if any(setting.path == _IMAGE for setting in change.settings) else ""
+    return [setting for setting in change.settings if setting.path != repeated]
 
 
 def describe_tasks(change: PreviewedChange) -> str:
     if change.tasks is None:
         return ""
-    counts = _counts(change)
+    counts = _task_counts(change)
     gates = "; pre_start runs first" if change.tasks.pre_start_steps else ""
     gates += f"; the update is held after {change.tasks.held_after}" if change.tasks.held_after else ""
     if not any(counts[word] for word in ("Replaced", "Created", "Removed")):
@@ -78,18 +79,18 @@ def describe_tasks(change: PreviewedChange) -> str:
 
 
 def describe_unplaced(change: PreviewedChange) -> Iterator[str]:
-    for each in change.unplaced or ():
-        tasks = {0: "It", 1: "1 task"}.get(each.tasks, f"{each.tasks} tasks")
-        yield f"{tasks} would find no node: {each.reason}"
+    for unplaced in change.unplaced or ():
+        tasks = {0: "It", 1: "1 task"}.get(unplaced.tasks, f"{unplaced.tasks} tasks")
+        yield f"{tasks} would find no node: {unplaced.reason}"
 
 
-def _settings(change: PreviewedChange) -> Iterator[str]:
-    for each in shown_settings(change):
-        is_new = change.action == CREATE and not each.is_hidden
-        yield f"{each.path}: {each.text_of(each.new)}" if is_new else str(each)
+def _setting_lines(change: PreviewedChange) -> Iterator[str]:
+    for setting in shown_settings(change):
+        is_new = change.action == CREATE and not setting.is_hidden
+        yield f"{setting.path}: {setting.text_of(setting.new)}" if is_new else str(setting)
 
 
-def _counts(change: PreviewedChange) -> dict[str, int]:
+def _task_counts(change: PreviewedChange) -> dict[str, int]:
     tasks = change.tasks
     assert tasks is not None
     return {
@@ -100,21 +101,21 @@ def _counts(change: PreviewedChange) -> dict[str, int]:
     }
 
 
-def _change(change: PreviewedChange) -> dict[str, Any]:
+def _change_as_json(change: PreviewedChange) -> dict[str, Any]:
     found: dict[str, Any] = {
         "Action": change.action,
         "Kind": change.kind,
         "Name": change.name,
         "Settings": [
-            {"Path": each.path, "Old": each.old, "New": each.new, "Hidden": each.is_hidden}
-            for each in change.settings
+            {"Path": setting.path, "Old": setting.old, "New": setting.new, "Hidden": setting.is_hidden}
+            for setting in change.settings
         ],
     }
     if change.kind == "config":
         found["Diff"] = change.lines
     if change.kind == "service":
         found["After"] = list(change.after)
-        found["Tasks"] = _counts(change)
+        found["Tasks"] = _task_counts(change)
         if change.tasks is not None and change.tasks.pre_start_steps:
             found["PreStartSteps"] = change.tasks.pre_start_steps
         if change.tasks is not None and change.tasks.held_after:
@@ -122,6 +123,6 @@ def _change(change: PreviewedChange) -> dict[str, Any]:
         found["Unplaced"] = (
             None
             if change.unplaced is None
-            else [{"Tasks": each.tasks, "Reason": each.reason} for each in change.unplaced]
+            else [{"Tasks": unplaced.tasks, "Reason": unplaced.reason} for unplaced in change.unplaced]
         )
     return found

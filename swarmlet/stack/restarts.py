@@ -60,10 +60,10 @@ async def plan_restarts(
     for name, others in sorted(dependencies.items()):
         if name not in planned:
             if others & replaced and not existing[name].spec.mode.replicated.stopped_replicas:
-                warnings.append(_left_out(name, sorted(others & replaced)))
+                warnings.append(_not_restarted_warning(name, sorted(others & replaced)))
             continue
-        causes = [each for each in sorted(others) if each in replaced or _is_due(name, each, histories)]
-        if causes and planned[name].key not in forced and not _has_other_tasks(planned[name]):
+        causes = [other for other in sorted(others) if other in replaced or _is_due(name, other, histories)]
+        if causes and planned[name].key not in forced and not _changes_task_spec(planned[name]):
             planned[name].spec.task_template.force_update += 1
             planned[name] = replace(planned[name], restarted_after=causes)
         for other in others & replaced:
@@ -71,7 +71,7 @@ async def plan_restarts(
     return replace(plan, services=[*planned.values()], warnings=warnings)
 
 
-def _has_other_tasks(change: ServiceChange) -> bool:
+def _changes_task_spec(change: ServiceChange) -> bool:
     """Whether the change gives the service's tasks other settings."""
     assert change.current is not None
     return revision_digest(change.requested) != revision_digest(change.current.spec)
@@ -80,7 +80,7 @@ def _has_other_tasks(change: ServiceChange) -> bool:
 async def _replaces_tasks(cluster: Cluster, change: ServiceChange) -> bool:
     assert change.current is not None
     current, spec = change.current.spec, change.requested
-    if _has_other_tasks(change):
+    if _changes_task_spec(change):
         return True
     if spec.task_template.placement == current.task_template.placement:
         return False
@@ -93,11 +93,15 @@ async def _replaces_tasks(cluster: Cluster, change: ServiceChange) -> bool:
 def _is_due(name: str, dependency: str, histories: Mapping[str, ServiceHistory]) -> bool:
     """Whether a deployment was to restart the service after its dependency, and has ended before that."""
     revisions = (entry.revision for entry in histories[dependency].entries)
-    times_ns = (each.created_at.ToNanoseconds() for each in revisions if name in each.deployment.dependents)
+    times_ns = (
+        revision.created_at.ToNanoseconds()
+        for revision in revisions
+        if name in revision.deployment.dependents
+    )
     return max(times_ns, default=0) > histories[name].unchanged_since_ns(revision_digest)
 
 
-def _left_out(name: str, dependencies: Sequence[str]) -> str:
+def _not_restarted_warning(name: str, dependencies: Sequence[str]) -> str:
     return (
         f"service {name} is not restarted with {', '.join(dependencies)}, since this command leaves it out: "
         f'"swarmlet service restart {name}" restarts it'

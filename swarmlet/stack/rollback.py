@@ -26,7 +26,7 @@ from swarmlet.stack.state import Cluster, State
 def rollback_target(
     service: pb.Service, revisions: Iterable[pb.ServiceRevision], number: int | None
 ) -> tuple[pb.ServiceSpec | None, list[str]]:
-    """Returns the spec of a revision, or else the previous one, and what users would not expect of it.
+    """Returns the spec that a rollback to `number`, or else to the previous spec, stores; and warnings.
 
     The spec is None if there is none, or if a rollback is under way. The rollback itself then says so.
     """
@@ -35,7 +35,7 @@ def rollback_target(
         has_earlier = service.HasField("previous_spec") and not is_rolling_back(service)
         earlier = service.previous_spec if has_earlier else None
     else:
-        earlier = next((each.spec for each in revisions if each.number == number), None)
+        earlier = next((revision.spec for revision in revisions if revision.number == number), None)
     if earlier is None:
         return None, []
     spec = with_present_safeguards(earlier, present)
@@ -44,13 +44,13 @@ def rollback_target(
         kind for kind, config in rollout_configs(spec).items() if config != rollout_configs(earlier)[kind]
     ]:
         notes.append(f"service {name} keeps {stop_first_flags(kept)}, because it writes to a bind mount")
-    has_one = {each.HasField("disruption_budget") for each in (spec, earlier)}
+    has_one = {version.HasField("disruption_budget") for version in (spec, earlier)}
     if spec.disruption_budget != earlier.disruption_budget or len(has_one) > 1:
         notes.append(f"service {name} keeps its present --max-unavailable")
     if number is not None:
         scale_like(spec.mode, present.mode)
     elif is_same_revision(spec, present):
-        before, after = (each.mode.replicated.replicas for each in (present, spec))
+        before, after = (version.mode.replicated.replicas for version in (present, spec))
         does = "changes nothing" if before == after else f"only undoes the scaling, from {before} to {after}"
         return spec, [
             f'this rollback of {name} {does}. "swarmlet service history {name}" lists earlier versions, and '
@@ -82,12 +82,19 @@ async def plan_rollback(
             f"cannot undo {steps} of the {len(deployments)} recorded deployments of stack {stack}. Those by "
             'Docker\'s client or an older version are undone with "swarmlet service rollback SERVICE"'
         )
-    undone = [each for deployment in deployments[-steps:] for each in deployment]
-    removed = sorted({name for _, each in undone for name in each.deployment.removed} - histories.keys())
+    undone = [pair for deployment in deployments[-steps:] for pair in deployment]
+    removed = sorted(
+        {name for _, revision in undone for name in revision.deployment.removed} - histories.keys()
+    )
     notes = [f"service {name} was removed, and does not come back: deploy its files" for name in removed]
-    networks = {("network", each.spec.name): each.id for each in (await cluster("list_networks")).networks}
+    networks = {
+        ("network", network.spec.name): network.id for network in (await cluster("list_networks")).networks
+    }
     dependents = {
-        n for name, each in undone if not histories[name].runs_once for n in each.deployment.dependents
+        n
+        for name, revision in undone
+        if not histories[name].runs_once
+        for n in revision.deployment.dependents
     }
     specs, numbers, problems = [], {}, []
     for name, first_undone in dict(reversed(undone)).items():
@@ -97,7 +104,7 @@ async def plan_rollback(
                 f"service {name} skips revision {first_undone.number - 1}, whose update had not completed"
             )
         service, entries = histories[name].service, histories[name].entries
-        target = next((each.revision for each in entries if each.revision.number == number), None)
+        target = next((entry.revision for entry in entries if entry.revision.number == number), None)
         if not number:
             notes.append(f'service {name} was added, and stays: "swarmlet service rm {name}" removes it')
         elif histories[name].runs_once:
@@ -132,22 +139,24 @@ async def plan_rollback(
     further = f": --steps {steps + 1} goes further back" if steps < len(deployments) else ""
     head = f"Going back to before {when}" if numbers else f"Already back to before {when}{further}"
     plan, state = await plan_specs(cluster, stack, histories, specs)
-    changes = [replace(each, revision=numbers.get(each.spec.name, 0)) for each in plan.services]
+    changes = [replace(change, revision=numbers.get(change.spec.name, 0)) for change in plan.services]
     return replace(plan, services=changes, warnings=[head, *notes]), state
 
 
 def _missing_services(
     stack: str, histories: Histories, target: pb.ServiceRevision, spec: pb.ServiceSpec, removed: Iterable[str]
 ) -> Iterator[str]:
-    """Yields a refusal for each removed service that `spec`, the target's, needs, unlike the present one.
+    """Yields an error for each removed service that the rollback's `spec` needs and the current one does not.
 
     A service needs those that it depends on, and those that its variables or its command name as a host.
     """
     history = histories[spec.name]
-    deployed = [each.revision for each in history.entries if each.revision.deployment.key]
-    earlier = [each for each in deployed if each.number <= target.number]
-    needs_then, needs_now = (each[-1].deployment.needs if each else () for each in (earlier, deployed))
-    attachments = (n for each in histories.values() for n in each.service.spec.task_template.networks)
+    deployed = [entry.revision for entry in history.entries if entry.revision.deployment.key]
+    earlier = [revision for revision in deployed if revision.number <= target.number]
+    needs_then, needs_now = (
+        revisions[-1].deployment.needs if revisions else () for revisions in (earlier, deployed)
+    )
+    attachments = (n for other in histories.values() for n in other.service.spec.task_template.networks)
     aliases = {alias for attachment in attachments for alias in attachment.aliases}
     for name in removed:
         key = name.removeprefix(f"{stack}_")
@@ -163,6 +172,7 @@ def _missing_services(
 
 
 def _names_host(spec: pb.ServiceSpec, *names: str) -> bool:
+    """Whether the spec's environment or command uses one of the names as a host name."""
     container = spec.task_template.container_spec
     texts = [*(entry.partition("=")[2] for entry in container.env), *container.command, *container.args]
     # Neither the scheme of a URL nor a part of a path, as in redis://cache/redis.
@@ -175,7 +185,7 @@ def _deployments(stack: str, histories: Histories) -> list[list[tuple[str, pb.Se
     found: list[list[tuple[str, pb.ServiceRevision]]] = []
     edited: set[str] = set()
     every = [(name, entry) for name, history in histories.items() for entry in history.entries]
-    for name, entry in sorted(every, key=lambda each: each[1].revision.created_at.ToNanoseconds()):
+    for name, entry in sorted(every, key=lambda pair: pair[1].revision.created_at.ToNanoseconds()):
         deployment = entry.revision.deployment
         if deployment.stack == stack:
             # The same files continue a deployment, unless they overwrite a change by hand.

@@ -1,4 +1,4 @@
-"""Plans how routes move between the services of a stack without a gap. Pure.
+"""Plans how routes move between the services of a stack without downtime. Pure.
 
 The new owner gets the route while the old one still has it, and the old one gives it up when the new one is
 up. Routers use whichever has tasks.
@@ -45,7 +45,7 @@ def plan_moves(
     needs: Mapping[str, Sequence[str]],
     removed: Collection[pb.Service],
 ) -> list[RouteMove]:
-    """Returns the moves that can be made without a gap. In all others, the old owner goes first."""
+    """Returns the route moves that need no downtime. For other routes, the old owner is changed first."""
     if state.cluster.feature_level < ROUTE_TRAFFIC_LEVEL:
         return []
     owners = {route_name(route): key for key, spec in specs.items() for route in spec.endpoint_spec.routes}
@@ -84,18 +84,18 @@ def plan_moves(
 def _needs_from(spec: pb.ServiceSpec, holder: pb.ServiceSpec) -> bool:
     """Whether the spec has a published port or a volume of `holder`, which must let go of it first."""
 
-    def exclusive(each: pb.ServiceSpec) -> set[object]:
-        ports = (port for port in each.endpoint_spec.ports if port.published_port)
-        return {*((p.protocol, p.published_port) for p in ports), *written_volumes(each.task_template)}
+    def exclusive_resources(service: pb.ServiceSpec) -> set[object]:
+        ports = (port for port in service.endpoint_spec.ports if port.published_port)
+        return {*((p.protocol, p.published_port) for p in ports), *written_volumes(service.task_template)}
 
-    return not exclusive(spec).isdisjoint(exclusive(holder))
+    return not exclusive_resources(spec).isdisjoint(exclusive_resources(holder))
 
 
 def _still_serves(spec: pb.ServiceSpec, before: pb.ServiceSpec, route: pb.Route) -> bool:
     """Whether tasks of the new spec can be expected at the route's port. If not, they would never start."""
     if not route.target_port or route.target_port in target_ports(spec.endpoint_spec.routes):
         return True
-    new, old = (each.task_template.container_spec for each in (spec, before))
+    new, old = (version.task_template.container_spec for version in (spec, before))
     # The front end has not pinned the new image yet.
     is_same_image = old.image.partition("@")[0] in (new.image.partition("@")[0], f"{new.image}:latest")
     return is_same_image and (new.command, new.args, new.env) == (old.command, old.args, old.env)

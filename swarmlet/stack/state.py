@@ -37,7 +37,7 @@ class State:
     other_services: Collection[pb.Service]
     """Empty unless the stack needs a name or a port that it does not have yet."""
     nodes: Collection[pb.Node]
-    """Likewise."""
+    """Read under the same condition as `other_services`."""
     users: Collection[pb.Service] = ()
     """All services that use one of the stack's own secrets or configs, in any version."""
     same_versions: Set[str] = frozenset()
@@ -50,12 +50,12 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
     """Reads the cluster state that planning the stack needs. Raises SwarmletError."""
     own = pb.Filter(key="label", values=[f"{STACK_LABEL}={stack.name}"])
     services = _by_name((await cluster("list_services", filters=[own])).services)
-    needs_more = any(_needs_more(spec, services.get(spec.name)) for spec in stack.services.values())
+    may_conflict = any(_may_conflict(spec, services.get(spec.name)) for spec in stack.services.values())
     payloads = payloads_of(stack)
     others: list[pb.Service] = []
-    if needs_more or payloads:
+    if may_conflict or payloads:
         others = [s for s in (await cluster("list_services")).services if s.spec.name not in services]
-    nodes = (await cluster("list_nodes")).nodes if needs_more else ()
+    nodes = (await cluster("list_nodes")).nodes if may_conflict else ()
 
     containers = [spec.task_template.container_spec for spec in stack.services.values()]
     used_secrets = {secret.secret_name for container in containers for secret in container.secrets}
@@ -76,7 +76,7 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
             configs[config.name] = (await cluster("get_config", reference=configs[config.name].id)).config
 
     users = [s for s in (*services.values(), *others) if versions_of(s.spec).keys() & payloads.keys()]
-    latest = {each.id for each in (*secrets.values(), *configs.values())}
+    latest = {payload.id for payload in (*secrets.values(), *configs.values())}
     earlier = {
         version_id: payloads[key]
         for user in users
@@ -87,21 +87,25 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
     return State(
         failed=await _failed(cluster, stack, services),
         users=users,
-        same_versions={each for each, spec in earlier.items() if await _has_content(cluster, each, spec)},
+        same_versions={
+            version_id
+            for version_id, spec in earlier.items()
+            if await _has_content(cluster, version_id, spec)
+        },
         services=services,
         networks=_by_name((await cluster("list_networks")).networks),
         secrets=secrets,
         configs=configs,
         same_secrets=same_secrets,
         cluster=(await cluster("get_cluster")).cluster,
-        other_services=others if needs_more else (),
+        other_services=others if may_conflict else (),
         nodes=nodes,
     )
 
 
 async def read_service_state(cluster: Cluster, current: pb.Service, spec: pb.ServiceSpec) -> State:
     """Reads the state that one service's update needs, without secrets and configs. Raises SwarmletError."""
-    others = (await cluster("list_services")).services if _needs_more(spec, current) else ()
+    others = (await cluster("list_services")).services if _may_conflict(spec, current) else ()
     return State(
         services={current.spec.name: current},
         networks=_by_name((await cluster("list_networks")).networks),
@@ -123,6 +127,7 @@ def payloads_of(stack: Stack) -> dict[tuple[str, str], pb.SecretSpec | pb.Config
 
 
 async def _failed(cluster: Cluster, stack: Stack, services: Mapping[str, pb.Service]) -> set[str]:
+    """Returns the names of the services that must complete, but have failed permanently."""
     names = {spec.name for key, spec in stack.services.items() if key in stack.completing}
     tasks: dict[str, list[pb.Task]] = {services[name].id: [] for name in sorted(names & services.keys())}
     if tasks:
@@ -132,6 +137,7 @@ async def _failed(cluster: Cluster, stack: Stack, services: Mapping[str, pb.Serv
 
 
 async def _has_content(cluster: Cluster, version_id: str, spec: pb.SecretSpec | pb.ConfigSpec) -> bool:
+    """Whether the stored version of a secret or config has the spec's data and template driver."""
     if isinstance(spec, pb.SecretSpec):
         response = await cluster("get_secret", reference=version_id, data=spec.data)
         return bool(response.has_same_data and response.secret.spec.templating == spec.templating)
@@ -139,7 +145,8 @@ async def _has_content(cluster: Cluster, version_id: str, spec: pb.SecretSpec | 
     return (stored.data, stored.templating) == (spec.data, spec.templating)
 
 
-def _needs_more(spec: pb.ServiceSpec, current: pb.Service | None) -> bool:
+def _may_conflict(spec: pb.ServiceSpec, current: pb.Service | None) -> bool:
+    """Whether the service is new or changes its ports or routes, and so may conflict with others."""
     return current is None or (
         bool(spec.endpoint_spec.ports or spec.endpoint_spec.routes)
         and current.spec.endpoint_spec != spec.endpoint_spec
@@ -147,12 +154,12 @@ def _needs_more(spec: pb.ServiceSpec, current: pb.Service | None) -> bool:
 
 
 async def _named(cluster: Cluster, kind: str, names: Set[str]) -> dict[str, Any]:
-    """The secrets or configs with these names. One request, because each has the leader look at all."""
+    """Fetches the secrets or configs with these names. Lists once, since each request scans them all."""
     if not names:
         return {}
     listed = getattr(await cluster(f"list_{kind}"), kind)
-    return _by_name(each for each in listed if each.spec.name in names)
+    return _by_name(payload for payload in listed if payload.spec.name in names)
 
 
 def _by_name(objects: Iterable[Any]) -> dict[str, Any]:
-    return {each.spec.name: each for each in objects}
+    return {resource.spec.name: resource for resource in objects}

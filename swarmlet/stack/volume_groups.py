@@ -45,21 +45,22 @@ def plan_claims(
         and copies[path] <= 1
         and not any(is_shared(n, path) for n in nodes.nodes)
     }
-    folders = {name for spec in specs for name in _folders(spec)}
-    folders -= {name for spec in specs if _may_spread(spec) for name in _folders(spec)}
+    folders = {name for spec in specs for name in _project_folder_volumes(spec)}
+    folders -= {name for spec in specs if _may_spread(spec) for name in _project_folder_volumes(spec)}
     whole = [_with_unnamed(spec, volumes) for spec in specs]
     # Each node may have its own path of one name, so that is no reason to refuse.
     with suppress(FailedPrecondition):
         return _plan(whole, volumes, nodes, paths | folders)
     if deployed and _are_together([_with_unnamed(spec, volumes) for spec in deployed], volumes, folders):
         return _plan(whole, volumes, nodes, folders)
-    # Services that are apart already, or were before `down`, go on with a copy of the folder each.
+    # Services that are apart already, or were before `down`, continue with a copy of the folder each.
     with suppress(FailedPrecondition):
         return _plan(specs, volumes, nodes, paths)
     return _plan(specs, volumes, nodes, set())
 
 
 def _are_together(specs: Iterable[pb.ServiceSpec], volumes: Collection[pb.Volume], links: Set[str]) -> bool:
+    """Whether every group of services that share volumes has its existing volumes on one node."""
     try:
         _plan(specs, volumes, VolumeNodes(()), links)
     except FailedPrecondition:
@@ -85,7 +86,10 @@ def _plan(
     nodes: VolumeNodes,
     links: Set[str],
 ) -> dict[str, pb.Node]:
-    """`links` are the paths and project folders that connect services as volumes do."""
+    """Chooses a node for the new volumes of each group that the scheduler alone might misplace.
+
+    `links` are the paths and project folders that connect services as volumes do. Raises FailedPrecondition.
+    """
     known = Counter(volume.name for volume in volumes)
     load = Counter(volume.node_id for volume in volumes if volume.is_current)
     # The scheduler also takes a volume's only copy, such as that of an external one.
@@ -95,7 +99,7 @@ def _plan(
     for group in _groups(specs, links):
         used = [_pinned_names(spec, links) for spec in group]
         names = set.union(*used)
-        if names <= {name for spec in group for name in _folders(spec)}:
+        if names <= {name for spec in group for name in _project_folder_volumes(spec)}:
             continue  # with folders alone, services change nodes until a task has written
         holders = {current[name].node_id for name in names & current.keys()}
         if len(holders) > 1:
@@ -110,7 +114,9 @@ def _plan(
         if not new:
             continue
         # If all services share a volume, the first task's node is that of all.
-        is_bound = all(each == names for each in used) or (not holders and bool(set.intersection(*used)))
+        is_bound = all(own_names == names for own_names in used) or (
+            not holders and bool(set.intersection(*used))
+        )
         if holders:
             candidates = _home_of(holders.pop(), new, group, nodes)
             is_scheduler_right = is_bound
@@ -163,10 +169,10 @@ def _pinned_names(spec: pb.ServiceSpec, links: Set[str]) -> set[str]:
     volumes = {
         m.source for m in local_mounts(spec.task_template) if "{{" not in m.source and not is_folder(m)
     }
-    return volumes | own_paths | (_folders(spec) & links)
+    return volumes | own_paths | (_project_folder_volumes(spec) & links)
 
 
-def _folders(spec: pb.ServiceSpec) -> set[str]:
+def _project_folder_volumes(spec: pb.ServiceSpec) -> set[str]:
     return set(folder_names(spec.task_template.container_spec))
 
 

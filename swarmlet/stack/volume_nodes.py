@@ -16,7 +16,7 @@ REPLICAS_TRIED_MAX = 100
 
 
 class VolumeNodes:
-    """A group is a sequence of specs whose tasks must all run on one node."""
+    """Finds the nodes that can run a group: a sequence of specs whose tasks must all run on one node."""
 
     def __init__(
         self,
@@ -26,8 +26,9 @@ class VolumeNodes:
         *,
         one_off: str = "",
     ) -> None:
-        """`list_tasks` returns the swarm's tasks. It is called once, and only if a node has to be chosen.
+        """Models the given nodes.
 
+        `list_tasks` returns the swarm's tasks. It is called once, and only if a node has to be chosen.
         `one_off` is the name of a service that is about to get a one-off task.
         """
         self._one_off = one_off
@@ -43,7 +44,7 @@ class VolumeNodes:
         return "" if _has_engine(node) else f"{node.description.hostname} has no Docker Engine"
 
     def why_too_small(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> str:
-        """Like `refusal`, but only for what the services reserve."""
+        """Says why even the empty node could not meet a service's reservations; else empty."""
         return why_never_fit(node, map(self._task, group), filters=ROOM_FILTERS)
 
     def best(self, group: Sequence[pb.ServiceSpec]) -> list[pb.Node]:
@@ -64,7 +65,7 @@ class VolumeNodes:
         ]
 
     def with_group(self, node: pb.Node, group: Sequence[pb.ServiceSpec]) -> Self:
-        """Returns the same nodes, as they are once the group runs on that one."""
+        """Returns a copy in which the group's tasks count as assigned to the node."""
         tasks = self._tasks(group)
         for task in tasks:
             task.id = f"{task.service_name}.{task.slot}"
@@ -82,9 +83,11 @@ class VolumeNodes:
         return present + [task for task in self._planned if task.node_id == node.id]
 
     def _tasks(self, group: Sequence[pb.ServiceSpec]) -> list[pb.Task]:
+        """Returns a model task for each replica of the group's services."""
         return [self._task(spec, slot) for spec in group for slot in range(1, _replicas(spec) + 1)]
 
     def _first_task(self, spec: pb.ServiceSpec) -> pb.Task:
+        """Returns a model of the service's first task; without reservations and ports if it is one-off."""
         task = self._task(spec)
         if spec.pre_start.steps or spec.name == self._one_off:
             # A one-off task claims the volumes too, but fits on a full node.
@@ -93,6 +96,7 @@ class VolumeNodes:
         return task
 
     def _task(self, spec: pb.ServiceSpec, slot: int = 1) -> pb.Task:
+        """Builds a model of the service's task in that slot, for the scheduler's filters."""
         return model_task(pb.Service(id=spec.name, spec=spec), (slot, ""), self._networks.get)
 
 
@@ -101,11 +105,12 @@ def _has_engine(node: pb.Node) -> bool:
 
 
 def _replicas(spec: pb.ServiceSpec) -> int:
-    """At least one: a service that is scaled to none is meant to run later."""
+    """Returns the replicas to plan for, capped. At least one, since a stopped service will run later."""
     return min(max(spec.mode.replicated.replicas, 1), REPLICAS_TRIED_MAX)
 
 
 def _by_node(tasks: Iterable[pb.Task]) -> defaultdict[str, list[pb.Task]]:
+    """Groups the tasks that occupy resources by node id."""
     found = defaultdict(list)
     for task in filter(is_occupying, tasks):
         found[task.node_id].append(task)

@@ -1,4 +1,4 @@
-"""What a deployment does with the files of one mount, and the words that tell its user."""
+"""What a deployment does with the files of one mount, and the notices that report it."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ from swarmlet.util.plurals import counted
 
 REMOVE_FLAG = "--remove-untracked"
 NAMES_MAX = 50
-_FEW = 10
+_INLINE_NAMES_MAX = 10
 _HOW_TO_IMPORT = '"swarmlet compose import" brings the data from where Docker Compose ran'
 
 
 @dataclass
 class FileChanges:
-    """The paths are those of this computer. What is listed below `data` is in none of the sets."""
+    """The files of one mount that are sent, withheld, replaced, kept or removed, by their local paths.
+
+    Paths listed below `data` are in none of the sets.
+    """
 
     source: Path
     shown: Callable[[Path], str]
@@ -35,36 +38,41 @@ class FileChanges:
     untracked: set[Path] = field(default_factory=set)
     """Sent, although git does not track them. A folder stands for all in it."""
     unowned: set[Path] = field(default_factory=set)
-    """Those sent by a guess, of which the Compose file should speak."""
+    """Sent because of a heuristic; the Compose file should list them below `files` or `data`."""
     withheld: set[Path] = field(default_factory=set)
-    """Not sent, by a guess."""
+    """Not sent, because they look like local data."""
     secrets: set[Path] = field(default_factory=set)
     unsent: set[Path] = field(default_factory=set)
     """What the checkout has in a data volume."""
     held_back: set[Path] = field(default_factory=set)
+    """Not sent, because the deployed files are newer."""
     replaced: set[Path] = field(default_factory=set)
     downgraded: set[Path] = field(default_factory=set)
     """Replaced by older ones, since they are listed below `files`."""
     uncompared: set[Path] = field(default_factory=set)
-    """Sent into a volume of which nobody knows any more what it was sent before."""
+    """Sent into a volume whose previously deployed files are unknown."""
     kept: set[Path] = field(default_factory=set)
     """Deployed, and not in this checkout."""
     kept_unowned: set[Path] = field(default_factory=set)
-    """Those of `kept` of which the Compose file does not speak."""
+    """The paths in `kept` that the Compose file does not list."""
     protected: set[Path] = field(default_factory=set)
     """Those of `kept` that REMOVE_FLAG does not remove."""
     removed: set[Path] = field(default_factory=set)
 
     def describe(self) -> str:
-        """Continues the mount's line."""
+        """Returns the end of the mount's summary line: the untracked and routinely replaced files."""
         parts = {
             ", with what git does not track ({})": self.untracked,
             ", replacing {}": self.replaced if self.is_routine else (),
         }
-        return "".join(text.format(self._names(paths, _FEW)) for text, paths in parts.items() if paths)
+        return "".join(
+            text.format(self._format_paths(paths, _INLINE_NAMES_MAX))
+            for text, paths in parts.items()
+            if paths
+        )
 
     def notices(self) -> Iterator[Notice]:
-        """Yields what is replaced or removed, and where tasks will not see what the checkout has."""
+        """Yields notices about files that are replaced, removed, kept or not sent."""
         if self.left_volume:
             shown = self.shown(self.source)
             yield Notice(
@@ -89,7 +97,7 @@ class FileChanges:
             yield self._notice(text, self.uncompared, remedy, is_destructive=True)
         if self.held_back:
             yield self._notice(
-                "NOT sent, since the deployed files are newer", self.held_back, self._to_send()
+                "NOT sent, since the deployed files are newer", self.held_back, self._advice_to_send()
             )
         if self.unsent:
             remedy = (
@@ -97,45 +105,54 @@ class FileChanges:
                 f"if not, list {self.shown(self.source)} below {EXTENSION}.data"
             )
             text = "NOT sent, since the folder is a data volume"
-            yield self._notice(text, self.unsent, remedy + self._to_import())
+            yield self._notice(text, self.unsent, remedy + self._advice_to_import())
         if self.withheld:
             remedy = (
                 f"If it belongs to the project, add it to git, or list it "
                 f"{self._below('files', self.withheld)}; if not, below {EXTENSION}.data"
             )
             text = "NOT sent, since it looks like this computer's data"
-            yield self._notice(text, self.withheld, remedy + self._to_import())
+            yield self._notice(text, self.withheld, remedy + self._advice_to_import())
         if self.secrets:
             remedy = f"If no task needs them at that path, list them {self._below('data', self.secrets)}"
             yield self._notice("NOT sent, since they are secrets", self.secrets, remedy)
         if self.kept:
             count = counted(len(self.kept), "deployed file")
-            yield self._notice(f"keeping {count} that this checkout lacks", self.kept, self._to_remove())
+            yield self._notice(
+                f"keeping {count} that this checkout lacks", self.kept, self._advice_to_remove()
+            )
 
     def _notice(
         self, text: str, paths: Collection[Path], remedy: str = "", is_destructive: bool = False
     ) -> Notice:
-        return Notice(f"{self.shown(self.source)}: {text}: {self._names(paths)}", remedy, is_destructive)
+        return Notice(
+            f"{self.shown(self.source)}: {text}: {self._format_paths(paths)}", remedy, is_destructive
+        )
 
-    def _names(self, paths: Collection[Path], count_max: int = NAMES_MAX) -> str:
+    def _format_paths(self, paths: Collection[Path], count_max: int = NAMES_MAX) -> str:
         return short_names(self.source, paths, count_max)
 
     def _below(self, key: str, paths: Collection[Path]) -> str:
+        """Returns the phrase "below x-swarmlet.KEY, as in PATTERN", with the first path as the example."""
         return f"below {EXTENSION}.{key}, as in {pattern_for(min(paths), self.shown)}"
 
-    def _to_send(self) -> str:
+    def _advice_to_send(self) -> str:
         names = [os.path.relpath(path) for path in sorted(self.held_back)]
         links = ["-h"] if any(path.is_symlink() for path in self.held_back - {self.source}) else []
-        touch = f"run `{shlex.join(['touch', *links, *names])}`" if len(names) <= _FEW else "touch them"
+        touch = (
+            f"run `{shlex.join(['touch', *links, *names])}`"
+            if len(names) <= _INLINE_NAMES_MAX
+            else "touch them"
+        )
         return (
             f'"swarmlet compose cp" fetches the deployed ones. To send yours, {touch} and deploy again, '
             f"or list them {self._below('files', self.held_back)}"
         )
 
-    def _to_import(self) -> str:
+    def _advice_to_import(self) -> str:
         return f". {_HOW_TO_IMPORT}" if self.is_new else ""
 
-    def _to_remove(self) -> str:
+    def _advice_to_remove(self) -> str:
         remedies = []
         if not self.held_back and self.kept != self.protected:
             remedies.append(
@@ -149,18 +166,21 @@ class FileChanges:
 
 
 def pattern_for(path: Path, shown: Callable[[Path], str]) -> str:
-    """The pattern for a file, or for all in a folder. It is the same in a checkout that lacks the path."""
+    """Returns a glob for the file or the folder's content. It is valid even where the path is missing."""
     return shown(path) + ("/*" if _is_folder(path) else "*")
 
 
 def short_names(source: Path, paths: Collection[Path], count_max: int = NAMES_MAX) -> str:
-    """Lists the paths within `source`. Of too many, the folders with the most stand for theirs."""
+    """Joins the paths, relative to `source`, for a message. If there are too many, folders replace files."""
     names = {path: "/" * _is_folder(path) for path in paths}
     while len(names) > count_max:
-        folders = Counter(each for path in names for each in path.parents if source in each.parents)
+        folders = Counter(folder for path in names for folder in path.parents if source in folder.parents)
         # The smallest folder that is enough, or else the largest.
         enough = len(names) - count_max + 1
-        ranks = {each: (min(count, enough), -count, len(each.parts), each) for each, count in folders.items()}
+        ranks = {
+            folder: (min(count, enough), -count, len(folder.parts), folder)
+            for folder, count in folders.items()
+        }
         best = max(ranks, key=ranks.__getitem__, default=None)
         if best is None or folders[best] == 1:
             break
@@ -172,7 +192,7 @@ def short_names(source: Path, paths: Collection[Path], count_max: int = NAMES_MA
 
 
 def listed(names: Sequence[str], count: int) -> str:
-    """The first names of `count`, and how many more there are."""
+    """Joins the names with commas, and adds "and N more" if `count` is larger."""
     return ", ".join(names) + (f" and {count - len(names)} more" if count > len(names) else "")
 
 

@@ -1,6 +1,6 @@
-"""Translates mounts: the project's files travel as configs, and what tasks write stays in volumes.
+"""Translates mounts: the project's files are sent as configs, and what tasks write stays in volumes.
 
-`sources` decides which is which, and `contents` which files of a folder are sent.
+`ownership.sources` decides which is which, and `sync.contents` which files of a folder are sent.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Mounts:
         *,
         removes_untracked: bool = False,
     ):
-        """`mounts` are those of all services: a folder is data or files for all of them."""
+        """Classifies the mounted paths. `mounts` are those of all services, which must agree on a path."""
         self._project = application.project
         self._stack = application.origin.name
         self._directory = application.origin.directory
@@ -80,8 +80,8 @@ class Mounts:
         self._contents: dict[str, Contents] = {}
         self._changes: dict[str, FileChanges] = {}
         self._packed_bytes = 0
-        self._notes: dict[Path, str] = {}
-        """On the credentials in each folder."""
+        self._credential_notes: dict[Path, str] = {}
+        """By folder: the note about secrets and private keys in it."""
         self._home = Path(application.origin.variables.get("HOME", "~"))
         self.volumes: dict[str, Any] = {}
         self.configs: dict[str, Any] = {}
@@ -105,7 +105,7 @@ class Mounts:
         """By service: why a node might delete files that git did not track."""
 
     def translate(self, name: str, service: dict[str, Any]) -> None:
-        """Gives the stack's service its `volumes`, and additional `configs`. Records errors."""
+        """Converts the service's mounts to `volumes` and additional `configs`, in place. Records errors."""
         service["volumes"] = []
         pinned = "pinned " if is_pinned(self._services[name]) else ""
         self.notices.setdefault(name, []).extend(self._sources.nesting.notices.get(name, ()))
@@ -114,13 +114,13 @@ class Mounts:
             try:
                 if not self._sources.is_local(mount):
                     service["volumes"].append(mount)
-                    result = self._unchanged(mount, pinned) + self._describe_unnamed(name, mount)
-                    self._note_missing(name, mount)
+                    result = self._describe_untranslated(mount, pinned) + self._describe_unnamed(name, mount)
+                    self._note_missing_volume(name, mount)
                 elif source in self._data:
                     service["volumes"].append(self._volume(mount, self._data_labels(name, mount)))
                     result = pinned + self._describe_data(mount)
                     self._changes[written] = unsent_in_volume(self._sources, source)
-                    self._note(name, written)
+                    self._add_change_notices(name, written)
                     self._note_image_files(name, mount)
                 else:
                     references, result = self._files(name, mount)
@@ -144,7 +144,10 @@ class Mounts:
         self._mark_data(name, service)
 
     def _mark_data(self, name: str, service: dict[str, Any]) -> None:
-        """Names the service's data folders for its nodes."""
+        """Labels the service with the volumes of its data folders, for the nodes to read.
+
+        Also defaults `single_writer` to false if the service writes only to other services' data folders.
+        """
         data = [m for m in self._sources.mounts[name] if self._sources.is_local(m) and self._is_data(m)]
         if names := sorted({self._sources.volume_name(Path(mount["source"])) for mount in data}):
             labels = service["deploy"].get("labels", {})
@@ -152,14 +155,14 @@ class Mounts:
         volumes = (mount for mount in self._sources.mounts[name] if mount["type"] == "volume")
         written = [m for m in (*data, *(m for m in volumes if m.get("source"))) if not m.get("read_only")]
         if written and all(mount.get(SECONDARY) for mount in written):
-            # That a database lies in its folder of code must not keep a service from having replicas.
+            # A database inside a service's code folder must not prevent replicas of that service.
             service[EXTENSION] = {"single_writer": False, **service.get(EXTENSION, {})}
 
     def _is_data(self, mount: Mount) -> bool:
         return Path(mount["source"]) in self._data
 
     def _note_image_files(self, service: str, mount: Mount) -> None:
-        """Notes a data folder that gets the image's files, or may have got them, as with older releases."""
+        """Adds a notice if a data volume is or was seeded with the image's files, as older nodes do."""
         layout, target = self._deployed.layout, mount.get("target", "")
         volume = self._sources.volume_name(Path(mount["source"]))
         name, node = service_name(self._stack, service), layout.older_node(volume)
@@ -182,7 +185,7 @@ class Mounts:
         self.notices[service].append(Notice(f"{self._shown(mount)}: {text}", remedy))
 
     def uses(self) -> list[Use]:
-        """Returns what the selected services mount of this computer, without what is listed as data."""
+        """Returns the local paths that the selected services mount, excluding those listed as data."""
         sources = self._sources
         data = {path for path, kind in sources.chosen.items() if kind is Kind.DATA}
         return [
@@ -192,7 +195,8 @@ class Mounts:
             if sources.is_local(mount) and Path(mount["source"]) not in data
         ]
 
-    def _note_missing(self, service: str, mount: Mount) -> None:
+    def _note_missing_volume(self, service: str, mount: Mount) -> None:
+        """Records the mount's volume if it is external and known to be on no node."""
         key, remote = mount.get("source", ""), self._deployed.remote_volumes
         declared = self._project.section("volumes").get(key, {}) if mount["type"] == "volume" else {}
         name = declared.get("name") or key
@@ -200,6 +204,7 @@ class Mounts:
             self.missing_volumes.setdefault(service, []).append(name)
 
     def _note_risk(self, service: str, mount: Mount) -> None:
+        """Records a risk if an older node would delete untracked files from the mount's volume."""
         source = Path(mount["source"])
         volume = self._sources.volume_name(source)
         node = self._deployed.older_holders.get(volume)
@@ -210,35 +215,38 @@ class Mounts:
             )
 
     def _lacks_archive(self, source: Path) -> bool:
-        """Whether a volume has files from there, and no service has the archive that lists them."""
+        """Whether the source was sent into a volume, but no service still has the archive of its files."""
         has_volume = self._sources.volume_name(source) in self._deployed.folders
         return has_volume and self._relative(source) not in self._deployed.sources
 
     def propose(self) -> list[Entry]:
-        """Returns entries for the translated mounts of which the Compose file should say who owns them."""
+        """Returns proposed `files` and `data` entries for mounted paths that have no declared owner."""
         return propose(self._sources, self._changes.values())
 
-    def _note(self, service: str, key: str) -> None:
+    def _add_change_notices(self, service: str, key: str) -> None:
         self.notices.setdefault(service, []).extend(self._changes[key].notices())
 
     def _backup_note(self, service: str, mount: Mount) -> str:
+        """Returns " (no backup)" if the mount needs a backup that no service makes, else ""."""
         declared, mounts = self._project.section("services"), self._sources.mounts
         return backup_note(
             {name: {**declared[name], "volumes": mounts[name]} for name in declared}, service, mount
         )
 
     def _shown(self, mount: Mount) -> str:
+        """Returns the mount's source as the Compose file writes it."""
         if not self._sources.is_local(mount):
             return str(mount.get("source", ""))
         return self._sources.shown(Path(mount["source"]))
 
     def _describe_data(self, mount: Mount) -> str:
+        """Describes a data folder's volume for the user: its name, and what it starts with."""
         path = Path(mount["source"])
         name = self._sources.volume_name(path)
         state = "as it is" if name in self._deployed.volumes else "new and empty"
         is_inner = any(use.get(INNER) for _, use in self._sources.uses(path))
         kinds = (Kind.FOLDER, Kind.DATA) if is_inner else (Kind.FOLDER,)
-        around = (each for each in path.parents if self._sources.kinds.get(each) in kinds)
+        around = (parent for parent in path.parents if self._sources.kinds.get(parent) in kinds)
         former = next(map(self._sources.volume_name, around), None)
         if former in self._deployed.volumes and name not in self._deployed.volumes:
             state = f"new, with what tasks have written there in {former}"
@@ -247,6 +255,7 @@ class Mounts:
         return f"volume {name}, {state}"
 
     def _describe_writes(self, service: str, mount: Mount) -> str:
+        """Says whether a task's writes to the mount are kept. Adds a notice if their loss is unintended."""
         source = Path(mount["source"])
         if self._sources.kinds[source] is Kind.FOLDER:
             deploy = self._services[service].get("deploy", {})
@@ -270,7 +279,7 @@ class Mounts:
         return line
 
     def _note_copies(self, service: str, mount: Mount) -> None:
-        """Notes the mounted folders that have a single file too, if a task may write to either.
+        """Warns that a mounted file does not share writes with its copy in a mounted folder.
 
         A file that is mounted read-only is seldom written, so that is said only while a mount is new.
         """
@@ -281,8 +290,8 @@ class Mounts:
         for other, outer in (use for folder in source.parents for use in self._sources.uses(folder)):
             is_seen = self._sources.covered(other, outer).isdisjoint({source, *source.parents})
             is_new = any(
-                each.get("target") not in layout.targets_of(service_name(self._stack, name))
-                for name, each in ((service, mount), (other, outer))
+                use.get("target") not in layout.targets_of(service_name(self._stack, name))
+                for name, use in ((service, mount), (other, outer))
             )
             if is_seen and (is_written or (is_new and not outer.get("read_only"))):
                 inner = PurePosixPath(outer.get("target", ""), source.relative_to(outer["source"]))
@@ -295,7 +304,7 @@ class Mounts:
                 self.notices[service].append(Notice(text, remedy))
 
     def _describe_unnamed(self, service: str, mount: Mount) -> str:
-        """What a volume without a name starts with. It may lie in a mount of the project's files."""
+        """Describes what an anonymous volume starts with; empty for other mounts."""
         target = PurePosixPath(mount.get("target", ""))
         outer = (
             m for m in self._sources.mounts[service] if PurePosixPath(m.get("target", "")) in target.parents
@@ -311,15 +320,21 @@ class Mounts:
         return ", but a new one for each task if the image has files there"
 
     def _data_labels(self, service: str, mount: Mount) -> dict[str, str]:
-        """Only where the node has something to do: a new label replaces the service's tasks."""
+        """Returns the label that has the node set a data volume's owner, or fill it from an outer folder.
+
+        Empty if neither is needed, since a new label replaces the service's tasks.
+        """
         user = (
             "" if mount.get("read_only") or mount.get(SECONDARY) else self._services[service].get("user", "")
         )
         owner = "" if user.partition(":")[0] in ("0", "root") else user
-        is_inner = any(self._sources.kinds.get(each) is Kind.FOLDER for each in Path(mount["source"]).parents)
+        is_inner = any(
+            self._sources.kinds.get(parent) is Kind.FOLDER for parent in Path(mount["source"]).parents
+        )
         return {DATA_LABEL: owner} if owner or is_inner else {}
 
     def _volume(self, mount: Mount, labels: Mapping[str, str]) -> Mount:
+        """Converts the bind mount of a project's path to a volume mount, and declares the volume."""
         path = Path(mount["source"])
         name = self._sources.volume_name(path)
         self.sources[name] = Source(path, self._relative(path))
@@ -336,7 +351,8 @@ class Mounts:
             **({"volume": options} if has_options else {}),
         }
 
-    def _unchanged(self, mount: Mount, pinned: str) -> str:
+    def _describe_untranslated(self, mount: Mount, pinned: str) -> str:
+        """Describes a mount that needs no translation: a path of the node, a tmpfs or a volume."""
         source = mount.get("source", "")
         if mount["type"] == "bind":
             if mount.get("read_only") or not is_data_path(source):
@@ -358,7 +374,7 @@ class Mounts:
         return f"{pinned if is_local(driver) else ''}volume {name}"
 
     def _files(self, service: str, mount: Mount) -> tuple[list[dict[str, Any]], str]:
-        """The references to the configs that hold the source, and their description for the user."""
+        """Packs the mount's source into configs. Returns their references and a description for the user."""
         source, target = Path(mount["source"]), PurePosixPath(mount.get("target", ""))
         self._check_source(source, mount)
         is_folder = self._sources.kinds[source] is Kind.FOLDER
@@ -391,12 +407,13 @@ class Mounts:
         if data := sorted(self._relative(path) for path in hidden - self._sources.covered(service, mount)):
             line += f", without the data in {', '.join(data)}"
         line += self._changes[key].describe()
-        self._note(service, key)
+        self._add_change_notices(service, key)
         if not source.is_file():
             self._note_risk(service, mount)
-        return [{**part, **common} for part in parts], line + self._notes.get(source, "")
+        return [{**part, **common} for part in parts], line + self._credential_notes.get(source, "")
 
     def _check_source(self, source: Path, mount: Mount) -> None:
+        """Raises CannotSend if the source is wrongly missing or empty, or is unsafe to send."""
         is_chosen = source in self._sources.chosen
         is_empty = not source.exists() or (source.is_dir() and folders.is_empty(source))
         if is_empty and not is_chosen and self._sources.was_sent(source):
@@ -433,11 +450,13 @@ class Mounts:
         """Leaves out a folder's secret files, unless it is listed: configs are not kept in memory only."""
         source = entries[0][0]
         secret, keys = folders.find_credentials(entries[1:])
-        declared = {Path(each.get("file", "")) for each in self._project.section("secrets").values()}
+        declared = {
+            Path(declaration.get("file", "")) for declaration in self._project.section("secrets").values()
+        }
         secret |= declared & {path for path, found in entries[1:] if found.st_size}
         secret -= {path for path in secret if {path, source} & self._sources.chosen.keys()}
         notes = {"without the secrets in": secret, "WITH the private key in": keys - secret}
-        self._notes[source] = "".join(
+        self._credential_notes[source] = "".join(
             f", {note} {', '.join(sorted(map(self._relative, paths))[:5])}{', ...' if len(paths) > 5 else ''}"
             for note, paths in notes.items()
             if paths
@@ -447,6 +466,7 @@ class Mounts:
     def _pack(
         self, key: str, source: Path, hidden: Set[Path]
     ) -> tuple[list[dict[str, Any]], list[folders.Entry]]:
+        """Packs the file or folder, and declares its parts as configs. Returns references and entries."""
         name = f"{self._stack}_file-{slug(key)}"
         try:
             if source.is_dir() or not source.exists():
@@ -471,7 +491,7 @@ class Mounts:
         starts = range(0, len(data), PART_BYTES)
         for number, start in enumerate(starts, start=1):
             # With the count in the names, a service that is left out never gets only some new parts.
-            config = object_name(name) if is_plain else _part_names(name, len(starts))[number - 1]
+            config = object_name(name) if is_plain else _archive_part_names(name, len(starts))[number - 1]
             self.configs[f"/{config}"] = {
                 "name": config,
                 "labels": {SOURCE_LABEL: self._relative(source), **labels},
@@ -483,15 +503,18 @@ class Mounts:
         return parts, entries
 
     def _left_by_down(self, name: str) -> list[bytes]:
-        """The archives of that name that no service uses. `down` keeps those with untracked files."""
+        """Returns the stored archives of that name, which `down` keeps if they have untracked files."""
         stored = self._deployed.configs
-        candidates = (_part_names(name, count) for count in range(1, PACKED_BYTES_MAX // PART_BYTES + 2))
+        candidates = (
+            _archive_part_names(name, count) for count in range(1, PACKED_BYTES_MAX // PART_BYTES + 2)
+        )
         complete = (names for names in candidates if stored.keys() >= set(names))
-        return [b"".join(stored[each]() for each in names) for names in complete]
+        return [b"".join(stored[part]() for part in names) for names in complete]
 
     def _pack_folder(
         self, key: str, name: str, source: Path, hidden: Set[Path]
     ) -> tuple[bytes, list[folders.Entry]]:
+        """Returns the folder's archive, including deployed files that stay, and its local entries."""
         is_volume, lacks_archive = self._sources.kinds[source] is Kind.FOLDER, self._lacks_archive(source)
         deployed = self._deployed.archives.get(self._relative(source), list)()
         # A volume that was removed takes its files with it.
@@ -513,5 +536,5 @@ class Mounts:
         return data, entries
 
 
-def _part_names(name: str, count: int) -> list[str]:
+def _archive_part_names(name: str, count: int) -> list[str]:
     return [object_name(f"{name}.tgz.{number}of{count}") for number in range(1, count + 1)]

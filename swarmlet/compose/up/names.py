@@ -26,6 +26,7 @@ def service_name(stack: str, key: str) -> str:
 
 
 def _valid(name: str, cleaned: str) -> str:
+    """Returns the name if it is valid; else `cleaned`, shortened and with a hash of the name appended."""
     if cleaned == name and len(name) <= NAME_LENGTH_MAX and name[0].isalnum() and name[-1].isalnum():
         return name
     digest = hashlib.sha256(name.encode(errors="surrogateescape")).hexdigest()[:_HASH_LENGTH]

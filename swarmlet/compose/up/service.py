@@ -24,8 +24,8 @@ from swarmlet.util.quantities import parse_bytes
 
 ENGINE_SOCKET = "/var/run/docker.sock"
 _CPU_PERIOD = 100_000
-"""As engines report them."""
-_OF_FILES = ("uid", "gid", "mode")
+"""The default `cpu_period`, in microseconds."""
+_PERMISSION_KEYS = ("uid", "gid", "mode")
 _TMPFS_DEFAULTS = ("rw", "noexec", "nosuid", "nodev")
 
 
@@ -46,7 +46,9 @@ def own_mounts(project: Project, name: str) -> list[Mount]:
         for reference in service.get(kind, ()):
             if source := mounted_file(project, kind, reference):
                 target = posixpath.join(directory, reference.get("target") or reference["source"])
-                project.findings.ignored.update(f"{kind}.{key}" for key in reference.keys() & _OF_FILES)
+                project.findings.ignored.update(
+                    f"{kind}.{key}" for key in reference.keys() & _PERMISSION_KEYS
+                )
                 implied.append(
                     {"type": "bind", "source": source, "target": target, "read_only": True, LOCAL: True}
                 )
@@ -97,10 +99,10 @@ def _tmpfs(text: str, ignored: set[str]) -> Mount:
 
 
 def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dict[str, Any]:
-    """The service without its mounts, in the keys that a stack has. `complete_spec` adds the rest."""
+    """Rewrites a Compose service, except its mounts, in a stack's keys. `complete_spec` adds the rest."""
     service: dict[str, Any] = deepcopy(project.section("services")[name])
-    deploy, chosen = service.setdefault("deploy", {}), service.get(EXTENSION, {})
-    service |= {key: chosen.pop(key) for key in chosen.keys() & host_settings.FIELDS.keys()}
+    deploy, extension = service.setdefault("deploy", {}), service.get(EXTENSION, {})
+    service |= {key: extension.pop(key) for key in extension.keys() & host_settings.FIELDS.keys()}
     # A job is not restarted, and a change of its labels would run it.
     if (others := restarting_dependencies(project.stack, service)) and not deploy.get("mode", "").endswith(
         "-job"
@@ -112,8 +114,12 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
         for key, value in service.get("environment", {}).items()
     }
     for kind in ("configs", "secrets"):
-        unique = {each.get("target") or each["source"]: each for each in service.get(kind, ())}
-        service[kind] = [each for each in unique.values() if not mounted_file(project, kind, each)]
+        unique = {
+            reference.get("target") or reference["source"]: reference for reference in service.get(kind, ())
+        }
+        service[kind] = [
+            reference for reference in unique.values() if not mounted_file(project, kind, reference)
+        ]
     if service.get("entrypoint") == []:
         service["entrypoint"] = [""]
     if service.get("healthcheck", {}).get("disable"):
@@ -148,11 +154,12 @@ def restarting_dependencies(stack: str, service: Mapping[str, Any]) -> list[str]
 
 
 def network_of_mode(mode: str) -> str:
-    """The key of the external network for a `network_mode`, which no file can have."""
+    """Returns the key of the external network for a `network_mode`. It cannot clash with a file's keys."""
     return f"/{mode}"
 
 
 def _set_networks(project: Project, name: str, service: dict[str, Any]) -> None:
+    """Translates `network_mode` to a network, or else adds the container's name and links as aliases."""
     mode = service.get("network_mode", DEFAULT_NETWORK)
     if mode != DEFAULT_NETWORK:
         if "networks" in service:
@@ -198,6 +205,7 @@ def _set_ports(service: dict[str, Any], ignored: set[str]) -> None:
 
 
 def _link_names(project: Project, name: str) -> Iterator[str]:
+    """Yields the aliases that `links` give to the named service."""
     for service in project.section("services").values():
         for link in service.get("links", ()):
             other, _, alias = link.partition(":")
@@ -249,8 +257,12 @@ def _set_mount_options(written: Mount, mount: pb.Mount, ignored: set[str]) -> No
 
 
 def _set_rollout(service: Mapping[str, Any], spec: pb.ServiceSpec) -> None:
-    """Protects the service's data, or else its requests; what the file says stays."""
-    task, chosen = spec.task_template, service.get(EXTENSION, {})
+    """Sets defaults: start-first updates for a stateless service with routes, else pinned volumes.
+
+    A replicated service that writes to volumes also gets `single_writer`, if its spec allows that. Explicit
+    settings are kept.
+    """
+    task, extension = spec.task_template, service.get(EXTENSION, {})
     # The swarm protects a folder with the project's files once a task has written to it.
     mounts = [mount for mount in task.container_spec.mounts if not is_folder(mount)]
     has_disk = any(
@@ -264,7 +276,7 @@ def _set_rollout(service: Mapping[str, Any], spec: pb.ServiceSpec) -> None:
     if (
         is_replicated
         and spec.endpoint_spec.routes
-        and not (has_disk or uses_host or chosen.get("pin_volumes"))
+        and not (has_disk or uses_host or extension.get("pin_volumes"))
     ):
         for key in ("update_config", "rollback_config"):
             if "order" not in service["deploy"].get(key, {}):

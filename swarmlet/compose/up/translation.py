@@ -67,11 +67,11 @@ class Translation:
     checkout_notices: Sequence[Notice] = ()
     """What the checkout lacks, although it can be deployed."""
     proposal: Sequence[Entry] = ()
-    """For the mounted paths of which neither git nor the Compose file says who owns them."""
+    """Proposed `files` and `data` entries, for paths whose owner neither git nor the file states."""
 
     def notices_of(self, keys: Iterable[str]) -> list[Notice]:
-        """Those of these services, each once."""
-        return list(dict.fromkeys(each for key in keys for each in self.notices.get(key, ())))
+        """Returns the notices of these services, without duplicates."""
+        return list(dict.fromkeys(notice for key in keys for notice in self.notices.get(key, ())))
 
     def check_volumes(self, keys: Collection[str], *, allows_loss: bool = False) -> None:
         """Raises FailedPrecondition if one of these services lacks an external volume, or may lose files."""
@@ -110,8 +110,8 @@ def translate(
     # First, since the errors of a mount that lacks its files would mislead.
     uses = [*mounts.uses(), *_file_uses(project), *build_uses(_builds(application, built))]
     checkout_notices = check_checkout(application.origin.directory, uses)
-    every = {**application.inactive, **services}
-    completing = awaited_to_complete(every)
+    all_services = {**application.inactive, **services}
+    completing = awaited_to_complete(all_services)
     rewritten = {}
     for key in services:
         service = rewritten[key] = as_stack_service(project, key, must_complete=key in completing)
@@ -130,7 +130,7 @@ def translate(
     for key, spec in stack.services.items():
         spec.name = service_name(name, key)
         complete_spec(project, key, spec, services[key])
-        if key in completing or _is_unwatched_one_shot(every, key, spec):
+        if key in completing or _is_unwatched_one_shot(all_services, key, spec):
             drop_inherited_check(spec)
     validate(project, stack)
     policies = {spec.name: services[key].get("pull_policy") for key, spec in stack.services.items()}
@@ -173,31 +173,45 @@ def check_contexts(application: Application, keys: Iterable[str]) -> None:
 
 
 def _images(application: Application) -> dict[str, str]:
-    every = {**application.inactive, **application.project.section("services")}
+    """Returns the image name of every service; the default is PROJECT-SERVICE."""
+    all_services = {**application.inactive, **application.project.section("services")}
     name = application.origin.name
-    return {key: each.get("image") or f"{name}-{key}".lower() for key, each in every.items()}
+    return {key: service.get("image") or f"{name}-{key}".lower() for key, service in all_services.items()}
 
 
 def _builds(application: Application, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Returns, by service, the `build` sections needed for these services' images and their bases."""
     active = application.project.section("services")
-    every, images = {**application.inactive, **active}, _images(application)
-    pulled = {key for key, each in every.items() if each.get("pull_policy") == "always" and "image" in each}
-    builds = {key: each["build"] for key, each in every.items() if "build" in each and key not in pulled}
+    all_services, images = {**application.inactive, **active}, _images(application)
+    pulled = {
+        key
+        for key, service in all_services.items()
+        if service.get("pull_policy") == "always" and "image" in service
+    }
+    builds = {
+        key: service["build"]
+        for key, service in all_services.items()
+        if "build" in service and key not in pulled
+    }
     # The build of a profile, such as one for development, must not replace an image unasked.
-    makers = {images[key]: key for key in reversed(builds) if key in active or "profiles" not in every[key]}
-    needed, left = {}, [*keys]
-    for name in left:
-        key = name if name in builds else makers.get(images.get(name, ""), "")
+    builders = {
+        images[key]: key for key in reversed(builds) if key in active or "profiles" not in all_services[key]
+    }
+    needed, pending = {}, [*keys]
+    for name in pending:
+        key = name if name in builds else builders.get(images.get(name, ""), "")
         if key and key not in needed:
             needed[key] = builds[key]
-            left += service_contexts(builds[key]).values()
+            pending += service_contexts(builds[key]).values()
     return needed
 
 
 def _file_uses(project: Project) -> Iterator[Use]:
     """Yields the files of the secrets and configs that the services get."""
     for kind in ("secrets", "configs"):
-        for reference in (each for s in project.section("services").values() for each in s.get(kind, ())):
+        for reference in (
+            entry for service in project.section("services").values() for entry in service.get(kind, ())
+        ):
             if file := project.section(kind).get(reference["source"], {}).get("file"):
                 yield Use(Path(file), needs_git=False)
 
@@ -205,7 +219,9 @@ def _file_uses(project: Project) -> Iterator[Use]:
 def _is_unwatched_one_shot(services: Mapping[str, Any], key: str, spec: pb.ServiceSpec) -> bool:
     """Whether the service is a job or is never restarted, and nothing waits for it to be healthy."""
     is_final = spec.task_template.restart_policy.condition == pb.RESTART_CONDITION_NONE
-    conditions = (each.get("depends_on", {}).get(key, {}).get("condition") for each in services.values())
+    conditions = (
+        service.get("depends_on", {}).get(key, {}).get("condition") for service in services.values()
+    )
     is_watched = HEALTHY in conditions or spec.endpoint_spec.ports or spec.endpoint_spec.routes
     return (is_final or is_job(spec.mode)) and not is_watched
 
@@ -215,7 +231,7 @@ def _routes_with_options(service: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _name_login_services(application: Application, service: Mapping[str, Any]) -> None:
-    """Gives the project's login services their names in the swarm, also those that are not deployed now."""
+    """Replaces project services in the routes' `forward_auth` by their swarm names, also inactive ones."""
     for route in _routes_with_options(service):
         key, _, rest = route.get("forward_auth", "").partition(":")
         if key in application.project.section("services") or key in application.inactive:
@@ -242,22 +258,27 @@ def _dependencies(application: Application, name: str) -> dict[str, Any]:
 def _mounts(application: Application, project: Project, declared: dict[str, Any]) -> dict[str, list[Mount]]:
     """The mounts of each service, with those of `volumes_from`. Adds the volumes for these to `declared`."""
     services = project.section("services")
-    own = {name: [_bound(application, each) for each in own_mounts(project, name)] for name in services}
-    lenders = {
+    own = {
+        name: [_as_bind_mount(application, mount) for mount in own_mounts(project, name)] for name in services
+    }
+    volumes_from = {
         name: [text.partition(":")[::2] for text in service.get("volumes_from", ())]
         for name, service in services.items()
     }
-    for other in {other for listed in lenders.values() for other, _ in listed} & own.keys():
+    for other in {other for listed in volumes_from.values() for other, _ in listed} & own.keys():
         for number, mount in enumerate(own[other]):
             if mount["type"] == "volume" and not mount.get("source"):
                 # Only a volume with a name can be shared.
                 key = object_name(f"{other}{mount.get('target')}")
                 declared[key], own[other][number] = {}, {**mount, "source": key}
     found = own
-    for _ in range(sum(map(bool, lenders.values()))):
+    for _ in range(sum(map(bool, volumes_from.values()))):
         found = {
             name: by_target(
-                [*(m for other, mode in lenders[name] for m in _shared_mounts(found, other, mode)), *mounts]
+                [
+                    *(m for other, mode in volumes_from[name] for m in _shared_mounts(found, other, mode)),
+                    *mounts,
+                ]
             )
             for name, mounts in own.items()
         }
@@ -265,11 +286,12 @@ def _mounts(application: Application, project: Project, declared: dict[str, Any]
 
 
 def _shared_mounts(mounts: Mapping[str, Sequence[Mount]], other: str, mode: str) -> list[Mount]:
+    """Returns the mounts that `volumes_from: OTHER:MODE` inherits: all but tmpfs."""
     shared = [mount for mount in mounts.get(other, ()) if mount["type"] != "tmpfs"]
     return [{**mount, "read_only": True} for mount in shared] if mode == "ro" else shared
 
 
-def _bound(application: Application, mount: Mount) -> Mount:
+def _as_bind_mount(application: Application, mount: Mount) -> Mount:
     """Turns a volume that only stands for a folder of the project into a bind mount of that folder."""
     volume = application.project.section("volumes").get(mount.get("source", ""), {})
     options, directory = volume.get("driver_opts", {}), application.origin.directory
@@ -286,6 +308,7 @@ def _bound(application: Application, mount: Mount) -> Mount:
 
 
 def _networks(project: Project) -> dict[str, Any]:
+    """Returns the stack's networks: bridges become overlays, and each `network_mode` an external network."""
     found = {}
     for key, network in {DEFAULT_NETWORK: {}, **project.section("networks")}.items():
         found[key] = dict(network)
@@ -308,13 +331,15 @@ def _used(project: Project, kind: str, services: Mapping[str, Any]) -> dict[str,
     used = {reference["source"] for service in services.values() for reference in service[kind]}
     if kind == "secrets":
         used |= {
-            route.get("basic_auth") for each in services.values() for route in _routes_with_options(each)
+            route.get("basic_auth")
+            for service in services.values()
+            for route in _routes_with_options(service)
         }
-    found = {key: dict(each) for key, each in project.section(kind).items() if key in used}
-    for key, each in found.items():
-        if not each.get("external"):
-            each["name"] = object_name(project.name_of(kind, key))
-            if kind == "configs" and not each.keys() & {"file", "environment"}:
+    found = {key: dict(declared) for key, declared in project.section(kind).items() if key in used}
+    for key, declared in found.items():
+        if not declared.get("external"):
+            declared["name"] = object_name(project.name_of(kind, key))
+            if kind == "configs" and not declared.keys() & {"file", "environment"}:
                 # A config cannot be empty.
-                each.setdefault("content", "\n")
+                declared.setdefault("content", "\n")
     return found

@@ -1,1 +1,1 @@
-"""What tasks use, for all open tabs: `poller` has the present figures, and `plots` the last hour."""
+"""Resource usage for all open tabs: `poller` has the present figures, and `plots` the last hour."""

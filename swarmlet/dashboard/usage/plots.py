@@ -16,10 +16,10 @@ from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.util.task_set import cancel
 
 SHARED_SECONDS: Final = USAGE_STEP_SECONDS / 2
-"""How long tabs share an answer: a service may be on a thousand nodes."""
+"""How long a result is cached for all tabs: a service may be on a thousand nodes."""
 _SHARED_MAX: Final = 64
 _SERVICES_MAX: Final = 20
-"""Of a node: those whose deployments are marked, the last changed first."""
+"""How many services' deployments a node's plots mark; the most recently changed come first."""
 
 
 class Plots:
@@ -49,6 +49,7 @@ class Plots:
         await cancel(*(task for _, task in self._shared.values()))
 
     async def _read(self, kind: str, object_id: str) -> Row:
+        """Fetches the usage history and deployments of a service or node; on failure, a row with `error`."""
         now = time.time()
         request = pb.UsageHistoryRequest(**{kind: object_id})
         try:
@@ -68,6 +69,7 @@ class Plots:
         }
 
     async def _deployments(self, kind: str, object_id: str, since: float) -> list[Row]:
+        """Returns the revisions made after `since` of the service, or of those with new tasks on the node."""
         control, service_ids = self._node.control(), [object_id]
         if kind == "node":
             request = pb.ListTasksRequest(filters=[pb.Filter(key="node", values=[object_id])])
@@ -90,7 +92,7 @@ class Plots:
                     for revision in response.revisions
                     if seconds(revision.created_at) >= since
                 )
-        return sorted(found, key=lambda each: each["at"])
+        return sorted(found, key=lambda row: row["at"])
 
 
 def _traffic(series: pb.UsageSeries) -> Row:

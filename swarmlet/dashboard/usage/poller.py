@@ -17,7 +17,7 @@ from swarmlet.control.serving.frontend import Node
 from swarmlet.monitoring.shared_poller import SharedPoller
 
 _RETRY_SECONDS: Final = 2.0
-_OLD_SECONDS: Final = 10.0
+_STALE_SECONDS: Final = 10.0
 """Nodes that have not answered for this long are left out."""
 _LINGER_SECONDS: Final = 5.0
 
@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 
 
 class UsagePoller(SharedPoller):
-    """Use `wanted` while a tab shows the figures."""
+    """Follows the resource usage of all tasks while any tab is inside `wanted`."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(_LINGER_SECONDS)
@@ -60,14 +60,17 @@ class UsagePoller(SharedPoller):
         }
 
     def _fresh(self) -> Iterator[tuple[str, list[pb.TaskStats]]]:
+        """Drops stale reports, and returns each remaining node's id with its task statistics."""
         now = time.monotonic()
-        self._known = {node: known for node, known in self._known.items() if now - known[0] < _OLD_SECONDS}
+        self._known = {node: known for node, known in self._known.items() if now - known[0] < _STALE_SECONDS}
         return ((node, tasks) for node, (_, tasks) in self._known.items())
 
     def _forget(self) -> None:
+        """Clears the cached statistics."""
         self._known.clear()
 
     async def _run(self) -> None:
+        """Streams task statistics into the cache, and reconnects after errors."""
         while True:
             try:
                 request = pb.ServiceStatsRequest(follow=True)

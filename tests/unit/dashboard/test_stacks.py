@@ -191,7 +191,7 @@ async def test_a_stack_is_deployed_to_the_end_although_its_page_is_closed() -> N
         await asyncio.sleep(0.1)
         await pages.fixture.store.update(lambda transaction: transaction.create(a_task(db)))
 
-        at_work = pages.application[PARTS].at_work.tasks
+        at_work = pages.application[PARTS].running_actions.tasks
         await asyncio.wait(at_work, timeout=5)
         assert "shop_web" in specs(pages)
 

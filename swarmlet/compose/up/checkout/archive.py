@@ -26,10 +26,10 @@ from swarmlet.rules.data.project_files import (
 
 class Member(NamedTuple):
     type: bytes
-    """One of tarfile's."""
+    """One of the type constants of `tarfile`."""
     mode: int
     data: bytes = b""
-    """Of a link, its target."""
+    """A file's content, or a link's target."""
     git: str = ""
     """The value of GIT_HEADER."""
     modified_ns: int = 0
@@ -37,7 +37,7 @@ class Member(NamedTuple):
 
     @property
     def content(self) -> tuple[bytes, int, bytes]:
-        """What a task gets."""
+        """The type, mode and data, without the headers that tasks never see."""
         return self.type, self.mode, self.data
 
     @property
@@ -52,12 +52,14 @@ class Archive(NamedTuple):
 
     @property
     def has_files(self) -> bool:
-        """Whether it is more than an empty folder."""
-        return any(not (each.is_folder or path.name in PLACEHOLDERS) for path, each in self.members.items())
+        """Whether the archive has anything but folders and placeholder files."""
+        return any(
+            not (member.is_folder or path.name in PLACEHOLDERS) for path, member in self.members.items()
+        )
 
 
 def merged(archives: Iterable[Archive]) -> dict[Path, Member]:
-    """The members of all archives. Of a file that several have, the one that was modified last."""
+    """Merges the members of all archives; for the same path, the most recently modified one wins."""
     members: dict[Path, Member] = {}
     for archive in archives:
         for path, member in archive.members.items():
@@ -67,13 +69,13 @@ def merged(archives: Iterable[Archive]) -> dict[Path, Member]:
 
 
 def read_member(entry: Entry) -> Member:
-    """Raises OSError."""
-    path, found = entry
-    if stat.S_ISDIR(found.st_mode):
-        return Member(tarfile.DIRTYPE, found.st_mode & 0o777)
-    if stat.S_ISLNK(found.st_mode):
+    """Reads a file, folder or symbolic link from disk as an archive member. Raises OSError."""
+    path, status = entry
+    if stat.S_ISDIR(status.st_mode):
+        return Member(tarfile.DIRTYPE, status.st_mode & 0o777)
+    if stat.S_ISLNK(status.st_mode):
         return Member(tarfile.SYMTYPE, 0o777, os.fsencode(path.readlink()))
-    return Member(tarfile.REGTYPE, found.st_mode & 0o777, path.read_bytes())
+    return Member(tarfile.REGTYPE, status.st_mode & 0o777, path.read_bytes())
 
 
 def pack(archive: Archive) -> bytes:
@@ -106,7 +108,7 @@ def pack(archive: Archive) -> bytes:
 
 
 def read_archive(packed: bytes, source: Path) -> Archive | None:
-    """The reverse of `pack`, into memory. Returns None for anything else."""
+    """Unpacks the result of `pack` in memory, with paths below `source`. Returns None if it is invalid."""
     errors = (tarfile.TarError, EOFError, OSError, ValueError, IndexError, zlib.error)
     with suppress(*errors), tarfile.open(fileobj=io.BytesIO(packed), mode="r:gz") as tar:
         members = {}

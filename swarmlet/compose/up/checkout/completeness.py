@@ -31,14 +31,15 @@ class Use(NamedTuple):
 
     path: Path
     leaves_out: Callable[[Path], bool] = lambda _: False
-    """Whether that is not true of a path in it, which is given relative to it."""
+    """Whether a path, given relative to `path`, is excluded from the deployment."""
     is_context: bool = False
     needs_git: bool = True
     """Whether only git can tell that it is complete."""
 
     @classmethod
     def without(cls, path: Path, left_out: Set[Path]) -> Use:
-        inner = {each.relative_to(path) for each in left_out if path in each.parents}
+        """Returns a Use of `path` that excludes the paths in `left_out` and everything below them."""
+        inner = {excluded.relative_to(path) for excluded in left_out if path in excluded.parents}
         return cls(path, lambda relative: not inner.isdisjoint({relative, *relative.parents}))
 
 
@@ -57,37 +58,44 @@ class _Missing(NamedTuple):
 
 
 def check_checkout(project: Path, uses: Sequence[Use]) -> list[Notice]:
-    """Raises FailedPrecondition if the uses are incomplete. Returns notices about the rest of the project."""
-    project, uses = _real(project), [use._replace(path=_real(use.path)) for use in uses]
+    """Raises FailedPrecondition if a used path lacks tracked files, submodules or Git LFS content.
+
+    Returns notices about what is missing elsewhere in the project.
+    """
+    project, uses = _real_path(project), [use._replace(path=_real_path(use.path)) for use in uses]
     scope = {project, *(use.path for use in uses)}
     missing: list[_Missing] = []
     failures: dict[Path, str] = {}
-    left = sorted({*filter(None, map(git.repository_of, scope))})
-    for repository in left:
+    repositories = sorted({*filter(None, map(git.repository_of, scope))})
+    for repository in repositories:
         try:
-            entries = [each for each in git.read_index(repository) if _overlaps(each.path, scope)]
+            entries = [entry for entry in git.read_index(repository) if _overlaps(entry.path, scope)]
             missing += _missing_entries(repository, entries)
-            left += (e.path for e in entries if e.commit and _has_git(e.path) and e.path not in left)
+            repositories += (
+                entry.path
+                for entry in entries
+                if entry.commit and _has_git(entry.path) and entry.path not in repositories
+            )
         except git.GitFailed as error:
             failures[repository] = str(error)
     if git.repository_of(project) is None:
         missing += _pointers_of_export(project, uses)
-    needed = [each for each in missing if any(_depends(use, each.path) for use in uses)]
+    needed = [entry for entry in missing if any(_depends(use, entry.path) for use in uses)]
     problems, notices = _describe(needed), list[Notice]()
     for repository, reason in failures.items():
         is_needed = any(use.needs_git and _depends(use, repository) for use in uses)
         (problems if is_needed else notices).append(_describe_failure(repository, reason))
     if problems:
         lines = [f"{problem.text}\n  {problem.remedy}" for problem in problems]
-        if any(use.is_context and _depends(use, each.path) for use in uses for each in needed):
+        if any(use.is_context and _depends(use, entry.path) for use in uses for entry in needed):
             lines.append("What a build does not need can also be listed in its .dockerignore")
         raise FailedPrecondition("\n".join([*lines, "Nothing was changed"]))
-    unused = (each for each in missing if each.path.is_relative_to(project))
+    unused = (entry for entry in missing if entry.path.is_relative_to(project))
     return [*notices, *_describe(unused)]
 
 
 def build_uses(builds: Mapping[str, Mapping[str, Any]]) -> Iterator[Use]:
-    """Yields the contexts of the builds that are folders of this computer."""
+    """Yields a Use for each local build context, with the exclusions of its `.dockerignore`."""
     for build in builds.values():
         dockerfile = Path(build["context"], build.get("dockerfile") or "Dockerfile")
         for context in map(Path, (build["context"], *build.get("additional_contexts", {}).values())):
@@ -97,8 +105,8 @@ def build_uses(builds: Mapping[str, Mapping[str, Any]]) -> Iterator[Use]:
 
 
 def _missing_entries(repository: Path, entries: Sequence[git.IndexEntry]) -> Iterator[_Missing]:
-    """Raises GitFailed."""
-    of_lfs = git.files_of_lfs(repository) if entries else set()
+    """Yields the index entries that are absent, outdated or only LFS pointers on disk. Raises GitFailed."""
+    lfs_files = git.files_of_lfs(repository) if entries else set()
     for path, commit, is_skipped in entries:
         is_absent = _is_absent(path)
         if is_absent and is_skipped:
@@ -109,29 +117,31 @@ def _missing_entries(repository: Path, entries: Sequence[git.IndexEntry]) -> Ite
             yield _Missing(_Kind.OUTDATED, repository, path)
         elif is_absent and path.name not in PLACEHOLDERS:
             yield _Missing(_Kind.DELETED, repository, path)
-        elif path in of_lfs and _is_pointer(path):
+        elif path in lfs_files and _is_lfs_pointer(path):
             yield _Missing(_Kind.POINTER, repository, path)
 
 
 def _pointers_of_export(project: Path, uses: Sequence[Use]) -> Iterator[_Missing]:
-    """Yields the pointers of a project without git, such as a downloaded archive, that has used Git LFS."""
+    """Yields the Git LFS pointers in a project without a repository, such as a downloaded archive."""
     with suppress(OSError):
         if b"filter=lfs" in (project / ".gitattributes").read_bytes():
             paths = {path for use in uses for path in (use.path, *use.path.rglob("*"))}
-            yield from (_Missing(_Kind.POINTER, project, path) for path in paths if _is_pointer(path))
+            yield from (_Missing(_Kind.POINTER, project, path) for path in paths if _is_lfs_pointer(path))
 
 
-def _real(path: Path) -> Path:
+def _real_path(path: Path) -> Path:
     return Path(os.path.realpath(path))
 
 
 def _overlaps(path: Path, others: Iterable[Path]) -> bool:
-    # As texts, since this is asked for every file of a repository.
+    """Whether the path equals, contains or lies within one of the others."""
+    # Compares strings for speed, since this runs for every file of a repository.
     own = f"{path}/"
     return any(own.startswith(f"{other}/") or str(other).startswith(own) for other in others)
 
 
 def _depends(use: Use, path: Path) -> bool:
+    """Whether the use needs the path: as its own path, a parent, or content that is not excluded."""
     if use.path.is_relative_to(path):
         return True
     return path.is_relative_to(use.path) and not use.leaves_out(path.relative_to(use.path))
@@ -150,7 +160,7 @@ def _is_absent(path: Path) -> bool:
     return False
 
 
-def _is_pointer(path: Path) -> bool:
+def _is_lfs_pointer(path: Path) -> bool:
     with suppress(OSError):
         if path.is_file():
             with path.open("rb") as stream:
@@ -158,10 +168,8 @@ def _is_pointer(path: Path) -> bool:
     return False
 
 
-# ---- words
-
-
 def _describe(missing: Iterable[_Missing]) -> list[Notice]:
+    """Returns one notice, with its remedy, for each kind of missing entry in each repository."""
     groups: dict[tuple[_Kind, Path], list[Path]] = {}
     for kind, repository, path in missing:
         groups.setdefault((kind, repository), []).append(path)
@@ -176,13 +184,16 @@ def _describe(missing: Iterable[_Missing]) -> list[Notice]:
 
 
 def _outermost_absent(path: Path) -> Path:
-    """The file, or its folder if that is gone too. A link in place of a folder ends the search."""
+    """Returns the highest missing folder above the path, or else the path. A link counts as present."""
     return _outermost_absent(path.parent) if _is_absent(path.parent) else path
 
 
 def _remedy(kind: _Kind, repository: Path, paths: Sequence[Path]) -> str:
+    """Returns advice with the git commands that restore the missing paths."""
     names = [str(path.relative_to(repository)) for path in paths]
-    command = "git" if repository == _real(Path()) else shlex.join(["git", "-C", os.path.relpath(repository)])
+    command = (
+        "git" if repository == _real_path(Path()) else shlex.join(["git", "-C", os.path.relpath(repository)])
+    )
     if kind is _Kind.SPARSE:
         return f'Run "{command} sparse-checkout disable"'
     if kind is _Kind.POINTER and not _has_git(repository):
@@ -198,8 +209,8 @@ def _remedy(kind: _Kind, repository: Path, paths: Sequence[Path]) -> str:
             f'Otherwise run "{command} restore -- {listed}"'
         )
     update = f'Run "{command} submodule update --init --recursive --checkout -- {listed}"'
-    way = "git rm" if kind is _Kind.SUBMODULE else "git add"
-    return f'{update}. If you want it as it is, tell git with "{way}"'
+    alternative = "git rm" if kind is _Kind.SUBMODULE else "git add"
+    return f'{update}. If you want it as it is, tell git with "{alternative}"'
 
 
 def _describe_failure(repository: Path, reason: str) -> Notice:

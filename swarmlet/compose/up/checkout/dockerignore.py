@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def ignore_rule(candidates: Sequence[Path]) -> Callable[[Path], bool]:
-    """Returns the test for a path relative to the context, by the first of the files that can be read."""
+    """Returns a predicate for whether the first readable ignore file excludes a context-relative path."""
 
     @cache
     def matcher() -> PatternMatcher:
@@ -26,6 +26,7 @@ def ignore_rule(candidates: Sequence[Path]) -> Callable[[Path], bool]:
 
 
 def _patterns(candidates: Sequence[Path]) -> list[str]:
+    """Returns the patterns of the first readable file."""
     for file in candidates:
         with suppress(OSError):
             lines = file.read_text(errors="replace").splitlines()

@@ -1,4 +1,4 @@
-"""Looks at the files and folders of a project that services mount."""
+"""Lists and inspects the files and folders of a project that services mount."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ Withholds = Callable[[Path, os.stat_result], bool]
 
 
 class CannotSend(Exception):
-    """The text says why, and continues a sentence that begins with the mount's source."""
+    """A mount cannot be sent. The message continues a sentence that begins with the mount's source."""
 
 
 def is_empty(folder: Path) -> bool:
     """Whether it has only empty folders, and the files that keep such folders in Git. Raises OSError."""
-    return all(stat.S_ISDIR(found.st_mode) or path.name in PLACEHOLDERS for path, found in _walk(folder))
+    return all(stat.S_ISDIR(status.st_mode) or path.name in PLACEHOLDERS for path, status in _walk(folder))
 
 
 def has_files(path: Path, hidden: Set[Path] = frozenset()) -> bool:
@@ -37,8 +37,8 @@ def has_files(path: Path, hidden: Set[Path] = frozenset()) -> bool:
     try:
         entries = _walk(path, hidden) if stat.S_ISDIR(path.lstat().st_mode) else [(path, path.lstat())]
         return any(
-            not (stat.S_ISDIR(found.st_mode) or each.name in PLACEHOLDERS or each in hidden)
-            for each, found in entries
+            not (stat.S_ISDIR(status.st_mode) or entry_path.name in PLACEHOLDERS or entry_path in hidden)
+            for entry_path, status in entries
         )
     except OSError:
         return True
@@ -56,32 +56,32 @@ def is_database(file: Path) -> bool:
 
 
 def begins_database(file: Path, start: bytes) -> bool:
-    """Whether a file of this name that begins so is an SQLite database."""
+    """Whether `start` is an SQLite header, or is empty and the file has a database's suffix."""
     return start.startswith(_SQLITE) or (not start and file.suffix in (".db", ".sqlite", ".sqlite3"))
 
 
-def is_of_database(path: Path, found: os.stat_result) -> bool:
+def is_of_database(path: Path, status: os.stat_result) -> bool:
     """Whether it is an SQLite database, its log, or a file or folder of a database server. Raises OSError."""
     if path.name in _DATABASE_FILES:
         return True
-    if stat.S_ISDIR(found.st_mode):
+    if stat.S_ISDIR(status.st_mode):
         # An application's folder may have the dump of a Redis that was once started there.
-        return any(each.name in _DATABASE_FILES - {"dump.rdb", "appendonlydir"} for each in path.iterdir())
+        return any(child.name in _DATABASE_FILES - {"dump.rdb", "appendonlydir"} for child in path.iterdir())
     main = Path(_SQLITE_LOG.sub("", str(path)))
-    return stat.S_ISREG(found.st_mode) and main.is_file() and is_database(main)
+    return stat.S_ISREG(status.st_mode) and main.is_file() and is_database(main)
 
 
 def has_only_databases(folder: Path) -> bool:
-    """Whether nothing in it could be sent. Raises OSError."""
+    """Whether every file in the folder belongs to a database or is a placeholder. Raises OSError."""
     files = (entry for entry in _walk(folder) if not stat.S_ISDIR(entry[1].st_mode))
-    return all(path.name in PLACEHOLDERS or is_of_database(path, found) for path, found in files)
+    return all(path.name in PLACEHOLDERS or is_of_database(path, status) for path, status in files)
 
 
 def find_credentials(entries: list[Entry]) -> tuple[set[Path], set[Path]]:
     """The files with the credentials of the swarm's backups, and those with a private key. Raises OSError."""
     backups, keys = set(), set()
-    for path, found in entries:
-        if stat.S_ISREG(found.st_mode) and found.st_size <= _CREDENTIALS_BYTES_MAX:
+    for path, status in entries:
+        if stat.S_ISREG(status.st_mode) and status.st_size <= _CREDENTIALS_BYTES_MAX:
             data = path.read_bytes()
             if _BACKUP_PASSPHRASE.search(data) and path.suffix != ".md":
                 backups.add(path)
@@ -97,19 +97,19 @@ def list_entries(source: Path, hidden: Set[Path], withholds: Withholds | None = 
     """
     entries = [(source, source.stat() if source.exists() else _EMPTY_FOLDER)]
     size = entries[0][1].st_size
-    for path, found in _walk(source, hidden, withholds) if source.is_dir() else ():
-        if stat.S_ISREG(found.st_mode):
-            size += found.st_size
-        elif not (stat.S_ISDIR(found.st_mode) or stat.S_ISLNK(found.st_mode)):
+    for path, status in _walk(source, hidden, withholds) if source.is_dir() else ():
+        if stat.S_ISREG(status.st_mode):
+            size += status.st_size
+        elif not (stat.S_ISDIR(status.st_mode) or stat.S_ISLNK(status.st_mode)):
             continue  # sockets and pipes belong to programs of this computer
-        entries.append((path, found))
+        entries.append((path, status))
         check_limits(len(entries), size)
     check_limits(len(entries), size)
     return entries
 
 
 def check_limits(entry_count: int, size_bytes: int) -> None:
-    """Raises CannotSend for more than a node unpacks."""
+    """Raises CannotSend if the number of entries or their size exceeds what a node unpacks."""
     if entry_count > ENTRIES_MAX:
         raise CannotSend(f"has more than {ENTRIES_MAX:,} files")
     if size_bytes > UNPACKED_BYTES_MAX:
@@ -117,22 +117,26 @@ def check_limits(entry_count: int, size_bytes: int) -> None:
 
 
 def missing_folders(entries: list[Entry], paths: Set[Path]) -> list[Entry]:
-    """Entries for those of the folders that Compose would make: a read-only mount cannot get mount points."""
-    there = {path for path, found in entries if stat.S_ISDIR(found.st_mode)}
+    """Returns entries for missing mount points, which cannot be created inside a read-only mount."""
+    folders = {path for path, status in entries if stat.S_ISDIR(status.st_mode)}
     missing = []
-    for path in sorted({step for each in paths for step in (each, *each.parents)}):
-        if path.parent in there and not os.path.lexists(path):
-            there.add(path)
+    for path in sorted({step for mount_point in paths for step in (mount_point, *mount_point.parents)}):
+        if path.parent in folders and not os.path.lexists(path):
+            folders.add(path)
             missing.append((path, _EMPTY_FOLDER))
     return missing
 
 
 def without_scratch(entries: list[Entry]) -> list[Entry]:
-    """Leaves out what belongs to this computer's copy of other files: bytecode, and the logs of SQLite."""
+    """Returns the entries without Python bytecode and SQLite's log files, which are only valid locally."""
     paths = {str(path) for path, _ in entries}
     logs = {f"{path}-{suffix}" for path in paths for suffix in ("wal", "shm", "journal")}
     root = entries[0][0]
-    return [e for e in entries if str(e[0]) not in logs and BYTECODE not in e[0].relative_to(root).parts]
+    return [
+        entry
+        for entry in entries
+        if str(entry[0]) not in logs and BYTECODE not in entry[0].relative_to(root).parts
+    ]
 
 
 def _walk(
@@ -142,13 +146,13 @@ def _walk(
 
     Follows no link, and leaves out `.git`.
     """
-    left = [folder]
-    while left:
-        parent = left.pop()
+    pending = [folder]
+    while pending:
+        parent = pending.pop()
         for path in sorted(path for path in parent.iterdir() if path.name != ".git"):
-            found = path.lstat()
-            is_withheld = withholds is not None and withholds(path, found)
-            if stat.S_ISDIR(found.st_mode) or not is_withheld:
-                yield path, found
-            if stat.S_ISDIR(found.st_mode) and path not in hidden and not is_withheld:
-                left.append(path)
+            status = path.lstat()
+            is_withheld = withholds is not None and withholds(path, status)
+            if stat.S_ISDIR(status.st_mode) or not is_withheld:
+                yield path, status
+            if stat.S_ISDIR(status.st_mode) and path not in hidden and not is_withheld:
+                pending.append(path)

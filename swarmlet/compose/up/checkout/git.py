@@ -1,4 +1,4 @@
-"""Asks git about the files and commits of a project's checkout. Only reads."""
+"""Read-only git queries about the files and commits of a project's checkout."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _DROPPED_VARIABLES = (
     *("GIT_CEILING_DIRECTORIES", "GIT_LITERAL_PATHSPECS"),
 )
 """They would make git answer for another repository than the folder's, as in a hook, or for none."""
-_QUESTIONS = ("check-ignore", "merge-base", "rev-parse")
+_PREDICATE_COMMANDS = ("check-ignore", "merge-base", "rev-parse")
 """The commands whose status 1 says that nothing has matched."""
 _MESSAGE_CHARACTERS_MAX = 500
 
 
 class GitFailed(Exception):
-    """The folder is in a checkout, but git does not answer. The text is the reason."""
+    """Git failed or could not be run in a checkout. The message is the reason."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ def committed_blobs(folder: Path) -> dict[Path, set[str]]:
 
 
 def dropped_files(folder: Path, history: Mapping[Path, set[str]]) -> set[Path]:
-    """Returns those files of `committed_blobs` that git no longer tracks or ignores. Raises GitFailed."""
+    """Returns the files of `history` that are now neither on disk, tracked nor ignored. Raises GitFailed."""
     tracked = {folder / name for name in _git(folder, "ls-files", "-z")}
     gone = {path for path in history.keys() - tracked if not os.path.lexists(path)}
     dropped = set()
@@ -87,7 +87,7 @@ def dropped_files(folder: Path, history: Mapping[Path, set[str]]) -> set[Path]:
 
 
 def _submodules(folder: Path) -> list[Path]:
-    """Returns those in the folder that are checked out. Raises GitFailed."""
+    """Returns the checked-out submodules in the folder. Raises GitFailed."""
     entries = (line.partition("\t") for line in _git(folder, "ls-files", "-z", "--stage"))
     paths = (folder / name for details, _, name in entries if details.startswith(SUBMODULE_MODE))
     return [path for path in paths if path != folder and os.path.lexists(path / ".git")]
@@ -106,7 +106,10 @@ def parse_index(data: bytes) -> dict[str, tuple[str, str]]:
 
 
 def find_checkout(folder: Path, project: Path) -> Checkout | None:
-    """Returns None if no repository tracks anything of the folder or of its project. Raises GitFailed."""
+    """Returns what git tracks in the folder. Raises GitFailed.
+
+    Returns None if no repository tracks anything in the folder or in its project.
+    """
     repository = repository_of(folder)
     if repository is None or not folder.is_dir():
         return None
@@ -121,7 +124,7 @@ def head_commit(folder: Path) -> str:
     """Returns the commit that is checked out; empty if git cannot say, or tracks nothing in the folder."""
     with suppress(GitFailed, OSError):
         if repository_of(folder) is not None and _git(folder, "ls-files", "-z"):
-            return _word(folder, "rev-parse", "--verify", "--quiet", "HEAD")
+            return _git_text(folder, "rev-parse", "--verify", "--quiet", "HEAD")
     return ""
 
 
@@ -133,11 +136,13 @@ def lacks_commit(folder: Path, commit: str) -> bool:
     with suppress(GitFailed):
         if not has_commit(folder, commit):
             return not is_shallow(folder)
-        if is_shallow(folder) and not _word(folder, "merge-base", "HEAD", commit):
+        if is_shallow(folder) and not _git_text(folder, "merge-base", "HEAD", commit):
             return False
-        if not _word(folder, "rev-list", "-n1", "--cherry-pick", "--right-only", f"HEAD...{commit}", "--"):
+        if not _git_text(
+            folder, "rev-list", "-n1", "--cherry-pick", "--right-only", f"HEAD...{commit}", "--"
+        ):
             return False
-        is_later = bool(_word(folder, "rev-list", "-n1", "--ancestry-path", f"HEAD..{commit}", "--"))
+        is_later = bool(_git_text(folder, "rev-list", "-n1", "--ancestry-path", f"HEAD..{commit}", "--"))
         return is_later or not _was_rewritten(folder, commit)
     return False
 
@@ -145,26 +150,28 @@ def lacks_commit(folder: Path, commit: str) -> bool:
 def has_commit(folder: Path, commit: str) -> bool:
     """Whether the repository has the commit, on any branch. Raises GitFailed."""
     is_id = re.fullmatch("[0-9a-f]+", commit)
-    return bool(is_id and _word(folder, "rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"))
+    return bool(is_id and _git_text(folder, "rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"))
 
 
 def is_shallow(folder: Path) -> bool:
     """Whether the repository has only a part of its history. Raises GitFailed."""
-    return _word(folder, "rev-parse", "--is-shallow-repository") != "false"
+    return _git_text(folder, "rev-parse", "--is-shallow-repository") != "false"
 
 
 def _was_rewritten(folder: Path, commit: str) -> bool:
     """Whether the present branch has once been at the commit, and no branch or tag has it now."""
-    branch = _word(folder, "rev-parse", "--symbolic-full-name", "HEAD")
-    if commit not in _word(folder, "rev-list", "--walk-reflogs", branch, "--").split():
+    branch = _git_text(folder, "rev-parse", "--symbolic-full-name", "HEAD")
+    if commit not in _git_text(folder, "rev-list", "--walk-reflogs", branch, "--").split():
         return False
-    return not _word(folder, "for-each-ref", "--contains", commit, "refs/heads", "refs/remotes", "refs/tags")
+    return not _git_text(
+        folder, "for-each-ref", "--contains", commit, "refs/heads", "refs/remotes", "refs/tags"
+    )
 
 
 class IndexEntry(NamedTuple):
     path: Path
     commit: str
-    """Of a submodule; empty for a file."""
+    """A submodule's recorded commit; empty for a file."""
     is_skipped: bool
     """Whether git leaves it out of the working tree, as in a sparse checkout."""
 
@@ -187,29 +194,30 @@ def files_of_lfs(repository: Path) -> set[Path]:
 def repository_of(folder: Path) -> Path | None:
     """Returns the nearest folder with `.git` around the path, which need not exist."""
     real = folder.resolve()
-    return next((each for each in (real, *real.parents) if os.path.lexists(each / ".git")), None)
+    return next((parent for parent in (real, *real.parents) if os.path.lexists(parent / ".git")), None)
 
 
 def blob_ids(data: bytes) -> set[str]:
+    """Returns the SHA-1 and SHA-256 object ids that git would give the data."""
     blob = b"blob %d\0%b" % (len(data), data)
     return {hashlib.sha1(blob, usedforsecurity=False).hexdigest(), hashlib.sha256(blob).hexdigest()}
 
 
-def _word(folder: Path, *arguments: str) -> str:
+def _git_text(folder: Path, *arguments: str) -> str:
     return "".join(_git(folder, *arguments)).strip()
 
 
-def _git(folder: Path, *arguments: str, stdin: bytes = b"", **more: str) -> list[str]:
-    """Returns the words of the output. `more` are variables for git. Raises GitFailed."""
+def _git(folder: Path, *arguments: str, stdin: bytes = b"", **extra_variables: str) -> list[str]:
+    """Runs git in the folder with extra variables, and returns its output split at NUL. Raises GitFailed."""
     variables = {name: value for name, value in os.environ.items() if name not in _DROPPED_VARIABLES}
-    variables.update(more, GIT_DISCOVERY_ACROSS_FILESYSTEM="1")
+    variables.update(extra_variables, GIT_DISCOVERY_ACROSS_FILESYSTEM="1")
     command = ["git", "-C", str(folder), *arguments]
     try:
         done = subprocess.run(command, input=stdin, capture_output=True, env=variables, check=False)
     except OSError as error:
         raise GitFailed(f"cannot run git: {error.strerror}") from None
-    is_denial = done.returncode == 1 and arguments[0] in _QUESTIONS
-    if done.returncode and not is_denial:
+    is_no_match = done.returncode == 1 and arguments[0] in _PREDICATE_COMMANDS
+    if done.returncode and not is_no_match:
         # All lines, since the later ones may have git's advice.
         message = " ".join(done.stderr.decode(errors="replace").split())
         raise GitFailed(message[:_MESSAGE_CHARACTERS_MAX] or f"it ends with status {done.returncode}")

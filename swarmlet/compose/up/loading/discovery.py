@@ -45,7 +45,7 @@ class Origin:
     directory: Path
     sources: Sequence[Source]
     variables: Variables
-    """Those of the environment and of the project's env files."""
+    """The variables of the environment and of the project's env files."""
     profiles: Sequence[str]
     findings: Diagnostics
     has_implicit_override: bool = False
@@ -54,6 +54,7 @@ class Origin:
     is_named_after_folder: bool = False
 
     def is_set(self, variable: str) -> bool:
+        """Whether the variable has a true value, such as "1" or "yes"."""
         return _is_true(self.variables, variable)
 
 
@@ -63,16 +64,16 @@ def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_f
     Raises ComposeError. `read_file` gets the path "-" for standard input.
     """
     variables, findings = Variables(environment), Diagnostics()
-    named = options.env_files or _listed(environment.get("COMPOSE_ENV_FILES", ""), ",")
-    paths = _paths(options.files, cwd)
-    first = _directory(options, paths, cwd)
+    named = options.env_files or _split_list(environment.get("COMPOSE_ENV_FILES", ""), ",")
+    paths = _absolute_paths(options.files, cwd)
+    first = _project_directory(options, paths, cwd)
     # The `.env` of the current folder may name the files, and their folder may have another one.
-    _add_env_files(_paths(named, cwd) or _dotenv(first, variables), variables, findings, read_file)
+    _add_env_files(_absolute_paths(named, cwd) or _dotenv(first, variables), variables, findings, read_file)
     if not paths:
         separator = variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep
-        paths = _paths(_listed(variables.get("COMPOSE_FILE", ""), separator), cwd)
+        paths = _absolute_paths(_split_list(variables.get("COMPOSE_FILE", ""), separator), cwd)
     is_implicit, paths = not paths, paths or _default_files(first)
-    directory = _directory(options, paths, cwd)
+    directory = _project_directory(options, paths, cwd)
     if directory != first and not named:
         _add_env_files(_dotenv(directory, variables), variables, findings, read_file)
     sources = [
@@ -87,11 +88,11 @@ def discover(options: Options, environment: Mapping[str, str], cwd: Path, read_f
         if not given:
             raise
         written = ""
-    own = written or _normalized(directory.name)
+    own = written or _normalize_project_name(directory.name)
     name = variables[_NAME_VARIABLE] = checked_name(given) or own
     if not name:
         raise ComposeError(f"the name of {directory} gives no project name: choose one with --project-name")
-    profiles = options.profiles or _listed(variables.get("COMPOSE_PROFILES", ""), ",")
+    profiles = options.profiles or _split_list(variables.get("COMPOSE_PROFILES", ""), ",")
     return Origin(
         name,
         directory,
@@ -109,21 +110,22 @@ def _is_true(variables: Mapping[str, str], name: str) -> bool:
     return variables.get(name, "").lower() in ("1", "t", "true", "y", "yes")
 
 
-def _listed(text: str, separator: str) -> list[str]:
+def _split_list(text: str, separator: str) -> list[str]:
     return [item.strip() for item in text.split(separator) if item.strip()]
 
 
-def _paths(names: Sequence[str], cwd: Path) -> list[Path]:
+def _absolute_paths(names: Sequence[str], cwd: Path) -> list[Path]:
     return [Path(name if name == STANDARD_INPUT else absolute(cwd, name)) for name in names]
 
 
-def _directory(options: Options, paths: Sequence[Path], cwd: Path) -> Path:
+def _project_directory(options: Options, paths: Sequence[Path], cwd: Path) -> Path:
     if options.project_directory:
         return Path(os.path.normpath(cwd / options.project_directory))
     return next((path.parent for path in paths if path.is_absolute()), cwd)
 
 
 def _dotenv(directory: Path, variables: Mapping[str, str]) -> list[Path]:
+    """Returns the path of the directory's `.env` in a list; empty if it is missing or disabled."""
     is_used = (directory / ".env").is_file() and not _is_true(variables, "COMPOSE_DISABLE_ENV_FILE")
     return [directory / ".env"] if is_used else []
 
@@ -131,7 +133,7 @@ def _dotenv(directory: Path, variables: Mapping[str, str]) -> list[Path]:
 def _add_env_files(
     paths: Sequence[Path], variables: Variables, findings: Diagnostics, read_file: ReadFile
 ) -> None:
-    """A later file overrides an earlier one, but none of them what is set already."""
+    """Loads env files into `variables`. Later files override earlier ones, but not existing variables."""
     given = set(variables)
     for path in paths:
         add_dotenv(read_text(path, read_file), str(path), variables, findings, given)
@@ -152,7 +154,7 @@ def _default_files(start: Path) -> list[Path]:
 
 
 def _written_name(sources: Sequence[Source], variables: Variables) -> str:
-    """Returns the name in the files; empty if they have none. Raises ComposeError."""
+    """Returns the project's `name` from the files; empty if they have none. Raises ComposeError."""
     written = ""
     for source in sources:
         name = parse(source.text, source.name).content.get("name")
@@ -160,12 +162,12 @@ def _written_name(sources: Sequence[Source], variables: Variables) -> str:
             written = substitute(name, variables) if name and isinstance(name, str) else written
         except (ValueError, RecursionError) as error:
             raise ComposeError(f"{source.name}: invalid name of the project: {error}") from None
-    return _normalized(written)
+    return _normalize_project_name(written)
 
 
 def checked_name(name: str) -> str:
     """Returns the name of a project. Raises ComposeError if it is invalid."""
-    if name != _normalized(name):
+    if name != _normalize_project_name(name):
         raise ComposeError(
             f'invalid project name "{name}": must consist only of lowercase alphanumeric characters, '
             "hyphens, and underscores as well as start with a letter or number"
@@ -173,5 +175,5 @@ def checked_name(name: str) -> str:
     return name
 
 
-def _normalized(name: str) -> str:
+def _normalize_project_name(name: str) -> str:
     return re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")

@@ -46,14 +46,20 @@ def read_application(origin: Origin, read_file: ReadFile, selected: Collection[s
     reader = _Reader(origin.variables, origin.variables, read_file, origin.findings, True, FILE)
     files = [file for source in origin.sources for file in reader.documents(source, origin.directory)]
     content = reader.together(files)
-    every = {name: _with_implied_dependencies(each) for name, each in content.get("services", {}).items()}
-    active = _active(every, origin.profiles, selected)
-    content = {**content, "name": origin.name, "services": {name: every[name] for name in sorted(active)}}
+    all_services = {
+        name: _with_implied_dependencies(service) for name, service in content.get("services", {}).items()
+    }
+    active = _active(all_services, origin.profiles, selected)
+    content = {
+        **content,
+        "name": origin.name,
+        "services": {name: all_services[name] for name in sorted(active)},
+    }
     content.pop("version", None)
     project = reader.project(content, files, origin.directory)
     for name, service in project.section("services").items():
         reader.read_env_files(project, name, service)
-    inactive = {name: service for name, service in every.items() if name not in active}
+    inactive = {name: service for name, service in all_services.items() if name not in active}
     resolved = with_resolved_builds({**content, "services": inactive}, origin.variables, origin.directory)
     return Application(origin, project, resolved["services"], reader.written)
 
@@ -86,29 +92,30 @@ class _Reader(Reader):
         """The service with absolute paths. Its env files are read once it is known to be deployed."""
         if "env_file" in service:
             service["env_file"] = [
-                {**each, "path": self._path(file, each["path"]), "variables": self.variables}
-                for each in service["env_file"]
+                {**env_file, "path": self._absolute_path(file, env_file["path"]), "variables": self.variables}
+                for env_file in service["env_file"]
             ]
         if "label_file" in service:
-            service["label_file"] = [self._path(file, path) for path in service["label_file"]]
+            service["label_file"] = [self._absolute_path(file, path) for path in service["label_file"]]
         if "volumes" in service:
             service["volumes"] = [self._mount(file, mount) for mount in service["volumes"]]
         return service
 
     def _mount(self, file: File, mount: dict[str, Any]) -> dict[str, Any]:
+        """Makes a bind mount's relative source absolute, and records how it was written."""
         source = mount.get("source", "")
         if mount["type"] != "bind" or not source or source.startswith("/"):
             return mount
-        self.written[path := self._path(file, source)] = source
+        self.written[path := self._absolute_path(file, source)] = source
         return {**mount, "source": path}
 
-    def _path(self, file: File, path: str) -> str:
+    def _absolute_path(self, file: File, path: str) -> str:
         if path.startswith("~") and "HOME" in self.variables:
             return absolute(Path(self.variables["HOME"]), path[1:].lstrip("/"))
         return absolute(file.directory, path)
 
     def _with_environment(self, service: dict[str, Any]) -> dict[str, Any]:
-        """Gives variables without a value the project's; an empty one stays empty."""
+        """Fills in variables without a value from the project's variables; empty ones stay empty."""
         for owner in (service, *service.get("pre_start", ())):
             if "environment" in owner:
                 given = owner["environment"].items()
@@ -124,11 +131,11 @@ class _Reader(Reader):
         ):
             own = service.get(key, {})
             found: dict[str, str] = {}
-            for each in files:
+            for file in files:
                 try:
-                    found |= self._file_entries(each, {**found, **own})
+                    found |= self._file_entries(file, {**found, **own})
                 except ComposeError as error:
-                    if each.get("required", True) or not isinstance(error, NoSuchFile):
+                    if file.get("required", True) or not isinstance(error, NoSuchFile):
                         project.refuse(("services", name, file_key), str(error))
             if key == "environment":
                 self.variables.outside.of_env_files.update(found.values())
@@ -136,6 +143,7 @@ class _Reader(Reader):
                 service[key] = {**found, **own}
 
     def _file_entries(self, file: Mapping[str, Any], earlier: Mapping[str, str | None]) -> dict[str, str]:
+        """Reads the variables of an env or label file, which may refer to the `earlier` ones."""
         text = self._env_text(Path(file["path"]))
         project_variables = file.get("variables", self.variables)
         known = {**{key: value for key, value in earlier.items() if value is not None}, **project_variables}
@@ -149,6 +157,7 @@ class _Reader(Reader):
 
 
 def _with_implied_dependencies(service: dict[str, Any]) -> dict[str, Any]:
+    """Adds the services in `links` and `volumes_from` to `depends_on`."""
     others = [text.partition(":")[0] for key in ("links", "volumes_from") for text in service.get(key, ())]
     implied = {other: {"condition": "service_started"} for other in others if other != "container"}
     return {**service, "depends_on": {**implied, **service.get("depends_on", {})}} if implied else service
@@ -161,16 +170,16 @@ def _active(services: Mapping[str, Any], profiles: Sequence[str], selected: Coll
     """
     if unknown := sorted(set(selected) - services.keys()):
         raise ComposeError(f"no such service: {', '.join(unknown)}")
-    requested = {*profiles, *(each for name in selected for each in services[name].get("profiles", ()))}
+    requested = {*profiles, *(profile for name in selected for profile in services[name].get("profiles", ()))}
     enabled = {
         name
         for name, service in services.items()
         if "profiles" not in service or requested.intersection((*service["profiles"], "*"))
     }
     found: set[str] = set()
-    left = list(selected or enabled)
-    while left:
-        if (name := left.pop()) in enabled and name not in found:
+    pending = list(selected or enabled)
+    while pending:
+        if (name := pending.pop()) in enabled and name not in found:
             found.add(name)
-            left += services[name].get("depends_on", {})
+            pending += services[name].get("depends_on", {})
     return found

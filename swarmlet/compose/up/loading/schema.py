@@ -1,6 +1,6 @@
 """Every key of the Compose specification, where it is read otherwise than for a stack.
 
-All keys are kept, so that `compose config` shows them; `support` says which of them a swarm carries out.
+All keys are kept, so that `compose config` shows them; `support` says which of them a swarm supports.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ R = TypeVar("R", bound=Record)
 
 
 class _Unchecked(FieldType):
-    """The value of a key that is not carried out."""
+    """The field type of an unsupported key, which accepts any value."""
 
     def read(self, value: Any, place: Location) -> Any:
         return value
 
 
 def _extended_record(record: R, **fields: FieldType) -> R:
-    """The record with other `fields`, and with the keys that a stack ignores."""
+    """Copies the record with added or replaced `fields`, and accepts its unused keys without validation."""
     kept = dict.fromkeys(record.unused, _Unchecked())
     return replace(record, fields={**kept, **record.fields, **fields}, unused=())
 
 
-def _inner(record: FieldType, *keys: str) -> Record:
+def _nested_record(record: FieldType, *keys: str) -> Record:
     for key in keys:
         assert isinstance(record, Record)
         record = record.fields[key]
@@ -114,7 +114,7 @@ class _Command(Command):
 
 
 class _Duration(Duration):
-    """Compose also takes days and weeks."""
+    """A duration that may also have days and weeks, as in Compose."""
 
     def read(self, value: Any, place: Location) -> str:
         def in_hours(found: re.Match[str]) -> str:
@@ -129,7 +129,7 @@ class _MemoryLimit(Size):
 
 
 class _RestartCondition(Word):
-    """Compose also takes the words of `restart` here."""
+    """A restart condition that may also be a value of `restart`, as in Compose."""
 
     def read(self, value: Any, place: Location) -> str:
         synonyms = {"always": "any", "unless-stopped": "any", "no": "none"}
@@ -161,6 +161,7 @@ class _Mount(Mount):
 
 
 def _short_mount(text: str) -> dict[str, Any]:
+    """Expands a mount's short syntax, including the SELinux options `z` and `Z`."""
     found = split_volume(text)
     labels = {"z", "Z"}.intersection(text.split(":")[2].split(",")) if text.count(":") == 2 else ()
     if labels and found["type"] == "bind":
@@ -168,29 +169,29 @@ def _short_mount(text: str) -> dict[str, Any]:
     return found
 
 
-_RESOURCES = _inner(schema.DEPLOY, "resources")
+_RESOURCES = _nested_record(schema.DEPLOY, "resources")
 _DEPLOY = _extended_record(
     schema.DEPLOY,
     restart_policy=_extended_record(
-        _inner(schema.DEPLOY, "restart_policy"),
+        _nested_record(schema.DEPLOY, "restart_policy"),
         condition=_RestartCondition(("any", "on-failure", "none"), api="Condition"),
     ),
     resources=_extended_record(
         _RESOURCES,
         reservations=_extended_record(
-            _inner(_RESOURCES, "reservations"), devices=Items(host_settings.DEVICE_REQUEST)
+            _nested_record(_RESOURCES, "reservations"), devices=Items(host_settings.DEVICE_REQUEST)
         ),
     ),
 )
 _MOUNT = _extended_record(
     schema.MOUNT,
     type=Word(("volume", "bind", "tmpfs", "npipe", "cluster", "image")),
-    bind=_extended_record(_inner(schema.MOUNT, "bind"), **host_settings.BIND_FIELDS),
-    volume=_extended_record(_inner(schema.MOUNT, "volume"), labels=Pairs()),
+    bind=_extended_record(_nested_record(schema.MOUNT, "bind"), **host_settings.BIND_FIELDS),
+    volume=_extended_record(_nested_record(schema.MOUNT, "volume"), labels=Pairs()),
 )
 _ENV_FILE = Record({"path": Text(), "required": Switch(), "format": Word(("raw",))}, required=("path",))
-_CHOICES = {"data": Items(Text()), "files": Items(Text())}
-_EXTRAS = _extended_record(schema.EXTRAS, **_CHOICES)
+_OWNERSHIP_FIELDS = {"data": Items(Text()), "files": Items(Text())}
+_EXTRAS = _extended_record(schema.EXTRAS, **_OWNERSHIP_FIELDS)
 _SERVICE = _extended_record(
     schema.SERVICE,
     **dict.fromkeys(("cap_add", "cap_drop", "dns", "dns_opt", "dns_search"), Unique(Text())),
@@ -205,15 +206,15 @@ _SERVICE = _extended_record(
     env_file=Unique(TextOr(_ENV_FILE, lambda text: {"path": text}), lambda file: file["path"]),
     expose=Items(Scalar()),
     healthcheck=_extended_record(
-        _inner(schema.SERVICE, "healthcheck"),
+        _nested_record(schema.SERVICE, "healthcheck"),
         **{
             key: _Duration(api=kind.api)
-            for key, kind in _inner(schema.SERVICE, "healthcheck").fields.items()
+            for key, kind in _nested_record(schema.SERVICE, "healthcheck").fields.items()
             if isinstance(kind, Duration)
         },
     ),
     mem_limit=_MemoryLimit(),
-    networks=Attachments(_extended_record(_inner(schema.SERVICE, "networks"))),
+    networks=Attachments(_extended_record(_nested_record(schema.SERVICE, "networks"))),
     ports=_Ports(Port(_extended_record(schema.PORT, published=_PublishedPort()))),
     shm_size=Size(),
     stop_grace_period=_Duration(api="StopGracePeriod"),
@@ -225,5 +226,5 @@ FILE = _extended_record(
     schema.FILE,
     services=Merged(_SERVICE),
     networks=Named(_extended_record(schema.NETWORK, enable_ipv4=Switch())),
-    **{schema.EXTENSION: Record(_CHOICES)},
+    **{schema.EXTENSION: Record(_OWNERSHIP_FIELDS)},
 )

@@ -17,7 +17,7 @@ _IGNORED_OF_ATTACHMENTS = (
     *("gw_priority", "interface_name", "ipv4_address", "ipv6_address", "link_local_ips", "mac_address"),
     "priority",
 )
-_ONLY_HERE = (
+_UP_ONLY_KEYS = (
     *(
         "build",
         "container_name",
@@ -47,7 +47,7 @@ _REFUSED = {
     "uts": f'{_OWN_NAMESPACE}. For the name of the node, write hostname: "{{{{.Node.Hostname}}}}"',
     "volumes_from": "a container exists on one node only. Share a named volume",
 }
-_CARRIED_OUT = {
+_SUPPORTED_VALUES = {
     "cgroup": "private",
     "cgroupns_mode": "private",
     "ipc": "private|shareable",
@@ -55,17 +55,17 @@ _CARRIED_OUT = {
     "runtime": "runc|nvidia",
     "volumes_from": "(?!container:).*",
 }
-"""The values of refused keys that are not refused."""
+"""Patterns for the values that are accepted although their key is in _REFUSED."""
 
 
 def check_support(project: Project) -> list[str]:
-    """Records an error for each key that the application cannot do without, and returns the ignored keys."""
+    """Records an error for each unsupported key that cannot safely be ignored; returns the ignored keys."""
     ignored: set[str] = set()
     for name, service in project.section("services").items():
-        ignored.update(_ignored(service))
+        ignored.update(_ignored_keys(service))
         for key in service.keys() & _REFUSED.keys():
             values = service[key] if isinstance(service[key], list) else [service[key]]
-            if not all(re.fullmatch(_CARRIED_OUT.get(key, ""), str(value)) for value in values):
+            if not all(re.fullmatch(_SUPPORTED_VALUES.get(key, ""), str(value)) for value in values):
                 shown = f"{key}: {service[key]}" if isinstance(service[key], str) else key
                 text = f"service {name}: `{shown}` cannot be carried out in a swarm: {_REFUSED[key]}"
                 project.refuse(("services", name, key), text)
@@ -80,11 +80,11 @@ def check_support(project: Project) -> list[str]:
 
 
 def supported_keys(keys: Iterable[str]) -> list[str]:
-    """Those of the keys that `stack deploy` ignores which `compose up` carries out."""
-    return sorted(set(keys).intersection(_ONLY_HERE))
+    """Returns those of the keys that `compose up` supports although `stack deploy` ignores them."""
+    return sorted(set(keys).intersection(_UP_ONLY_KEYS))
 
 
-def _ignored(service: Mapping[str, Any]) -> Iterator[str]:
+def _ignored_keys(service: Mapping[str, Any]) -> Iterator[str]:
     yield from service.keys() & _IGNORED
     for settings in service.get("networks", {}).values():
         yield from (f"networks.{key}" for key in _IGNORED_OF_ATTACHMENTS if key in (settings or ()))
@@ -98,7 +98,7 @@ def _ignored(service: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _check_addresses(project: Project, name: str, service: Mapping[str, Any]) -> None:
-    """Refuses a fixed address that a service uses to reach this one."""
+    """Records an error if this service has a static IP address that any service's settings mention."""
     for network, settings in service.get("networks", {}).items():
         for key in ("ipv4_address", "ipv6_address"):
             if not (address := (settings or {}).get(key)):

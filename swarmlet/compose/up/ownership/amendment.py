@@ -23,7 +23,7 @@ _LINE_END = re.compile(r"\r\n|\n|\r")
 
 
 def amended(data: bytes, lists: Lists) -> bytes | None:
-    """Returns the file with the entries in its top-level lists.
+    """Returns the Compose file with the entries added to the lists in its top-level `x-swarmlet`.
 
     None if that would change anything else, as where a list is an alias.
     """
@@ -33,7 +33,7 @@ def amended(data: bytes, lists: Lists) -> bytes | None:
         for key, entries in lists.items():
             text = _with_entries(text, key, entries)
         result = mark + text.encode(encoding)
-        before, after = (parse(decode(each, ""), "").content for each in (data, result))
+        before, after = (parse(decode(version, ""), "").content for version in (data, result))
     except (ComposeError, ValueError, yaml.YAMLError):
         return None
     section = before.get(EXTENSION) or {}
@@ -42,6 +42,7 @@ def amended(data: bytes, lists: Lists) -> bytes | None:
 
 
 def _with_entries(text: str, key: str, entries: Sequence[str]) -> str:
+    """Appends the entries to the list `x-swarmlet.KEY` in the YAML text, creating it if necessary."""
     root = next(yaml.compose_all(text.replace("\t", " "), yaml.SafeLoader))
     found = _find(root, EXTENSION)
     if found is None:
@@ -54,14 +55,16 @@ def _with_entries(text: str, key: str, entries: Sequence[str]) -> str:
         if isinstance(section, yaml.MappingNode) and section.flow_style:
             return _at_start(text, section, {key: entries})
         indent = section.value[0][0].start_mark.column if section.value else section_key.start_mark.column + 2
-        lines = [f"{' ' * indent}{key}:", *_items(entries, indent + 2)]
+        lines = [f"{' ' * indent}{key}:", *_list_item_lines(entries, indent + 2)]
         return _with_lines(
-            text, _next_line(text, _end(section) if section.value else _end(section_key)), lines
+            text, _next_line_start(text, _end(section) if section.value else _end(section_key)), lines
         )
     list_key, items = found
     if not isinstance(items, yaml.SequenceNode):
         return _with_lines(
-            text, _next_line(text, _end(list_key)), _items(entries, list_key.start_mark.column + 2)
+            text,
+            _next_line_start(text, _end(list_key)),
+            _list_item_lines(entries, list_key.start_mark.column + 2),
         )
     if items.flow_style:
         at = _end(items.value[-1]) if items.value else text.index("[", items.start_mark.index) + 1
@@ -69,10 +72,13 @@ def _with_entries(text: str, key: str, entries: Sequence[str]) -> str:
             text[:at] + ", " * bool(items.value) + json.dumps(entries, ensure_ascii=False)[1:-1] + text[at:]
         )
     line = _LINE_END.split(text[: items.value[-1].start_mark.index])[-1]
-    return _with_lines(text, _next_line(text, _end(items)), _items(entries, len(line) - len(line.lstrip())))
+    return _with_lines(
+        text, _next_line_start(text, _end(items)), _list_item_lines(entries, len(line) - len(line.lstrip()))
+    )
 
 
 def _find(node: yaml.Node, key: str) -> tuple[yaml.Node, yaml.Node] | None:
+    """Returns the key node and value node of `key` in a mapping; None if it is absent."""
     pairs = node.value if isinstance(node, yaml.MappingNode) else ()
     return next((pair for pair in pairs if pair[0].value == key), None)
 
@@ -84,12 +90,12 @@ def _end(node: yaml.Node) -> int:
     return int(node.end_mark.index)
 
 
-def _next_line(text: str, index: int) -> int:
+def _next_line_start(text: str, index: int) -> int:
     found = _LINE_END.search(text, index)
     return found.end() if found else len(text)
 
 
-def _items(entries: Sequence[str], indent: int) -> list[str]:
+def _list_item_lines(entries: Sequence[str], indent: int) -> list[str]:
     return [f"{' ' * indent}- {scalar(entry)}" for entry in entries]
 
 
@@ -101,6 +107,6 @@ def _with_lines(text: str, index: int, lines: Sequence[str]) -> str:
 
 
 def _at_start(text: str, mapping: yaml.Node, pair: Mapping[str, Any]) -> str:
-    """Inserts the pair into a mapping in braces."""
+    """Inserts the key and value at the start of a flow mapping (one in braces)."""
     at = text.index("{", mapping.start_mark.index) + 1
     return text[:at] + json.dumps(pair, ensure_ascii=False)[1:-1] + ", " * bool(mapping.value) + text[at:]

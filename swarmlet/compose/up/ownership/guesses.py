@@ -1,6 +1,7 @@
 """Guesses by their names which paths hold data, where neither git nor the Compose file says it.
 
-The names are frozen: every new one has had holes. They make the proposal, and keep scripts working.
+The lists of names are frozen, since any name misclassifies some project. The guesses supply the proposed
+`files` and `data` entries, and keep scripts working that deploy without such entries.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from swarmlet.compose.up.checkout.git import Checkout
 _DATA_TARGET = re.compile(r"/var/lib/[^/]+|/var/log/.*")
 _DATA_NAMES = frozenset({"data", "uploads", "storage", "log", "logs", "backup", "backups"})
 _UNTRACKED_DATA_NAMES = _DATA_NAMES | {"upload", "media", "attachments", "sessions"}
-"""A project may have such a folder of its own, so these count only where git can say that it has not."""
+"""The additional names may also be a project's own folders, so they count only with git."""
 _LIBRARIES = frozenset({"node_modules", "vendor", "site-packages"})
 """Their folders named `data`, and their databases, are parts of programs."""
 
@@ -33,22 +34,22 @@ def is_named_as_data(folder: Path, targets: Iterable[str], *, has_git: bool) -> 
 
 @dataclass(frozen=True)
 class Guesses:
-    """About the untracked paths in one writable folder."""
+    """Guesses which untracked paths in one writable folder hold data."""
 
     source: Path
     checkout: Checkout | None
     is_data_mount: bool
     sent_before: frozenset[Path]
-    """The folders whose files were sent without git. They go on being sent."""
+    """The folders whose files were sent without git. They continue to be sent."""
 
-    def local_data(self, path: Path, found: os.stat_result) -> Path | None:
-        """If the file, or all in the folder, looks like this computer's data: the path to name for it.
+    def local_data(self, path: Path, status: os.stat_result) -> Path | None:
+        """Returns the path to report as withheld if `path` looks like local data; else None.
 
         Raises OSError.
         """
-        if path.name.startswith(".env") or self._is_library(path):
+        if path.name.startswith(".env") or self._is_in_library_folder(path):
             return None
-        is_folder = stat.S_ISDIR(found.st_mode)
+        is_folder = stat.S_ISDIR(status.st_mode)
         folder = path if is_folder else path.parent
         place = self._data_folder(folder, path)
         if place is not None and self.checkout is not None:
@@ -56,12 +57,12 @@ class Guesses:
         # Without git, only the files stay: a program may need the folders in there.
         if place is not None and not is_folder and place not in self.sent_before:
             return path if place == self.source else place
-        return path if folders.is_of_database(path, found) else None
+        return path if folders.is_of_database(path, status) else None
 
     def is_deployed_data(self, path: Path, content: bytes) -> bool:
         """Whether a deployed file with this content looks like data."""
         is_named = self._data_folder(path.parent, path) is not None
-        return not self._is_library(path) and (is_named or folders.begins_database(path, content))
+        return not self._is_in_library_folder(path) and (is_named or folders.begins_database(path, content))
 
     def _data_folder(self, folder: Path, path: Path) -> Path | None:
         """The folder, or the one around it, whose name says that programs store data there.
@@ -71,21 +72,21 @@ class Guesses:
         if self.is_data_mount:
             return self.source
         topmost = topmost_untracked(self.source, self.checkout, path)
-        for each in (*reversed(folder.parents), folder):
-            if self.source in each.parents:
-                is_named = _is_data_name(each.name, has_git=self.checkout is not None)
-                if each.name == "uploads" or (is_named and topmost not in each.parents):
-                    return each
+        for candidate in (*reversed(folder.parents), folder):
+            if self.source in candidate.parents:
+                is_named = _is_data_name(candidate.name, has_git=self.checkout is not None)
+                if candidate.name == "uploads" or (is_named and topmost not in candidate.parents):
+                    return candidate
         return None
 
-    def _is_library(self, path: Path) -> bool:
+    def _is_in_library_folder(self, path: Path) -> bool:
         return not _LIBRARIES.isdisjoint(path.parent.relative_to(self.source).parts)
 
 
 def topmost_untracked(source: Path, checkout: Checkout | None, path: Path) -> Path:
     """The outermost of the path and its folders below `source` in which git tracks nothing."""
-    inner = (each for each in (*reversed(path.parents), path) if source in each.parents)
-    return next((each for each in inner if not (checkout and checkout.tracks(each))), path)
+    inner = (candidate for candidate in (*reversed(path.parents), path) if source in candidate.parents)
+    return next((candidate for candidate in inner if not (checkout and checkout.tracks(candidate))), path)
 
 
 def _is_data_name(name: str, *, has_git: bool) -> bool:

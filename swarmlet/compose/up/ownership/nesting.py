@@ -27,7 +27,7 @@ SECONDARY = "x-secondary"
 
 
 class Sources(Protocol):
-    """What is needed here of `sources.Sources`."""
+    """The part of `sources.Sources` that nesting uses."""
 
     mounts: dict[str, list[Mount]]
     kinds: dict[Path, Kind]
@@ -51,12 +51,15 @@ class _Place(NamedTuple):
 
     service: str
     mount: Mount
-    """Of the path, at that place."""
+    """A mount of the path at that place."""
     outer: Path
 
 
 class Nesting:
-    """Outer folders must be decided and shared before the paths in them."""
+    """Shares mounted subfolders with the services that mount a folder around them.
+
+    Outer folders must be classified and shared before the paths in them.
+    """
 
     def __init__(self, sources: Sources, application: Application, deployed: Deployed) -> None:
         self._sources = sources
@@ -77,7 +80,7 @@ class Nesting:
             earlier = self._layout.mounts_of(self._names[service])
             for mount in filter(self._sources.is_local, mounts):
                 outer = PurePosixPath(mount.get("target", ""))
-                for target in (each for each in earlier if outer in PurePosixPath(each).parents):
+                for target in (inner for inner in earlier if outer in PurePosixPath(inner).parents):
                     path = Path(mount["source"], PurePosixPath(target).relative_to(outer))
                     volume = earlier[target]
                     is_seen = self._sources.covered(service, mount).isdisjoint({path, *path.parents})
@@ -89,7 +92,10 @@ class Nesting:
         return found
 
     def _may_have_data(self, volume: str, outer: Path) -> bool:
-        """An empty volume gives way to the project's files, but stays in a data folder."""
+        """Whether a subfolder's volume may hold data, and so must stay mounted.
+
+        An empty volume gives way to the project's files, but stays in a data folder.
+        """
         if (folder := self._deployed.folders.get(volume)) is not None:
             return folder.is_written
         return not (self._sources.relative(outer) in self._deployed.sources and self._layout.is_empty(volume))
@@ -97,22 +103,22 @@ class Nesting:
     def has_outer_writer(self, path: Path) -> bool:
         """Whether a service may write to the path through a folder around it, which then shares it."""
         writers = (place for place in self._places(path) if not place.mount["read_only"])
-        return any(self._kind(place) is Kind.FOLDER for place in writers) or self.is_in_data(path)
+        return any(self._outer_kind(place) is Kind.FOLDER for place in writers) or self.is_in_data(path)
 
     def is_in_data(self, path: Path) -> bool:
         """Whether the path is a subfolder of a data folder that a service writes to, and can be shared."""
         places = self._places_in_data(path)
         # `run --volume` sends what this computer has.
-        is_of_files = any(not mount.get(LOCAL) for _, mount in self._sources.uses(path))
+        is_declared = any(not mount.get(LOCAL) for _, mount in self._sources.uses(path))
         is_written = any(not place.mount["read_only"] for place in places)
-        return is_of_files and is_written and not self._steps_to_join(path, places)
+        return is_declared and is_written and not self._steps_to_join(path, places)
 
     def share(self, path: Path) -> None:
         """Gives the path, whose kind is decided, its own mount in the outer folders that must share it."""
         kind, own = self._sources.kinds[path], self._sources.uses(path)
         places = list(self._places(path))
         if kind is Kind.FILES and path in self._sources.chosen:
-            for place in (place for place in places if self._kind(place) is not Kind.FILES):
+            for place in (place for place in places if self._outer_kind(place) is not Kind.FILES):
                 self._sources.mounts[place.service].append(place.mount)
             return
         if self._sources.is_single_file(path):
@@ -124,51 +130,61 @@ class Nesting:
         # Nobody has asked for these mounts, whereas a folder that is listed as data is pinned on purpose.
         is_optional = has_owner or not (own or path in self._sources.chosen)
         for place in places if kind is not Kind.FILES else ():
-            between = (self._sources.kinds.get(each) for each in path.parents if place.outer in each.parents)
-            if self._kind(place) is Kind.DATA or (Kind.DATA in between and not self._has_had(path, place)):
+            between = (
+                self._sources.kinds.get(parent) for parent in path.parents if place.outer in parent.parents
+            )
+            if self._outer_kind(place) is Kind.DATA or (
+                Kind.DATA in between and not self._was_mounted(path, place)
+            ):
                 continue
             if is_optional and (remedy := self._how_to_add(path, place, [service for service, _ in own])):
-                self._note(path, place, remedy)
+                self._note_not_shared(path, place, remedy)
             else:
                 self._sources.mounts[place.service].append({**place.mount, **marks})
 
     def _share_in_data(self, path: Path, marks: Mapping[str, Any]) -> None:
-        """A new volume hides what the outer one has at that place, so the node must move that into it."""
+        """Mounts the path inside the data folders that contain it, or adds a notice on how to share it.
+
+        A new volume hides what the outer one has at that place, so the node must move that into it.
+        """
         sources = self._sources
         places, own = self._places_in_data(path), sources.uses(path)
         if sources.kinds[path] is Kind.FILES:
-            is_of_files = any(not mount.get(LOCAL) for _, mount in own)
-            steps = self._steps_to_join(path, places) if is_of_files else []
+            is_declared = any(not mount.get(LOCAL) for _, mount in own)
+            steps = self._steps_to_join(path, places) if is_declared else []
             for place in (place for place in places if steps and not place.mount["read_only"]):
-                self._note(path, place, _how_to_share(steps))
+                self._note_not_shared(path, place, _how_to_share(steps))
             return
         if not own and sources.volume_name(path) not in self._deployed.volumes:
             return
-        written = list(self._written_places(path))
+        written = list(self._declared_places(path))
         steps = self._steps_to_join(path, [*places, *written])
         for place in places:
-            if steps and not self._has_had(path, place):
-                self._note(path, place, _how_to_share(steps))
+            if steps and not self._was_mounted(path, place):
+                self._note_not_shared(path, place, _how_to_share(steps))
             else:
                 sources.mounts[place.service].append(self._as_inner(path, place, marks))
         for place in written:
             mounts = sources.mounts[place.service]
-            if self._has_had(path, place) or not steps:
+            if self._was_mounted(path, place) or not steps:
                 mounts[mounts.index(place.mount)] = self._as_inner(path, place, {})
             elif self._writers(path, [place]):
                 mounts.remove(place.mount)
-                self._note(path, place, _how_to_share(steps))
+                self._note_not_shared(path, place, _how_to_share(steps))
 
     def _as_inner(self, path: Path, place: _Place, marks: Mapping[str, Any]) -> Mount:
-        """A deployed mount stays as it is: a new label would replace the service's tasks."""
+        """Returns the place's mount with `marks` and INNER added.
+
+        A mount that was deployed without that label is unchanged: a new label would replace the tasks.
+        """
         name = self._names[place.service]
-        is_deployed = name in self._layout.specs and self._has_had(path, place)
+        is_deployed = name in self._layout.specs and self._was_mounted(path, place)
         is_inner = not is_deployed or self._layout.has_label(name, place.mount["target"], INNER_LABEL)
         return {**place.mount, **marks, INNER: True} if is_inner else place.mount
 
     def _steps_to_join(self, path: Path, places: Sequence[_Place]) -> list[str]:
         """Returns what the user must do before the data folders of these places can share the path."""
-        lacking = [place for place in places if not self._has_had(path, place)]
+        lacking = [place for place in places if not self._was_mounted(path, place)]
         if not lacking:
             return []
         outer = {self._sources.volume_name(place.outer) for place in lacking}
@@ -188,18 +204,18 @@ class Nesting:
         volumes = {
             self._sources.volume_name(p.outer): PurePosixPath(path.relative_to(p.outer)) for p in places
         }
-        return {name for each in volumes.items() for name in self._layout.writers_at(*each)}
+        return {name for location in volumes.items() for name in self._layout.writers_at(*location)}
 
     def _moves(self, path: Path, services: Sequence[str], first: str) -> list[str]:
-        """Returns the steps that bring the volumes of these services to one node, if possible to `first`."""
+        """Returns the steps that bring the volumes of these services to one node, preferably `first`'s."""
         names = {name for key in services for name in self._layout.mounts_of(self._names[key]).values()}
         homes = self._layout.homes({*names, first, self._sources.volume_name(path)})
         node = homes.get(first) or next(iter(Counter(sorted(homes.values())).most_common(1)), ("",))[0]
         return [f'run "swarmlet volume move {name} {node}"' for name in sorted(homes) if homes[name] != node]
 
     def _how_to_add(self, path: Path, place: _Place, owners: Sequence[str]) -> str:
-        """Returns the remedy if a volume would change where the service runs; else it gets one unasked."""
-        if self._has_had(path, place):
+        """Returns advice if mounting the path could change where the service runs; "" if it is safe."""
+        if self._was_mounted(path, place):
             return ""
         service, volume = self._services[place.service], self._sources.volume_name(path)
         target = place.mount["target"]
@@ -211,8 +227,10 @@ class Nesting:
             )
         moves = self._moves(path, [place.service, *owners], first=volume)
         is_late = self._names[place.service] in self._layout.specs and volume in self._deployed.volumes
-        constraints = {each for key in owners for each in _constraints(self._services[key])}
-        if not (moves or is_late or _constraints(service) - constraints):
+        constraints = {
+            constraint for key in owners for constraint in _placement_constraints(self._services[key])
+        }
+        if not (moves or is_late or _placement_constraints(service) - constraints):
             return ""
         text = f"{shown(self._sources.relative(path))}:{target}{':ro' if place.mount['read_only'] else ''}"
         steps = [*moves, f"add {json.dumps(text, ensure_ascii=False)} to the volumes of {place.service}"]
@@ -221,7 +239,8 @@ class Nesting:
             f"not need the folder, give it {cover}"
         )
 
-    def _note(self, path: Path, place: _Place, remedy: str) -> None:
+    def _note_not_shared(self, path: Path, place: _Place, remedy: str) -> None:
+        """Adds a notice, for each service involved, that the path is not shared at that place."""
         text = (
             f"{shown(self._sources.relative(path))} is NOT shared with {place.service}, which has another "
             f"folder at {place.mount['target']}"
@@ -229,32 +248,35 @@ class Nesting:
         for service in (place.service, *(name for name, _ in self._sources.uses(path))):
             self.notices.setdefault(service, []).append(Notice(text, remedy))
 
-    def _has_had(self, path: Path, place: _Place) -> bool:
+    def _was_mounted(self, path: Path, place: _Place) -> bool:
+        """Whether the last deployment mounted the path's volume at that place."""
         mounts = self._layout.mounts_of(self._names[place.service])
         return mounts.get(place.mount["target"]) == self._sources.volume_name(path)
 
-    def _kind(self, place: _Place) -> Kind:
+    def _outer_kind(self, place: _Place) -> Kind:
         return self._sources.kinds[place.outer]
 
     def _places_in_data(self, path: Path) -> list[_Place]:
+        """Returns the places where services see the subfolder through an outer data folder."""
         places = () if self._sources.is_single_file(path) else self._places(path)
-        return [place for place in places if self._kind(place) is Kind.DATA]
+        return [place for place in places if self._outer_kind(place) is Kind.DATA]
 
     def _places(self, path: Path) -> Iterator[_Place]:
-        """Yields the places that no other mount covers, each with a mount that the service could get."""
+        """Yields the places where services see the path through an outer folder, unless a mount hides it."""
         for place, covered in self._all_places(path):
             if covered.isdisjoint({path, *path.parents}):
                 yield place
 
-    def _written_places(self, path: Path) -> Iterator[_Place]:
-        """Yields the places in data folders where the file itself mounts the path."""
+    def _declared_places(self, path: Path) -> Iterator[_Place]:
+        """Yields the places in data folders where the Compose file explicitly mounts the path."""
         for place, covered in self._all_places(path):
             for service, mount in self._sources.uses(path):
                 is_there = (service, mount.get("target")) == (place.service, place.mount["target"])
-                if is_there and self._kind(place) is Kind.DATA and covered.isdisjoint(path.parents):
+                if is_there and self._outer_kind(place) is Kind.DATA and covered.isdisjoint(path.parents):
                     yield place._replace(mount=mount)
 
     def _all_places(self, path: Path) -> Iterator[tuple[_Place, set[Path]]]:
+        """Yields the path's place in each mount of an outer folder, with the paths that other mounts hide."""
         for outer in path.parents:
             for service, mount in self._sources.uses(outer):
                 target = str(PurePosixPath(mount.get("target", ""), path.relative_to(outer)))
@@ -270,16 +292,17 @@ def shown(relative: str) -> str:
 
 def is_pinned(service: Mapping[str, Any]) -> bool:
     """Whether the service's tasks follow their volumes."""
-    chosen = service.get(EXTENSION, {})
+    extension = service.get(EXTENSION, {})
     is_global = service.get("deploy", {}).get("mode", "").startswith("global")
-    return not is_global and bool(chosen.get("pin_volumes", "sticky_volumes" not in chosen))
+    return not is_global and bool(extension.get("pin_volumes", "sticky_volumes" not in extension))
 
 
-def _constraints(service: Mapping[str, Any]) -> set[str]:
+def _placement_constraints(service: Mapping[str, Any]) -> set[str]:
     return set(service.get("deploy", {}).get("placement", {}).get("constraints", ()))
 
 
 def _how_to_share(steps: Sequence[str]) -> str:
+    """Joins the steps into advice on how to share a subfolder."""
     return (
         f'To share it, {", then ".join(steps)}, and "swarmlet compose up". The files of both are then in one '
         "folder; of two with the same name, one ends in .conflict-ID"

@@ -22,20 +22,20 @@ WILDCARD = "*"
 
 
 class Owner(Enum):
-    """The values are the keys of the lists."""
+    """Who owns a mounted path. The values are the keys of the lists below `x-swarmlet`."""
 
     PROJECT = "files"
     SERVER = "data"
 
 
 class Owners:
-    """Records errors."""
+    """Looks up paths in the lists `files` and `data`. Invalid entries are recorded as project errors."""
 
     def __init__(self, application: Application, mounted: Set[Path]) -> None:
         self._mounted = mounted
         self._entries: dict[Path, Owner] = {}
         self.chosen: dict[Path, Kind] = {}
-        """The plain paths."""
+        """The kind of each path that is listed without a wildcard."""
         for keys, owner, text, path in _read_lists(application):
             if problem := self._add(path, owner):
                 application.project.refuse(keys, f"{EXTENSION}.{owner.value} lists {text}, which {problem}")
@@ -47,38 +47,38 @@ class Owners:
 
     def entry_for(self, source: Path, path: Path) -> Path | None:
         """Returns the longest entry that covers the file."""
-        copied = (each for each, kind in self.chosen.items() if kind is Kind.FILES)
-        around = [each for each in copied if path.is_relative_to(each)]
-        matching = [each for each in self._patterns(source) if matches(each, path)]
-        return max([*around, *matching], key=lambda each: len(str(each)), default=None)
+        copied = (entry for entry, kind in self.chosen.items() if kind is Kind.FILES)
+        around = [entry for entry in copied if path.is_relative_to(entry)]
+        matching = [entry for entry in self._patterns(source) if matches(entry, path)]
+        return max([*around, *matching], key=lambda entry: len(str(entry)), default=None)
 
     def is_data_volume(self, path: Path) -> bool:
         """Whether the path, or a folder around it, is listed plainly below `data`."""
-        return any(self.chosen.get(each) is Kind.DATA for each in (path, *path.parents))
+        return any(self.chosen.get(folder) is Kind.DATA for folder in (path, *path.parents))
 
     def has_pattern_in(self, source: Path, folder: Path, owner: Owner) -> bool:
         """Whether a pattern of that owner is about files in the folder, which lies in `source`."""
-        inner = (each for each in self._patterns(source) if len(each.parts) > len(folder.parts))
-        return any(self._entries[each] is owner and _prefix_matches(each, folder) for each in inner)
+        inner = (pattern for pattern in self._patterns(source) if len(pattern.parts) > len(folder.parts))
+        return any(self._entries[pattern] is owner and _prefix_matches(pattern, folder) for pattern in inner)
 
     def has_own_pattern(self, source: Path, owner: Owner) -> bool:
         """Whether a pattern of that owner lies in the mounted folder, and in no mount inside it."""
-        inner = {each for each in (*self._mounted, *self.chosen) if source in each.parents}
-        own = (each for each in self._patterns(source) if inner.isdisjoint(each.parents))
-        return any(self._entries[each] is owner for each in own)
+        inner = {path for path in (*self._mounted, *self.chosen) if source in path.parents}
+        own = (pattern for pattern in self._patterns(source) if inner.isdisjoint(pattern.parents))
+        return any(self._entries[pattern] is owner for pattern in own)
 
     def _patterns(self, source: Path) -> Iterator[Path]:
-        """Yields those that count for the source. So `./*` says nothing about a mount of `./db`."""
+        """Yields the wildcard entries that apply to the source. `./*` does not apply to a mount of `./db`."""
         for entry in self._entries.keys() - self.chosen.keys():
             if entry.parts[: len(source.parts)] == source.parts or _is_for_file(entry, source):
                 yield entry
 
     def _add(self, path: Path, owner: Owner) -> str:
-        """Returns what is wrong with the entry, if anything."""
+        """Adds an entry of `files` or `data`. Returns why it is invalid, or ""."""
         is_pattern = path not in self._mounted and WILDCARD in str(path)
         is_mounted = not self._mounted.isdisjoint({path, *path.parents})
         if is_pattern and owner is Owner.PROJECT:
-            is_mounted = is_mounted or any(_is_for_file(path, each) for each in self._mounted)
+            is_mounted = is_mounted or any(_is_for_file(path, source) for source in self._mounted)
         if not is_mounted:
             return "no service mounts: give a path of the project"
         if self._entries.setdefault(path, owner) is not owner:
@@ -99,13 +99,14 @@ def matches(pattern: Path, path: Path) -> bool:
 
 
 def _prefix_matches(pattern: Path, path: Path) -> bool:
+    """Whether the path's components match the pattern's, as far as the shorter of the two goes."""
     return all(
-        _expression(each).fullmatch(name) for each, name in zip(pattern.parts, path.parts, strict=False)
+        _compile_glob(glob).fullmatch(name) for glob, name in zip(pattern.parts, path.parts, strict=False)
     )
 
 
 @cache
-def _expression(name: str) -> re.Pattern[str]:
+def _compile_glob(name: str) -> re.Pattern[str]:
     return re.compile(".*".join(map(re.escape, name.split(WILDCARD))), re.DOTALL)
 
 
@@ -122,12 +123,12 @@ def _is_file(path: Path) -> bool:
 
 
 def _read_lists(application: Application) -> Iterator[tuple[tuple[str, ...], Owner, str, Path]]:
-    """Yields each entry with its place in the files, its owner, its text and its path."""
+    """Yields each entry of `files` and `data` as its key path, owner, text and absolute path."""
     project, origin = application.project, application.origin
     home = origin.variables.get("HOME", "~")
     services = {**project.section("services"), **application.inactive}
     lists: dict[tuple[str, ...], Any] = {(): project.section(EXTENSION)}
-    lists |= {("services", name): each.get(EXTENSION, {}) for name, each in services.items()}
+    lists |= {("services", name): service.get(EXTENSION, {}) for name, service in services.items()}
     for place, extension in lists.items():
         for owner in Owner:
             for text in extension.get(owner.value, ()):

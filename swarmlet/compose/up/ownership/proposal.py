@@ -26,6 +26,8 @@ _SIBLINGS_MAX = 10
 
 
 class Entry(NamedTuple):
+    """A proposed entry of `files` or `data`."""
+
     pattern: str
     owner: Owner
     mount: str
@@ -35,18 +37,20 @@ class Entry(NamedTuple):
 
     @property
     def text(self) -> str:
+        """The entry as written in the file: the pattern, or the plain path of a data volume."""
         is_plain = self.is_volume and self.owner is Owner.SERVER
         return self.pattern.removesuffix(f"/{WILDCARD}") if is_plain else self.pattern
 
     @property
     def path(self) -> str:
+        """The pattern without its trailing wildcard."""
         return self.pattern.removesuffix(WILDCARD).removesuffix("/")
 
 
-def propose(sources: Sources, every: Iterable[FileChanges]) -> list[Entry]:
-    """Returns the entries for the mounts with these changes."""
+def propose(sources: Sources, all_changes: Iterable[FileChanges]) -> list[Entry]:
+    """Returns the proposed `files` and `data` entries for the mounts with these changes, sorted."""
     found: dict[str, Entry] = {}
-    for changes in every:
+    for changes in all_changes:
         is_volume = sources.kinds[changes.source] is Kind.DATA
         for entry in _for_volume(sources, changes) if is_volume else _for_folder(sources, changes):
             # One service may only read a folder to which another writes.
@@ -56,7 +60,7 @@ def propose(sources: Sources, every: Iterable[FileChanges]) -> list[Entry]:
 
 
 def as_lists(entries: Iterable[Entry]) -> dict[str, list[str]]:
-    """The entries by their key, as they are written in a file, where `$` begins a variable."""
+    """Groups the entries' texts under `files` and `data`, with each `$` escaped."""
     lists: dict[str, list[str]] = {}
     for entry in sorted(entries, key=lambda entry: entry.owner is Owner.SERVER):
         lists.setdefault(entry.owner.value, []).append(entry.text.replace("$", "$$"))
@@ -64,7 +68,7 @@ def as_lists(entries: Iterable[Entry]) -> dict[str, list[str]]:
 
 
 def as_yaml(lists: Mapping[str, Sequence[str]]) -> str:
-    """The section with these lists, for the top level of a Compose file."""
+    """Formats the lists as a top-level `x-swarmlet` section."""
     lines = [f"{EXTENSION}:"]
     for key, texts in lists.items():
         lines += [f"  {key}:", *(f"    - {scalar(text)}" for text in texts)]
@@ -78,7 +82,7 @@ def scalar(text: str) -> str:
 
 
 def unsent_in_volume(sources: Sources, source: Path) -> FileChanges:
-    """Finds what the checkout has in a data volume, unless the Compose file says that it is data."""
+    """Finds the local files that are not sent because `source` is a data volume, unless listed as data."""
     changes = sources.new_changes(source)
     if sources.owners.is_data_volume(source):
         return changes
@@ -94,6 +98,7 @@ def unsent_in_volume(sources: Sources, source: Path) -> FileChanges:
 
 
 def _for_volume(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
+    """Yields the proposed entry for a data volume, unless it is already listed as data."""
     source = changes.source
     if sources.owners.is_data_volume(source) or sources.owners.of(source, source / WILDCARD) is Owner.SERVER:
         return
@@ -107,6 +112,7 @@ def _for_volume(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
 
 
 def _for_folder(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
+    """Yields proposed `files` entries for the untracked files sent, and `data` entries for those withheld."""
     source = changes.source
     data = changes.withheld | changes.secrets
     is_untracked = changes.unowned and not sources.tracked_files(source)
@@ -124,15 +130,16 @@ def _for_folder(sources: Sources, changes: FileChanges) -> Iterator[Entry]:
         for path in paths:
             # The pattern of a database also covers its logs.
             others = (
-                Path(patterns[each]) for each in paths if each != path and path.name.startswith(each.name)
+                Path(patterns[other]) for other in paths if other != path and path.name.startswith(other.name)
             )
             if path.is_dir() or not any(matches(pattern, path) for pattern in others):
                 yield Entry(_printable(pattern_for(path, sources.shown)), owner, sources.shown(source))
 
 
 def _collapse_siblings(paths: set[Path]) -> set[Path]:
+    """Replaces the paths by their folder wherever it has more than _SIBLINGS_MAX of them."""
     crowded = {
-        each for each, count in Counter(path.parent for path in paths).items() if count > _SIBLINGS_MAX
+        parent for parent, count in Counter(path.parent for path in paths).items() if count > _SIBLINGS_MAX
     }
     return {path for path in paths | crowded if crowded.isdisjoint(path.parents)}
 
@@ -143,4 +150,5 @@ def _group_of(path: Path) -> Path:
 
 
 def _printable(pattern: str) -> str:
-    return "".join(each if each.isprintable() else WILDCARD for each in pattern)
+    """Replaces unprintable characters by wildcards."""
+    return "".join(character if character.isprintable() else WILDCARD for character in pattern)

@@ -1,6 +1,6 @@
 """Decides what each mounted path of a project is: files, data, or a folder that may have both.
 
-A decision holds for all services, and for later deployments: the swarm is asked before the checkout.
+A decision holds for all services, and for later deployments: what is deployed outranks the checkout.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from swarmlet.rules.data.project_files import PLACEHOLDERS
 
 
 class Sources:
-    """Records errors."""
+    """The mounted local paths of a project, each with its Kind. Errors are recorded in the project."""
 
     def __init__(self, application: Application, mounts: Mapping[str, Sequence[Mount]], deployed: Deployed):
         self._application = application
         self.directory = application.origin.directory
         self._deployed = deployed
-        inactive = {name: each.get("volumes", ()) for name, each in application.inactive.items()}
+        inactive = {name: service.get("volumes", ()) for name, service in application.inactive.items()}
         self.mounts = {name: list(listed) for name, listed in {**mounts, **inactive}.items()}
-        """Of all services, also with the subfolders that need a mount of their own."""
+        """The mounts of every service, including those added for shared subfolders."""
         paths = {Path(m["source"]) for listed in self.mounts.values() for m in listed if self.is_local(m)}
         self.owners = Owners(application, paths)
         self.chosen = self.owners.chosen
@@ -75,7 +75,7 @@ class Sources:
     def covered(self, service: str, mount: Mount) -> set[Path]:
         """The paths in the mount's source that the service's other mounts cover."""
         target = PurePosixPath(mount.get("target", ""))
-        others = (PurePosixPath(each.get("target", "")) for each in self.mounts[service])
+        others = (PurePosixPath(sibling.get("target", "")) for sibling in self.mounts[service])
         return {
             Path(mount["source"], other.relative_to(target)) for other in others if target in other.parents
         }
@@ -100,7 +100,7 @@ class Sources:
         return self._checkouts[folder]
 
     def tracked_files(self, folder: Path) -> list[Path]:
-        """Without those that only keep a folder in git."""
+        """Returns the files that git tracks in the folder, without placeholders such as `.gitkeep`."""
         checkout = self.checkout(folder)
         return sorted(path for path in checkout.files if path.name not in PLACEHOLDERS) if checkout else []
 
@@ -128,7 +128,7 @@ class Sources:
         return is_listed or self.is_named_as_data(folder) or folders.has_only_databases(folder)
 
     def stored_ns(self, path: Path) -> int:
-        """When the swarm last got other files from that path; 0 if it has none."""
+        """Returns when the deployed configs of the path last changed; 0 if there are none."""
         return self._deployed.stored_ns.get(self.relative(path), 0)
 
     def new_changes(self, folder: Path) -> FileChanges:
@@ -150,15 +150,18 @@ class Sources:
         """Sets the path's kind, and gives it its own mount in the outer folders that must share it."""
         own = [mount for _, mount in self.uses(path)]
         has_writer = self.nesting.has_outer_writer(path)
-        kind = self.chosen.get(path) or self._kind(path, own, has_writer=has_writer)
+        kind = self.chosen.get(path) or self._infer_kind(path, own, has_writer=has_writer)
         if kind is Kind.DATA and path not in self.chosen and self._has_project_files(path):
             # It stays the same volume, with all that tasks have written.
             kind = Kind.FILES if self._deployed.obstacle else Kind.FOLDER
         self.kinds[path] = kind
         self.nesting.share(path)
 
-    def _kind(self, path: Path, uses: Sequence[Mount], *, has_writer: bool) -> Kind:
-        """`has_writer` says that a service may write there through an outer folder."""
+    def _infer_kind(self, path: Path, uses: Sequence[Mount], *, has_writer: bool) -> Kind:
+        """Infers the kind of an unlisted path from earlier deployments, its mounts and its content.
+
+        `has_writer` says that a service may write there through an outer folder.
+        """
         deployed, name = self._deployed, self.volume_name(path)
         targets = [use.get("target", "") for use in uses if not use.get("read_only")]
         is_sent, folder = self.relative(path) in deployed.sources, deployed.folders.get(name)
@@ -192,6 +195,7 @@ class Sources:
 
 
 def may_create(mount: Mount) -> bool:
+    """Whether the bind mount's source may be created if it is missing (`create_host_path`)."""
     return bool(mount.get("bind", {}).get("create_host_path", True))
 
 

@@ -16,7 +16,7 @@ from swarmlet.rules.data.project_files import REMOTE_VOLUMES_MAX, UNTRACKED, fol
 SOURCE_LABEL = "io.swarmlet.compose.source"
 """On the configs of a mount: its source, relative to the project's folder."""
 MODIFIED_LABEL = "io.swarmlet.compose.modified"
-"""On the configs of a single file, what MODIFIED_HEADER is in an archive."""
+"""On the configs of a single file: its modification time, like MODIFIED_HEADER in an archive."""
 
 _Parts = Sequence[pb.ConfigReference]
 """The configs of one mount."""
@@ -28,25 +28,25 @@ class Deployed:
     sources: Mapping[str, Callable[[], bool]] = field(default_factory=dict)
     """The values of SOURCE_LABEL on the configs that services use, each with a check for any file in them."""
     folders: Mapping[str, pb.ProjectFolder] = field(default_factory=dict)
-    """The volumes that have got files of the project; true is what holds for any copy."""
+    """The volumes that have received project files. A flag is true if it is true on any node."""
     unnamed: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """The claimed volumes without a name, by service and target."""
     obstacle: str = ""
     """Why writable folders cannot be volumes with the project's files yet; empty if they can."""
     pins_paths: bool = False
     archives: Mapping[str, Callable[[], list[bytes]]] = field(default_factory=dict)
-    """For each of `sources`, what reads the archives that services have of it."""
+    """By source: a function that reads the archives that services use."""
     configs: Mapping[str, Callable[[], bytes]] = field(default_factory=dict)
-    """By name, what reads each config of a mount. No service may use it any more, as after `down`."""
+    """By name: a function that reads a mount's config, even one that is unused, as after `down`."""
     file_obstacle: str = ""
     """Like `obstacle`, for writable files."""
     remote_volumes: Set[str] | None = frozenset()
-    """Those of NFS or plugins; None if a node may have a volume that it does not report."""
+    """The NFS and plugin volumes; None if a node may have a volume that it does not report."""
     older_holders: Mapping[str, str] = field(default_factory=dict)
-    """By folder, a node with its files that removes all that the next archive lacks, tracked or not."""
+    """By volume: an older node that would delete every sent file that the next archive lacks."""
     layout: Layout = field(default_factory=Layout)
     single_files: Mapping[str, Callable[[], bytes | None]] = field(default_factory=dict)
-    """By source, also after `down`, what reads its content. That gives None for a folder."""
+    """By source, also after `down`: a function that reads the file, or returns None for a folder."""
     modified_ns: Mapping[str, int] = field(default_factory=dict)
     """By source, the value of MODIFIED_LABEL."""
     stored_ns: Mapping[str, int] = field(default_factory=dict)
@@ -61,19 +61,25 @@ def find_deployed(
     feature_level: int,
     read_config: Callable[[str], bytes],
 ) -> Deployed:
-    """`services` and `configs` are the project's. Listed configs lack their data: `read_config` gets it."""
+    """Collects the deployed state of a project's mounts: their volumes, archives and times.
+
+    `services` and `configs` are the project's. Listed configs lack their data, which `read_config` fetches.
+    """
     containers = [service.spec.task_template.container_spec for service in services]
     # By name: after a rollback, a service uses an earlier version than the listed one.
     source_of = {config.spec.name: config.spec.labels.get(SOURCE_LABEL) for config in configs}
     mounted: dict[str, dict[tuple[int, str], list[pb.ConfigReference]]] = {}
     for number, container in enumerate(containers):
-        for each in container.configs:
-            if source := source_of.get(each.config_name):
-                mounted.setdefault(source, {}).setdefault((number, each.file.name), []).append(each)
-    references = {source: list(each.values()) for source, each in mounted.items()}
+        for reference in container.configs:
+            if source := source_of.get(reference.config_name):
+                mounted.setdefault(source, {}).setdefault((number, reference.file.name), []).append(reference)
+    references = {source: list(by_mount.values()) for source, by_mount in mounted.items()}
     read_config = cache(read_config)
     stored = _by_source(configs)
-    used = {source: [part.config_id for part in _in_order(each[0])] for source, each in references.items()}
+    used = {
+        source: [part.config_id for part in _sorted_by_part(mounts[0])]
+        for source, mounts in references.items()
+    }
     ids = {source: [part.id for part in parts] for source, parts in stored.items()} | used
     folders = {name: pb.ProjectFolder() for container in containers for name in folder_names(container)}
     for copy in (copy for node in nodes for copy in node.description.volumes.folders):
@@ -81,13 +87,13 @@ def find_deployed(
     return Deployed(
         volumes={
             *(volume.name for volume in volumes if not _is_only_claimed(volume, nodes)),
-            *(m.source for each in containers for m in each.mounts),
+            *(m.source for container in containers for m in container.mounts),
         },
-        sources={source: partial(_has_files, each, read_config) for source, each in references.items()},
+        sources={source: partial(_has_files, mounts, read_config) for source, mounts in references.items()},
         folders=folders,
         unnamed={(v.unnamed.service, v.unnamed.target): v.name for v in volumes if v.claim.HasField("owner")},
         obstacle=_obstacle(nodes, feature_level, PROJECT_FOLDERS_LEVEL),
-        archives={source: partial(_archives, each, read_config) for source, each in references.items()},
+        archives={source: partial(_archives, mounts, read_config) for source, mounts in references.items()},
         file_obstacle=_obstacle(nodes, feature_level, SAVED_FILES_LEVEL),
         remote_volumes=_remote_volumes(nodes),
         configs={c.spec.name: partial(read_config, c.id) for c in configs if SOURCE_LABEL in c.spec.labels},
@@ -99,7 +105,9 @@ def find_deployed(
         },
         pins_paths=feature_level >= PATH_CLAIMS_LEVEL,
         layout=Layout({service.spec.name: service.spec for service in services}, volumes, nodes),
-        single_files={source: partial(_single_file, each, read_config) for source, each in ids.items()},
+        single_files={
+            source: partial(_single_file, part_ids, read_config) for source, part_ids in ids.items()
+        },
         modified_ns={source: max(map(_modified_ns, parts)) for source, parts in stored.items()},
         stored_ns={s: max(p.updated_at.ToNanoseconds() for p in parts) for s, parts in stored.items()},
     )
@@ -115,7 +123,7 @@ def untracked_sources(
     """
     archives = find_deployed(services, configs, (), (), 0, read_config).archives
     containers = (service.spec.task_template.container_spec for service in services)
-    used = {each.config_name for container in containers for each in container.configs}
+    used = {reference.config_name for container in containers for reference in container.configs}
     found = {}
     for source, stored in _by_source(configs).items():
         # An earlier archive of another size has other names, and would bring back what was removed since.
@@ -135,24 +143,27 @@ def _is_only_claimed(volume: pb.Volume, nodes: Sequence[pb.Node]) -> bool:
 
 
 def _has_files(mounts: Sequence[_Parts], read_config: Callable[[str], bytes]) -> bool:
+    """Whether the configs of any of the mounts hold more than an empty folder."""
     # Only an archive in one part can be an empty folder.
-    if any(each.file.archive_part != 1 for parts in mounts for each in parts):
+    if any(part.file.archive_part != 1 for parts in mounts for part in parts):
         return True
     archives = (read_archive(data, Path()) for data in _archives(mounts, read_config))
     return any(archive is None or archive.has_files for archive in archives)
 
 
 def _archives(mounts: Sequence[_Parts], read_config: Callable[[str], bytes]) -> list[bytes]:
-    ordered = map(_in_order, mounts)
+    """Returns the distinct archives of the mounts, each joined from its parts."""
+    ordered = map(_sorted_by_part, mounts)
     ids = dict.fromkeys(tuple(p.config_id for p in parts) for parts in ordered if parts[0].file.archive_part)
-    return [b"".join(map(read_config, each)) for each in ids]
+    return [b"".join(map(read_config, part_ids)) for part_ids in ids]
 
 
-def _in_order(parts: _Parts) -> _Parts:
-    return sorted(parts, key=lambda each: each.file.archive_part)
+def _sorted_by_part(parts: _Parts) -> _Parts:
+    return sorted(parts, key=lambda part: part.file.archive_part)
 
 
 def _by_source(configs: Sequence[pb.Config]) -> dict[str, list[pb.Config]]:
+    """Groups the configs of mounts by SOURCE_LABEL, in the order of their parts."""
     found: dict[str, list[pb.Config]] = {}
     # The number of a part is in its name.
     for config in sorted(configs, key=lambda config: (len(config.spec.name), config.spec.name)):
@@ -162,6 +173,7 @@ def _by_source(configs: Sequence[pb.Config]) -> dict[str, list[pb.Config]]:
 
 
 def _single_file(ids: Sequence[str], read_config: Callable[[str], bytes]) -> bytes | None:
+    """Reads the content of a single mounted file from its configs; None if they hold no such file."""
     data = b"".join(map(read_config, ids))
     archive = read_archive(data, Path())
     if archive is None:
@@ -176,24 +188,28 @@ def _modified_ns(config: pb.Config) -> int:
 
 
 def _remote_volumes(nodes: Sequence[pb.Node]) -> set[str] | None:
+    """Returns the NFS and plugin volumes of all Docker nodes; None if a report may be incomplete."""
     engines = [node.description for node in nodes if node.description.engine.runtime == "docker"]
     is_known = all(
-        each.feature_level >= SAVED_FILES_LEVEL
-        and each.volumes.is_complete
-        and len(each.volumes.remote) < REMOTE_VOLUMES_MAX
-        for each in engines
+        description.feature_level >= SAVED_FILES_LEVEL
+        and description.volumes.is_complete
+        and len(description.volumes.remote) < REMOTE_VOLUMES_MAX
+        for description in engines
     )
-    return {name for each in engines for name in each.volumes.remote} if is_known else None
+    return {name for description in engines for name in description.volumes.remote} if is_known else None
 
 
 def _obstacle(nodes: Sequence[pb.Node], feature_level: int, needed: int) -> str:
+    """Returns what the swarm lacks for project volumes at feature level `needed`, as advice; else ""."""
     ready = [node.description for node in nodes if node.status.state == pb.NODE_STATE_READY]
-    engines = [each for each in ready if each.engine.runtime == "docker"]
+    engines = [node for node in ready if node.engine.runtime == "docker"]
     if feature_level < needed:
         return "upgrade all managers"
     # A node that keeps folders has level 5 at least.
-    older = (each for each in engines if needed > max(each.feature_level, PROJECT_FOLDERS_LEVEL))
-    unable = sorted(each.hostname for each in (*older, *(e for e in engines if not e.volumes.keeps_folders)))
+    older = (node for node in engines if needed > max(node.feature_level, PROJECT_FOLDERS_LEVEL))
+    unable = sorted(
+        node.hostname for node in (*older, *(node for node in engines if not node.volumes.keeps_folders))
+    )
     if unable:
         return f"{unable[0]} needs this version of Swarmlet, running as root"
     return "" if engines else "nodes need a Docker Engine"

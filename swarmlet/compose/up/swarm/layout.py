@@ -14,10 +14,10 @@ from swarmlet.rules.data.volumes import SHARED, is_path
 
 @dataclass(frozen=True)
 class Layout:
-    """Services have their names in the swarm."""
+    """The deployed services' volumes and their nodes. Services are identified by their names in the swarm."""
 
     specs: Mapping[str, pb.ServiceSpec] = field(default_factory=dict)
-    """Of the project's deployed services."""
+    """The specs of the project's deployed services."""
     volumes: Sequence[pb.Volume] = ()
     nodes: Sequence[pb.Node] = ()
 
@@ -31,12 +31,15 @@ class Layout:
     def targets_of(self, service: str) -> set[str]:
         """Returns where the deployed service has mounts or files."""
         container = self._container(service)
-        return {*(each.target for each in container.mounts), *(each.file.name for each in container.configs)}
+        return {
+            *(mount.target for mount in container.mounts),
+            *(config.file.name for config in container.configs),
+        }
 
     def has_label(self, service: str, target: str, label: str) -> bool:
         """Whether the deployed service's mount at that target has the label."""
         mounts = self._container(service).mounts
-        return any(each.target == target and label in each.volume_options.labels for each in mounts)
+        return any(mount.target == target and label in mount.volume_options.labels for mount in mounts)
 
     def writers_at(self, volume: str, relative: PurePosixPath) -> list[str]:
         """Returns the services that are not stopped, and may write to that subfolder of the volume."""
@@ -54,22 +57,29 @@ class Layout:
     def homes(self, names: Iterable[str]) -> dict[str, str]:
         """Returns the node of each of these named volumes that is pinned as a whole."""
         wanted = {name for name in names if not is_path(name)}
-        claimed = (each for each in self.volumes if each.HasField("claim") and not each.HasField("unnamed"))
+        claimed = (
+            volume for volume in self.volumes if volume.HasField("claim") and not volume.HasField("unnamed")
+        )
         return {v.name: v.hostname for v in claimed if v.name in wanted and v.claim.spec.replica == SHARED}
 
     def older_node(self, volume: str) -> str:
-        """Returns a node that has or may get the volume, and leaves data folders to its engine; else ""."""
+        """Returns a node that has or may get the volume, but cannot prepare data folders itself; else ""."""
         home = self.homes([volume]).get(volume)
-        engines = (each.description for each in self.nodes if each.description.engine.runtime == "docker")
-        older = (e for e in engines if e.feature_level < DATA_FOLDERS_LEVEL or not e.volumes.keeps_folders)
-        return min((each.hostname for each in older if home in (None, each.hostname)), default="")
+        engines = (node.description for node in self.nodes if node.description.engine.runtime == "docker")
+        older = (
+            node
+            for node in engines
+            if node.feature_level < DATA_FOLDERS_LEVEL or not node.volumes.keeps_folders
+        )
+        return min((node.hostname for node in older if home in (None, node.hostname)), default="")
 
     def is_filled_by_engine(self, volume: str) -> bool:
         """Whether a node has files in the volume, and no user has imported them."""
         inventories = (node.description.volumes for node in self.nodes)
         return any(
-            volume in each.names and volume not in (*each.empty, *(one.name for one in each.imported))
-            for each in inventories
+            volume in inventory.names
+            and volume not in (*inventory.empty, *(record.name for record in inventory.imported))
+            for inventory in inventories
         )
 
     def is_empty(self, volume: str) -> bool:

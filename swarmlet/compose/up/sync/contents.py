@@ -28,25 +28,25 @@ from swarmlet.rules.data.project_files import BYTECODE, PLACEHOLDERS, TRACKED, U
 
 
 class Contents:
-    """Of one mounted folder. Methods raise CannotSend and OSError."""
+    """Builds the archive of one mounted folder. Methods raise CannotSend and OSError."""
 
     def __init__(self, sources: Sources, source: Path, hidden: Set[Path], deployed: Sequence[bytes]) -> None:
-        """`hidden` are the subfolders that other mounts cover; `deployed` the archives that the swarm has."""
+        """Reads the `deployed` archives. `hidden` are the subfolders that other mounts cover."""
         self._sources, self._source, self._hidden = sources, source, hidden
         self._checkout = sources.checkout(source)
-        self._deployed = {data: each for data in deployed if (each := read_archive(data, source))}
-        self._before = merged(self._deployed.values())
+        self._deployed = {data: archive for data in deployed if (archive := read_archive(data, source))}
+        self._deployed_members = merged(self._deployed.values())
         self._guesses = self._make_guesses() if sources.is_writable(source) else None
-        self._left_here: set[Path] = set()
+        self._withheld: set[Path] = set()
         self.changes = sources.new_changes(source)
         self.databases: set[Path] = set()
-        """Those in the archive."""
+        """The SQLite databases in the archive."""
         self.edited: list[Path] = []
         """The files that the archive adds to the deployed ones, changes or removes."""
 
     def list_entries(self) -> list[folders.Entry]:
-        """What this checkout has to send."""
-        return folders.list_entries(self._source, self._hidden, self._stays_here)
+        """Lists the local files and folders to send, without those withheld as data."""
+        return folders.list_entries(self._source, self._hidden, self._withholds)
 
     def note_secrets(self, paths: Set[Path]) -> None:
         """Notes entries that are left out, since they are secrets."""
@@ -62,25 +62,27 @@ class Contents:
         members = {entry[0]: self._version(entry) for entry in entries}
         if self._deployed and self._checkout:
             # A folder that appears here with local data is no change of the project.
-            needed = {*self._before, *(path.parent for path in members)}
-            members = {p: m for p, m in members.items() if p in needed or not self._is_filled_here(p)}
+            needed = {*self._deployed_members, *(path.parent for path in members)}
+            members = {p: m for p, m in members.items() if p in needed or not self._has_withheld_files(p)}
         Retention(
             self._sources,
             self._source,
-            self._before,
+            self._deployed_members,
             self._hidden,
-            self._left_here,
+            self._withheld,
             self._guesses,
             self.changes,
             removes_untracked,
         ).carry_over(members)
-        every = {*members, *self._before}
+        every = {*members, *self._deployed_members}
         self.edited = [
             path
             for path in every
-            if _visible_content(members.get(path)) != _visible_content(self._before.get(path))
+            if _visible_content(members.get(path)) != _visible_content(self._deployed_members.get(path))
         ]
-        self.databases = {path for path, each in members.items() if folders.begins_database(path, each.data)}
+        self.databases = {
+            path for path, member in members.items() if folders.begins_database(path, member.data)
+        }
         if not self._deployed and self._sources.was_sent(self._source):
             self.changes.uncompared = self.changes.unowned
         if lacks_archive:
@@ -89,11 +91,11 @@ class Contents:
             # A commit alone, or an upgrade of Swarmlet, must not replace the tasks.
             if _is_equivalent(archive.members, members):
                 return data
-        return pack(Archive(members, next((each.generation for each in self._deployed.values()), "")))
+        return pack(Archive(members, next((archive.generation for archive in self._deployed.values()), "")))
 
-    def _stays_here(self, path: Path, found: os.stat_result) -> bool:
-        """Whether the file, or all in the folder, is not sent."""
-        is_folder = stat.S_ISDIR(found.st_mode)
+    def _withholds(self, path: Path, status: os.stat_result) -> bool:
+        """Whether the file, or the folder's content, is withheld as data. Records it if so."""
+        is_folder = stat.S_ISDIR(status.st_mode)
         owner = self._owner(path / WILDCARD if is_folder else path)
         if (
             path in self._hidden
@@ -106,11 +108,11 @@ class Contents:
             return False
         # Without git, a program may need the subfolders of its data.
         if owner is Owner.SERVER and (self._checkout or not is_folder or not os.access(path, os.R_OK)):
-            self._left_here.add(path)
+            self._withheld.add(path)
             return True
-        named = self._guesses and self._guesses.local_data(path, found)
+        named = self._guesses and self._guesses.local_data(path, status)
         if named:
-            self._left_here.add(path)
+            self._withheld.add(path)
             if owner is None and folders.has_files(path):
                 self.changes.withheld.add(named)
         return bool(named)
@@ -122,7 +124,7 @@ class Contents:
             return member
         if self._is_tracked(path):
             return member._replace(git=TRACKED)
-        member = member._replace(git=UNTRACKED if self._checkout else self._git_before(path))
+        member = member._replace(git=UNTRACKED if self._checkout else self._deployed_git_status(path))
         if path.name in PLACEHOLDERS or BYTECODE in path.parts:
             return member
         is_listed = self._owner(path) is Owner.PROJECT
@@ -132,7 +134,7 @@ class Contents:
         if not (is_listed or self.changes.is_routine):
             self.changes.unowned.add(topmost)
         stored_ns = self._sources.stored_ns(self._source)
-        before = self._before.get(path)
+        before = self._deployed_members.get(path)
         return replacement.choose(
             path, member, before, self.changes, stored_ns=stored_ns, is_listed=is_listed
         )
@@ -141,17 +143,23 @@ class Contents:
         return self._sources.owners.of(self._source, path)
 
     def _is_tracked(self, path: Path) -> bool:
-        """Without git, as in an exported copy of a commit, the last deployment says it."""
-        return self._checkout.tracks(path) if self._checkout else self._git_before(path) == TRACKED
+        """Whether git tracks the path. Without a repository, the deployed archive's record decides."""
+        return self._checkout.tracks(path) if self._checkout else self._deployed_git_status(path) == TRACKED
 
-    def _git_before(self, path: Path) -> str:
-        return self._before[path].git if path in self._before else ""
+    def _deployed_git_status(self, path: Path) -> str:
+        """Returns TRACKED or UNTRACKED as the deployed archive records the path; "" if unknown."""
+        return self._deployed_members[path].git if path in self._deployed_members else ""
 
-    def _is_filled_here(self, path: Path) -> bool:
-        return path in self._left_here and folders.has_files(path)
+    def _has_withheld_files(self, path: Path) -> bool:
+        return path in self._withheld and folders.has_files(path)
 
     def _make_guesses(self) -> Guesses:
-        files = (p for p, m in self._before.items() if not (m.is_folder or m.git or p.name in PLACEHOLDERS))
+        """Builds the heuristics for local data, which exempt folders that were already sent without git."""
+        files = (
+            p
+            for p, m in self._deployed_members.items()
+            if not (m.is_folder or m.git or p.name in PLACEHOLDERS)
+        )
         # What `files` lists says nothing about the files beside it.
         guessed = (path for path in files if self._owner(path) is not Owner.PROJECT)
         sent = {parent for path in guessed for parent in path.parents}

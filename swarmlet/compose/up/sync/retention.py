@@ -91,38 +91,40 @@ class Retention:
         """Returns the files that git has tracked, although their archive does not say so."""
         checkout = self.sources.checkout(self.source)
         unsure = {
-            path: each.data for path, each in absent.items() if not each.is_folder and each.git != TRACKED
+            path: member.data
+            for path, member in absent.items()
+            if not member.is_folder and member.git != TRACKED
         }
         return checkout.once_tracked(unsure) if checkout else set()
 
     def _present_entries(self, members: Mapping[Path, Member]) -> set[Path | None]:
-        """Returns the entries of the lists for which this checkout speaks.
+        """Returns the plainly listed paths, and the patterns that match an untracked file among `members`.
 
-        One that has no untracked file for a pattern, as a fresh clone, has not dropped what that covers.
+        A checkout without any file for a pattern, such as a fresh clone, has not deleted those files.
         """
-        files = (path for path, each in members.items() if not each.is_folder and each.git != TRACKED)
+        files = (path for path, member in members.items() if not member.is_folder and member.git != TRACKED)
         own = (path for path in files if path.name not in PLACEHOLDERS)
         return {*self.sources.chosen, *(self.sources.owners.entry_for(self.source, path) for path in own)}
 
     def _is_obsolete(self, path: Path) -> bool:
-        """Whether the deployed file goes without a word: a mount covers it, or it is scratch or secret."""
+        """Whether the deployed file is dropped silently: a mount covers it, or it is scratch or secret."""
         kinds = self.sources.kinds
         if covers := self.hidden & {*path.parents}:
             if kinds[self.source] is not Kind.FOLDER or self.deployed[path].git == TRACKED:
                 return True
             # The volume of a subfolder takes over what the outer one has there.
-            is_taken_over = all(kinds.get(each) in (Kind.DATA, Kind.FOLDER) for each in covers)
+            is_taken_over = all(kinds.get(folder) in (Kind.DATA, Kind.FOLDER) for folder in covers)
             return not (is_taken_over or self._looks_like_data(path) or self._owner(path) is Owner.SERVER)
         is_left_out = os.path.lexists(path) and self.left_here.isdisjoint({path, *path.parents})
         return is_left_out or BYTECODE in path.parts or path.name == ".DS_Store"
 
     def _add(self, members: dict[Path, Member], path: Path, member: Member) -> bool:
         """Adds the member with its folders. Returns False if the project has a file in place of one."""
-        around = [each for each in reversed(path.parents) if each.is_relative_to(self.source)]
-        if not all(members.get(each, self.deployed[each]).is_folder for each in around):
+        parents = [folder for folder in reversed(path.parents) if folder.is_relative_to(self.source)]
+        if not all(members.get(folder, self.deployed[folder]).is_folder for folder in parents):
             return False
-        for each in around:
-            members.setdefault(each, self.deployed[each])
+        for folder in parents:
+            members.setdefault(folder, self.deployed[folder])
         members[path] = member
         return True
 

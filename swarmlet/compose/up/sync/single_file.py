@@ -1,4 +1,12 @@
-"""Decides which version of a file that is mounted by itself a deployment sends."""
+"""Decides whether a deployment sends the local or the deployed version of a file that is mounted by itself.
+
+Several checkouts may deploy one project, and each has its own copy of an untracked file, such as a settings
+file. Always sending the local copy would let a stale checkout silently undo a newer deployment. So a tracked
+file is always sent, as `git pull` would update it, and for any other file `replacement` compares the times of
+modification. `contents` applies the same rule to the files of a folder.
+
+Only versions that were sent are compared here. What a task has written is protected on its node.
+"""
 
 from __future__ import annotations
 
@@ -15,20 +23,29 @@ from swarmlet.compose.up.sync import replacement
 
 
 def version_to_send(sources: Sources, deployed: Deployed, source: Path) -> tuple[Member, FileChanges]:
-    """Returns this checkout's file, or the deployed one if that is newer. Raises OSError."""
+    """Returns the version of the file to send, and the changes to report. Raises OSError.
+
+    That is the local file, unless it is untracked, not listed below `files`, and older than the deployed one.
+    """
     relative, changes = sources.relative(source), FileChanges(source, sources.shown)
     local = read_member((source, source.stat()))
     content = deployed.single_files[relative]() if relative in deployed.single_files else None
     modified_ns = deployed.modified_ns.get(relative, 0)
     if content == local.data:
+        # Keep the recorded time: a fresh copy of the same content must not outrank an edit made elsewhere.
         return local._replace(modified_ns=modified_ns), changes
+    # If git fails, the file is not known to be tracked, so the times decide.
     checkout = None
     with suppress(GitFailed):
         checkout = find_checkout(source.parent, sources.directory)
     if checkout is not None and checkout.tracks(source):
+        # The commit decides, even an earlier one. The file's time only says when git checked it out.
         return local, changes
+    # Without git, replacing a read-only file is an ordinary edit, and needs no warning.
     changes.is_routine = checkout is None and not sources.is_writable(source)
+    # Only the deployed content and time are compared or kept; the mode is always the local one.
     before = None if content is None else local._replace(data=content, modified_ns=modified_ns)
+    # Listing the file below `files` lets even an older version replace the deployed one, with a warning.
     is_listed = sources.owners.of(source, source) is Owner.PROJECT
     stored_ns = sources.stored_ns(source)
     return replacement.choose(

@@ -1,4 +1,4 @@
-"""Words the notices about files that a node has not made as the deployment has them. Pure."""
+"""Notices about project files that a node has not updated or removed as deployed. Pure."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from swarmlet.rules.data.project_files import is_folder, saved_files
 def stale_file_notices(
     specs: Sequence[pb.ServiceSpec], nodes: Sequence[pb.Node], databases: Mapping[str, Set[str]]
 ) -> Iterator[Notice]:
-    """Yields the notices for all folders of the services. `databases` are the project's, by volume."""
+    """Yields notices about files that nodes have not updated or removed in the services' volumes.
+
+    `databases` are the paths of the project's databases, by volume.
+    """
     mounts = [(spec, mount) for spec in specs for mount in spec.task_template.container_spec.mounts]
     # The advice is for a service that may write.
-    mounts.sort(key=lambda each: not each[1].read_only)
+    mounts.sort(key=lambda pair: not pair[1].read_only)
     users = {mount.source: (spec, mount) for spec, mount in mounts if is_folder(mount)}
     for node in nodes:
         superseded = {mark.name for mark in node.description.volumes.superseded}
@@ -37,6 +40,7 @@ def stale_file_notices(
 def _reasons(
     copy: pb.ProjectFolder, spec: pb.ServiceSpec, mount: pb.Mount, databases: Set[str]
 ) -> Iterator[tuple[str, str]]:
+    """Yields a reason and a remedy for each group of conflicting files that the node has not updated."""
     if live := [path for path in copy.conflicts if path in databases]:
         yield f"because a database in use is never replaced: {', '.join(live)}", ""
     act = "remove the file in a task"

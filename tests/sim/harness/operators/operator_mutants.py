@@ -27,7 +27,7 @@ def data_that_updates_services_at_once() -> object:
 
 
 def dependencies_that_ignore_pre_start() -> object:
-    return mock.patch.object(convert, "_has_steps", lambda _: False)
+    return mock.patch.object(convert, "_has_pre_start", lambda _: False)
 
 
 def dry_runs_that_ignore_gates() -> object:
