@@ -1,7 +1,8 @@
 """Collects what needs attention while a command runs, and prints it last, in one block.
 
-Among routine lines a warning is overlooked, and after the act it protects nobody. So what is destructive is
-printed twice: before the first change or question, and in the block. Outside a block all is printed at once.
+A warning is overlooked among routine lines, and useless after the change. So destructive notices are printed
+twice: before the first change or prompt, and in the block. Outside a block, every notice is printed
+immediately.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def block() -> Iterator[None]:
         is_error_next = False
     finally:
         del meta[__name__]
-        requests.warn(_lines(notices))
+        requests.warn(_format_block(notices))
         if notices and is_error_next:
             click.echo(err=True)
 
@@ -48,7 +49,7 @@ def add(notices: Iterable[Notice]) -> None:
 
 
 def warn(warnings: Iterable[str]) -> None:
-    """Adds warnings whose text has the remedy, such as a manager's. Outside a block they stay as they are."""
+    """Adds warnings that include their remedy, such as a manager's. Outside a block, prints them as is."""
     if _collected() is None:
         requests.warn(warnings)
     else:
@@ -56,10 +57,7 @@ def warn(warnings: Iterable[str]) -> None:
 
 
 def warn_first(warnings: Iterable[str], prefix: str = "") -> None:
-    """Prints warnings about what is to be changed at once, after the destructive notices.
-
-    The block repeats them.
-    """
+    """Prints the new destructive notices and the warnings now, before a change. The block repeats them."""
     announce()
     collected = _collected()
     for text in warnings:
@@ -83,7 +81,7 @@ def _collected() -> dict[Notice, bool] | None:
     return context.meta.get(__name__) if context else None
 
 
-def _lines(notices: Iterable[Notice]) -> Iterator[str]:
+def _format_block(notices: Iterable[Notice]) -> Iterator[str]:
     ordered = sorted(notices, key=lambda notice: not notice.is_destructive)
     if ordered:
         yield f"\n{HEADING}"

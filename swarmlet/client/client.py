@@ -45,7 +45,7 @@ PAUSE_SECONDS_MAX = 1.0
 _GRPC_DEADLINE = "Deadline Exceeded"
 """gRPC's own text for an expired deadline on this side."""
 
-_REPEATABLE = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
+_RETRYABLE_CODES = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
 
 Response = TypeVar("Response")
 Object = TypeVar("Object", bound="Message")
@@ -91,7 +91,7 @@ class Address(NamedTuple):
         return CannotConnect(f"Cannot connect to the swarmlet daemon at {self}. {reason}")
 
     def await_restart(self, timeout_seconds: float) -> None:
-        """Like `check`, but waits for a daemon that is being restarted."""
+        """Checks that the daemon is reachable, and waits if it is restarting. Raises like `check`."""
         attempts, is_announced = _Attempts(timeout_seconds), not sys.stderr.isatty()
         while True:
             # Read first: a daemon removes the file when it listens.
@@ -124,7 +124,7 @@ class Address(NamedTuple):
 
 
 class Client:
-    """`control` and `local` are the generated stubs, for streams.
+    """A synchronous client of the daemon's API. `control` and `local` are the stubs, for streams.
 
     There is nothing to close: connections end with their call, or with the command.
     """
@@ -139,7 +139,10 @@ class Client:
         answer_bytes_max: int | None,
         context: str = "",
     ) -> None:
-        """Raises CannotConnect when no daemon listens or is starting. See `GlobalOptions`."""
+        """Waits until the daemon is reachable. `GlobalOptions` describes the arguments.
+
+        Raises CannotConnect when no daemon listens or is starting.
+        """
         self._address: Address | Managers
         if host.startswith("ssh://"):
             from swarmlet.client.remote import managers
@@ -152,7 +155,7 @@ class Client:
         self._address.await_restart(timeout_seconds)
         self.timeout_seconds = timeout_seconds
         self.work_id = ""
-        """The work that its changes belong to, if any: see `client.work`."""
+        """The command record that this client's changes belong to, if any: see `client.work`."""
         self._is_patient = is_patient
         self._is_stale = stale
         services = control_pb2.DESCRIPTOR.services_by_name
@@ -180,7 +183,10 @@ class Client:
         return found
 
     def only_node(self, reference: str) -> Node:
-        """Like `get`, but the name of a host that has joined again is ambiguous: for removals."""
+        """Returns the node with that name or id, for a removal.
+
+        Unlike `get`, it counts former nodes, so the name of a host that has rejoined is ambiguous.
+        """
         return self.read(self.control.GetNode, control_pb2.GetNodeRequest(reference=reference)).node
 
     def find(self, kind: type[Object], *filters: Filter, **fields: bool) -> Sequence[Object]:
@@ -191,7 +197,7 @@ class Client:
         return found
 
     def create(self, spec: Message, **fields: bool) -> Any:
-        """Creates what a spec describes, and returns the answer. Raises CliError."""
+        """Creates what a spec describes, and returns the response. Raises CliError."""
         name = spec.DESCRIPTOR.name.removesuffix("Spec")
         return self._send_request(self.write, f"Create{name}", spec=spec, **fields)
 
@@ -202,7 +208,7 @@ class Client:
         edit: Callable[[Object], object] = lambda _: None,
         **fields: Any,
     ) -> Any:
-        """Reads an object, lets `edit` change it, and writes its spec back; returns the answer.
+        """Reads an object, lets `edit` change it, and writes its spec back; returns the response.
 
         Does all of that again if another write came in between. Raises CliError.
         """
@@ -227,12 +233,13 @@ class Client:
         name = kind.DESCRIPTOR.name
         return self._send_request(self.write, f"Remove{name}", **{f"{name.lower()}_id": object_id}, **fields)
 
-    def _send_request(self, way: Callable[..., Any], method: str, **fields: Any) -> Any:
-        return way(getattr(self.control, method), getattr(control_pb2, f"{method}Request")(**fields))
+    def _send_request(self, send: Callable[..., Any], method: str, **fields: Any) -> Any:
+        """Builds the request of the named control method, and passes it to `send`: `read` or `write`."""
+        return send(getattr(self.control, method), getattr(control_pb2, f"{method}Request")(**fields))
 
     def read(self, method: Callable[..., Response], request: Message) -> Response:
-        """The answer to a call that changes nothing. Raises DaemonError."""
-        return self._repeat(self._on_terms(method), request)
+        """Makes a read-only call, with retries, and returns the response. Raises DaemonError."""
+        return self._call_with_retries(self._with_stale_flag(method), request)
 
     def write(self, method: Callable[..., Response], request: Repeatable) -> Response:
         """Makes a change exactly once, however often the call is repeated. Raises CliError."""
@@ -240,7 +247,7 @@ class Client:
         request.operation_id = os.urandom(16).hex()
         if self.work_id and hasattr(request, "work_id"):
             request.work_id = self.work_id
-        return self._repeat(method, request, is_write=True)
+        return self._call_with_retries(method, request, is_write=True)
 
     def once(self, method: Callable[..., Response], request: Request, least_seconds: float = 0) -> Response:
         """Makes a call that must not be retried, with a timeout of at least `least_seconds`.
@@ -268,7 +275,7 @@ class Client:
         """
         if not may_be_stale:
             self.need_leader()
-        return Stream(self, self._on_terms(method), send_request, may_repeat)
+        return Stream(self, self._with_stale_flag(method), send_request, may_repeat)
 
     def need_leader(self) -> None:
         """Raises CliError if `--stale` is given. For requests to nodes, which only the leader can pass on."""
@@ -279,30 +286,30 @@ class Client:
         if self._is_stale:
             raise CliError("--stale is only for commands that read; this one makes a change")
 
-    def _on_terms(self, method: Callable[..., Response]) -> Callable[..., Response]:
+    def _with_stale_flag(self, method: Callable[..., Response]) -> Callable[..., Response]:
         """The method, with the metadata that `--stale` asks for."""
         return partial(method, metadata=((STALE_METADATA, "1"),)) if self._is_stale else method
 
-    def _repeat(
+    def _call_with_retries(
         self, method: Callable[..., Response], request: Message | Repeatable, *, is_write: bool = False
     ) -> Response:
-        unknown: CallFailed | None = None
+        timed_out_write: CallFailed | None = None
         attempts = _Attempts(self.timeout_seconds)
         while True:
-            left = attempts.deadline - time.monotonic()
+            remaining_seconds = attempts.deadline - time.monotonic()
             try:
-                return method(request, timeout=max(0.001, min(left, ATTEMPT_TIMEOUT_SECONDS)))
+                return method(request, timeout=max(0.001, min(remaining_seconds, ATTEMPT_TIMEOUT_SECONDS)))
             except CallFailed as error:
-                if error.code() not in _REPEATABLE:
+                if error.code() not in _RETRYABLE_CODES:
                     raise self.explain(error, is_write=is_write) from None
                 if is_write and error.code() is StatusCode.DEADLINE_EXCEEDED:
                     # This attempt may have made the change, even if a later one did not.
-                    unknown = error
+                    timed_out_write = error
                 if self.is_permanent(error) or not attempts.pause():
-                    raise self.explain(unknown or error, is_write=is_write) from None
+                    raise self.explain(timed_out_write or error, is_write=is_write) from None
 
     def is_permanent(self, error: CallFailed) -> bool:
-        """Whether a majority or the daemon is gone, which lasts, and the user did not ask to wait for it."""
+        """Whether to stop retrying: the majority or the daemon is lost, and the user set no timeout."""
         trailers: Any = error.trailing_metadata() or ()
         is_lost = any(key == MAJORITY_LOST_TRAILER for key, _ in trailers)
         _, failed_seconds_ago = self._address.failure()
@@ -350,12 +357,13 @@ class Stream:
         return next(self._responses)
 
     def _read(self) -> Iterator[Any]:
+        """Yields the responses, and repeats the request when the daemon or its leader is unavailable."""
         attempts = _Attempts(self._client.timeout_seconds)
         has_begun = False
         while not self._is_cancelled:
             requested_at = time.monotonic()
             try:
-                # This connects, which fails while the daemon is away.
+                # This connects, which fails while the daemon is unreachable.
                 self._call = self._method(self._send_request())
                 for response in self._call:
                     attempts, has_begun = _Attempts(self._client.timeout_seconds), True
@@ -365,7 +373,7 @@ class Stream:
                 if self._is_cancelled:
                     return
                 if time.monotonic() - requested_at > ATTEMPT_TIMEOUT_SECONDS:
-                    # There was a leader until now, but no news.
+                    # The stream was only idle until now, so the timeout starts again.
                     attempts = _Attempts(self._client.timeout_seconds)
                 is_lost = error.code() is StatusCode.UNAVAILABLE and not self._client.is_permanent(error)
                 if not is_lost or not self._may_repeat() or not attempts.pause():
@@ -384,7 +392,7 @@ class Stream:
 
 
 class _Attempts:
-    """Pauses between attempts, longer and longer, until the time is over."""
+    """Exponential backoff between attempts, up to a deadline."""
 
     def __init__(self, seconds: float) -> None:
         self.deadline = time.monotonic() + seconds

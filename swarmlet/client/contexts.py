@@ -36,7 +36,7 @@ class Learned:
 
 
 def choose(host: str, context: str, environment: Mapping[str, str]) -> tuple[str, str]:
-    """The hosts, separated by commas, and the name of their context if they come from one.
+    """Returns the comma-separated hosts to connect to, and the name of their context, if any.
 
     `host` and `context` are the flags. Raises ValueError with the text for the user.
     """
@@ -51,22 +51,23 @@ def choose(host: str, context: str, environment: Mapping[str, str]) -> tuple[str
 
 
 def current(environment: Mapping[str, str]) -> str:
+    """Returns the name of the context in use: SWARMLET_CONTEXT, or else the selected one."""
     return environment.get("SWARMLET_CONTEXT") or selected()
 
 
 def selected() -> str:
     """The context of the last `context use`. Raises ValueError."""
-    return "".join(_lines(CURRENT_FILE)) or DEFAULT
+    return "".join(_read_config_file(CURRENT_FILE)) or DEFAULT
 
 
 def hosts_of(name: str) -> list[str]:
-    """The hosts that the user gave; empty if there is no such context. Raises ValueError."""
+    """Returns the hosts that the user gave a context; empty if it does not exist. Raises ValueError."""
     check_name(name)
-    return [default_host()] if name == DEFAULT else _lines(f"contexts/{name}")
+    return [default_host()] if name == DEFAULT else _read_config_file(f"contexts/{name}")
 
 
 def current_hosts_of(name: str) -> list[str]:
-    """Like `hosts_of`, with the learned managers and without the removed ones. Raises ValueError."""
+    """Returns a context's given and learned hosts, without former managers. Raises ValueError."""
     known = learned(name)
     return [url for url in dict.fromkeys([*hosts_of(name), *known.managers]) if url not in known.removed]
 
@@ -77,7 +78,7 @@ def learned(name: str) -> Learned:
     Empty also if the user has replaced all of the context's hosts since. Raises ValueError.
     """
     given = hosts_of(name)
-    header, *lines = [line.split() for line in _lines(f"learned/{name}")] or [[""]]
+    header, *lines = [line.split() for line in _read_config_file(f"learned/{name}")] or [[""]]
     if name == DEFAULT or set(given).isdisjoint(header[1:]):
         return Learned()
     deleted = set(header[1:]) - set(given)
@@ -89,34 +90,35 @@ def learned(name: str) -> Learned:
 def save_learned(name: str, known: Learned) -> None:
     """Stores what was learned of the context's managers. Raises ValueError or OSError."""
     entries = {**known.managers, **dict.fromkeys(known.removed, _REMOVED)}
-    _write(
+    _write_config_file(
         f"learned/{name}", [" ".join([known.cluster_id, *hosts_of(name)]), *map(" ".join, entries.items())]
     )
 
 
 def forget_learned(name: str) -> None:
-    """Deletes what was learned. For a context whose host may now belong to another swarm. Raises OSError."""
+    """Deletes a context's learned managers, as its host may now be in another swarm. Raises OSError."""
     if os.access(path := f"{config_dir()}/learned/{name}", os.F_OK):
         os.unlink(path)  # noqa: PTH108
 
 
 def names() -> list[str]:
+    """Returns the names of all contexts, the default first."""
     try:
         found = os.listdir(f"{config_dir()}/contexts")  # noqa: PTH208 - pathlib is slow to import
     except OSError:
         found = []
-    return [DEFAULT, *sorted(name for name in found if _is_name(name) and name != DEFAULT)]
+    return [DEFAULT, *sorted(name for name in found if _is_context_name(name) and name != DEFAULT)]
 
 
 def save(name: str, hosts: Sequence[str]) -> None:
     """Stores a context. Raises ValueError or OSError."""
     check_name(name)
-    _write(f"contexts/{name}", hosts)
+    _write_config_file(f"contexts/{name}", hosts)
 
 
 def select(name: str) -> None:
     """Makes the context the current one. Raises OSError."""
-    _write(CURRENT_FILE, [name])
+    _write_config_file(CURRENT_FILE, [name])
 
 
 def remove(name: str) -> None:
@@ -128,7 +130,7 @@ def remove(name: str) -> None:
 
 
 def check_name(name: str) -> None:
-    if not _is_name(name):
+    if not _is_context_name(name):
         raise ValueError(
             f'invalid context name "{name}": use at most 100 letters, digits and "_.+-", '
             "and begin with a letter or digit"
@@ -162,12 +164,13 @@ def default_state_dir() -> Path:
     return Path("/var/lib/swarmlet")
 
 
-def _is_name(name: str) -> bool:
-    is_plain = name.isascii() and all(each.isalnum() or each in "_.+-" for each in name)
+def _is_context_name(name: str) -> bool:
+    is_plain = name.isascii() and all(char.isalnum() or char in "_.+-" for char in name)
     return is_plain and name[:1].isalnum() and len(name) <= 100
 
 
-def _lines(name: str) -> list[str]:
+def _read_config_file(name: str) -> list[str]:
+    """Returns a config file's lines without comments and blank lines; empty if the file is missing."""
     path = f"{config_dir()}/{name}"
     try:
         with open(path, "rb") as file:  # noqa: PTH123
@@ -183,7 +186,7 @@ def _lines(name: str) -> list[str]:
         raise ValueError(f"cannot read {path}: {error.strerror}") from None
 
 
-def _write(name: str, lines: Sequence[str]) -> None:
+def _write_config_file(name: str, lines: Sequence[str]) -> None:
     from pathlib import Path
 
     from swarmlet.util.files import replace_file

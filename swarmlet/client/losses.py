@@ -1,6 +1,6 @@
-"""What commands do with the losses of a change, before they make it.
+"""Warns of the losses that a change would cause, or refuses the change.
 
-A command that Docker has keeps its meaning: it warns, and asks at a terminal. Those that are ours alone
+A command that Docker has keeps its meaning: it warns, and prompts at a terminal. Swarmlet's own commands
 refuse to lose data.
 """
 
@@ -51,7 +51,7 @@ def restarted(spec: pb.ServiceSpec) -> pb.ServiceSpec:
 
 
 def refuse_data_loss(losses: Iterable[pb.Loss], flag: str) -> None:
-    """Raises CliError if data would be lost. `flag` lets the command go on."""
+    """Raises CliError if data would be lost. The message names `flag` as the override."""
     from swarmlet.rules.commands.losses import describe_loss, loses_data
 
     if reasons := [describe_loss(loss) for loss in losses if loses_data(loss)]:
@@ -66,15 +66,18 @@ class Warnings:
         self.given: set[str] = set()
 
     def announce(self, losses: Iterable[pb.Loss], *, is_accepted: bool = False) -> None:
-        """Prints the losses. Raises CliError if a user at a terminal declines a grave one."""
+        """Prints the new losses. Raises CliError if a user at a terminal declines a severe one."""
         from swarmlet.rules.commands.losses import describe_loss, loses_data
 
         new = [loss for loss in losses if describe_loss(loss) not in self.given]
-        is_grave = any(loses_data(loss) or loss.kind == pb.LOSS_KIND_PATH_OPENS for loss in new)
-        self.give(map(describe_loss, new), asks=is_grave and not is_accepted)
+        is_severe = any(loses_data(loss) or loss.kind == pb.LOSS_KIND_PATH_OPENS for loss in new)
+        self.give(map(describe_loss, new), asks=is_severe and not is_accepted)
 
     def confirm(self, notice: Notice, *, asks: bool) -> None:
-        """Adds a destructive notice. Raises CliError if a user at a terminal is asked, and declines."""
+        """Prompts for confirmation of a destructive notice, or else adds it to the final summary.
+
+        Prompts only with `asks`, at a terminal. Raises CliError if the user declines.
+        """
         if asks and self.can_ask:
             self.give([one_line(str(notice))], asks=True)
         else:

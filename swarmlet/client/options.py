@@ -14,19 +14,19 @@ if TYPE_CHECKING:
     from swarmlet.client.client import Client
 
 TYPED_WORDS = "swarmlet.typed"
-"""In click's `meta`: the words that each group has got, from the root on."""
+"""The key in click's `meta` for the arguments of each command group, from the root down."""
 
 
 class GlobalOptions(NamedTuple):
     host: str
-    """Empty for what the environment or the context says."""
+    """If empty, the environment or the context decides."""
     timeout_seconds: float
     is_patient: bool = False
     """Whether the user set the timeout, so that it also applies when waiting looks hopeless."""
     stale: bool = False
     """Whether reads return this manager's own, possibly outdated state without asking the leader."""
     answer_bytes_max: int | None = None
-    """Longer answers count as failures."""
+    """Longer responses count as failures."""
     context: str = ""
 
     def choose(self) -> tuple[str, str]:
@@ -54,7 +54,7 @@ class GlobalOptions(NamedTuple):
     def of_one_node(self) -> GlobalOptions:
         """Returns options that reach one fixed node, for commands that change it.
 
-        Raises CliError if that is left to chance.
+        Raises CliError if there are several hosts. Forgets the context's learned managers.
         """
         hosts, name = self.choose()
         if hosts.startswith("ssh://") and "," in hosts:

@@ -25,7 +25,7 @@ def warn(warnings: Iterable[str], prefix: str = "") -> None:
 
 
 def print_each(references: Iterable[str], act: Callable[[str], object]) -> None:
-    """Like `for_each`, and prints every item for which `act` succeeds."""
+    """Calls `act` for every reference, and prints those that succeed. Raises one CliError for the rest."""
 
     def act_and_print(reference: str) -> None:
         act(reference)
@@ -34,9 +34,9 @@ def print_each(references: Iterable[str], act: Callable[[str], object]) -> None:
     for_each(references, act_and_print)
 
 
-def kind_of(thing: Message | type[Message]) -> str:
-    """What people call it: "service" for a Service and a ServiceSpec."""
-    return thing.DESCRIPTOR.name.removesuffix("Spec").lower()
+def kind_of(message: Message | type[Message]) -> str:
+    """Returns the noun for a message's type: "service" for a Service and a ServiceSpec."""
+    return message.DESCRIPTOR.name.removesuffix("Spec").lower()
 
 
 def filters_of(texts: Iterable[str]) -> list[pb.Filter]:
@@ -56,7 +56,7 @@ def stack_filter(stack: str) -> pb.Filter:
 
 
 def count_stacks(client: Client) -> Counter[str]:
-    """How many services each stack has."""
+    """How many services constraint stack has."""
     services = client.find(pb.Service, pb.Filter(key="label", values=[STACK_LABEL]))
     return Counter(service.spec.labels[STACK_LABEL] for service in services)
 
@@ -71,7 +71,7 @@ def availability_of(text: str) -> pb.NodeAvailability.ValueType:
 
 
 def set_given(message: Message, given: Mapping[str, Any], fields: Mapping[str, str]) -> None:
-    """Sets the fields whose flags were given; `fields` has their names by those of the flags."""
+    """Sets the fields whose flags were given; `fields` maps flag names to field names."""
     from swarmlet.api.enum_names import words_of
 
     for flag, name in fields.items():
@@ -92,22 +92,22 @@ def hostnames(client: Client) -> dict[str, str]:
 def resolve_files(
     client: Client, secrets: Sequence[pb.SecretReference], configs: Sequence[pb.ConfigReference]
 ) -> None:
-    """Adds the ids to the names, as a service's spec needs them. Raises CliError for an unknown name."""
-    secret_ids = _ids(client, pb.Secret, [secret.secret_name for secret in secrets])
+    """Fills in the ids of secret and config references by name. Raises CliError for an unknown name."""
+    secret_ids = _ids_by_name(client, pb.Secret, [secret.secret_name for secret in secrets])
     for secret in secrets:
         secret.secret_id = secret_ids[secret.secret_name]
-    config_ids = _ids(client, pb.Config, [config.config_name for config in configs])
+    config_ids = _ids_by_name(client, pb.Config, [config.config_name for config in configs])
     for config in configs:
         config.config_id = config_ids[config.config_name]
 
 
-def _ids(client: Client, kind: type[pb.Secret | pb.Config], names: Sequence[str]) -> dict[str, str]:
-    """Returns ids by name.
+def _ids_by_name(client: Client, kind: type[pb.Secret | pb.Config], names: Sequence[str]) -> dict[str, str]:
+    """Returns the ids of all secrets or configs by name; empty without `names`.
 
     Uses one request, because each makes the leader scan all objects. Raises CliError for an unknown name.
     """
     listed = client.find(kind) if names else ()
-    ids = {each.spec.name: each.id for each in listed}
+    ids = {stored.spec.name: stored.id for stored in listed}
     for name in names:
         if name not in ids:
             raise CliError(f"{kind_of(kind)} not found: {name}")
@@ -127,7 +127,9 @@ _NAMES: Mapping[str, Callable[[Client], Iterable[str]]] = {
     "services": lambda client: [found.spec.name for found in client.find(pb.Service)],
     "volumes": lambda client: {found.name for found in client.find(pb.Volume)},
     "stacks": count_stacks,
-    "constraints": lambda client: {each for node in client.find(pb.Node) for each in _constraints(node)},
+    "constraints": lambda client: {
+        constraint for node in client.find(pb.Node) for constraint in _constraints(node)
+    },
 }
 
 
@@ -142,12 +144,12 @@ def _constraints(node: pb.Node) -> Iterator[str]:
 def names_of(options: GlobalOptions, kind: str) -> list[str]:
     """The names of the cluster's "services", "nodes", ...; none when no daemon answers."""
     try:
-        return _names(options, kind)
+        return _fetch_names(options, kind)
     except CliError:
         return []
 
 
-def _names(options: GlobalOptions, kind: str) -> list[str]:
+def _fetch_names(options: GlobalOptions, kind: str) -> list[str]:
     client = options._replace(timeout_seconds=2, is_patient=False, stale=True).connect()
     return sorted(_NAMES[kind](client))
 
@@ -159,7 +161,7 @@ def complete(kind: str, ctx: click.Context, text: str) -> list[str]:
     """
     root = ctx.find_root()
     if root.obj is not None:
-        found = _names(root.obj, kind)
+        found = _fetch_names(root.obj, kind)
     else:
         host, context = (root.params.get(name) or "" for name in ("host", "context"))
         found = names_of(GlobalOptions(host, timeout_seconds=2, context=context), kind)

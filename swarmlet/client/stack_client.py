@@ -18,10 +18,10 @@ _READS = ("get_", "list_", "preview_")
 T = TypeVar("T")
 
 
-def result_of(work: Coroutine[Any, Any, T]) -> T:
+def result_of(coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine without an event loop: all that it awaits here blocks, so it is never suspended."""
     try:
-        work.send(None)
+        coroutine.send(None)
     except StopIteration as end:
         result: T = end.value
         return result
@@ -29,11 +29,13 @@ def result_of(work: Coroutine[Any, Any, T]) -> T:
 
 
 def cluster_of(client: Client) -> Cluster:
+    """Adapts the client to `Cluster`, the async function through which `swarmlet.stack` calls the API."""
+
     async def call(operation: str, /, **fields: Any) -> Any:
         name = operation.title().replace("_", "")
-        way: Callable[..., Any] = client.read if operation.startswith(_READS) else client.write
+        send: Callable[..., Any] = client.read if operation.startswith(_READS) else client.write
         try:
-            return way(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
+            return send(getattr(client.control, name), getattr(pb, f"{name}Request")(**fields))
         except DaemonError as error:
             # The codes of ttRPC have the names of gRPC's.
             failure = from_code(cast(Any, error.code), str(error), error.kind)

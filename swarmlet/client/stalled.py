@@ -22,7 +22,7 @@ class Stalled(NamedTuple):
 def not_running(client: Client) -> list[Stalled]:
     """Returns the services that lack tasks, or have some that have never been ready, by name.
 
-    Jobs, and tasks that are done, are not missed.
+    Jobs are ignored, and completed tasks do not count as missing.
     """
     tasks_of = defaultdict(list)
     for task in sorted(client.find(pb.Task), key=lambda task: task.created_at.ToNanoseconds()):

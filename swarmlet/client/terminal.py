@@ -20,7 +20,7 @@ _COLOUR = r"\x1b\[[0-9;]*m"
 
 
 def escaped(text: str, *, keeps_colours: bool = False) -> str:
-    """The text with its tabs and line ends, but no other control characters."""
+    """Escapes the text's control characters, except tabs and line ends."""
     if text.replace("\n", "").isprintable():
         return text
     return re.sub(f"(?!{_COLOUR})(?:{_IN_TEXT})" if keeps_colours else _IN_TEXT, _escape, text)
@@ -54,7 +54,7 @@ class EscapingStream:
 
 @contextmanager
 def escaping_output() -> Iterator[None]:
-    """Escapes standard output and error meanwhile."""
+    """Escapes control characters on standard output and error while the block runs."""
     before = sys.stdout, sys.stderr
     sys.stdout, sys.stderr = (cast(TextIO, EscapingStream(stream)) for stream in before)
     try:

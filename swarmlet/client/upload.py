@@ -33,10 +33,11 @@ class Upload:
     def responses(
         self, client: Client, method: Callable[..., Any], first: Any, last: Any | None = None
     ) -> Generator[Any, None, None]:
-        """Sends `first`; after the first response the data, in requests of the same type, and `last`."""
+        """Uploads the file in a streaming call, and yields the responses. See `send_data`."""
         return send_data(client, method, first, self._chunks(), last)
 
     def _chunks(self) -> Iterator[bytes]:
+        """Yields the file's content in chunks, decompressed. Raises CliError."""
         import gzip
         import zlib
 
@@ -52,12 +53,16 @@ class Upload:
 def send_data(
     client: Client, method: Callable[..., Any], first: Any, chunks: Iterator[bytes], last: Any | None = None
 ) -> Generator[Any, None, None]:
-    """As `Upload.responses`, for any data. If `chunks` raises CliError, the call is cancelled."""
+    """Uploads `chunks` in a streaming call, and yields the responses.
+
+    Sends `first`; then, after the first response, the data in requests of the same type, and `last`. If
+    `chunks` raises CliError, the call is cancelled.
+    """
     is_ready = threading.Event()
     errors: list[CliError] = []
 
     def requests(is_ready: threading.Event) -> Iterator[Any]:
-        """Runs in a thread of its own. Reads nothing before the node is ready, so it can be repeated."""
+        """Yields the requests, in a thread. Reads no data until the node responds, so a retry is safe."""
         yield first
         is_ready.wait()
         try:

@@ -28,7 +28,7 @@ from swarmlet.client.terminal import one_line
 from swarmlet.rules.commands.records import RENEWAL_SECONDS, describe_work, stack_subject, unfinished
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
-_FAREWELL_SECONDS = 3.0
+_FINAL_UPDATE_TIMEOUT_SECONDS = 3.0
 """How long a failed or interrupted command tries to store that state in its record."""
 
 
@@ -42,31 +42,35 @@ class CommandRecord:
     def __init__(
         self, client: Client, subject: str, *, is_partial: bool = False, words: Sequence[str] = ()
     ) -> None:
-        """`words` is the command line that resumes this command, if not the line that the user typed."""
+        """Reads the subject's current record; nothing is stored before `begin`.
+
+        `words` is the command line that resumes this command, if not the line that the user typed.
+        """
         self.client = copy(client)
         """The client for the command's changes, which are refused once the command is superseded."""
-        self._plain = client
-        self._options, typed = _typed()
+        self._unguarded_client = client
+        self._options, typed = _typed_arguments()
         self._words = [*(words or typed)]
         kind = " ".join(words[:2] or click.get_current_context().command_path.split()[1:])
         self.spec = pb.WorkSpec(name=subject, kind=kind, is_partial=is_partial)
-        self._seen = _read(client, subject)
+        self._seen = _read_record(client, subject)
         self._has_begun = False
         self._ended = threading.Event()
 
     @classmethod
     def on_stack(cls, client: Client, stack: str, *, is_partial: bool = False) -> Self:
-        work = cls(client, stack_subject(stack), is_partial=is_partial)
+        """Returns a record for a command that changes the stack."""
+        record = cls(client, stack_subject(stack), is_partial=is_partial)
         group = click.get_current_context().parent
         if group is not None and group.params.get("project_name") == "":
             # In another folder, the same words would mean another project.
-            work._words[1:1] = ["-p", stack]
-        return work
+            record._words[1:1] = ["-p", stack]
+        return record
 
     @property
     def left(self) -> list[pb.Work]:
         """The unfinished records of earlier runs of this kind of command, newest first."""
-        return [each for each in unfinished(self._seen.work) if each.spec.kind == self.spec.kind]
+        return [record for record in unfinished(self._seen.work) if record.spec.kind == self.spec.kind]
 
     def begin(self, node_ids: Iterable[str] = (), *, is_quiet: bool = False) -> None:
         """Stores the record, and takes over from any older command. Raises CliError."""
@@ -76,19 +80,19 @@ class CommandRecord:
         self.spec.command = shlex.join(["swarmlet", *self._words])
         self.spec.node_ids.extend(node_ids)
         request = pb.BeginWorkRequest(spec=self.spec, seen_id=self._seen.work.id, started_at=self._seen.time)
-        response = self._plain.write(self._plain.control.BeginWork, request)
+        response = self._unguarded_client.write(self._unguarded_client.control.BeginWork, request)
         self.client.work_id = response.id
         if response.HasField("overtaken") and not is_quiet:
             text = f"Taking over from {describe_work(response.overtaken)}, which has not finished"
             click.echo(one_line(text), err=True)
-        threading.Thread(target=self._renew, daemon=True).start()
+        threading.Thread(target=self._renew_until_ended, daemon=True).start()
 
     def update(self, **fields: Any) -> str:
         """Sends these fields of an UpdateWorkRequest. Raises CliError.
 
         Returns why a requested restart lease was refused, or else "".
         """
-        return self._update(self._plain, **fields)
+        return self._update(self._unguarded_client, **fields)
 
     def finish(self) -> None:
         """Marks the record finished. Raises CliError if the command was superseded, even after finishing."""
@@ -115,12 +119,17 @@ class CommandRecord:
 
     def _stop(self, error: BaseException) -> None:
         """Marks the record failed or interrupted. Raises CliError only if the command was superseded."""
-        is_left = isinstance(error, click.exceptions.Exit) and error.exit_code == INTERRUPTED
-        is_interrupted = is_left or isinstance(error, KeyboardInterrupt)
-        hasty = copy(self._plain)
-        hasty.timeout_seconds = min(hasty.timeout_seconds, _FAREWELL_SECONDS)
+        exited_on_interrupt = isinstance(error, click.exceptions.Exit) and error.exit_code == INTERRUPTED
+        is_interrupted = exited_on_interrupt or isinstance(error, KeyboardInterrupt)
+        short_timeout_client = copy(self._unguarded_client)
+        short_timeout_client.timeout_seconds = min(
+            short_timeout_client.timeout_seconds, _FINAL_UPDATE_TIMEOUT_SECONDS
+        )
         try:
-            self._update(hasty, state=pb.WORK_STATE_INTERRUPTED if is_interrupted else pb.WORK_STATE_FAILED)
+            self._update(
+                short_timeout_client,
+                state=pb.WORK_STATE_INTERRUPTED if is_interrupted else pb.WORK_STATE_FAILED,
+            )
         except CliError as refusal:
             # Other errors can be ignored, because the record expires by itself.
             if is_superseded(refusal):
@@ -130,12 +139,13 @@ class CommandRecord:
             click.echo(one_line(f"Interrupted. To finish, run: {line}"), err=True)
 
     def _update(self, client: Client, **fields: Any) -> str:
+        """Sends `update`'s request through that client; does nothing if no record is stored."""
         if not self.client.work_id:
             return ""
         request = pb.UpdateWorkRequest(id=self.client.work_id, **fields)
         return client.write(client.control.UpdateWork, request).obstacle
 
-    def _renew(self) -> None:
+    def _renew_until_ended(self) -> None:
         while not self._ended.wait(RENEWAL_SECONDS):
             # The command's own requests will get the same error, and report it.
             with suppress(CliError):
@@ -145,13 +155,13 @@ class CommandRecord:
 @contextmanager
 def importing(client: Client) -> Iterator[Client]:
     """Records a `swarm import`, and yields the client for its changes."""
-    with CommandRecord(client, "Docker's swarm") as work:
-        work.begin()
+    with CommandRecord(client, "Docker's swarm") as record:
+        record.begin()
         try:
-            yield work.client
+            yield record.client
         except CliError:
             # The import has tried every object, and a second run would not create the ones that failed.
-            work.finish()
+            record.finish()
             raise
 
 
@@ -159,7 +169,7 @@ def is_superseded(error: CliError) -> bool:
     return isinstance(error, DaemonError) and error.kind == Superseded.kind
 
 
-def _read(client: Client, subject: str) -> pb.GetWorkResponse:
+def _read_record(client: Client, subject: str) -> pb.GetWorkResponse:
     try:
         return client.read(client.control.GetWork, pb.GetWorkRequest(name=subject))
     except DaemonError as error:
@@ -168,7 +178,7 @@ def _read(client: Client, subject: str) -> pb.GetWorkResponse:
         return pb.GetWorkResponse()
 
 
-def _typed() -> tuple[list[str], list[str]]:
+def _typed_arguments() -> tuple[list[str], list[str]]:
     """Returns the global options of the running command, and its other words."""
     whole, of_group, *_ = click.get_current_context().meta.get(TYPED_WORDS, ([], []))
     start = len(whole) - len(of_group) - 1

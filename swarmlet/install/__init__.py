@@ -1,4 +1,4 @@
-"""Sets a host up to run the daemon as a service, and takes that away again.
+"""Installs the daemon as a service on a host, and uninstalls it.
 
 Called by `swarmlet system install` and `uninstall`, which Ansible calls. `checks` looks at the host, `plan`
 compares it with what it should be, and nothing changes until the caller runs the plan's steps. The units

@@ -55,7 +55,7 @@ class Engine:
 
 
 def check_python(program: Path) -> list[str]:
-    """Whether this installation can run the daemon, as a service of root."""
+    """Checks that this Python can load the daemon, and returns a warning if root does not own `program`."""
     try:
         host.run(sys.executable, "-P", "-c", "import swarmlet.node.daemon, pyroute2")
     except FailedPrecondition as error:
@@ -70,6 +70,7 @@ def check_python(program: Path) -> list[str]:
 
 
 def check_kernel() -> list[str]:
+    """Checks the kernel's version, and returns warnings about missing modules and firewall tools."""
     release = os.uname().release
     try:
         os.close(syscalls.pidfd_open(os.getpid()))
@@ -81,7 +82,7 @@ def check_kernel() -> list[str]:
         for name, effect in _MODULES.items():
             if not Path("/sys/module", name).exists() and not host.succeeds("modprobe", "--dry-run", name):
                 warnings.append(f"the kernel has no module {name}: {effect}")
-    if not _has("nft") and not _has("iptables"):
+    if not _is_installed("nft") and not _is_installed("iptables"):
         warnings.append("neither nftables nor iptables is installed: overlay networks will not work")
     return warnings
 
@@ -91,15 +92,23 @@ def check_engine(flags: DaemonFlags, url: str) -> Engine:
     if flags.runtime == "process":
         return Engine()
     path = socket_path(url or DEFAULT_URL)
-    if not url and flags.runtime == "auto" and path is not None and not path.exists() and not _has("dockerd"):
-        podman = " (Podman cannot take its place)" if _has("podman") else ""
+    if (
+        not url
+        and flags.runtime == "auto"
+        and path is not None
+        and not path.exists()
+        and not _is_installed("dockerd")
+    ):
+        podman = " (Podman cannot take its place)" if _is_installed("podman") else ""
         return Engine(warnings=[f"this host has no Docker Engine{podman}: tasks will run as processes"])
     try:
         info, unsupported = asyncio.run(examine(url or DEFAULT_URL))
     except EngineUnusable as error:
         raise FailedPrecondition(error.message) from error
     except Unavailable as error:
-        raise FailedPrecondition(f"{error.message}\n{_why_engine_is_silent()}; {_AS_PROCESSES}") from error
+        raise FailedPrecondition(
+            f"{error.message}\n{_unreachable_engine_advice()}; {_AS_PROCESSES}"
+        ) from error
     if unsupported and flags.runtime != "docker":
         raise FailedPrecondition(
             f"{unsupported}. Install Docker Engine and run it as root; {_AS_PROCESSES}, and to use this "
@@ -144,24 +153,24 @@ def check_engine_can_move(flags: DaemonFlags, engine: Engine) -> None:
         raise FailedPrecondition(
             'the engine is in a Docker swarm, which --as-docker would hide: run "docker swarm leave" first'
         )
-    if _listening_process(DOCKER_SOCKET) != 1 or not host.succeeds("systemctl", "is-active", "docker.socket"):
+    if _listener_pid(DOCKER_SOCKET) != 1 or not host.succeeds("systemctl", "is-active", "docker.socket"):
         raise FailedPrecondition(
             f"--as-docker needs an engine that gets {DOCKER_SOCKET} from the unit docker.socket: start "
             f'dockerd with "-H fd://" in place of that path, also in "hosts" of {ENGINE_SETTINGS}'
         )
 
 
-def _listening_process(path: Path) -> int:
+def _listener_pid(path: Path) -> int:
     with socket.socket(socket.AF_UNIX) as probe:
         probe.connect(str(path))
         credentials = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return int(struct.unpack("3i", credentials)[0])
 
 
-def _why_engine_is_silent() -> str:
+def _unreachable_engine_advice() -> str:
     if rootless := next(Path("/run/user").glob("*/docker.sock"), None):
         return f"The engine at {rootless} is rootless, which Swarmlet does not support. Start one as root"
-    if _has("podman") and not _has("dockerd"):
+    if _is_installed("podman") and not _is_installed("dockerd"):
         return "This host has Podman, which Swarmlet does not support. Install Docker Engine"
     if _configured_backend() == "nftables" and Path("/proc/sys/net/ipv4/ip_forward").read_text() == "0\n":
         return 'With its firewall backend nftables it needs "sysctl -w net.ipv4.ip_forward=1". Then start it'
@@ -169,11 +178,11 @@ def _why_engine_is_silent() -> str:
 
 
 def _configured_backend() -> str:
-    """What the engine will use from its next start on, if its settings say so."""
+    """Returns the firewall backend in the engine's daemon.json, used from its next start; empty if unset."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         return str(json.loads(ENGINE_SETTINGS.read_text()).get("firewall-backend", ""))
     return ""
 
 
-def _has(program: str) -> bool:
+def _is_installed(program: str) -> bool:
     return shutil.which(program, path=SEARCH_PATH) is not None

@@ -1,4 +1,4 @@
-"""What the installer is asked for, the places that it uses, and how it runs the host's programs."""
+"""The installer's inputs and paths, and how it runs the host's programs."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ class DaemonFlags:
 
     @property
     def sockets(self) -> list[Path]:
+        """The paths of all sockets that the daemon listens on, its own first."""
         if self.docker_socket == NOWHERE:
             return [self.socket]
         docker = docker_socket_of(self.socket, self.docker_socket)
@@ -53,6 +54,7 @@ class Step(NamedTuple):
 
     @property
     def done(self) -> str:
+        """The step in the past tense, such as "Wrote /etc/default/swarmlet", for the user."""
         irregular = {"write": "wrote", "stop": "stopped", "apply": "applied"}
         return f"{irregular.get(self.verb, self.verb.removesuffix('e') + 'ed').capitalize()} {self.what}"
 
@@ -77,7 +79,7 @@ def run(*command: str) -> str:
     """Runs the command, and returns its output. Raises FailedPrecondition with its errors if it fails."""
     try:
         # Without the user's environment: an init script would pass DOCKER_HOST and the like to the daemon.
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -89,9 +91,9 @@ def run(*command: str) -> str:
         )
     except OSError as error:
         raise FailedPrecondition(f"cannot run {command[0]}: {error.strerror}") from error
-    if done.returncode != 0:
-        raise FailedPrecondition(f"{shlex.join(command)} failed: {(done.stderr or done.stdout).strip()}")
-    return done.stdout
+    if result.returncode != 0:
+        raise FailedPrecondition(f"{shlex.join(command)} failed: {(result.stderr or result.stdout).strip()}")
+    return result.stdout
 
 
 def succeeds(*command: str) -> bool:

@@ -43,9 +43,9 @@ _SYSCTL: Final = Path("/etc/sysctl.d/60-swarmlet.conf")
 _BOOTSTRAP: Final = Path("/usr/local/lib/swarmlet-bootstrap.sh")
 """The service runs it before the daemon. It has to work when Swarmlet's Python does not."""
 _NEEDRESTART: Final = Path("/etc/needrestart/conf.d/swarmlet.conf")
-_OF_EARLIER_RELEASES: Final = (Path("/etc/tmpfiles.d/swarmlet.conf"), Path("/etc/sysusers.d/swarmlet.conf"))
+_OBSOLETE_FILES: Final = (Path("/etc/tmpfiles.d/swarmlet.conf"), Path("/etc/sysusers.d/swarmlet.conf"))
 _ENGINE_PLUGINS: Final = (Path("/run/docker/plugins"), Path("/etc/docker/plugins"))
-_FORWARDING: Final = "# Except for an engine with the firewall backend nftables, which does not.\n"
+_FORWARDING_COMMENT: Final = "# Except for an engine with the firewall backend nftables, which does not.\n"
 _FORWARDING_SETTING: Final = "net.ipv4.ip_forward = 1\n"
 
 
@@ -80,7 +80,7 @@ def plan_install(
         if not isinstance(manager, Systemd):
             raise FailedPrecondition("--as-docker needs systemd")
         checks.check_engine_can_move(flags, engine)
-        _spare_containers(engine, force)
+        _check_engine_restart(engine, force)
     as_docker = as_docker or manager.is_as_docker()
     pid = manager.daemon_pid()
     if not pid and not manager.holds_sockets() and answers(flags.socket):
@@ -88,18 +88,18 @@ def plan_install(
             f"a daemon that was started by hand answers at {flags.socket}: stop it first"
         )
 
-    plan.steps += [*_link(program), *_group(flags.group), *_write_manual(manual)]
+    plan.steps += [*_link_steps(program), *_group_steps(flags.group), *_manual_steps(manual)]
     if not SETTINGS.exists():
-        plan.steps += _write({SETTINGS: packaged("swarmlet.default")})
-    plan.steps += _write(_differing({_BOOTSTRAP: packaged("bootstrap.sh")}))
+        plan.steps += _write_steps({SETTINGS: packaged("swarmlet.default")})
+    plan.steps += _write_steps(_differing({_BOOTSTRAP: packaged("bootstrap.sh")}))
     if _NEEDRESTART.parent.is_dir():
-        plan.steps += _write(_differing({_NEEDRESTART: packaged("needrestart.conf")}))
+        plan.steps += _write_steps(_differing({_NEEDRESTART: packaged("needrestart.conf")}))
     if kernel_settings:
-        had_forwarding = _FORWARDING_SETTING in _text(_SYSCTL)
-        plan.steps += _kernel(forwarding=had_forwarding if is_resumed else engine.needs_forwarding)
+        had_forwarding = _FORWARDING_SETTING in _read_text(_SYSCTL)
+        plan.steps += _kernel_steps(forwarding=had_forwarding if is_resumed else engine.needs_forwarding)
     changed = _differing(manager.files(flags, as_docker=as_docker))
-    plan.steps += _write(changed)
-    # An engine makes one where a container mounts a socket that is missing.
+    plan.steps += _write_steps(changed)
+    # An engine creates a directory where a container mounts a socket that is missing.
     for path in filter(Path.is_dir, flags.sockets):
         plan.steps.append(Step("remove", f"the directory {path}", path.rmdir))
     plan.steps += manager.prepare(changed, as_docker=as_docker)
@@ -124,13 +124,13 @@ def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool
         )
     if manager.has_moved_engine() and not force:
         engine = checks.Engine()
-        # An engine that does not answer is no reason to keep it from its socket.
+        # An unreachable engine gets its socket back all the same.
         with contextlib.suppress(FailedPrecondition):
             engine = checks.check_engine(flags, f"unix://{MOVED_ENGINE_SOCKET}")
-        _spare_containers(engine, force)
+        _check_engine_restart(engine, force)
 
-    files = [*manager.paths, _MODULES, _SYSCTL, _BOOTSTRAP, _NEEDRESTART, *_OF_EARLIER_RELEASES]
-    if _text(SETTINGS) == packaged("swarmlet.default"):
+    files = [*manager.paths, _MODULES, _SYSCTL, _BOOTSTRAP, _NEEDRESTART, *_OBSOLETE_FILES]
+    if _read_text(SETTINGS) == packaged("swarmlet.default"):
         files.append(SETTINGS)
     if PROGRAM.is_symlink():
         files.append(PROGRAM)
@@ -142,10 +142,10 @@ def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool
         sockets = [*flags.sockets, *([MOVED_ENGINE_SOCKET] if manager.is_as_docker() else [])]
         plan.steps.append(Step("remove", "the daemon's sockets", partial(_remove_sockets, sockets)))
     plan.steps += manager.finish_removal()
-    if pages := {*_pages(), *filter(Path.exists, (SHARE / name for name in manual))}:
+    if pages := {*_installed_man_pages(), *filter(Path.exists, (SHARE / name for name in manual))}:
         what = f"man pages and completions in {SHARE}"
         plan.steps.append(Step("remove", what, partial(_remove, *pages)))
-    if _FORWARDING_SETTING in _text(_SYSCTL):
+    if _FORWARDING_SETTING in _read_text(_SYSCTL):
         plan.warnings.append(
             f"the engine needs {_FORWARDING_SETTING.strip()} at boot: set it in /etc/sysctl.d"
         )
@@ -154,7 +154,8 @@ def plan_uninstall(flags: DaemonFlags, *, manual: Mapping[str, str], force: bool
     return plan
 
 
-def _spare_containers(engine: checks.Engine, force: bool) -> None:
+def _check_engine_restart(engine: checks.Engine, force: bool) -> None:
+    """Raises FailedPrecondition if restarting the engine would stop containers, unless `force` is set."""
     if engine.containers_at_risk and not force:
         raise FailedPrecondition(
             f"moving the engine's socket restarts the engine, which stops its running containers "
@@ -168,23 +169,24 @@ def _is_in_swarm(flags: DaemonFlags) -> bool:
 
 def _is_started_with(pid: int, flags: DaemonFlags) -> bool:
     """Whether that process is a daemon of this installation, with these flags."""
-    python, *words = _text(Path(f"/proc/{pid}/cmdline")).removesuffix("\0").split("\0")
+    python, *words = _read_text(Path(f"/proc/{pid}/cmdline")).removesuffix("\0").split("\0")
     is_ours = Path(python).parent.resolve() == Path(sys.executable).parent.resolve()
     return is_ours and words[-len(flags.words) - 1 :] == ["daemon", *flags.words]
 
 
 def _start(manager: Systemd | InitScripts, flags: DaemonFlags) -> None:
+    """Starts or restarts the daemon's service. Raises FailedPrecondition with the cause and the log."""
     try:
         manager.restart()
     except FailedPrecondition as error:
-        reason = _text(failure_beside(flags.socket)) or error.message
+        reason = _read_text(failure_beside(flags.socket)) or error.message
         undo = f'"swarmlet system uninstall" gives {DOCKER_SOCKET} back to the engine'
         raise FailedPrecondition(
             f'{reason}\nSee "{manager.log}"{f"; {undo}" if manager.is_as_docker() else ""}'
         ) from error
 
 
-def _link(program: Path) -> list[Step]:
+def _link_steps(program: Path) -> list[Step]:
     """Returns the step that links `PROGRAM`, which the service runs, to this program, if one is needed."""
     if PROGRAM.exists() and PROGRAM.samefile(program):
         return []
@@ -199,7 +201,8 @@ def _link(program: Path) -> list[Step]:
     return [Step("link", f"{PROGRAM} to {program}", link)]
 
 
-def _group(name: str) -> list[Step]:
+def _group_steps(name: str) -> list[Step]:
+    """Returns the step that creates the sockets' group if it is missing. Refuses to create a custom one."""
     with contextlib.suppress(KeyError):
         grp.getgrnam(name or "root")
         return []
@@ -208,10 +211,11 @@ def _group(name: str) -> list[Step]:
     return [Step("create", f"the group {GROUP}", partial(run, "groupadd", "--system", GROUP))]
 
 
-def _kernel(*, forwarding: bool) -> list[Step]:
+def _kernel_steps(*, forwarding: bool) -> list[Step]:
+    """Returns the steps that write and apply the kernel's modules and sysctl settings, if they differ."""
     modules = packaged("swarmlet.modules")
-    sysctl = packaged("swarmlet.sysctl") + (_FORWARDING + _FORWARDING_SETTING if forwarding else "")
-    steps = _write(_differing({_MODULES: modules, _SYSCTL: sysctl}))
+    sysctl = packaged("swarmlet.sysctl") + (_FORWARDING_COMMENT + _FORWARDING_SETTING if forwarding else "")
+    steps = _write_steps(_differing({_MODULES: modules, _SYSCTL: sysctl}))
     if steps:
         names = [line for line in modules.splitlines() if not line.startswith("#")]
         # The modules first: one of the settings is theirs.
@@ -222,9 +226,10 @@ def _kernel(*, forwarding: bool) -> list[Step]:
     return steps
 
 
-def _write_manual(manual: Mapping[str, str]) -> list[Step]:
+def _manual_steps(manual: Mapping[str, str]) -> list[Step]:
+    """Returns the step that updates the man pages and shell completions, if any differ."""
     desired = {SHARE / name: text for name, text in manual.items()}
-    changed, outdated = _differing(desired), _pages() - desired.keys()
+    changed, outdated = _differing(desired), _installed_man_pages() - desired.keys()
 
     def write() -> None:
         for path in outdated:
@@ -237,15 +242,16 @@ def _write_manual(manual: Mapping[str, str]) -> list[Step]:
     return [Step("write", what, write, is_optional=True)] if changed or outdated else []
 
 
-def _pages() -> set[Path]:
+def _installed_man_pages() -> set[Path]:
     return {path for name in ("swarmlet.1", "swarmlet-*.1") for path in (SHARE / "man/man1").glob(name)}
 
 
 def _differing(files: Mapping[Path, str]) -> dict[Path, str]:
-    return {path: text for path, text in files.items() if _text(path) != text}
+    """Returns the files whose text on disk differs from the desired text."""
+    return {path: text for path, text in files.items() if _read_text(path) != text}
 
 
-def _write(files: Mapping[Path, str]) -> list[Step]:
+def _write_steps(files: Mapping[Path, str]) -> list[Step]:
     def write(path: Path, text: str) -> None:
         _make_parents(path)
         replace_file(path, [text.encode()], mode=0o755 if text.startswith("#!") else 0o644)
@@ -258,6 +264,7 @@ def _make_parents(path: Path) -> None:
 
 
 def _remove(*paths: Path) -> None:
+    """Deletes the files, and the systemd drop-in directories that become empty."""
     for path in paths:
         path.unlink()
         if path.parent.name.endswith((".service.d", ".socket.d", ".slice.d")):
@@ -279,7 +286,7 @@ def _remove_sockets(sockets: list[Path]) -> None:
         _remove(*directory.glob("swarmlet.*"), *directory.glob("swarmlet-ipam.*"))
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     """Returns the file's text; empty if it cannot be read."""
     try:
         return path.read_text(encoding="utf-8", errors="replace")

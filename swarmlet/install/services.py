@@ -30,7 +30,7 @@ _AS_DOCKER_FILES: Final = {
     _UNITS / "swarmlet.service.d/as-docker.conf": "as-docker.conf",
 }
 _PROTECTED_MIB: Final = {_SERVICE: 160, "docker.service": 80, "containerd.service": 50}
-"""What each needs to respond. More would also protect its file cache, at the expense of tasks."""
+"""The memory that each unit needs to respond. More would protect its file cache, at the tasks' expense."""
 _MEMORY_FILES: Final = {
     _UNITS / f"{unit}.d/10-swarmlet-memory.conf": (
         "# From `swarmlet system install`: the kernel must not evict the daemon and the engine for a task.\n"
@@ -55,6 +55,7 @@ class Systemd:
     log: Final = "journalctl -u swarmlet"
 
     def files(self, flags: DaemonFlags, *, as_docker: bool) -> dict[Path, str]:
+        """Returns the text of each unit and drop-in to install, by path."""
         listen = "\n".join(f"ListenStream={str(path).replace('%', '%%')}" for path in flags.sockets)
         sockets = Template(packaged(_SOCKET)).substitute(listen=listen, group=flags.group or "root")
         more = {path: packaged(name) for path, name in _AS_DOCKER_FILES.items() if as_docker}
@@ -66,6 +67,7 @@ class Systemd:
         return any(path.exists() for path in _AS_DOCKER_FILES)
 
     def has_moved_engine(self) -> bool:
+        """Whether --as-docker is in effect, and the engine listens at its moved socket."""
         return self.is_as_docker() and answers(MOVED_ENGINE_SOCKET)
 
     def daemon_pid(self) -> int:
@@ -75,6 +77,7 @@ class Systemd:
         return int(run("systemctl", "show", "--property=MainPID", "--value", _SERVICE))
 
     def holds_sockets(self) -> bool:
+        """Whether systemd listens on the daemon's sockets."""
         return _is_active(_SOCKET)
 
     def prepare(self, changed: Collection[Path], *, as_docker: bool) -> list[Step]:
@@ -82,36 +85,36 @@ class Systemd:
         units = [_SERVICE, _SOCKET, *([_AS_DOCKER] if as_docker else [])]
         steps = []
         if changed or "yes" in run("systemctl", "show", "--property=NeedDaemonReload", "--value", *units):
-            steps.append(_systemctl("reload", "systemd's units", "daemon-reload"))
+            steps.append(_systemctl_step("reload", "systemd's units", "daemon-reload"))
         if disabled := [unit for unit in units if not succeeds("systemctl", "is-enabled", unit)]:
-            steps.append(_systemctl("enable", ", ".join(disabled), "enable", *disabled))
+            steps.append(_systemctl_step("enable", ", ".join(disabled), "enable", *disabled))
         if as_docker and not self.has_moved_engine():
             # The daemon's start brings it back, after the sockets: its containers may mount them.
-            steps.append(_stop_engine())
+            steps.append(_stop_engine_step())
         if _UNITS / _SOCKET in changed and _is_active(_SOCKET):
-            steps.append(_systemctl("close", "the daemon's old sockets", "stop", _SOCKET))
+            steps.append(_systemctl_step("close", "the daemon's old sockets", "stop", _SOCKET))
         return steps
 
     def restart(self) -> None:
         run("systemctl", "restart", _SERVICE)
 
     def stop(self) -> list[Step]:
-        """The steps before the files are removed."""
+        """Returns the steps that stop and disable the units, before their files are removed."""
         # The engine first: it calls the daemon when it stops containers on the swarm's networks.
-        steps = [_stop_engine()] if self.is_as_docker() else []
+        steps = [_stop_engine_step()] if self.is_as_docker() else []
         if units := [unit for unit in (_AS_DOCKER, _SOCKET, _SERVICE) if (_UNITS / unit).exists()]:
-            steps.append(_systemctl("stop", ", ".join(units), "stop", *units))
-            steps.append(_systemctl("disable", ", ".join(units), "disable", *units))
+            steps.append(_systemctl_step("stop", ", ".join(units), "stop", *units))
+            steps.append(_systemctl_step("disable", ", ".join(units), "disable", *units))
         return steps
 
     def finish_removal(self) -> list[Step]:
-        """The steps after the files are removed."""
+        """Returns the steps after the files are removed: reload systemd, and start a moved engine."""
         steps = []
         if any(path.exists() for path in self.paths):
-            steps.append(_systemctl("reload", "systemd's units", "daemon-reload"))
+            steps.append(_systemctl_step("reload", "systemd's units", "daemon-reload"))
         if self.is_as_docker():
             what = "the engine at /run/docker.sock"
-            steps.append(_systemctl("start", what, "start", "docker.socket", "docker.service"))
+            steps.append(_systemctl_step("start", what, "start", "docker.socket", "docker.service"))
         return steps
 
 
@@ -122,6 +125,7 @@ class InitScripts:
     log: Final = "tail /var/log/swarmlet.log"
 
     def files(self, flags: DaemonFlags, *, as_docker: bool) -> dict[Path, str]:
+        """Returns the text of each init script, by path."""
         return {path: packaged(f"{path.name}.init") for path in self.paths}
 
     def is_as_docker(self) -> bool:
@@ -138,6 +142,7 @@ class InitScripts:
         return False
 
     def prepare(self, changed: Collection[Path], *, as_docker: bool) -> list[Step]:
+        """Returns the steps that enable the init scripts at boot."""
         return [
             Step("enable", str(path), partial(run, "update-rc.d", path.name, "defaults"))
             for path in self.paths
@@ -148,6 +153,7 @@ class InitScripts:
         run(str(_SCRIPTS / "swarmlet"), "restart")
 
     def stop(self) -> list[Step]:
+        """Returns the steps that stop the daemon and disable the init scripts."""
         current = [path for path in self.paths if path.exists()]
         steps = [Step("stop", str(path), partial(run, str(path), "stop")) for path in current[-1:]]
         for path in current:
@@ -174,9 +180,11 @@ def _is_active(unit: str) -> bool:
     return succeeds("systemctl", "is-active", unit)
 
 
-def _systemctl(verb: str, what: str, *words: str) -> Step:
+def _systemctl_step(verb: str, what: str, *words: str) -> Step:
     return Step(verb, what, partial(run, "systemctl", *words))
 
 
-def _stop_engine() -> Step:
-    return _systemctl("stop", "the engine, to move its socket", "stop", "docker.socket", "docker.service")
+def _stop_engine_step() -> Step:
+    return _systemctl_step(
+        "stop", "the engine, to move its socket", "stop", "docker.socket", "docker.service"
+    )

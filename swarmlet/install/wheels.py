@@ -24,10 +24,10 @@ from swarmlet import version
 from swarmlet.api.errors import FailedPrecondition
 
 FASTER_IF_COMPILED: Final = ("aiohttp", "frozenlist", "multidict", "propcache", "protobuf", "yarl")
-"""This computer may have them as plain Python, while an index has compiled wheels for the host."""
+"""Packages that may be pure Python here, while an index has compiled wheels for the host."""
 
 _PACKAGE = Path(__file__).parents[1]
-_OF_THIS_INSTALLATION = ("INSTALLER", "REQUESTED", "direct_url.json")
+_INSTALLER_METADATA = ("INSTALLER", "REQUESTED", "direct_url.json")
 _PURE: Final = "py3-none-any"
 
 
@@ -89,16 +89,16 @@ def tested_versions(python_version: str, machine: str) -> dict[str, str]:
 
 def installed_versions() -> dict[str, str]:
     """Returns the installed version of each package that Swarmlet needs, by name."""
-    return {_name_of(each.name): each.version for each in required()}
+    return {_name_of(package.name): package.version for package in required()}
 
 
 def copyable(versions: Mapping[str, str], host_tags: Collection[str]) -> dict[str, metadata.Distribution]:
-    """Those of the packages that are installed here in that version, and fit the host."""
-    installed = {_name_of(each.name): each for each in required()}
+    """Returns the packages of `versions` that are installed here in that version, and fit the host."""
+    installed = {_name_of(package.name): package for package in required()}
     return {
-        name: each
-        for name, each in installed.items()
-        if versions.get(name) == each.version and fitting_tag(each, host_tags)
+        name: package
+        for name, package in installed.items()
+        if versions.get(name) == package.version and fitting_tag(package, host_tags)
     }
 
 
@@ -110,12 +110,12 @@ def collect(versions: Mapping[str, str], host_tags: Sequence[str]) -> list[Wheel
     copied = copyable(versions, host_tags)
     others = [f"{name}=={number}" for name, number in versions.items() if name not in copied]
     downloaded = _download(others, host_tags) if others else []
-    return [*downloaded, *(repack(each, fitting_tag(each, host_tags)) for each in copied.values())]
+    return [*downloaded, *(repack(package, fitting_tag(package, host_tags)) for package in copied.values())]
 
 
 def tags_of(installed: metadata.Distribution) -> list[str]:
     """Returns the package's wheel tags; none if they are not known."""
-    if _without_wheel(installed):
+    if _setup_py_sources(installed):
         return [_PURE]
     is_whole = any(file.name == "RECORD" for file in installed.files or ())
     return re.findall(r"(?m)^Tag: (\S+)", installed.read_text("WHEEL") or "") if is_whole else []
@@ -133,16 +133,17 @@ def fitting_tag(installed: metadata.Distribution, host_tags: Collection[str]) ->
 
 def repack(installed: metadata.Distribution, tag: str) -> Wheel:
     """Builds a wheel from an installed package. Raises OSError."""
-    if sources := _without_wheel(installed):
+    if sources := _setup_py_sources(installed):
         stem = f"{installed.name.replace('-', '_')}-{installed.version}"
         return _pure_wheel(stem, sources, {"METADATA": installed.read_text("PKG-INFO") or ""})
     files = [file for file in installed.files or () if ".." not in file.parts and file.suffix != ".pyc"]
     stem = next(file.parent.name for file in files if file.name == "WHEEL").removesuffix(".dist-info")
-    kept = ((file.as_posix(), file.read_binary()) for file in files if file.name not in _OF_THIS_INSTALLATION)
+    kept = ((file.as_posix(), file.read_binary()) for file in files if file.name not in _INSTALLER_METADATA)
     return Wheel(f"{stem}-{tag}.whl", _zipped(kept))
 
 
 def _download(pins: Sequence[str], host_tags: Sequence[str]) -> list[Wheel]:
+    """Downloads wheels of the pinned packages for the host, with pip. Raises FailedPrecondition."""
     python, abi, _ = host_tags[0].split("-")
     platforms = dict.fromkeys(tag.split("-")[2] for tag in host_tags)
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"]
@@ -157,6 +158,7 @@ def _download(pins: Sequence[str], host_tags: Sequence[str]) -> list[Wheel]:
 
 
 def _required(requirements: Iterable[str], seen: set[str]) -> Iterator[metadata.Distribution]:
+    """Yields the installed packages of the requirements and, recursively, their dependencies, each once."""
     for requirement in requirements:
         name = _name_of(requirement)
         if name in seen or "extra ==" in requirement:
@@ -176,7 +178,7 @@ def _name_of(requirement: str) -> str:
     return re.sub(r"[_.]", "-", re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower())
 
 
-def _without_wheel(installed: metadata.Distribution) -> dict[str, bytes]:
+def _setup_py_sources(installed: metadata.Distribution) -> dict[str, bytes]:
     """The files of plain Python that `setup.py` has installed, as Debian 12's pip does for PySyncObj."""
     if installed.read_text("WHEEL") or installed.requires:
         return {}
@@ -188,6 +190,7 @@ def _without_wheel(installed: metadata.Distribution) -> dict[str, bytes]:
 
 
 def _files_of(package: Path) -> dict[str, bytes]:
+    """Returns the content of the package's files, by path from its parent, without bytecode caches."""
     return {
         path.relative_to(package.parent).as_posix(): path.read_bytes()
         for path in sorted(package.rglob("*"))
@@ -196,6 +199,7 @@ def _files_of(package: Path) -> dict[str, bytes]:
 
 
 def _pure_wheel(stem: str, sources: dict[str, bytes], info: dict[str, str]) -> Wheel:
+    """Builds a pure-Python wheel; `info` has the files of its dist-info directory."""
     info = {
         **info,
         "WHEEL": f"Wheel-Version: 1.0\nGenerator: swarmlet\nRoot-Is-Purelib: true\nTag: {_PURE}\n",
@@ -215,4 +219,5 @@ def _zipped(files: Iterable[tuple[str, bytes]]) -> bytes:
 
 
 def _digest(content: bytes) -> str:
+    """Returns the SHA-256 digest as a wheel's RECORD encodes it."""
     return base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()

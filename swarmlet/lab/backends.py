@@ -64,7 +64,7 @@ class SharedMachine:
             containers.kill(node.node_id)
 
     def stop_containers(self, node: NodeLayout) -> None:
-        """Stops the node's containers in order, unless its own engine does that when it stops."""
+        """Stops the node's containers gracefully, unless its own engine does that when it stops."""
         if self._has_containers(node):
             containers.stop(node.node_id)
 
@@ -79,15 +79,18 @@ class SharedMachine:
         processes.send(self.pids(node), signal.SIGCONT)
 
     def cut(self, node: NodeLayout, daemons: frozenset[int]) -> None:
+        """Cuts the node and its containers off the network; `daemons` are the pids of its daemon."""
         partitions.require_cut()
         addresses = containers.addresses(node.node_id) if self._has_containers(node) else []
         index = self._layout.nodes.index(node) + 1
         partitions.cut(self._layout.id, node.name, index, addresses, daemons)
 
     def heal(self, node: NodeLayout) -> None:
+        """Ends the node's network partition."""
         partitions.heal(self._layout.id, node.name)
 
     def cut_nodes(self) -> frozenset[str]:
+        """Returns the names of the nodes that are cut off the network."""
         return partitions.cut_nodes(self._layout.id)
 
     def enter(self, node: NodeLayout, command: Sequence[str]) -> list[str]:
@@ -108,9 +111,10 @@ class SeparateHosts:
         self._layout = layout
 
     def prepare(self) -> None:
+        """Starts the network switch between the hosts, unless it or a host is running."""
         # After `lab stop` or a reboot, several nodes may start at once.
         with locked(self._layout.directory):
-            if self._switches() or any(map(self._first, self._layout.nodes)):
+            if self._switch_pids() or any(map(self._init_pids, self._layout.nodes)):
                 return
             # The kernel is slow to remove the link of a switch that was killed.
             hosts.remove_link(machine_link(self._layout.id))
@@ -139,8 +143,9 @@ class SeparateHosts:
     def spawn(
         self, node: NodeLayout, command: list[str], environment: Mapping[str, str]
     ) -> subprocess.Popen[bytes] | None:
+        """Boots the node's host. If it is running, restarts its missing services and returns None."""
         host = self._host(node)
-        if running := self._first(node):
+        if running := self._init_pids(node):
             if any(processes.is_stopped(pid) for pid in running):
                 raise FailedPrecondition(
                     f"{node.name} is paused; `swarmlet lab resume {node.name}` resumes it"
@@ -153,13 +158,13 @@ class SeparateHosts:
         daemon = Service("daemon", command, socket=str(node.socket), log=str(node.log))
         # In the order of the init scripts. The node's sockets lie in its directory, in place of /run.
         at = command.index("daemon")
-        opening = [*command[:at], "system", "sockets", *command[at + 1 :]]
-        sockets = Service("sockets", opening, socket="", log=str(node.log))
+        sockets_command = [*command[:at], "system", "sockets", *command[at + 1 :]]
+        sockets = Service("sockets", sockets_command, socket="", log=str(node.log))
         for path in node.directory.glob("swarmlet*.sock*"):
             path.rmdir() if path.is_dir() else path.unlink()
         return hosts.boot(
             host,
-            self._switch(),
+            self._switch_pid(),
             environment,
             log=node.log,
             images=self._layout.directory / images.DIRECTORY,
@@ -171,10 +176,11 @@ class SeparateHosts:
         )
 
     def kill(self, node: NodeLayout) -> None:
+        """Simulates a power loss of the node's host."""
         # Unplugged first: without power, a machine sends nothing, but the kernel would close its connections.
-        for switch in self._switches():
+        for switch in self._switch_pids():
             hosts.unplug(node.name, switch)
-        hosts.power_off(self._first(node))
+        hosts.power_off(self._init_pids(node))
         # Processes that were started on the host from outside, or wait for its end.
         processes.kill_all(lambda: processes.marked(node.marker))
         processes.remove_groups(self._host(node).group)
@@ -189,20 +195,23 @@ class SeparateHosts:
         processes.send(self.pids(node), signal.SIGCONT)
 
     def cut(self, node: NodeLayout, daemons: frozenset[int]) -> None:
+        """Cuts the host off the network, also for its later boots."""
         (node.directory / _CUT_FILE).touch()
-        if self._first(node):
-            hosts.set_port(self._switch(), node.name, "down")
+        if self._init_pids(node):
+            hosts.set_port(self._switch_pid(), node.name, "down")
 
     def heal(self, node: NodeLayout) -> None:
+        """Reconnects the host to the network."""
         (node.directory / _CUT_FILE).unlink(missing_ok=True)
-        if self._first(node):
-            hosts.set_port(self._switch(), node.name, "up")
+        if self._init_pids(node):
+            hosts.set_port(self._switch_pid(), node.name, "up")
 
     def cut_nodes(self) -> frozenset[str]:
         return frozenset(node.name for node in self._layout.nodes if (node.directory / _CUT_FILE).exists())
 
     def enter(self, node: NodeLayout, command: Sequence[str]) -> list[str]:
-        for pid in self._first(node):
+        """Returns the command line that runs `command` on the node's host. Raises FailedPrecondition."""
+        for pid in self._init_pids(node):
             return hosts.inside(pid, node.directory, command, root=self._layout.root is not None)
         raise FailedPrecondition(f"{node.name} is not running; `swarmlet lab start {node.name}` starts it")
 
@@ -212,7 +221,7 @@ class SeparateHosts:
         errors: list[str] = []
         for node in self._layout.nodes:
             host = self._host(node)
-            if self._first(node):
+            if self._init_pids(node):
                 found = engines.load_missing(host.engine_socket, directory, host.directory)
                 errors += [f"{node.name}: {error}" for error in found]
         if errors:
@@ -226,14 +235,14 @@ class SeparateHosts:
         group = f"{group_prefix(self._layout.id)}{node.name}"
         return hosts.Host(node.name, node.address, node.directory, group)
 
-    def _first(self, node: NodeLayout) -> frozenset[int]:
+    def _init_pids(self, node: NodeLayout) -> frozenset[int]:
         return hosts.first_processes(processes.marked(node.marker))
 
-    def _switches(self) -> frozenset[int]:
+    def _switch_pids(self) -> frozenset[int]:
         return processes.marked(layouts.node_marker(self._layout.directory / layouts.SWITCH))
 
-    def _switch(self) -> int:
-        for pid in self._switches():
+    def _switch_pid(self) -> int:
+        for pid in self._switch_pids():
             return pid
         raise FailedPrecondition(
             "the lab's switch is gone, and its hosts cannot reach each other; "
@@ -262,6 +271,7 @@ def runtime_of_hosts(runtime: str, root: Path | None = None) -> str:
 
 
 def machine_link(lab_id: str) -> str:
+    """Returns the name of the network interface that connects this machine to the lab's switch."""
     return f"swl-{lab_id}"
 
 
@@ -281,7 +291,7 @@ def clear_hosts(directory: Path) -> None:
 
 
 def traces_of_hosts(directory: Path) -> list[str]:
-    """Traces of hosts other than processes and the files in the lab's directory."""
+    """Lists the control groups and the network interface that remain of the lab's hosts."""
     lab_id = layouts.lab_id(directory)
     found = [str(group) for group in processes.groups(group_prefix(lab_id))]
     with contextlib.suppress(OSError):

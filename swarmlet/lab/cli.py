@@ -40,7 +40,7 @@ def lab() -> None:
     """Run a whole cluster on this machine, to try out, break and measure."""
 
 
-def _directory(command: Callable[..., Any]) -> Callable[..., Any]:
+def _directory_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option(
         "--dir",
         "directory",
@@ -52,6 +52,7 @@ def _directory(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _vm_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds the options --vms, --image and --memory to a command."""
     vms = click.option("--vms", is_flag=True, help="Make every node a virtual machine (needs QEMU, not root)")
     image = click.option(
         "--image",
@@ -99,7 +100,7 @@ def _check_vm_options(ctx: click.Context) -> None:
 
 
 def _interrupt_at_sigterm(ctx: click.Context) -> None:
-    """Has SIGTERM do what Ctrl-C does, until the command ends."""
+    """Makes SIGTERM act like Ctrl-C, until the command ends."""
     former = signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     ctx.call_on_close(lambda: signal.signal(signal.SIGTERM, former))
 
@@ -127,7 +128,7 @@ def _interrupt_at_sigterm(ctx: click.Context) -> None:
     "[default: this machine's; env SWARMLET_LAB_ROOT]",
 )
 @_vm_options
-@_directory
+@_directory_option
 @click.pass_context
 def up(
     ctx: click.Context,
@@ -150,51 +151,55 @@ def up(
         if ctx.get_parameter_source("root") is click.core.ParameterSource.COMMANDLINE:
             raise click.UsageError("--root applies only to hosts: add --hosts", ctx)
         root = None
-    place = _place(directory)
+    lab_directory = _lab_directory(directory)
     began = time.monotonic()
-    made: AnyLab
+    current_lab: AnyLab
     if vms:
         from swarmlet.lab.vms import create
 
         say = partial(click.echo, err=True)
-        made = create.up(
-            place, managers=managers, workers=workers, image=image, memory_mib=memory_mib, say=say
+        current_lab = create.up(
+            lab_directory, managers=managers, workers=workers, image=image, memory_mib=memory_mib, say=say
         )
     else:
-        made = asyncio.run(
-            cluster.up(place, managers=managers, workers=workers, runtime=runtime, hosts=hosts, root=root)
+        current_lab = asyncio.run(
+            cluster.up(
+                lab_directory, managers=managers, workers=workers, runtime=runtime, hosts=hosts, root=root
+            )
         )
-    _print_next_steps(made, time.monotonic() - began, directory)
+    _print_next_steps(current_lab, time.monotonic() - began, directory)
 
 
 @lab.command()
-@_directory
+@_directory_option
 def down(directory: Path | None) -> None:
     """Remove the cluster, with its services and data."""
     from swarmlet.lab import cluster
 
-    cluster.down(_place(directory))
+    cluster.down(_lab_directory(directory))
 
 
 @lab.command()
 @click.option("--docker", is_flag=True, help="Configure `docker` and other clients of its API instead")
-@_directory
+@_directory_option
 def env(docker: bool, directory: Path | None) -> None:
     """Print the shell lines that point `swarmlet` at a manager that has a leader, and at this lab."""
-    made = _load(directory)
-    manager = asyncio.run(made.best_manager())
+    current_lab = _load_lab(directory)
+    manager = asyncio.run(current_lab.best_manager())
     if manager is None:
         raise click.ClickException(
-            _STOPPED if made.is_stopped() else "no manager of the lab runs; `swarmlet lab start` starts them"
+            _STOPPED
+            if current_lab.is_stopped()
+            else "no manager of the lab runs; `swarmlet lab start` starts them"
         )
     if docker:
         click.echo(f"export DOCKER_HOST=unix://{shlex.quote(str(manager.docker_socket))}")
         return
     click.echo(f"export SWARMLET_HOST={shlex.quote(manager.host)}")
-    place = str(made.layout.directory)
-    if directory is not None and os.environ.get("SWARMLET_LAB_DIR") != place:
+    lab_directory = str(current_lab.layout.directory)
+    if directory is not None and os.environ.get("SWARMLET_LAB_DIR") != lab_directory:
         # So that the `lab` commands that follow mean this one too.
-        click.echo(f"export SWARMLET_LAB_DIR={shlex.quote(place)}")
+        click.echo(f"export SWARMLET_LAB_DIR={shlex.quote(lab_directory)}")
 
 
 @lab.command()
@@ -206,18 +211,18 @@ def env(docker: bool, directory: Path | None) -> None:
     show_default=True,
     help="Format of the output",
 )
-@_directory
+@_directory_option
 def status(form: str, directory: Path | None) -> None:
     """Show the nodes, also the dead ones, and the ports that lead to virtual machines."""
     from swarmlet.lab.vms import ports
 
-    made = _load(directory)
-    nodes = asyncio.run(made.statuses())
+    current_lab = _load_lab(directory)
+    nodes = asyncio.run(current_lab.statuses())
     is_stopped = all(node.state == "killed" for node in nodes)
     # The last report of a stopped lab is still there.
-    forwarded = [] if is_stopped else ports.load(made.layout)
+    forwarded = [] if is_stopped else ports.load(current_lab.layout)
     if form == "json":
-        listed = {"ports": [vars(port) for port in forwarded]} if made.layout.vms else {}
+        listed = {"ports": [vars(port) for port in forwarded]} if current_lab.layout.vms else {}
         click.echo(json.dumps({"nodes": [vars(node) for node in nodes], **listed}))
         return
     rows = [("NAME", "ROLE", "STATE", "ADDRESS", "HOST")]
@@ -243,31 +248,31 @@ def _print_table(rows: Sequence[Sequence[str]]) -> None:
 
 @lab.command()
 @click.argument("nodes", metavar="NODE...", nargs=-1, required=True)
-@_directory
+@_directory_option
 def kill(nodes: tuple[str, ...], directory: Path | None) -> None:
     """Power loss: daemon and tasks of the nodes die at once."""
-    made = _load(directory)
+    current_lab = _load_lab(directory)
 
     async def all_at_once() -> None:
-        await asyncio.gather(*(made.kill(name) for name in _known(made, nodes)))
+        await asyncio.gather(*(current_lab.kill(name) for name in _check_node_names(current_lab, nodes)))
 
     asyncio.run(all_at_once())
 
 
 @lab.command()
-@_directory
+@_directory_option
 def stop(directory: Path | None) -> None:
     """Stop the whole lab, and keep its services and data."""
     from swarmlet.lab import power
 
-    asyncio.run(power.stop(_load(directory)))
+    asyncio.run(power.stop(_load_lab(directory)))
     click.echo(f"{_STOPPED.capitalize()}.")
 
 
 @lab.command()
 @click.argument("node", required=False)
 @click.option("--address", default="", help="New loopback address for the node, as if it had moved")
-@_directory
+@_directory_option
 def start(node: str | None, address: str, directory: Path | None) -> None:
     """Start the whole lab after a stop or a reboot, or only NODE.
 
@@ -278,75 +283,77 @@ def start(node: str | None, address: str, directory: Path | None) -> None:
 
     if node is None and address:
         raise click.UsageError("--address applies to one node: name it")
-    made, began = _load(directory), time.monotonic()
+    current_lab, began = _load_lab(directory), time.monotonic()
     if node is not None:
-        asyncio.run(_start_and_wait(made, node, address))
+        asyncio.run(_start_and_wait(current_lab, node, address))
         return
-    ready = asyncio.run(power.start(made))
-    if late := asyncio.run(wait_for_ports(made, ready)):
+    ready = asyncio.run(power.start(current_lab))
+    if late := asyncio.run(wait_for_ports(current_lab, ready)):
         click.echo(
             f"WARNING: the ports of {first_few(late)} do not answer yet: see `swarmlet status`", err=True
         )
     click.echo(f"{counted(len(ready), 'node')} ready in {time.monotonic() - began:.1f} s\n")
-    click.echo(f'Type next:\n  eval "$(swarmlet lab env{_dir_option(made, directory)})"')
-    for name in (each.name for each in made.layout.nodes if each.name not in ready):
+    click.echo(f'Type next:\n  eval "$(swarmlet lab env{_dir_flag(current_lab, directory)})"')
+    for name in (member.name for member in current_lab.layout.nodes if member.name not in ready):
         click.echo(f"{name} is still cut off; `swarmlet lab heal {name}` connects it", err=True)
 
 
 @lab.command()
 @click.argument("node")
 @click.option("--after", type=click.FloatRange(0), default=0, help="Seconds until the daemon starts again")
-@_directory
+@_directory_option
 def restart(node: str, after: float, directory: Path | None) -> None:
     """Restart a node's daemon in order: its tasks stay."""
-    made = _load(directory)
-    asyncio.run(made.stop_daemon(node))
+    current_lab = _load_lab(directory)
+    asyncio.run(current_lab.stop_daemon(node))
     time.sleep(after)
-    asyncio.run(_start_and_wait(made, node))
+    asyncio.run(_start_and_wait(current_lab, node))
 
 
-async def _start_and_wait(made: AnyLab, node: str, address: str = "") -> None:
-    await made.start(node, address=address)
+async def _start_and_wait(current_lab: AnyLab, node: str, address: str = "") -> None:
+    await current_lab.start(node, address=address)
     # Without a majority it cannot become ready, however long one waits.
-    if 2 * len(made.live_managers()) > len(made.layout.managers):
+    if 2 * len(current_lab.live_managers()) > len(current_lab.layout.managers):
         try:
-            await made.wait_ready([node], timeout=READY_TIMEOUT_SECONDS * made.layout.slowdown)
+            await current_lab.wait_ready([node], timeout=READY_TIMEOUT_SECONDS * current_lab.layout.slowdown)
         except SwarmletError as error:
             click.echo(f"started; {error.message}", err=True)
 
 
-def _one_node(name: str, text: str, act: Callable[[AnyLab, str], Awaitable[None]]) -> None:
+def _add_node_command(name: str, text: str, act: Callable[[AnyLab, str], Awaitable[None]]) -> None:
+    """Registers a `lab` subcommand that applies `act` to one node; `text` is its help."""
+
     @lab.command(name, help=text)
     @click.argument("node")
-    @_directory
+    @_directory_option
     def command(node: str, directory: Path | None) -> None:
-        made = _load(directory)
+        current_lab = _load_lab(directory)
 
         async def run() -> None:
-            await act(made, node)
+            await act(current_lab, node)
 
         asyncio.run(run())
 
 
-_one_node(
+_add_node_command(
     "shutdown",
     "Shut a node down in order: its tasks move away first.",
-    lambda made, node: made.shut_down(node),
+    lambda lab, node: lab.shut_down(node),
 )
-_one_node("pause", "Freeze every process of a node.", lambda made, node: made.pause(node))
-_one_node("resume", "Let a paused node continue.", lambda made, node: made.resume(node))
-_one_node(
+_add_node_command("pause", "Freeze every process of a node.", lambda lab, node: lab.pause(node))
+_add_node_command("resume", "Let a paused node continue.", lambda lab, node: lab.resume(node))
+_add_node_command(
     "cut",
     "Let no packet to or from a node (needs root, except with --vms).",
-    lambda made, node: made.cut(node),
+    lambda lab, node: lab.cut(node),
 )
-_one_node("heal", "Undo a cut.", lambda made, node: made.heal(node))
+_add_node_command("heal", "Undo a cut.", lambda lab, node: lab.heal(node))
 
 
 @lab.command("exec", context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
 @click.argument("node")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@_directory
+@_directory_option
 @click.pass_context
 def exec_command(ctx: click.Context, node: str, command: tuple[str, ...], directory: Path | None) -> None:
     """Run a command with SWARMLET_HOST set to a node: lab exec manager2 -- swarmlet node ls
@@ -358,7 +365,7 @@ def exec_command(ctx: click.Context, node: str, command: tuple[str, ...], direct
     command = command[1:] if command[0] == "--" else command
     if not command:
         raise click.UsageError("no command given", ctx)
-    words, environment = _load(directory).command_on(node, command)
+    words, environment = _load_lab(directory).command_on(node, command)
     try:
         done = subprocess.run(words, env={**os.environ, **environment}, check=False)
     except OSError as error:
@@ -375,23 +382,23 @@ def image() -> None:
 @image.command("load")
 @click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
 @click.option("--name", default="", help="REPOSITORY[:TAG], where the file is a root file system")
-@_directory
+@_directory_option
 def image_load(file: Path, name: str, directory: Path | None) -> None:
     """Put an image on every engine, also on those that start later.
 
     FILE is what `docker save` wrote, or the tar of a root file system.
     """
-    _load(directory).load_image(file, name)
+    _load_lab(directory).load_image(file, name)
 
 
 @lab.command()
 @click.argument("node")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing")
 @click.option("-n", "--tail", type=int, default=None, help="Only this many lines from the end")
-@_directory
+@_directory_option
 def logs(node: str, follow: bool, tail: int | None, directory: Path | None) -> None:
     """Print what a node's daemon logged."""
-    subprocess.run(_load(directory).log_command(node, follow=follow, tail=tail), check=False)
+    subprocess.run(_load_lab(directory).log_command(node, follow=follow, tail=tail), check=False)
 
 
 @lab.command()
@@ -404,7 +411,7 @@ def logs(node: str, follow: bool, tail: int | None, directory: Path | None) -> N
 )
 @click.option("--keep", is_flag=True, help="Leave the cluster running at the end")
 @_vm_options
-@_directory
+@_directory_option
 @click.pass_context
 def demo(
     ctx: click.Context,
@@ -421,70 +428,71 @@ def demo(
     """
     _check_vm_options(ctx)
     _interrupt_at_sigterm(ctx)
-    place = directory and directory.absolute()
+    lab_directory = directory and directory.absolute()
     if vms:
-        from swarmlet.lab.vms import demo as vm_story
+        from swarmlet.lab.vms import demo as vm_demo
 
-        raise SystemExit(vm_story.run(place, image=image, memory_mib=memory_mib, keep=keep))
-    from swarmlet.lab import demo as story
+        raise SystemExit(vm_demo.run(lab_directory, image=image, memory_mib=memory_mib, keep=keep))
+    from swarmlet.lab import demo as local_demo
 
-    raise SystemExit(asyncio.run(story.run(place, runtime=runtime, keep=keep)))
+    raise SystemExit(asyncio.run(local_demo.run(lab_directory, runtime=runtime, keep=keep)))
 
 
-def _place(directory: Path | None) -> Path:
+def _lab_directory(directory: Path | None) -> Path:
     from swarmlet.lab.layout import default_directory
 
     return (directory or default_directory()).absolute()
 
 
-def _load(directory: Path | None) -> AnyLab:
+def _load_lab(directory: Path | None) -> AnyLab:
     from swarmlet.lab.layout import load
 
-    layout = load(_place(directory))
+    layout = load(_lab_directory(directory))
     if layout.vms:
         from swarmlet.lab.vms.cluster import VmLab
 
-        made = VmLab(layout)
-        if made.revive_forwarder():
+        current_lab = VmLab(layout)
+        if current_lab.revive_forwarder():
             click.echo(
                 "The process that forwards the lab's ports had ended, and was started again.", err=True
             )
-        return made
+        return current_lab
     from swarmlet.lab.cluster import Lab
 
     return Lab(layout)
 
 
-def _known(made: AnyLab, names: tuple[str, ...]) -> tuple[str, ...]:
-    """Checks all names before anything is done to the first node."""
+def _check_node_names(current_lab: AnyLab, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the names after checking that all are nodes, so that a typo changes none of them."""
     for name in names:
-        made.layout.node(name)
+        current_lab.layout.node(name)
     return names
 
 
-def _dir_option(made: AnyLab, directory: Path | None) -> str:
-    return f" --dir {shlex.quote(str(made.layout.directory))}" if directory else ""
+def _dir_flag(current_lab: AnyLab, directory: Path | None) -> str:
+    """Returns " --dir PATH" for a suggested command; empty if the user gave no directory."""
+    return f" --dir {shlex.quote(str(current_lab.layout.directory))}" if directory else ""
 
 
-def _print_next_steps(made: AnyLab, seconds: float, directory: Path | None) -> None:
+def _print_next_steps(lab: AnyLab, seconds: float, directory: Path | None) -> None:
     from swarmlet.lab.example import PUBLISHED_PORT
 
-    managers = len(made.layout.managers)
-    workers = len(made.layout.nodes) - managers
+    managers = len(lab.layout.managers)
+    workers = len(lab.layout.nodes) - managers
     size = counted(managers, "manager")
     if workers:
         size += f", {counted(workers, 'worker')}"
-    option = _dir_option(made, directory)
-    click.echo(f"{size} ready in {seconds:.1f} s ({made.layout.runtime} runtime, {made.layout.directory})\n")
-    address, port = made.layout.nodes[-1].address, PUBLISHED_PORT
-    if made.layout.vms:
+    option = _dir_flag(lab, directory)
+    click.echo(f"{size} ready in {seconds:.1f} s ({lab.layout.runtime} runtime, {lab.layout.directory})\n")
+    address, port = lab.layout.nodes[-1].address, PUBLISHED_PORT
+    if lab.layout.vms:
         from swarmlet.lab.vms.resources import LOOPBACK, free_ports
 
         address, port = LOOPBACK, next(free_ports(PUBLISHED_PORT))
         click.echo(f"The nodes are virtual machines. Their published ports answer at {LOOPBACK}.")
-    elif made.layout.hosts and made.layout.runtime == "docker":
+    elif lab.layout.hosts and lab.layout.runtime == "docker":
         click.echo("The engines reach no registry: `swarmlet lab image load FILE` gives them an image.")
-    elif made.layout.runtime == "docker":
+    elif lab.layout.runtime == "docker":
         click.echo(
             "These nodes share one engine and have no overlay networks, which every stack needs:\n"
             "`swarmlet lab up --hosts` makes nodes that run stacks."
@@ -493,19 +501,19 @@ def _print_next_steps(made: AnyLab, seconds: float, directory: Path | None) -> N
     for line in (
         f'eval "$(swarmlet lab env{option})"',
         "swarmlet node ls",
-        *_first_service(made, option, address, port),
-        f"swarmlet lab kill{option} {made.layout.nodes[-1].name}",
+        *_first_service(lab, option, address, port),
+        f"swarmlet lab kill{option} {lab.layout.nodes[-1].name}",
         f"swarmlet lab stop{option}",
         f"swarmlet lab down{option}",
     ):
         click.echo(f"  {line}")
 
 
-def _first_service(made: AnyLab, dir_option: str, address: str, port: int) -> list[str]:
+def _first_service(current_lab: AnyLab, dir_option: str, address: str, port: int) -> list[str]:
     """Returns the commands that start and call a web server; none if the lab can get no image for it."""
     from swarmlet.lab.example import suggestion, suggestions_without_registry
 
-    layout, call = made.layout, f"curl http://{address}:{port}/"
+    layout, call = current_lab.layout, f"curl http://{address}:{port}/"
     if layout.vms or not layout.hosts or layout.runtime != "docker":
         return [f"swarmlet {shlex.join(suggestion(layout.runtime, port))}", call]
     if (suggested := suggestions_without_registry(layout.directory)) is None:

@@ -22,7 +22,7 @@ from swarmlet.api.wire import STALE_METADATA
 from swarmlet.transport.ttrpc.blocking import BlockingChannel, CallFailed, StatusCode
 
 CALLS_MAX = 64
-"""Of one client at a time; more wait."""
+"""The limit of concurrent calls per client; further calls wait."""
 RETRY_SECONDS = 0.02
 
 T = TypeVar("T")
@@ -70,7 +70,7 @@ class NodeClient:
 
 
 async def result_or_raise(call: Awaitable[T]) -> T:
-    """The answer to a call; raises the daemon's error if it fails."""
+    """Returns a call's response; raises the matching `SwarmletError` if it fails."""
     try:
         return await call
     except CallFailed as error:
@@ -93,7 +93,7 @@ class _ThreadedChannel:
             deadline = time.monotonic() + options["timeout"] if wait_for_ready else 0.0
             while True:
                 try:
-                    return await self._run(partial(blocking, request, **options))
+                    return await self._run_in_thread(partial(blocking, request, **options))
                 except CallFailed as error:
                     # A daemon that was just killed listens a moment longer, then resets the connection.
                     if error.code() is not StatusCode.UNAVAILABLE or time.monotonic() > deadline:
@@ -106,8 +106,8 @@ class _ThreadedChannel:
         blocking = self._channel.unary_stream(*method, **codecs)
 
         async def call(request: Any, **options: Any) -> AsyncIterator[Any]:
-            responses: Iterator[Any] = iter(await self._run(partial(blocking, request, **options)))
-            while (response := await self._run(partial(next, responses, None))) is not None:
+            responses: Iterator[Any] = iter(await self._run_in_thread(partial(blocking, request, **options)))
+            while (response := await self._run_in_thread(partial(next, responses, None))) is not None:
                 yield response
 
         return call
@@ -117,5 +117,5 @@ class _ThreadedChannel:
 
     stream_stream = stream_unary
 
-    def _run(self, work: Callable[[], T]) -> Awaitable[T]:
-        return asyncio.get_running_loop().run_in_executor(self._threads, work)
+    def _run_in_thread(self, function: Callable[[], T]) -> Awaitable[T]:
+        return asyncio.get_running_loop().run_in_executor(self._threads, function)

@@ -52,7 +52,7 @@ T = TypeVar("T")
 
 STOP_TIMEOUT_SECONDS = 120.0
 _TASK_STOP_SECONDS = 10.0
-_OF_TASKS = b"SWARMLET_TASK_ID="
+_TASK_MARKER = b"SWARMLET_TASK_ID="
 UP_TIMEOUT_SECONDS = 60.0
 """For each step in making a lab: all nodes start at once, and may have to compile their code first."""
 
@@ -67,18 +67,16 @@ class Lab(ClusterView):
         """The lab in `directory`; raises NotFound when there is none."""
         return cls(layouts.load(directory))
 
-    # ---- one node --------------------------------------------------------
-
     def pids(self, name: str) -> frozenset[int]:
         """Every live process of the node: its daemon, its tasks, and its engine if it has one of its own."""
         return self.backend.pids(self.layout.node(name))
 
     def daemon_pids(self, name: str) -> frozenset[int]:
-        """The node's daemon; blocking."""
+        """Returns the pids of the node's daemon. Blocking."""
         return self._daemons()[self.layout.node(name).name]
 
     def _daemons(self) -> dict[str, frozenset[int]]:
-        """The daemons of all nodes, whose command lines name their sockets, from one look at the machine."""
+        """Returns each node's daemon pids, from one scan for command lines that name the node's socket."""
         running = [(pid, words) for pid, words in processes.each_with("cmdline") if b"daemon" in words]
         return {
             node.name: frozenset(pid for pid, words in running if str(node.socket).encode() in words)
@@ -108,25 +106,28 @@ class Lab(ClusterView):
         await asyncio.to_thread(self.backend.kill, self.layout.node(name))
 
     async def stop_daemon(self, name: str) -> None:
-        """Stops the node's daemon as a service manager does; its tasks go on. `start` starts it again."""
-        await self._end(await self._running_daemon(name), signal.SIGTERM)
+        """Stops the node's daemon as a service manager does; its tasks continue. `start` starts it again."""
+        await self._signal_and_wait(await self._running_daemon(name), signal.SIGTERM)
 
     async def shut_down(self, name: str) -> None:
-        """An orderly shutdown: the daemon has the tasks moved away, a host's engine stops, the power goes."""
-        await self._end(await self._running_daemon(name), signal.SIGUSR1)
+        """Shuts the node down gracefully: its tasks move away, its engine stops, and it is powered off."""
+        await self._signal_and_wait(await self._running_daemon(name), signal.SIGUSR1)
         await self.halt(name)
 
     async def halt(self, name: str) -> None:
-        """Gives the tasks of a node whose daemon has stopped their time to end, and then cuts its power."""
+        """Stops the tasks and engine gracefully, then powers the node off. Its daemon must have stopped."""
         await asyncio.to_thread(self.backend.stop_containers, self.layout.node(name))
-        await self._end(await asyncio.to_thread(self._engine_pids, name), signal.SIGTERM)
+        await self._signal_and_wait(await asyncio.to_thread(self._engine_pids, name), signal.SIGTERM)
         if self.layout.runtime == "process":
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TASK_STOP_SECONDS):
-                    await self._end(await asyncio.to_thread(self._task_pids, name), signal.SIGTERM)
+                    await self._signal_and_wait(
+                        await asyncio.to_thread(self._task_pids, name), signal.SIGTERM
+                    )
         await self.kill(name)
 
     async def _running_daemon(self, name: str) -> frozenset[int]:
+        """Returns the pids of the node's daemon. Raises FailedPrecondition if it is stopped or paused."""
         if self.layout.node(name).name not in await asyncio.to_thread(self._live):
             raise FailedPrecondition(f"the daemon of {name} is not running, or is paused")
         return await asyncio.to_thread(self.daemon_pids, name)
@@ -138,10 +139,11 @@ class Lab(ClusterView):
 
     def _task_pids(self, name: str) -> frozenset[int]:
         environments = processes.each_with("environ")
-        tasks = {pid for pid, words in environments if any(word.startswith(_OF_TASKS) for word in words)}
+        tasks = {pid for pid, words in environments if any(word.startswith(_TASK_MARKER) for word in words)}
         return self.pids(name) & tasks
 
-    async def _end(self, pids: frozenset[int], number: signal.Signals) -> None:
+    async def _signal_and_wait(self, pids: frozenset[int], number: signal.Signals) -> None:
+        """Signals the processes, and waits until they exit. Raises Unavailable after a timeout."""
         processes.send(pids, number)
         try:
             async with asyncio.timeout(STOP_TIMEOUT_SECONDS):
@@ -170,6 +172,7 @@ class Lab(ClusterView):
         await asyncio.to_thread(lambda: self.backend.cut(node, self.daemon_pids(name)))
 
     async def heal(self, name: str) -> None:
+        """Ends the node's network partition."""
         await asyncio.to_thread(self.backend.heal, self.layout.node(name))
 
     def command_on(self, name: str, command: Sequence[str]) -> tuple[list[str], dict[str, str]]:
@@ -204,8 +207,6 @@ class Lab(ClusterView):
         images.keep(file, name, self.layout.directory / images.DIRECTORY)
         self.backend.load_images()
 
-    # ---- making it -------------------------------------------------------
-
     async def form_swarm(self) -> None:
         """Starts every node and joins them to one swarm; returns when all are Ready.
 
@@ -220,18 +221,16 @@ class Lab(ClusterView):
         await self._await_socket(first, started[first.name])
         async with NodeClient(first.socket) as client:
             request = pb.SwarmInitRequest(advertise_addr=first.cluster_address)
-            made = await self._with_log(
+            swarm = await self._with_log(
                 first, result_or_raise(client.local.Init(request, timeout=UP_TIMEOUT_SECONDS))
             )
-        first.node_id = made.node_id
+        first.node_id = swarm.node_id
         self.layout.save()
         async with asyncio.TaskGroup() as joins:
             for node in others:
-                token = made.manager_join_token if node.role == "manager" else made.worker_join_token
-                joins.create_task(self._join(node, started[node.name], token, made.join_address))
+                token = swarm.manager_join_token if node.role == "manager" else swarm.worker_join_token
+                joins.create_task(self._join(node, started[node.name], token, swarm.join_address))
         await self.wait_ready((node.name for node in nodes), timeout=UP_TIMEOUT_SECONDS)
-
-    # ---- inside ----------------------------------------------------------
 
     async def _spawn(self, node: NodeLayout) -> subprocess.Popen[bytes] | None:
         node.directory.mkdir(mode=0o700, exist_ok=True)
@@ -244,6 +243,7 @@ class Lab(ClusterView):
         return await asyncio.to_thread(self.backend.spawn, node, command, environment)
 
     async def _await_socket(self, node: NodeLayout, process: subprocess.Popen[bytes] | None) -> None:
+        """Waits until the node's daemon responds. Raises FailedPrecondition if `process` exits first."""
         async with NodeClient(node.socket) as client:
             response = asyncio.ensure_future(client.info(timeout=UP_TIMEOUT_SECONDS, wait=True))
             end = asyncio.ensure_future(processes.ended(process) if process else asyncio.Event().wait())
@@ -271,6 +271,7 @@ class Lab(ClusterView):
         self.layout.save()
 
     async def _with_log(self, node: NodeLayout, call: Awaitable[T]) -> T:
+        """Awaits the call, and adds the node's name and the end of its log to any error."""
         try:
             return await call
         except SwarmletError as error:
@@ -336,7 +337,7 @@ def creating(layout: Layout) -> Iterator[None]:
                 yield
             except BaseException as error:
                 clear(layout.directory)
-                raise _first(error) from error
+                raise _first_error(error) from error
     except OSError as error:
         raise FailedPrecondition(f"cannot make a lab in {layout.directory}: {error}") from error
 
@@ -487,7 +488,7 @@ def daemon_command(
     return [*program(root), "daemon", *(word for pair in options.items() for word in pair)]
 
 
-def _first(error: BaseException) -> BaseException:
+def _first_error(error: BaseException) -> BaseException:
     """The first error in a group: the others are mostly its consequences."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

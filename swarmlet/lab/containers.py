@@ -26,23 +26,28 @@ def engine_responds() -> bool:
 
 
 def kill(node_id: str) -> None:
-    _each(node_id, lambda api, container: api.kill(container), "running", "paused")
+    """Kills the node's running and paused containers."""
+    _for_each_container(node_id, lambda api, container: api.kill(container), "running", "paused")
 
 
 def stop(node_id: str) -> None:
-    _each(node_id, lambda api, container: api.stop(container), "running")
+    """Stops the node's running containers gracefully."""
+    _for_each_container(node_id, lambda api, container: api.stop(container), "running")
 
 
 def pause(node_id: str) -> None:
-    _each(node_id, lambda api, container: api.pause(container), "running")
+    """Pauses the node's running containers."""
+    _for_each_container(node_id, lambda api, container: api.pause(container), "running")
 
 
 def unpause(node_id: str) -> None:
-    _each(node_id, lambda api, container: api.unpause(container), "paused")
+    """Resumes the node's paused containers."""
+    _for_each_container(node_id, lambda api, container: api.unpause(container), "paused")
 
 
 def remove(node_id: str) -> None:
-    _each(node_id, lambda api, container: api.remove_container(container, force=True, v=True))
+    """Removes all of the node's containers, with their anonymous volumes."""
+    _for_each_container(node_id, lambda api, container: api.remove_container(container, force=True, v=True))
 
 
 def has_image(name: str) -> bool:
@@ -63,8 +68,13 @@ def remove_image(name: str) -> None:
 
 def addresses(node_id: str) -> list[str]:
     """The IPv4 addresses of the node's running containers, on every engine network they are on."""
-    networks = [each["NetworkSettings"]["Networks"] for each in _owned(node_id, "running")]
-    return sorted(place["IPAddress"] for each in networks for place in each.values() if place["IPAddress"])
+    networks = [container["NetworkSettings"]["Networks"] for container in _owned(node_id, "running")]
+    return sorted(
+        endpoint["IPAddress"]
+        for by_name in networks
+        for endpoint in by_name.values()
+        if endpoint["IPAddress"]
+    )
 
 
 def _owned(node_id: str, *states: str) -> list[dict[str, Any]]:
@@ -73,10 +83,11 @@ def _owned(node_id: str, *states: str) -> list[dict[str, Any]]:
 
     with engines.client(engine_url()) as api:
         found = api.containers(all=True, filters={"label": f"{OWNER_LABEL}={node_id}"})
-    return [each for each in found if not states or each["State"] in states]
+    return [container for container in found if not states or container["State"] in states]
 
 
-def _each(node_id: str, action: Callable[[APIClient, str], object], *states: str) -> None:
+def _for_each_container(node_id: str, action: Callable[[APIClient, str], object], *states: str) -> None:
+    """Applies the action in parallel to the node's containers: all, or those in one of the `states`."""
     with ThreadPoolExecutor(_THREADS_MAX) as threads:
         list(threads.map(lambda container: _try(action, container["Id"]), _owned(node_id, *states)))
 

@@ -37,27 +37,27 @@ _POLL_SECONDS = 0.05
 
 async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
     """Runs the demo in a new lab; returns the exit status. Raises the error if the lab cannot be made."""
-    place = directory or layouts.default_directory()
+    lab_directory = directory or layouts.default_directory()
     began = monotonic()
     show = Show()
     show.title("swarmlet: three managers, one service, real failures")
     may_use_engines = runtime != "process"
     runtime = await _usable_runtime(runtime, show)
-    chosen = [] if directory is None else ["--dir", str(directory)]
+    dir_flags = [] if directory is None else ["--dir", str(directory)]
     try:
-        story = Story(show, await _up(show, place, runtime, chosen), chosen)
-        await story.play()
+        scenario = Scenario(show, await _up(show, lab_directory, runtime, dir_flags), dir_flags)
+        await scenario.play()
     except SwarmletError as error:
-        if not layouts.exists(place):
+        if not layouts.exists(lab_directory):
             raise
         show.holds("the demo ran to its end", False, error.message)
     finally:
         if not keep:
-            await asyncio.to_thread(take_down, show, place, chosen)
+            await asyncio.to_thread(take_down, show, lab_directory, dir_flags)
     if may_use_engines and not show.broken and await asyncio.to_thread(_can_route):
         await _route(show)
     if keep:
-        say_kept(show, place, chosen)
+        say_kept(show, lab_directory, dir_flags)
     show.end(monotonic() - began)
     return 1 if show.broken else 0
 
@@ -76,17 +76,19 @@ async def _usable_runtime(desired: str, show: Show) -> str:
     return runtime
 
 
-async def _up(show: Show, place: Path, runtime: str, chosen: list[str]) -> Lab:
+async def _up(show: Show, lab_directory: Path, runtime: str, dir_flags: list[str]) -> Lab:
+    """Creates the demo's lab of three managers, and shows the command and its duration."""
     show.chapter("Three daemons, each on its own loopback address, become one cluster")
-    show.command(["swarmlet", "lab", "up", "--managers", "3", "--runtime", runtime, *chosen])
+    show.command(["swarmlet", "lab", "up", "--managers", "3", "--runtime", runtime, *dir_flags])
     began = monotonic()
-    lab = await cluster.up(place, managers=3, workers=0, runtime=runtime)
+    lab = await cluster.up(lab_directory, managers=3, workers=0, runtime=runtime)
     show.time("cluster of three managers ready", monotonic() - began)
     show.holds("every node is Ready, every manager Reachable", True)
     return lab
 
 
 def _can_route() -> bool:
+    """Whether this machine can run the route demo: it needs hosts, a static busybox and a router."""
     try:
         hosts.require()
         return example.static_busybox() is not None and router_image.is_available()
@@ -99,21 +101,22 @@ async def _route(show: Show) -> None:
     show.chapter("A host name with HTTPS, on a host with an engine of its own")
     # Short: a socket's path has at most 107 characters.
     with tempfile.TemporaryDirectory(prefix="swl-", dir="/tmp") as parent:
-        place = Path(parent, "lab")
-        show.command(["swarmlet", "lab", "up", "--hosts", "--managers", "1", "--dir", str(place)])
+        lab_directory = Path(parent, "lab")
+        show.command(["swarmlet", "lab", "up", "--hosts", "--managers", "1", "--dir", str(lab_directory)])
         try:
             await _serve_route(
-                show, await cluster.up(place, managers=1, workers=0, runtime="docker", hosts=True)
+                show, await cluster.up(lab_directory, managers=1, workers=0, runtime="docker", hosts=True)
             )
         except (SwarmletError, OSError, aiohttp.ClientError) as error:
             show.holds("the route answers", False, str(error))
         finally:
-            if layouts.exists(place):
-                show.command(["swarmlet", "lab", "down", "--dir", str(place)])
-                await asyncio.to_thread(cluster.down, place)
+            if layouts.exists(lab_directory):
+                show.command(["swarmlet", "lab", "down", "--dir", str(lab_directory)])
+                await asyncio.to_thread(cluster.down, lab_directory)
 
 
 async def _serve_route(show: Show, lab: Lab) -> None:
+    """Creates a service with a route, and checks that it responds over HTTPS."""
     image = await asyncio.to_thread(router_image.load, lab, router_image.find_program())
     image_and_command = await asyncio.to_thread(example.prepare_hosts, lab.load_image)
     await run_swarmlet(show, lab, "swarm", "update", "--router-image", image)
@@ -140,31 +143,30 @@ async def _serve_route(show: Show, lab: Lab) -> None:
     show.holds(f"{ROUTE} answers, with a certificate from the swarm's root (swarm ca)", "version 1" in page)
 
 
-class Story:
-    def __init__(self, show: Show, lab: Lab, chosen: list[str]) -> None:
+class Scenario:
+    def __init__(self, show: Show, lab: Lab, dir_flags: list[str]) -> None:
         self._show = show
         self._lab = lab
-        self._chosen = chosen
+        self._dir_flags = dir_flags
         self._names = [node.name for node in lab.layout.nodes]
-        urls = [self._url(name) for name in self._names]
+        urls = [self._service_url(name) for name in self._names]
         self._load = LoadGenerator(urls, rate=REQUESTS_PER_SECOND, keep_alive=True)
 
     async def play(self) -> None:
-        await self._swarmlet("node", "ls")
-        await self._create()
+        """Runs the chapters: create, scale and update a service, then kill two nodes under load."""
+        await self._run_swarmlet("node", "ls")
+        await self._create_service()
         self._load.start()
         try:
-            await self._scale()
+            await self._scale_service()
             await self._update()
             await self._kill_leader()
             await self._kill_worker()
-            await self._survived()
+            await self._summarize()
         finally:
             await self._load.stop()
 
-    # ---- chapters --------------------------------------------------------
-
-    async def _create(self) -> None:
+    async def _create_service(self) -> None:
         self._show.chapter("A service with three replicas, published on every node")
         image_and_command = await asyncio.to_thread(
             example.prepare, self._lab.layout.runtime, self._lab.layout.directory
@@ -175,34 +177,37 @@ class Story:
         ports = f"{example.PUBLISHED_PORT}:{example.TARGET_PORT}"
         began = monotonic()
         running = asyncio.create_task(self._await_replicas(3))
-        await self._swarmlet(
+        await self._run_swarmlet(
             *("service", "create", "--name", SERVICE, "--replicas", "3", "--publish", ports),
             *("--env", "VERSION=1", "--restart-delay", "0s", "--update-parallelism", "2"),
             *("--update-monitor", "1s", "--stop-grace-period", "2s", *image_and_command),
         )
         self._show.time("three replicas running", await running - began)
-        await self._swarmlet("service", "ps", SERVICE)
+        await self._run_swarmlet("service", "ps", SERVICE)
         for name in self._names:
             await self._curl(name, "version 1")
 
-    async def _scale(self) -> None:
+    async def _scale_service(self) -> None:
         self._show.chapter(
             f"Scale to six; from here on {REQUESTS_PER_SECOND} requests a second, on kept connections"
         )
         began = monotonic()
         running = asyncio.create_task(self._await_replicas(6))
-        await self._swarmlet("service", "scale", f"{SERVICE}=6")
+        await self._run_swarmlet("service", "scale", f"{SERVICE}=6")
         self._show.time("scaled from 3 to 6", await running - began)
 
     async def _update(self) -> None:
+        """Runs a rolling update under load, and checks that no request fails."""
         self._show.chapter(
             f"Rolling update under that load: version 2 needs {example.SLOW_START_SECONDS} s to listen, "
             "and has no health check"
         )
         sent, failed, began = self._load.outcome.total, self._load.outcome.failed, monotonic()
         slow_start = f"START_SECONDS={example.SLOW_START_SECONDS}"
-        await self._swarmlet("service", "update", "--env-add", "VERSION=2", "--env-add", slow_start, SERVICE)
-        await self._until(self._is_updated, "the end of the update")
+        await self._run_swarmlet(
+            "service", "update", "--env-add", "VERSION=2", "--env-add", slow_start, SERVICE
+        )
+        await self._wait_until(self._is_updated, "the end of the update")
         self._show.time("rolling update of 6 slow starters, two at a time", monotonic() - began)
         sent, failed = self._load.outcome.total - sent, self._load.outcome.failed - failed
         self._show.figure("requests during the update / failed", f"{sent} / {failed}")
@@ -212,11 +217,12 @@ class Story:
         await self._curl(self._names[0], "version 2")
 
     async def _kill_leader(self) -> None:
+        """Kills the leader, measures the failover, and starts the node again."""
         leader = await self._lab.leader()
         self._show.chapter(f"Power failure of the leader, {leader}: its daemon and its tasks die at once")
-        self._load.leave(self._url(leader))
+        self._load.leave(self._service_url(leader))
         survivors = [name for name in self._names if name != leader]
-        killing = asyncio.create_task(self._kill(leader))
+        killing = asyncio.create_task(self._kill_node(leader))
         died = await self._exit_time(leader)
         write = await self._first_write(survivors, died)
         await killing
@@ -224,26 +230,28 @@ class Story:
         self._show.holds(
             f"the cluster accepts writes again after {write:.2f} s", write <= 2.5, "more than 2.5 s"
         )
-        await self._heals(leader, died, "leader killed")
-        await self._swarmlet("lab", "start", leader, *self._chosen)
+        await self._await_recovery(leader, died, "leader killed")
+        await self._run_swarmlet("lab", "start", leader, *self._dir_flags)
         await self._lab.wait_ready([leader])
-        self._load.enter(self._url(leader))
+        self._load.enter(self._service_url(leader))
 
     async def _kill_worker(self) -> None:
+        """Kills the follower with the most tasks, and measures their replacement."""
         leader = await self._lab.leader()
-        loads = {name: await self._tasks_on(name) for name in self._names if name != leader}
+        loads = {name: await self._count_tasks_on(name) for name in self._names if name != leader}
         victim = max(loads, key=lambda name: loads[name])
         self._show.chapter(f"Power failure of {victim}, which runs {loads[victim]} of the tasks")
-        self._load.leave(self._url(victim))
-        killing = asyncio.create_task(self._kill(victim))
+        self._load.leave(self._service_url(victim))
+        killing = asyncio.create_task(self._kill_node(victim))
         died = await self._exit_time(victim)
         await killing
-        await self._heals(victim, died, "node killed")
+        await self._await_recovery(victim, died, "node killed")
 
-    async def _survived(self) -> None:
+    async def _summarize(self) -> None:
+        """Shows the final state, stops the load, and checks the share of requests that succeeded."""
         self._show.chapter("What survived")
-        await self._swarmlet("service", "ls")
-        await self._swarmlet("lab", "status", *self._chosen)
+        await self._run_swarmlet("service", "ls")
+        await self._run_swarmlet("lab", "status", *self._dir_flags)
         outcome = await self._load.stop()
         answered = outcome.ok / max(1, outcome.total)
         self._show.figure("requests in all / failed", f"{outcome.total} / {outcome.failed}")
@@ -258,8 +266,8 @@ class Story:
         if outcome.failed:
             self._show.report(f"the others were with the nodes when they died: {outcome.reasons()}")
 
-    async def _kill(self, name: str) -> None:
-        await self._swarmlet("lab", "kill", name, *self._chosen)
+    async def _kill_node(self, name: str) -> None:
+        await self._run_swarmlet("lab", "kill", name, *self._dir_flags)
 
     async def _exit_time(self, name: str) -> float:
         """The monotonic time when the node's daemon died: the command takes time before and after that."""
@@ -267,8 +275,8 @@ class Story:
             await processes.gone(pid)
         return monotonic()
 
-    async def _heals(self, dead: str, began: float, event: str) -> None:
-        """Watches a dead node's tasks come back elsewhere."""
+    async def _await_recovery(self, dead: str, began: float, event: str) -> None:
+        """Waits until a dead node is Down and its tasks run elsewhere, and reports both durations."""
         await self._lab.wait_state(dead, pb.NODE_STATE_DOWN, timeout=CONVERGE_TIMEOUT_SECONDS)
         down = monotonic() - began
         back = await self._await_replicas(6, without=dead) - began
@@ -278,30 +286,28 @@ class Story:
             f"{dead} is Down after {down:.1f} s, 6 of 6 tasks run elsewhere after {back:.1f} s", True
         )
 
-    # ---- looking and doing -----------------------------------------------
-
     async def _curl(self, name: str, expected: str) -> None:
         """Shows a curl command, but makes the request in Python: not every machine has curl."""
-        self._show.command(["curl", self._url(name)])
-        outcome = await fetch(self._url(name))
+        self._show.command(["curl", self._service_url(name)])
+        outcome = await fetch(self._service_url(name))
         output = "\n".join(outcome.bodies)
         self._show.output(output)
         self._show.holds(f"{name} answers for the service: {expected}", expected in output, outcome.reasons())
 
-    def _url(self, name: str) -> str:
+    def _service_url(self, name: str) -> str:
         return f"http://{self._lab.layout.node(name).address}:{example.PUBLISHED_PORT}/"
 
-    async def _swarmlet(self, *words: str) -> None:
+    async def _run_swarmlet(self, *words: str) -> None:
         await run_swarmlet(self._show, self._lab, *words)
 
-    async def _request_leader(self) -> NodeClient:
+    async def _connect_to_leader(self) -> NodeClient:
         return self._lab.connect(await self._lab.leader())
 
     async def _tasks(self) -> list[pb.Task]:
-        async with await self._request_leader() as client:
+        async with await self._connect_to_leader() as client:
             return await client.tasks(timeout=2.0, service=SERVICE)
 
-    async def _tasks_on(self, name: str) -> int:
+    async def _count_tasks_on(self, name: str) -> int:
         node_id = self._lab.layout.node(name).node_id
         return sum(is_running(task) and task.node_id == node_id for task in await self._tasks())
 
@@ -313,21 +319,23 @@ class Story:
             tasks = await self._tasks()
             return sum(is_running(task) and task.node_id != dead for task in tasks) >= count
 
-        await self._until(has_enough_tasks, f"{count} running tasks")
+        await self._wait_until(has_enough_tasks, f"{count} running tasks")
         return monotonic()
 
     async def _is_updated(self) -> bool:
-        async with await self._request_leader() as client:
-            (service,) = [s for s in await client.services(timeout=2.0) if s.spec.name == SERVICE]
+        async with await self._connect_to_leader() as client:
+            (service,) = [
+                listed for listed in await client.services(timeout=2.0) if listed.spec.name == SERVICE
+            ]
         return service.update_status.state == pb.UPDATE_STATE_COMPLETED
 
-    async def _until(self, true: Callable[[], Awaitable[bool]], what: str) -> None:
+    async def _wait_until(self, condition: Callable[[], Awaitable[bool]], what: str) -> None:
         try:
             async with asyncio.timeout(CONVERGE_TIMEOUT_SECONDS):
                 while True:
                     # No leader for the moment, or one that has just died: ask again.
                     with contextlib.suppress(SwarmletError):
-                        if await true():
+                        if await condition():
                             return
                     await asyncio.sleep(_POLL_SECONDS)
         except TimeoutError:

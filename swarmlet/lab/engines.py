@@ -55,7 +55,7 @@ def load_missing(socket_path: str | Path, directory: Path, host: Path) -> list[s
     errors = []
     with locked(host):
         loaded = set(json.loads(loaded_file.read_text())) if loaded_file.exists() else set()
-        for file in sorted(directory.glob("*.tar"), key=lambda each: int(each.stem)):
+        for file in sorted(directory.glob("*.tar"), key=lambda archive: int(archive.stem)):
             if file.name in loaded:
                 continue
             try:

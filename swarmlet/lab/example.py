@@ -40,7 +40,7 @@ _APPLETS = ("sh", "httpd", "sleep", "mkdir", "echo", "cat", "ls", "env", "hostna
 
 
 def suggestion(runtime: str, port: int = PUBLISHED_PORT) -> list[str]:
-    """Arguments for `swarmlet` that a new user can paste."""
+    """Returns the `swarmlet` arguments that create an example web service, for a new user to paste."""
     if runtime == "docker":
         return [*_CREATE, "--publish", f"{port}:80", "nginx:alpine"]
     server = [python(), "-m", "http.server", "--bind", "{{.Task.Address}}", str(TARGET_PORT)]
@@ -98,7 +98,7 @@ def image() -> str:
 
 
 def prepare_hosts(load_image: Callable[[Path, str], None], busybox: Path | None = None) -> list[str]:
-    """Loads the image into a lab of hosts or virtual machines, and returns what `prepare` does.
+    """Loads the example's image into a lab of hosts or VMs, and returns the service's image and command.
 
     Needs a static `busybox`, by default that of `static_busybox`. Blocking.
     """

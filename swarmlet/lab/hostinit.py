@@ -48,9 +48,10 @@ class Service:
     """The directory of images that the engine loads before the next service starts."""
 
     def answers(self) -> bool:
+        """Whether the service responds at its socket; False if it has none."""
         if not self.socket:
             return False
-        return engine_responds(self.socket) if self.is_engine else _accepts(self.socket)
+        return engine_responds(self.socket) if self.is_engine else _accepts_connections(self.socket)
 
 
 @dataclass(frozen=True)
@@ -67,7 +68,7 @@ class Plan:
     def load(cls, directory: Path) -> Plan:
         raw = json.loads((directory / PLAN_FILE).read_text())
         return cls(
-            raw["hostname"], [Service(**each) for each in raw["services"]], raw.get("shares_disk", True)
+            raw["hostname"], [Service(**service) for service in raw["services"]], raw.get("shares_disk", True)
         )
 
 
@@ -111,6 +112,7 @@ class Init:
                     _log(error)
 
     def _start(self, service: Service) -> None:
+        """Spawns the service, and waits until its socket responds or, without one, until it exits."""
         Path(service.socket).parent.mkdir(parents=True, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         try:
@@ -147,15 +149,15 @@ class Init:
                 break
             if pid == 0:
                 break
-            self._pids = {name: each for name, each in self._pids.items() if each != pid}
+            self._pids = {name: child for name, child in self._pids.items() if child != pid}
 
 
 def _is_ending(pid: int) -> bool:
-    """Whether a child's main thread has ended. It looks dead then, but can be reaped only with its last."""
+    """Whether a child's main thread has ended. The child can be reaped only after its last thread."""
     return not Path(f"/proc/{pid}/cmdline").read_bytes()
 
 
-def _accepts(path: str) -> bool:
+def _accepts_connections(path: str) -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
         try:
             probe.connect(path)
@@ -206,6 +208,7 @@ def _log(text: str) -> None:
 
 
 def main(directory: Path) -> int:
+    """Boots the host and runs as its init process. Returns an exit status only on failure."""
     mounts.require_first_process()
     sys.stdout.write("up\n")
     sys.stdout.flush()

@@ -33,14 +33,16 @@ def enter(host: Path, root: Path, environment: Path) -> None:
     mounts.bind("/sys", top / "sys")
     lab = host.parent
     for directory in (_TMP,) if lab.is_relative_to(_TMP) else (_TMP, lab):
-        _show(directory, top, directory)
-    _show(_overlay(environment, host / "environment"), top, Path(INSTALLATION))
-    _show(_overlay(Path(swarmlet.__file__).parent, host / "package"), top, Path(INSTALLATION, PACKAGE))
+        _bind_into_root(directory, top, directory)
+    _bind_into_root(_overlay(environment, host / "environment"), top, Path(INSTALLATION))
+    _bind_into_root(
+        _overlay(Path(swarmlet.__file__).parent, host / "package"), top, Path(INSTALLATION, PACKAGE)
+    )
     mounts.change_root(top)
 
 
 def _overlay(source: Path, place: Path) -> Path:
-    """Returns a directory that shows `source`, and keeps changes in `place`."""
+    """Mounts an overlay of `source` that keeps its changes in `place`, and returns the mount point."""
     for name in ("root", "changes", "work"):
         (place / name).mkdir(parents=True, exist_ok=True)
     # Relative names need no quoting in the options of a mount, whatever the directories are called.
@@ -50,7 +52,8 @@ def _overlay(source: Path, place: Path) -> Path:
     return place / "root"
 
 
-def _show(source: Path, top: Path, path: Path) -> None:
+def _bind_into_root(source: Path, top: Path, path: Path) -> None:
+    """Bind-mounts `source` at `path` inside the new root `top`."""
     target = top / path.relative_to("/")
     target.mkdir(parents=True, exist_ok=True)
     # Without the mounts below it: the new root may be one of them.
@@ -58,6 +61,7 @@ def _show(source: Path, top: Path, path: Path) -> None:
 
 
 def main(host: str, root: str, environment: str) -> NoReturn:
+    """Changes into the host's root file system, and executes `hostinit` there."""
     mounts.require_first_process()
     try:
         enter(Path(host), Path(root), Path(environment))

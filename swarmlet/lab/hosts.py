@@ -44,7 +44,7 @@ _DEATH_TIMEOUT_SECONDS = 20.0
 _POLL_SECONDS = 0.02
 _BRIDGE = "br0"
 _LINK = "eth0"
-_WITH_SETTINGS = [
+_DOCKERD_WITH_SETTINGS = [
     "sh",
     "-c",
     'set -a; [ ! -r /etc/default/docker ] || . /etc/default/docker; exec dockerd "$@" $DOCKER_OPTS',
@@ -52,7 +52,7 @@ _WITH_SETTINGS = [
 ]
 # Checked inside the namespaces: until a host has made its mounts, and if its pid has become another
 # process's, the files there are the machine's.
-_ON_HOST = f"""{{ read -r host <{BOOTED_FILE}; }} 2>/dev/null && [ "$host" = "$0" ] ||
+_HOST_GUARD_SCRIPT = f"""{{ read -r host <{BOOTED_FILE}; }} 2>/dev/null && [ "$host" = "$0" ] ||
   {{ echo "the host ${{0##*/}} has not booted; the command was not run" >&2; exit 125; }}
 cd "$1" 2>/dev/null; shift; exec "$@"
 """
@@ -96,9 +96,6 @@ def require(*, engine: bool = True) -> None:
         raise FailedPrecondition(
             f"not installed: {', '.join(missing)}; on Debian `apt-get install {' '.join(packages)}`"
         )
-
-
-# ---- the switch ----------------------------------------------------------
 
 
 def start_switch(
@@ -152,9 +149,6 @@ def set_port(switch: int, name: str, state: str) -> None:
     _ip(["link", "set", name, state], inside=switch)
 
 
-# ---- a host --------------------------------------------------------------
-
-
 def boot(
     host: Host,
     switch: int,
@@ -177,11 +171,11 @@ def boot(
     (host.directory / "docker.sock").unlink(missing_ok=True)
     for service in services:
         Path(service.socket).unlink(missing_ok=True)
-    engines = _engine(host, images, own_settings=root is not None) if engine else ()
+    engines = _engine_services(host, images, own_settings=root is not None) if engine else ()
     started = [*before_engine, *engines, *services]
     Plan(host.name, started, shares_disk=root is None).save(host.directory)
-    apart = ("--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc")
-    command = ["unshare", *apart, "--propagation=slave", "--kill-child=KILL"]
+    namespaces = ("--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc")
+    command = ["unshare", *namespaces, "--propagation=slave", "--kill-child=KILL"]
     if root is None:
         command += [sys.executable, "-m", "swarmlet.lab.hostinit", str(host.directory)]
     else:
@@ -260,16 +254,13 @@ def inside(pid: int, directory: Path, command: Sequence[str], *, root: bool = Fa
     It runs in the current directory, if the host has it. With `root`, for hosts with a root of their own, it
     uses the programs there.
     """
-    stay = ["sh", "-c", _ON_HOST, str(directory), str(Path.cwd())]
+    wrapper = ["sh", "-c", _HOST_GUARD_SCRIPT, str(directory), str(Path.cwd())]
     if root:
-        stay += ["env", f"PATH={hostroot.PATH}"]
-    return ["nsenter", f"--target={pid}", "--mount", "--uts", "--ipc", "--net", "--pid", *stay, *command]
+        wrapper += ["env", f"PATH={hostroot.PATH}"]
+    return ["nsenter", f"--target={pid}", "--mount", "--uts", "--ipc", "--net", "--pid", *wrapper, *command]
 
 
-# ---- inside --------------------------------------------------------------
-
-
-def _engine(host: Host, images: Path | None, *, own_settings: bool) -> list[Service]:
+def _engine_services(host: Host, images: Path | None, *, own_settings: bool) -> list[Service]:
     """Writes the engine's files, and returns the services containerd and dockerd.
 
     `own_settings`: the engine reads its settings in /etc, as when Debian's service manager starts it.
@@ -278,7 +269,7 @@ def _engine(host: Host, images: Path | None, *, own_settings: bool) -> list[Serv
     here = host.directory
     containerd = "/run/containerd/containerd.sock"
     dockerd = [
-        *(_WITH_SETTINGS if own_settings else ["dockerd", f"--config-file={here / 'daemon.json'}"]),
+        *(_DOCKERD_WITH_SETTINGS if own_settings else ["dockerd", f"--config-file={here / 'daemon.json'}"]),
         f"--containerd={containerd}",
         f"--data-root={here / 'engine'}",
         "--exec-root=/run/docker",
@@ -322,7 +313,7 @@ def _write_engine_files(host: Host) -> None:
 
 
 def plug(host: Host, switch: int, first: int, state: str) -> None:
-    """Connects a host that has just been made."""
+    """Connects a new host to the switch, and assigns its addresses. `first` is the pid of its init."""
     unplug(host.name, switch)
     # Like a real machine's, the MAC address is the same after every boot: other hosts remember it.
     mac = "02:" + hashlib.sha256(host.group.encode()).digest()[:5].hex(":")
@@ -357,6 +348,7 @@ def in_network_of(pid: int) -> list[str]:
 
 
 def _ip(words: Sequence[str], inside: int = 0) -> None:
+    """Runs `ip`, in the network namespace of the process `inside` if given. Raises FailedPrecondition."""
     enter = in_network_of(inside) if inside else []
     done = subprocess.run([*enter, "ip", *words], capture_output=True, text=True, check=False)
     if done.returncode != 0:
@@ -364,6 +356,7 @@ def _ip(words: Sequence[str], inside: int = 0) -> None:
 
 
 def _await_line(process: subprocess.Popen[bytes], log: Path) -> None:
+    """Waits for the line by which the process reports its new namespaces. Raises FailedPrecondition."""
     assert process.stdout is not None
     ready = select.select([process.stdout], [], [], _PLUG_TIMEOUT_SECONDS)[0]
     if not ready or not process.stdout.readline():
@@ -378,6 +371,7 @@ def _close_pipes(process: subprocess.Popen[bytes]) -> None:
 
 
 def _tails(host: Host, log: Path | None) -> str:
+    """Returns the last lines of the host's and the engine's logs, indented for an error message."""
     lines = []
     for path in (log, host.directory / "containerd.log", host.directory / "dockerd.log"):
         if path is not None:

@@ -30,15 +30,15 @@ def keep(file: Path, name: str, directory: Path) -> Path:
         raise InvalidArgument(f"{file} is the tar of a root file system; say with --name what to call it")
     directory.mkdir(mode=0o700, exist_ok=True)
     with locked(directory):
-        number = 1 + max((int(each.stem) for each in directory.glob("*.tar")), default=0)
+        number = 1 + max((int(archive.stem) for archive in directory.glob("*.tar")), default=0)
         (directory / f"{number}.name").write_text(name)
         kept = directory / f"{number}.tar"
-        fresh = kept.with_suffix(".new")
+        temporary = kept.with_suffix(".new")
         try:
-            shutil.copyfile(file, fresh)
+            shutil.copyfile(file, temporary)
         except OSError as error:
             raise InvalidArgument(f"cannot read {file}: {error.strerror}") from error
-        fresh.replace(kept)
+        temporary.replace(kept)
     return kept
 
 

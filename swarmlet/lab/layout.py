@@ -31,8 +31,8 @@ SOCKET_PATH_MAX = 100
 
 # Without 127.0, which all programs use, 127.64 to 127.127, where the process runtime's tasks are, and
 # 127.255, which has the broadcast address.
-_SECOND_NUMBERS = [*range(1, 64), *range(128, 255)]
-_NETWORKS = len(_SECOND_NUMBERS) * 256
+_SECOND_OCTETS = [*range(1, 64), *range(128, 255)]
+_NETWORKS = len(_SECOND_OCTETS) * 256
 _NETWORKS_TRIED = 200
 
 SWITCH = "switch"
@@ -67,7 +67,7 @@ _NODE_NAME = re.compile(r"(manager|worker)[1-9][0-9]*")
 class NodeLayout:
     name: str
     role: str
-    """"manager" or "worker", as laid out; promotions are the cluster's business."""
+    """"manager" or "worker", as laid out; a later promotion does not change it."""
     address: str
     directory: Path
     node_id: str = ""
@@ -104,6 +104,7 @@ class NodeLayout:
 
     @property
     def marker(self) -> bytes:
+        """The environment entry that identifies the node's processes."""
         return node_marker(self.directory)
 
 
@@ -120,7 +121,7 @@ class Layout:
     """Whether every node is a virtual machine."""
     emulated: bool = False
     memory_mib: int = MEMORY_MIB
-    """Of each virtual machine."""
+    """The memory of each virtual machine."""
 
     @property
     def is_complete(self) -> bool:
@@ -154,15 +155,15 @@ class Layout:
         raise NotFound(f"no node {name!r} in the lab {self.directory}; its nodes are {names}")
 
     def save(self) -> None:
-        """Writes the layout whole or not at all."""
+        """Writes the layout atomically."""
         nodes = [{**asdict(node), "directory": str(node.directory)} for node in self.nodes]
         root = str(self.root) if self.root else ""
         kind = {"hosts": self.hosts, "root": root, "vms": self.vms, "emulated": self.emulated}
         sizes = {"memory_mib": self.memory_mib}
         text = json.dumps({"runtime": self.runtime, **kind, **sizes, "nodes": nodes}, indent=1)
-        fresh = self.directory / f"{_LAYOUT_FILE}.new"
-        fresh.write_text(text)
-        fresh.replace(self.directory / _LAYOUT_FILE)
+        temporary = self.directory / f"{_LAYOUT_FILE}.new"
+        temporary.write_text(text)
+        temporary.replace(self.directory / _LAYOUT_FILE)
 
 
 def lab_id(directory: Path) -> str:
@@ -171,10 +172,12 @@ def lab_id(directory: Path) -> str:
 
 
 def lab_marker(directory: Path) -> bytes:
+    """Returns the environment entry that identifies all processes of the lab."""
     return f"{LAB_VARIABLE}={directory}".encode()
 
 
 def node_marker(directory: Path) -> bytes:
+    """Returns the environment entry that identifies the processes of the node with this directory."""
     return f"{NODE_VARIABLE}={directory}".encode()
 
 
@@ -192,6 +195,7 @@ def default_directory() -> Path:
 
 
 def exists(directory: Path) -> bool:
+    """Whether the directory has a lab's layout file."""
     return (directory / _LAYOUT_FILE).exists()
 
 
@@ -298,7 +302,7 @@ def _free_network(directory: Path, count: int) -> str:
     start = int(lab_id(directory), 16)
     for number in range(start, start + _NETWORKS_TRIED):
         second, third = divmod(number % _NETWORKS, 256)
-        network = f"127.{_SECOND_NUMBERS[second]}.{third}"
+        network = f"127.{_SECOND_OCTETS[second]}.{third}"
         if all(can_listen(f"{network}.{i + 1}") for i in range(count)):
             return network
     raise FailedPrecondition(
@@ -308,12 +312,15 @@ def _free_network(directory: Path, count: int) -> str:
 
 
 def _unrouted_network(directory: Path) -> str:
-    """The first three numbers of a network for hosts that no route leads to; as stable as `_free_network`."""
+    """Returns the first three octets of a /24 for hosts that this machine has no route to.
+
+    One directory gets the same network while that is free.
+    """
     candidates = list(_HOST_NETWORKS.subnets(new_prefix=_HOST_NETWORK_PREFIX))
     start, routed = int(lab_id(directory), 16), machine_routes()
     for offset in range(len(candidates)):
         network = candidates[(start + offset) % len(candidates)]
-        if not any(network.overlaps(each) for each in routed):
+        if not any(network.overlaps(route) for route in routed):
             return str(network.network_address).rpartition(".")[0]
     raise FailedPrecondition(f"this machine has routes to every network in {_HOST_NETWORKS}")
 

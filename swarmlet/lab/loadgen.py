@@ -56,6 +56,7 @@ class Outcome:
         return ordered[min(len(ordered) - 1, int(quantile * len(ordered)))] if ordered else 0.0
 
     def reasons(self) -> str:
+        """Formats the failures by reason, the most frequent first: "3 x timed out", or "none"."""
         return ", ".join(f"{count} x {reason}" for reason, count in self.failures.most_common()) or "none"
 
 
@@ -76,12 +77,12 @@ class LoadGenerator:
     def __init__(
         self, targets: Sequence[str], *, rate: float, keep_alive: bool = False, timeout: float = 5.0
     ) -> None:
-        """A target `https://NAME@ADDRESS/` asks that address for that name, and takes any certificate."""
+        """Prepares the load. `https://NAME@ADDRESS/` requests NAME at ADDRESS, with any certificate."""
         if not targets or rate <= 0:
             raise ValueError("a load needs targets and a positive rate")
         self.outcome = Outcome()
         self._targets = [_Target(url, keep_alive, self.outcome) for url in targets]
-        self._used = list(self._targets)
+        self._enabled_targets = list(self._targets)
         self._rate = rate
         self._timeout = timeout
         self._in_flight = TaskSet()
@@ -101,16 +102,16 @@ class LoadGenerator:
 
     async def once(self) -> Outcome:
         """Sends one request to each target concurrently, and returns the outcome."""
-        self._begin()
+        self._start_clock()
         for target in self._targets:
             self._in_flight.spawn(self._request(target, self._began))
         return await self.stop()
 
     def start(self) -> None:
-        self._begin()
+        self._start_clock()
         self._pacer = asyncio.create_task(self._pace())
 
-    def _begin(self) -> None:
+    def _start_clock(self) -> None:
         self._began = asyncio.get_running_loop().time()
         self._timekeeper = asyncio.create_task(self._expire_requests())
 
@@ -119,17 +120,17 @@ class LoadGenerator:
 
         For a target that is about to be killed: requests lost there are not the cluster's fault.
         """
-        self._count(url, False)
+        self._set_target_enabled(url, False)
 
     def enter(self, url: str) -> None:
         """Sends requests again to a target after `leave`."""
-        self._count(url, True)
+        self._set_target_enabled(url, True)
 
-    def _count(self, url: str, counts: bool) -> None:
+    def _set_target_enabled(self, url: str, is_enabled: bool) -> None:
         for target in self._targets:
             if target.url == url:
-                target.counts = counts
-        self._used = [target for target in self._targets if target.counts]
+                target.is_enabled = is_enabled
+        self._enabled_targets = [target for target in self._targets if target.is_enabled]
 
     async def stop(self) -> Outcome:
         """Stops sending, waits for outstanding answers, and returns the outcome."""
@@ -142,6 +143,7 @@ class LoadGenerator:
         return self.outcome
 
     async def _pace(self) -> None:
+        """Starts requests at the constant rate, round-robin over the enabled targets, until cancelled."""
         loop = asyncio.get_running_loop()
         number = 0
         while True:
@@ -149,16 +151,16 @@ class LoadGenerator:
             # Sleeps even when late, so that answers are read during a burst.
             await asyncio.sleep(max(0.0, due - loop.time()))
             number += 1
-            if not self._used:
+            if not self._enabled_targets:
                 continue
-            target = self._used[number % len(self._used)]
+            target = self._enabled_targets[number % len(self._enabled_targets)]
             if len(self._in_flight.tasks) >= IN_FLIGHT_MAX:
-                self._fail(target, "too many requests in flight")
+                self._record_failure(target, "too many requests in flight")
                 continue
             self._in_flight.spawn(self._request(target, due))
 
     async def _expire_requests(self) -> None:
-        """Ends requests that have taken too long. However long this process stands still, it is one step."""
+        """Times out overdue requests. A stall of this process counts as one step, however long it is."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self._timeout / _STEPS)
@@ -169,6 +171,7 @@ class LoadGenerator:
                 limit.reschedule(loop.time())
 
     async def _request(self, target: _Target, due: float) -> None:
+        """Sends one request, and records its failure, or its latency since `due`."""
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(None) as limit:
@@ -178,16 +181,16 @@ class LoadGenerator:
                 finally:
                     del self._limits[limit]
         except TimeoutError:
-            self._fail(target, "timed out")
+            self._record_failure(target, "timed out")
         except RequestFailed as failure:
-            self._fail(target, str(failure))
+            self._record_failure(target, str(failure))
         else:
             self.outcome.ok += 1
             self.outcome.latencies_seconds.append(loop.time() - due)
             self.outcome.bodies[body.partition(b"\n")[0].decode(errors="replace")] += 1
 
-    def _fail(self, target: _Target, reason: str) -> None:
-        if not target.counts:
+    def _record_failure(self, target: _Target, reason: str) -> None:
+        if not target.is_enabled:
             return
         self.outcome.failures[reason] += 1
         if len(self.outcome.examples) < _SAMPLES_KEPT:
@@ -209,7 +212,7 @@ class _Target:
             raise ValueError(f"not an http URL: {url}")
         self.url = url
         self.name = parts.netloc
-        self.counts = True
+        self.is_enabled = True
         self._address = (parts.hostname, parts.port or _PORTS[parts.scheme])
         self._tls = _unverified_tls() if parts.scheme == "https" else None
         self._server_name = parts.username if self._tls else None
@@ -228,7 +231,7 @@ class _Target:
         self._request = "\r\n".join(head).encode()
 
     async def get(self) -> bytes:
-        """The body of the answer; raises RequestFailed."""
+        """Sends a GET request, and returns the response's body. Raises RequestFailed."""
         while self._idle and self._idle[-1].is_lost:
             self._idle.pop()
         if self._idle:
@@ -255,6 +258,7 @@ class _Target:
             self._idle.pop().close()
 
     async def _exchange(self, connection: _Connection) -> bytes:
+        """Sends the request on the connection, pools or closes it, and returns the body of a 200."""
         kept = False
         try:
             response = await connection.exchange(self._request)
@@ -319,24 +323,24 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._received += data
         if len(self._received) > RESPONSE_BYTES_MAX:
-            self._end(error=RequestFailed(f"an answer of more than {RESPONSE_BYTES_MAX} bytes"))
+            self._resolve_response(error=RequestFailed(f"an answer of more than {RESPONSE_BYTES_MAX} bytes"))
         elif (response := _parse(self._received, is_all=False)) is not None:
-            self._end(response)
+            self._resolve_response(response)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_lost = True
         if not self._received:
             reason = f"read: {getattr(exc, 'strerror', None) or exc}" if exc else "closed without an answer"
-            self._end(error=_NothingRead(reason))
+            self._resolve_response(error=_NothingRead(reason))
         elif exc is not None:
-            self._end(error=RequestFailed(f"read: {getattr(exc, 'strerror', None) or exc}"))
+            self._resolve_response(error=RequestFailed(f"read: {getattr(exc, 'strerror', None) or exc}"))
         elif (response := _parse(self._received, is_all=True)) is not None:
-            self._end(response)
+            self._resolve_response(response)
         else:
             where = "body" if b"\r\n\r\n" in self._received else "headers"
-            self._end(error=RequestFailed(f"closed inside the {where}"))
+            self._resolve_response(error=RequestFailed(f"closed inside the {where}"))
 
-    def _end(self, response: _Response | None = None, error: Exception | None = None) -> None:
+    def _resolve_response(self, response: _Response | None = None, error: Exception | None = None) -> None:
         if self._response is None or self._response.done():
             return
         if error is not None:
@@ -346,7 +350,10 @@ class _Connection(asyncio.Protocol):
 
 
 def _parse(received: bytes, *, is_all: bool) -> _Response | None:
-    """The answer, if `received` holds one whole; one without a length ends with its connection."""
+    """Parses an HTTP response; None if it is incomplete.
+
+    `is_all` says that the connection has closed, which ends a response without a length.
+    """
     head, end, body = received.partition(b"\r\n\r\n")
     if not end:
         return None

@@ -11,7 +11,7 @@ from pathlib import Path
 
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Waits until nobody else holds the directory's lock, and holds it. It ends with its process."""
+    """Holds the directory's exclusive lock during the block, waiting for it. A dead process releases it."""
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

@@ -31,7 +31,7 @@ _MARK_BASE = 0x5A000000
 
 def group_path(lab_id: str, name: str) -> Path | None:
     """The control group for a node of a lab; None if no version 2 hierarchy can be used."""
-    root = _unified_root()
+    root = _cgroup2_mount_point()
     return root / f"{group_prefix(lab_id)}{name}" if root else None
 
 
@@ -53,6 +53,7 @@ def make_group(lab_id: str, name: str) -> Path | None:
 
 
 def table(lab_id: str) -> str:
+    """Returns the name of the lab's nftables table."""
     return f"swarmlet_lab_{lab_id}"
 
 
@@ -114,7 +115,7 @@ def require_cut() -> None:
         raise PermissionDenied("cutting a node off needs root: the kernel's packet filter drops its packets")
     if not shutil.which("nft"):
         raise FailedPrecondition("cutting a node off needs nft; install the package nftables")
-    if _unified_root() is None:
+    if _cgroup2_mount_point() is None:
         raise FailedPrecondition(f"cutting a node off needs version 2 control groups below {_CGROUP_ROOT}")
 
 
@@ -150,7 +151,7 @@ def rules(lab_id: str, name: str, group: Path, mark: int, container_addresses: I
     return f"table inet {table(lab_id)} {{\n{chains}\n}}\n"
 
 
-def _unified_root() -> Path | None:
+def _cgroup2_mount_point() -> Path | None:
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, where, kind, *_ = line.split()
         if kind == "cgroup2" and Path(where).is_relative_to(_CGROUP_ROOT):

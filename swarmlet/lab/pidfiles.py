@@ -25,6 +25,7 @@ _POLL_SECONDS = 0.001
 
 
 def directory(lab: Path) -> Path:
+    """Returns the directory of the lab's pid files."""
     return lab / layouts.VMS / "pids"
 
 
@@ -35,8 +36,8 @@ def spawn(
     environment = layouts.marked_environment(lab, name)
     if not directory(lab).is_dir():
         return processes.spawn(command, log=log, environment=environment, group=None, cwd=cwd)
-    _path(lab, name).unlink(missing_ok=True)
-    with _path(lab, name).open("w+b") as file:
+    _pid_file(lab, name).unlink(missing_ok=True)
+    with _pid_file(lab, name).open("w+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return processes.spawn(
             [*_WRITE_PID, *command], log=log, environment=environment, group=None, cwd=cwd, stdin=file
@@ -47,7 +48,7 @@ def find(lab: Path, name: Path) -> frozenset[int]:
     """The pid of the process with this name, if it runs."""
     if not directory(lab).is_dir():
         return processes.marked(layouts.node_marker(name))
-    return _holder(_path(lab, name))
+    return _holder(_pid_file(lab, name))
 
 
 def find_all(lab: Path) -> frozenset[int]:
@@ -58,11 +59,12 @@ def find_all(lab: Path) -> frozenset[int]:
     return found
 
 
-def _path(lab: Path, name: Path) -> Path:
+def _pid_file(lab: Path, name: Path) -> Path:
     return directory(lab) / f"{'-'.join(name.relative_to(lab).parts)}.pid"
 
 
 def _holder(path: Path) -> frozenset[int]:
+    """Returns the pid in the file if its process still holds the lock; otherwise an empty set."""
     while True:
         try:
             with path.open("rb") as file:

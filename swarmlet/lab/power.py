@@ -22,12 +22,12 @@ async def stop(lab: cluster.Lab | VmLab) -> None:
     """
 
     async def stop_daemon(name: str) -> None:
-        # One that does not run or does not stop ends with its node.
+        # A daemon that does not run or does not stop ends with its node.
         with contextlib.suppress(SwarmletError):
             await lab.stop_daemon(name)
 
     with cluster.exclusive(lab.layout.directory):
-        await _resume(lab)
+        await _resume_paused_nodes(lab)
         await _on_all_nodes(lab, stop_daemon)
         await _on_all_nodes(lab, lab.halt)
         await asyncio.to_thread(cluster.end_processes, lab.layout.directory)
@@ -49,7 +49,7 @@ async def start(lab: cluster.Lab | VmLab) -> list[str]:
             raise FailedPrecondition(
                 f"the lab in {layout.directory} was never finished; `swarmlet lab down` removes it"
             )
-        await _resume(lab)
+        await _resume_paused_nodes(lab)
         await _on_all_nodes(lab, start_node)
     cut = await asyncio.to_thread(lab.cut_nodes)
     names = [node.name for node in layout.nodes if node.name not in cut]
@@ -61,7 +61,7 @@ async def start(lab: cluster.Lab | VmLab) -> list[str]:
     return names
 
 
-async def _resume(lab: cluster.Lab | VmLab) -> None:
+async def _resume_paused_nodes(lab: cluster.Lab | VmLab) -> None:
     for name in await asyncio.to_thread(lab.paused_nodes):
         await lab.resume(name)
 

@@ -3,7 +3,7 @@
 A node's daemon and all its tasks inherit the marker, also tasks that outlived their
 daemon. A task that has cleared its environment is still found by the control group of
 its node, if there is one. Everything is read from /proc. A Mac can only have a lab of
-virtual machines, which has `pidfiles`; psutil finds there what has none.
+virtual machines, which has `pidfiles`; there, psutil finds the processes without one.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from swarmlet.runtime import procfs
 
 KILL_TIMEOUT_SECONDS = 10.0
 _GROUP_TIMEOUT_SECONDS = 5.0
-_ROUND_SECONDS = 0.02
+_POLL_SECONDS = 0.02
 _LOADING_SECONDS = 0.001
 _ENVIRONMENT_END = 48
-"""The position of its address in /proc/PID/stat, counted from the state; 0 until the program is loaded."""
+"""The index of env_end in /proc/PID/stat, counted from the state. It is 0 until the program is loaded."""
 
 _LOG_LINES = 12
-_CONTROL = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_CONTROL_SEQUENCE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 HAS_PROC = sys.platform == "linux"
 
 _children: dict[int, subprocess.Popen[bytes]] = {}
@@ -57,11 +57,12 @@ def values_of(variable: str, marker: bytes) -> frozenset[str]:
 
 
 def each_with(file: str) -> Iterator[tuple[int, list[bytes]]]:
-    """The pids of all live processes, with the texts in that file of /proc: "cmdline" or "environ"."""
+    """Yields each live process's pid and the entries of its /proc `file`: "cmdline" or "environ"."""
     return _each_in_proc(file) if HAS_PROC else _each_by_psutil(file)
 
 
 def _each_by_psutil(file: str) -> Iterator[tuple[int, list[bytes]]]:
+    """Yields each process's pid with its arguments or environment, on systems without /proc."""
     for process in psutil.process_iter():
         # Ended meanwhile, or another user's. On a Mac, psutil raises SystemError for one that is just ending.
         with contextlib.suppress(psutil.Error, OSError, SystemError):
@@ -70,14 +71,15 @@ def _each_by_psutil(file: str) -> Iterator[tuple[int, list[bytes]]]:
 
 
 def _each_in_proc(file: str) -> Iterator[tuple[int, list[bytes]]]:
+    """Yields each process's pid with the NUL-separated entries of /proc/PID/`file`."""
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with contextlib.suppress(OSError):  # ended meanwhile, or another user's
-                yield int(entry.name), _text(entry, file).split(b"\0")
+                yield int(entry.name), _read_proc_file(entry, file).split(b"\0")
 
 
-def _text(process: Path, file: str) -> bytes:
-    """What a file of /proc says about a process; waits while the kernel loads its program."""
+def _read_proc_file(process: Path, file: str) -> bytes:
+    """Reads a file of a process in /proc; waits while the kernel is loading its program."""
     text = (process / file).read_bytes()
     # Threads of the kernel and zombies have no program.
     while not text and (process / "exe").exists():
@@ -105,7 +107,10 @@ def groups(prefix: str) -> list[Path]:
 
 
 def remove_groups(prefix: str) -> None:
-    """Removes groups with all below them; their processes must have ended. Raises FailedPrecondition."""
+    """Removes the control groups with that prefix, recursively. Raises FailedPrecondition.
+
+    Their processes must have ended.
+    """
     deadline = time.monotonic() + _GROUP_TIMEOUT_SECONDS
     while left := groups(prefix):
         for group in left:
@@ -117,7 +122,7 @@ def remove_groups(prefix: str) -> None:
         if time.monotonic() > deadline:
             raise FailedPrecondition(f"cannot remove the control groups {', '.join(map(str, left))}")
         if groups(prefix):
-            time.sleep(_ROUND_SECONDS)
+            time.sleep(_POLL_SECONDS)
 
 
 def state(pid: int) -> str:
@@ -127,6 +132,7 @@ def state(pid: int) -> str:
 
 
 def is_stopped(pid: int) -> bool:
+    """Whether the process is suspended, as by SIGSTOP."""
     if HAS_PROC:
         return state(pid) in ("T", "t")
     try:
@@ -155,7 +161,7 @@ def stop_all(find: Callable[[], frozenset[int]]) -> None:
         if time.monotonic() > deadline:
             raise FailedPrecondition(f"processes {sorted(running)} do not stop")
         send(running, signal.SIGSTOP)
-        time.sleep(_ROUND_SECONDS)
+        time.sleep(_POLL_SECONDS)
 
 
 def kill_all(find: Callable[[], frozenset[int]]) -> None:
@@ -172,7 +178,7 @@ def kill_all(find: Callable[[], frozenset[int]]) -> None:
         send(pids, signal.SIGSTOP)
         send(pids, signal.SIGKILL)
         reap()
-        time.sleep(_ROUND_SECONDS)
+        time.sleep(_POLL_SECONDS)
     reap()
 
 
@@ -246,7 +252,7 @@ def log_tail(path: Path, lines: int) -> list[str]:
 
 def log_end(path: Path) -> str:
     """The last lines of a log as the end of an error's text, without the terminal's control sequences."""
-    tail = [_CONTROL.sub("", line) for line in log_tail(path, _LOG_LINES)]
+    tail = [_CONTROL_SEQUENCE.sub("", line) for line in log_tail(path, _LOG_LINES)]
     return "\nlast lines of its log:\n  " + "\n  ".join(tail) if tail else ""
 
 

@@ -32,25 +32,27 @@ async def wait_for_ports(lab: ClusterView, node_names: Collection[str]) -> list[
     absent_ids = {node.node_id for node in layout.nodes if node.name not in node_names}
     seconds = TIMEOUT_SECONDS * layout.slowdown
     async with lab.connect(await lab.leader()) as client:
-        left = list(filter(_should_answer, await client.services(timeout=seconds)))
+        pending = list(filter(_should_answer, await client.services(timeout=seconds)))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds) as timeout:
-                while left:
+                while pending:
                     await asyncio.sleep(_POLL_SECONDS * layout.slowdown)
-                    for service in list(left):
+                    for service in list(pending):
                         if await _answers(lab, client, service, absent_ids):
-                            left.remove(service)
+                            pending.remove(service)
                             timeout.reschedule(loop.time() + seconds)
-    return sorted(service.spec.name for service in left)
+    return sorted(service.spec.name for service in pending)
 
 
 def _should_answer(service: pb.Service) -> bool:
+    """Whether the service publishes ports, and is neither a job nor scaled to zero."""
     mode = service.spec.mode
     is_stopped = mode.HasField("replicated") and not mode.replicated.replicas
     return bool(service.endpoint.ports) and not is_job(mode) and not is_stopped
 
 
 async def _answers(lab: ClusterView, client: NodeClient, service: pb.Service, absent_ids: set[str]) -> bool:
+    """Whether the service has ready tasks, and its published ports work on all nodes but `absent_ids`."""
     seconds = _CALL_SECONDS * lab.layout.slowdown
 
     async def ready_ids() -> set[str]:

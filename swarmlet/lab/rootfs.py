@@ -29,8 +29,8 @@ PYTHON_MIN = (3, 11)
 ENGINE_PROGRAMS = {"dockerd": "docker.io", "containerd": "containerd", "iptables": "iptables"}
 """Programs that an engine needs, each with its Debian package."""
 _PROGRAM_DIRECTORIES = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin")
-_MAKE = "`debootstrap --include=docker.io,iptables,python3-venv trixie {directory}` makes one"
-_ASK_PYTHON = "import sys; print(*sys.version_info[:2]); import ensurepip, venv"
+_DEBOOTSTRAP_ADVICE = "`debootstrap --include=docker.io,iptables,python3-venv trixie {directory}` makes one"
+_PYTHON_PROBE = "import sys; print(*sys.version_info[:2]); import ensurepip, venv"
 _COMPLETE = "complete"
 
 
@@ -48,9 +48,9 @@ def has_engine(directory: Path) -> bool:
     if not (directory / "usr/bin").is_dir() or not (directory / "etc").is_dir():
         raise FailedPrecondition(
             f"{directory} is not a root file system: it has no /usr/bin or no /etc; "
-            + _MAKE.format(directory=directory)
+            + _DEBOOTSTRAP_ADVICE.format(directory=directory)
         )
-    missing = [program for program in ENGINE_PROGRAMS if not _has(directory, program)]
+    missing = [program for program in ENGINE_PROGRAMS if not _has_program(directory, program)]
     if missing and "dockerd" not in missing:
         packages = " ".join(ENGINE_PROGRAMS[program] for program in missing)
         raise FailedPrecondition(
@@ -66,15 +66,15 @@ def prepare(directory: Path) -> Root:
     Raises FailedPrecondition with what the root lacks, or with the error of `pip`.
     """
     python = _python_of(directory)
-    needs = sorted(dependencies())
-    name = hashlib.sha256("\n".join(needs).encode()).hexdigest()[:12]
+    requirements = sorted(dependencies())
+    name = hashlib.sha256("\n".join(requirements).encode()).hexdigest()[:12]
     environment = CACHE / f"python{python}-{name}"
     try:
         CACHE.mkdir(parents=True, exist_ok=True)
         with (CACHE / "lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not (environment / _COMPLETE).exists():
-                _make_environment(directory, environment, needs)
+                _make_environment(directory, environment, requirements)
     except OSError as error:
         raise FailedPrecondition(f"cannot make a Python environment for hosts: {error}") from error
     return Root(directory, environment)
@@ -88,43 +88,44 @@ def compile_package(directory: Path) -> None:
     _run(directory, ["/usr/bin/python3", "-m", "compileall", "-q", str(Path(swarmlet.__file__).parent)])
 
 
-def _has(directory: Path, program: str) -> bool:
+def _has_program(directory: Path, program: str) -> bool:
     # Not `exists`: seen from here, a symlink to an absolute path leads out of the root.
     return any(os.path.lexists(directory / place / program) for place in _PROGRAM_DIRECTORIES)
 
 
 def _python_of(directory: Path) -> str:
-    """The version of its Python, such as 3.13."""
+    """Returns the version of the root's Python, such as 3.13. Raises FailedPrecondition if it is unusable."""
     desired = ".".join(map(str, PYTHON_MIN))
-    if not _has(directory, "python3"):
+    if not _has_program(directory, "python3"):
         raise FailedPrecondition(
             f"{directory} has no Python, and Swarmlet needs {desired} or newer; "
             f"`chroot {directory} apt-get install python3-venv` adds it"
         )
-    done = _run(directory, ["/usr/bin/python3", "-c", _ASK_PYTHON])
-    output = tuple(map(int, done.stdout.split()))
+    result = _run(directory, ["/usr/bin/python3", "-c", _PYTHON_PROBE])
+    output = tuple(map(int, result.stdout.split()))
     if output and output < PYTHON_MIN:
         version = ".".join(map(str, output))
         raise FailedPrecondition(f"{directory} has Python {version}, and Swarmlet needs {desired} or newer")
-    if done.returncode != 0:
-        lacks = "ModuleNotFoundError" in done.stderr
+    if result.returncode != 0:
+        lacks = "ModuleNotFoundError" in result.stderr
         hint = f"; `chroot {directory} apt-get install python3-venv` adds what it lacks" if lacks else ""
-        raise FailedPrecondition(f"the Python of {directory} does not work: {_last_line(done)}{hint}")
+        raise FailedPrecondition(f"the Python of {directory} does not work: {_last_error_line(result)}{hint}")
     return ".".join(map(str, output))
 
 
-def _make_environment(directory: Path, environment: Path, needs: Sequence[str]) -> None:
+def _make_environment(directory: Path, environment: Path, requirements: Sequence[str]) -> None:
+    """Creates a virtual environment for the root's Python, with the requirements and a `swarmlet` script."""
     print(f"installing what Swarmlet needs on {directory}, once", file=sys.stderr)
     shutil.rmtree(environment, ignore_errors=True)
     python = str(environment / "bin/python")
     for command in (
         ["/usr/bin/python3", "-m", "venv", str(environment)],
-        [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *needs],
+        [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *requirements],
     ):
-        done = _run(directory, command)
-        if done.returncode != 0:
+        result = _run(directory, command)
+        if result.returncode != 0:
             raise FailedPrecondition(
-                f"cannot install Swarmlet for the Python of {directory}: {_last_line(done)}"
+                f"cannot install Swarmlet for the Python of {directory}: {_last_error_line(result)}"
             )
     (environment / hostroot.PACKAGE).mkdir(parents=True)
     (packages,) = environment.glob("lib/python3*/site-packages")
@@ -152,5 +153,5 @@ def _run(directory: Path, command: Sequence[str]) -> subprocess.CompletedProcess
     )
 
 
-def _last_line(done: subprocess.CompletedProcess[str]) -> str:
-    return (done.stderr.strip() or f"status {done.returncode}").splitlines()[-1]
+def _last_error_line(result: subprocess.CompletedProcess[str]) -> str:
+    return (result.stderr.strip() or f"status {result.returncode}").splitlines()[-1]

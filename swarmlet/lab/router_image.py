@@ -22,13 +22,14 @@ IMAGE = "swarmlet.invalid/traefik:3"
 
 
 def is_available() -> bool:
+    """Whether this machine has Traefik, as a program or as an image on its engine."""
     return find_program() is not None or (
         containers.engine_responds() and containers.has_image(DEFAULT_IMAGE)
     )
 
 
 def load(lab: Lab, program: Path | None) -> str:
-    """Puts an image on every engine of a lab of hosts, and returns its name.
+    """Puts a Traefik image on every engine of a lab of hosts, and returns its name.
 
     It is made from the program; without one it is the router's default image, from this machine's engine.
     """

@@ -18,7 +18,7 @@ from swarmlet.lab import cluster
 from swarmlet.lab import layout as layouts
 from swarmlet.lab.view import ClusterView
 
-_PASSING = re.compile(r"overall progress: |\d+/\d+: |verify: Waiting ")
+_PROGRESS_LINE = re.compile(r"overall progress: |\d+/\d+: |verify: Waiting ")
 
 
 class Show:
@@ -48,9 +48,9 @@ class Show:
         for line in text.rstrip().splitlines():
             self._console.print(f"     [dim]{escape(line)}")
 
-    def holds(self, what: str, true: bool, otherwise: str = "") -> None:
+    def holds(self, what: str, is_true: bool, otherwise: str = "") -> None:
         """Shows a checked claim of the demo, and records it if it does not hold."""
-        if true:
+        if is_true:
             self._console.print(f"   [green]✓[/] {escape(what)}")
         else:
             text = f"{what}: {otherwise}" if otherwise else what
@@ -58,12 +58,15 @@ class Show:
             self.broken.append(text)
 
     def time(self, what: str, seconds: float) -> None:
+        """Adds a duration to the final table."""
         self.times.append((what, f"{seconds:.2f} s"))
 
     def figure(self, what: str, value: str) -> None:
+        """Adds a value to the final table."""
         self.times.append((what, value))
 
     def end(self, seconds: float) -> None:
+        """Prints the table of measurements, then the failed claims, or else the total time."""
         table = Table(title="What it took", title_justify="left", show_header=False)
         table.add_column()
         table.add_column(justify="right")
@@ -79,20 +82,21 @@ class Show:
             self._console.print(f"[bold green]Everything held. {seconds:.0f} s in all.")
 
 
-def take_down(show: Show, place: Path, chosen: list[str]) -> None:
-    """Ends the lab if there is one, and checks that nothing is left. `chosen` is its --dir, if any."""
-    if not layouts.exists(place):
+def take_down(show: Show, directory: Path, dir_flags: list[str]) -> None:
+    """Ends the lab if there is one, and checks that nothing is left. `dir_flags` is its --dir, if any."""
+    if not layouts.exists(directory):
         return
     show.chapter("Down: nothing stays behind")
-    show.command(["swarmlet", "lab", "down", *chosen])
-    cluster.down(place)
-    left = cluster.traces(place)
+    show.command(["swarmlet", "lab", "down", *dir_flags])
+    cluster.down(directory)
+    left = cluster.traces(directory)
     show.holds("no process, socket, rule or file of it is left", not left, ", ".join(left))
 
 
-def say_kept(show: Show, place: Path, chosen: list[str]) -> None:
-    command = shlex.join(["swarmlet", "lab", "down", *chosen])
-    show.report(f"the lab is still up in {place}; end it with: {command}")
+def say_kept(show: Show, directory: Path, dir_flags: list[str]) -> None:
+    """Tells the user that the demo's lab is still running, and how to remove it."""
+    command = shlex.join(["swarmlet", "lab", "down", *dir_flags])
+    show.report(f"the lab is still up in {directory}; end it with: {command}")
 
 
 async def run_swarmlet(show: Show, lab: ClusterView, *words: str) -> None:
@@ -120,8 +124,8 @@ async def run_swarmlet(show: Show, lab: ClusterView, *words: str) -> None:
 
 
 def _without_progress(output: str) -> str:
-    """What a terminal would show at the end: without the lines that are overwritten there."""
+    """Removes the progress lines that a terminal would overwrite, except the last overall one."""
     lines = output.splitlines()
-    passing = [line for line in lines if _PASSING.match(line)]
-    last = [line for line in passing if line.startswith("overall")][-1:]
-    return "\n".join(line for line in lines if line not in passing or line in last)
+    progress = [line for line in lines if _PROGRESS_LINE.match(line)]
+    last = [line for line in progress if line.startswith("overall")][-1:]
+    return "\n".join(line for line in lines if line not in progress or line in last)

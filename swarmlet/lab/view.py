@@ -85,6 +85,7 @@ class ClusterView(ABC):
         return [name for name, pids in self._daemons().items() if any(map(processes.is_stopped, pids))]
 
     def _live(self) -> frozenset[str]:
+        """Returns the names of the nodes whose daemon runs and is not paused."""
         return frozenset(
             name
             for name, pids in self._daemons().items()
@@ -100,11 +101,11 @@ class ClusterView(ABC):
         live, cut = await asyncio.to_thread(lambda: (self._live(), self.cut_nodes()))
         managers = [node for node in self.layout.managers if node.name in live]
         requested = [node for node in managers if node.name not in cut] or managers
-        responses = await asyncio.gather(*(self._send_request(node) for node in requested))
-        heard = [response for response in responses if response is not None]
-        if not heard:
+        responses = await asyncio.gather(*(self._query_manager(node) for node in requested))
+        replies = [response for response in responses if response is not None]
+        if not replies:
             raise Unavailable("no manager of the lab answers; `swarmlet lab status` shows its nodes")
-        info, nodes = next((each for each in heard if each[0].node_id == each[0].leader_id), heard[0])
+        info, nodes = next((reply for reply in replies if reply[0].node_id == reply[0].leader_id), replies[0])
         by_id = {node.node_id: node.name for node in self.layout.nodes if node.node_id}
         named = {by_id[node.id]: node for node in nodes if node.id in by_id}
         # Others may not have noticed yet that their leader is dead.
@@ -158,7 +159,8 @@ class ClusterView(ABC):
             desired = pb.NodeState.Name(state)
             raise Unavailable(f"{name} is not {desired} after {timeout:.0f} s") from None
 
-    async def _send_request(self, node: NodeLayout) -> tuple[pb.SwarmInfoResponse, list[pb.Node]] | None:
+    async def _query_manager(self, node: NodeLayout) -> tuple[pb.SwarmInfoResponse, list[pb.Node]] | None:
+        """Queries a manager for its own info and its list of nodes; None if that fails."""
         timeout = VIEW_TIMEOUT_SECONDS * self.layout.slowdown
         try:
             async with NodeClient(node.socket) as client:
@@ -201,6 +203,7 @@ class ClusterView(ABC):
 
 
 def _is_ready(node: pb.Node | None) -> bool:
+    """Whether the node is Ready and not departing, and Reachable if it is a manager."""
     if node is None or node.status.state != pb.NODE_STATE_READY or node.description.HasField("departure"):
         return False
     manages = node.spec.role == pb.NODE_ROLE_MANAGER

@@ -16,7 +16,7 @@ from swarmlet.provision.host import Host, Refused, hosts_from
 
 class HostFinder:
     def __init__(self, client: Client, options: GlobalOptions, command: str) -> None:
-        """`command` is for errors, such as "node upgrade"."""
+        """Creates a finder. `command`, such as "node upgrade", is named in its errors."""
         self._client = client
         self._options = options
         self._command = command
@@ -69,14 +69,16 @@ class HostFinder:
             return [label or node.status.addr]
         own = self._client.remote
         user, _, place = label.rpartition("@")
-        at_address, at_place = (f"{own.user}@{each}".removeprefix("@") for each in (node.status.addr, place))
+        at_address, at_place = (
+            f"{own.user}@{target}".removeprefix("@") for target in (node.status.addr, place)
+        )
         manager_label = self._client.get(pb.Node, "self").spec.labels.get(SSH_LABEL, "")
         if not label:
             found = [at_address]
         elif manager_label == str(own):
             found = [label]
         elif manager_label.rpartition("@")[0] == user:
-            # This user has their own login where the other one's was the same as here.
+            # The node was added with the same login as the manager, so this user's probably works on both.
             found = [at_place, label, at_address]
         else:
             found = [label, at_place, at_address]

@@ -49,24 +49,24 @@ class DrainProgress:
         self._report = reporter(say)
         self._moved: dict[tuple[str, int], pb.Task] = {}
         """The replicas that have to leave the node, or have left it, by service id and slot."""
-        self._left: list[pb.Task] = []
-        self._shown = ""
+        self._remaining: list[pb.Task] = []
+        self._last_progress = ""
 
     def tasks_left(self) -> int:
         """Returns how many tasks `why_not_empty` last found."""
-        return len(self._left)
+        return len(self._remaining)
 
     def why_not_empty(self) -> str:
         """Returns why the node is not drained yet; empty if all of its tasks but the router have ended."""
         tasks = self._client.find(pb.Task, pb.Filter(key="node", values=[self._node_id]))
-        self._left = [task for task in tasks if is_occupying(task) and not is_router(task)]
+        self._remaining = [task for task in tasks if is_occupying(task) and not is_router(task)]
         for task in sorted(tasks, key=age_order):
             is_replica = task.slot and not task.one_off and not task.HasField("job_iteration")
             if is_replica and (is_occupying(task) or task.HasField("drain")):
                 self._moved[task.service_id, task.slot] = task
-        if not self._left:
+        if not self._remaining:
             return ""
-        kept = {task.service_id for task in self._left if is_running(task)}
+        kept = {task.service_id for task in self._remaining if is_running(task)}
         services = (
             [service for service in self._client.find(pb.Service) if service.id in kept] if kept else []
         )
@@ -74,7 +74,7 @@ class DrainProgress:
             describe_wait(service.budget_wait) for service in services if service.HasField("budget_wait")
         ]
         self._report(waits)
-        return "\n".join([*waits, f"{len(self._left)} of its tasks have not ended"])
+        return "\n".join([*waits, f"{len(self._remaining)} of its tasks have not ended"])
 
     def follow(self) -> None:
         """Returns when the node is empty, and each successor is ready or waits for a node or a dependency.
@@ -101,24 +101,27 @@ class DrainProgress:
         self.why_not_empty()
         self._check_node()
         # Listing all tasks would burden the managers while they are busiest.
-        starting = self._starting() if len(self._left) <= _NAMES_MAX else []
-        if self._left:
-            text = f"{counted(len(self._left), 'task')} left{_named(self._left)}"
+        starting = self._starting() if len(self._remaining) <= _NAMES_MAX else []
+        if self._remaining:
+            text = f"{counted(len(self._remaining), 'task')} left{_service_names_suffix(self._remaining)}"
         else:
             text = (
-                f"{counted(len(starting), 'task')} starting elsewhere{_named(starting)}" if starting else ""
+                f"{counted(len(starting), 'task')} starting elsewhere{_service_names_suffix(starting)}"
+                if starting
+                else ""
             )
-        if text not in ("", self._shown):
+        if text not in ("", self._last_progress):
             self._say(text)
-            self._shown = text
+            self._last_progress = text
         return text
 
     def _check_node(self) -> None:
+        """Raises CliError if the drain was cancelled, or the node is Down with tasks left."""
         node = self._client.get(pb.Node, self._node_id)
         name = node.description.hostname or node.id
         if node.spec.availability != pb.NODE_AVAILABILITY_DRAIN:
             raise CliError(f"the drain of {name} was cancelled: its availability has been changed")
-        if node.status.state == pb.NODE_STATE_DOWN and self._left:
+        if node.status.state == pb.NODE_STATE_DOWN and self._remaining:
             raise CliError(
                 f"{name} is Down, so it is not known whether its tasks have ended. "
                 'It stays drained, and "swarmlet status" shows what is missing'
@@ -145,6 +148,7 @@ class DrainProgress:
         return [slot for slot in slots if is_awaited(slot.newest) or not is_running(slot.newest)]
 
     def _old_task(self, slot: SlotTasks) -> pb.Task | None:
+        """Returns the slot's task on the drained node; None if the drain does not concern the slot."""
         return self._moved.get((slot.newest.service_id, slot.number))
 
     def _failure(self, slot: SlotTasks) -> pb.Task | None:
@@ -154,7 +158,7 @@ class DrainProgress:
         return next((task for task in later if has_failed(task) or task.status.not_ready.is_overdue), None)
 
 
-def _named(tasks: list[pb.Task]) -> str:
+def _service_names_suffix(tasks: list[pb.Task]) -> str:
     """Returns a text like ": db, web" with the tasks' services; empty if these are many."""
     names = sorted({task.service_name + (" (a one-off task)" if task.one_off else "") for task in tasks})
     return f": {', '.join(names)}" if len(names) <= _NAMES_MAX else ""

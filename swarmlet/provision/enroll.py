@@ -147,7 +147,7 @@ def add_nodes(
 
     Without a `role`, a member keeps its own, a replacement gets that of the former node, and others are
     workers. The leader lets new managers vote one at a time. `is_recorded`: the swarm keeps the command's
-    words as those that finish the work.
+    line in a command record, as the way to resume it.
     """
     client = options.connect()
     cluster = client.get(pb.Cluster)
@@ -155,7 +155,7 @@ def add_nodes(
         warn([f"WARNING: new nodes get version {version.current()}, and the manager has {running}"])
     former: dict[Host, list[pb.Node]] = {}
     context_lock = threading.Lock()
-    work = {host: CommandRecord(client, f"host {str(host).rpartition('@')[2]}") for host in hosts}
+    records = {host: CommandRecord(client, f"host {str(host).rpartition('@')[2]}") for host in hosts}
 
     def check(host: Host) -> None:
         host.check()
@@ -166,26 +166,28 @@ def add_nodes(
         former[host] = replace.find_former(client, host)
 
     def add(host: Host) -> None:
-        client = work[host].client
+        client = records[host].client
         if host.membership is None:
             host.install(kernel_settings=kernel_settings)
         else:
             host.admit()
-        # Hosts know no fence, and an installation takes long.
-        work[host].update()
+        # Fails if the command was superseded during the long installation: hosts do not check that.
+        records[host].update()
         node = _enroll(client, options, host, request, role or replace.role_of(former[host]), former[host])
         with host.step("update the context"), context_lock:
             if node.spec.role == pb.NODE_ROLE_MANAGER:
                 _add_to_context(options, host)
-            for each in former[host]:
-                _remove_from_context(options, host, each)
+            for former_node in former[host]:
+                _remove_from_context(options, host, former_node)
         with host.step("remove the former node"):
-            for each in former[host]:
-                replace.remove(client, each, node)
-        work[host].finish()
-        now = word_of(pb.NodeRole, node.spec.role)
+            for former_node in former[host]:
+                replace.remove(client, former_node, node)
+        records[host].finish()
+        role_name = word_of(pb.NodeRole, node.spec.role)
         click.echo(
-            f"{host} is a {now} of the swarm." if host.membership else f"{host} joined the swarm as a {now}."
+            f"{host} is a {role_name} of the swarm."
+            if host.membership
+            else f"{host} joined the swarm as a {role_name}."
         )
 
     # One at a time, as ssh may ask for a password or about a host's key.
@@ -193,9 +195,9 @@ def add_nodes(
     # Nothing is changed unless all can be added.
     fail_with(parallel_failures_of(check, hosts))
     replace.check_distinct(former.values())
-    with ExitStack() as open_work:
-        for each in work.values() if is_recorded else ():
-            open_work.enter_context(each).begin()
+    with ExitStack() as open_records:
+        for record in records.values() if is_recorded else ():
+            open_records.enter_context(record).begin()
         fail_with(parallel_failures_of(add, hosts))
     return client
 
@@ -232,6 +234,7 @@ def check_state(host: Host) -> None:
 
 
 def _check_member(client: Client, options: GlobalOptions, host: Host, cluster_id: str, role: str) -> None:
+    """Raises StepFailed unless the host's node is in this swarm, is no clone, and may get the role."""
     assert host.membership is not None
     leave = f'"swarmlet -H {host.destination.url} swarm leave'
     with host.step("check the host"):
@@ -270,7 +273,9 @@ def _lacks_session(options: GlobalOptions, host: Host) -> bool:
 def _context_for(host: Host, name: str) -> tuple[str, list[str]]:
     """The name of the context for a swarm's first host, and the hosts that it has now."""
     with user_errors():
-        known = [each for each in contexts.names() if host.destination.url in contexts.hosts_of(each)]
+        known = [
+            context for context in contexts.names() if host.destination.url in contexts.hosts_of(context)
+        ]
         name = name or next(iter(known), re.sub(r"[^\w.-]", "-", host.destination.host).lstrip("_.-"))
         return name, contexts.hosts_of(name)
 
@@ -278,7 +283,10 @@ def _context_for(host: Host, name: str) -> tuple[str, list[str]]:
 def _with_address(
     host: Host, request: pb.SwarmInitRequest | pb.RestoreRequest, send: Callable[[], Response]
 ) -> Response:
-    """Sends the request, and again with an address if the host has several. Its daemon is of this version."""
+    """Calls `send`; if the host's address is ambiguous, retries advertising the one that ssh reached.
+
+    The host's daemon is of this version.
+    """
     try:
         return send()
     except DaemonError as error:
@@ -304,8 +312,8 @@ def _enroll(
     """Joins an installed host to the swarm, and returns its node once that is ready."""
     request = deepcopy(request)
     with host.step("demote the former node"):
-        for each in former:
-            replace.demote(client, host, each)
+        for former_node in former:
+            replace.demote(client, host, former_node)
             # Until it has the labels, which constraints may exclude.
             request.availability = pb.NODE_AVAILABILITY_PAUSE
     with host.step("join the swarm"):
@@ -318,7 +326,7 @@ def _enroll(
 
 
 def _rejoin_if_expired(client: Client, options: GlobalOptions, host: Host, node: pb.Node) -> None:
-    """Gives a member whose certificate has expired the token with which it renews that."""
+    """Joins the node again if its certificate has expired, which renews the certificate."""
     from swarmlet.rules.nodes.departure import down_cause
 
     if node.status.state == pb.NODE_STATE_READY:

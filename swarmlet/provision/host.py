@@ -37,11 +37,11 @@ _LOGIN = "sh -c 'echo; echo $(id -u) $(id -un) $SSH_CONNECTION'"
 
 
 class StepFailed(CliError):
-    """Names the host, the step and what to do."""
+    """A step has failed. The message names the host, the step and the remedy."""
 
 
 class Refused(CliError):
-    """For a step: the reason, with advice of its own."""
+    """An error in a step that has its own advice, so `RUN_AGAIN` is not added."""
 
 
 class Login(NamedTuple):
@@ -59,7 +59,7 @@ class Membership(NamedTuple):
 
 
 class Broken(NamedTuple):
-    """What the files of an installation say. Each is empty if unknown."""
+    """The node id and version of an installation that does not start. Each is empty if unknown."""
 
     node_id: str
     version: str
@@ -87,7 +87,7 @@ class Host:
 
     @property
     def broken(self) -> Broken | None:
-        """After `check`: None unless Swarmlet is installed there and does not start."""
+        """The installation's node id and version if Swarmlet does not start there. Known after `check`."""
         if "broken" not in self._facts:
             return None
         return Broken(self._facts.get("node_id", ""), self._facts.get("release", "").rpartition("-")[0])
@@ -105,7 +105,7 @@ class Host:
 
     @contextmanager
     def step(self, what: str) -> Iterator[None]:
-        """Turns errors into StepFailed."""
+        """Wraps a named step, and turns its errors into StepFailed with the host and the step's name."""
         try:
             yield
         except StepFailed:
@@ -127,7 +127,10 @@ class Host:
         return command if self.login.is_root else f"sudo -n {command}"
 
     def check(self) -> None:
-        """Looks at the host, and changes nothing. Raises StepFailed."""
+        """Checks the login and root access, and gathers the host's facts and swarm membership.
+
+        Changes nothing. Raises StepFailed.
+        """
         with self.step("connect"):
             is_root = self.login.is_root
         with self.step("become root"):
@@ -200,7 +203,7 @@ class Host:
         self.admit()
 
     def copy_release(self) -> None:
-        """Puts this version beside the one that runs. Raises StepFailed."""
+        """Installs this version beside the running one, without activating it. Raises StepFailed."""
         self.check_python()
         if not self._facts.get("venv"):
             self.say("installing Python")
@@ -246,7 +249,7 @@ class Host:
         self._run("end_boot", boot_id)
 
     def _install_package(self, name: str) -> None:
-        """Waits while another process holds a lock of apt or dpkg, as after a server's first boot."""
+        """Installs a package with apt. Waits while apt or dpkg is locked, as after a first boot."""
         deadline, is_announced = time.monotonic() + _APT_TIMEOUT_SECONDS, False
         while lock := self._run("packages", name).get("locked"):
             if time.monotonic() > deadline:
@@ -257,19 +260,19 @@ class Host:
             time.sleep(_APT_POLL_SECONDS)
 
     def _unpack(self, prepared: Mapping[str, str]) -> None:
-        """Installs the tested versions of the dependencies; if no index has them, this computer's."""
+        """Installs the release with the tested dependencies; if no index has them, with this computer's."""
         tags = prepared["tags"].split()
         tested = wheels.tested_versions(prepared["python_version"], prepared["machine"])
         copies = {name: tested[name] for name in wheels.copyable(tested, tags)}
         # If this computer's files cannot be read, the host's index may still have the packages.
         with suppress(OSError):
             if copies == tested:
-                self._send(copies, tags)
+                self._upload_dependencies(copies, tags)
                 self._upload([_release().wheel])
                 self._run("extract", _release().name, _release().wheel.name)
                 return
             if copies := {name: copies[name] for name in copies if name not in wheels.FASTER_IF_COMPILED}:
-                self._send(copies, tags)
+                self._upload_dependencies(copies, tags)
                 self._run("extract", _release().name)
         self._upload([_release().wheel])
         if not (failures := self._try_versions(tested, tags)):
@@ -298,7 +301,7 @@ class Host:
         for is_sent in (has_all, not has_all):
             try:
                 if is_sent:
-                    self._send(versions, tags)
+                    self._upload_dependencies(versions, tags)
                 self._run("unpack", _release().name, _release().wheel.name, *["--no-index"] * is_sent)
                 return []
             except session.SshFailed:
@@ -307,12 +310,13 @@ class Host:
                 failures.append(f"With the packages on {'this computer' if is_sent else 'the host'}: {error}")
         return failures
 
-    def _send(self, versions: Mapping[str, str], tags: Sequence[str]) -> None:
+    def _upload_dependencies(self, versions: Mapping[str, str], tags: Sequence[str]) -> None:
         with _LOCK:
-            collected = _dependencies(tuple(versions.items()), tuple(tags))
+            collected = _dependency_wheels(tuple(versions.items()), tuple(tags))
         self._upload(collected)
 
     def _upload(self, files: Iterable[tuple[str, bytes]]) -> None:
+        """Copies the files into the release's wheel directory on the host."""
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w") as tar:
             for name, content in files:
@@ -322,7 +326,7 @@ class Host:
         self._execute(["tar", "-xmf", "-", "-C", f"{_RELEASES}/{_release().name}/wheels"], archive.getvalue())
 
     def _run(self, *words: str) -> dict[str, str]:
-        """Runs a step of the script; returns what it reports. Raises CliError."""
+        """Runs a step of bootstrap.sh on the host, and returns its reported values. Raises CliError."""
         script = (resources.files("swarmlet.install") / "files/bootstrap.sh").read_bytes()
         done = self._execute(["sh", "-s", *words], script)
         for line in done.errors.splitlines():
@@ -332,6 +336,7 @@ class Host:
         return dict(report.partition("=")[::2] for report in reports)
 
     def _execute(self, words: Sequence[str], stdin: bytes) -> session.Completed:
+        """Runs a command as root on the host. Raises CliError if it fails."""
         done = session.run(self.destination, self.as_root(shlex.join(words)), stdin)
         if done.status != 0:
             raise CliError(done.errors or f"exit status {done.status}")
@@ -340,20 +345,23 @@ class Host:
 
 def hosts_from(texts: Iterable[str]) -> list[Host]:
     """Parses hosts, dropping duplicates. Raises CliError."""
-    destinations = {each.url: each for each in map(session.parse, texts)}
-    for each in destinations.values():
-        if each.socket:
-            raise CliError(f'unable to parse host "{each.url}": want [user@]host[:port], without a path')
-    return [Host(each) for each in destinations.values()]
+    destinations = {destination.url: destination for destination in map(session.parse, texts)}
+    for destination in destinations.values():
+        if destination.socket:
+            raise CliError(
+                f'unable to parse host "{destination.url}": want [user@]host[:port], without a path'
+            )
+    return [Host(destination) for destination in destinations.values()]
 
 
 class _Release(NamedTuple):
     name: str
-    """Of its directory. With a checksum: a checkout may have changes that its version does not show."""
+    """The directory's name. It has a checksum, since a checkout may differ from its version."""
     wheel: wheels.Wheel
 
 
 def _release() -> _Release:
+    """Returns the name and wheel of this Swarmlet's release, which is built once."""
     with _LOCK:
         return _build_release()
 
@@ -365,5 +373,5 @@ def _build_release() -> _Release:
 
 
 @functools.cache
-def _dependencies(versions: tuple[tuple[str, str], ...], tags: tuple[str, ...]) -> list[wheels.Wheel]:
+def _dependency_wheels(versions: tuple[tuple[str, str], ...], tags: tuple[str, ...]) -> list[wheels.Wheel]:
     return wheels.collect(dict(versions), tags)

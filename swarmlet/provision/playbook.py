@@ -25,7 +25,7 @@ from swarmlet.rules.commands.records import is_begun
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
 _RESTART_SECONDS = 120
-"""How long the node keeps its turn between the steps `begin` and `finish`, when no command runs."""
+"""How long the node keeps the restart lease between `begin` and `finish`, when no command runs."""
 _DOWNGRADE_ADVICE = "use a newer release, or set swarmlet_allow_downgrade"
 
 
@@ -55,8 +55,10 @@ def plan(restart: RollingRestart, hosts: list[dict[str, str]]) -> None:
     its `node`'s id, the new `version`, `is_current` and `may_downgrade`.
     """
     nodes = {node.id: node for node in restart.client.find(pb.Node)}
-    if strangers := [host["name"] for host in hosts if host["node"] not in nodes]:
-        raise CliError(f"not in this swarm, or locked: {', '.join(strangers)}. Leave them out with --limit")
+    if unknown_hosts := [host["name"] for host in hosts if host["node"] not in nodes]:
+        raise CliError(
+            f"not in this swarm, or locked: {', '.join(unknown_hosts)}. Leave them out with --limit"
+        )
     due = {host["node"]: host for host in hosts if not host["is_current"] or is_begun(nodes[host["node"]])}
     guarded = [
         (nodes[node_id], host["version"]) for node_id, host in due.items() if not host["may_downgrade"]
@@ -73,13 +75,13 @@ def begin(restart: RollingRestart, node_id: str, drain: bool) -> None:
     """Returns when the node's daemon may be restarted."""
     node = restart.client.get(pb.Node, node_id)
     upgrade.lengthen_heartbeat(restart.client)
-    with _work_on(restart, node) as work:
-        work.begin([node_id])
+    with _open_upgrade_record(restart, node) as record:
+        record.begin([node_id])
         restart.begin(node, _Progress())
         if drain:
             restart.drain(node, _Progress())
         restart.confirm(node, _Progress())
-        work.hand_on(_RESTART_SECONDS)
+        record.hand_on(_RESTART_SECONDS)
 
 
 @steps.command()
@@ -88,8 +90,8 @@ def begin(restart: RollingRestart, node_id: str, drain: bool) -> None:
 @click.pass_obj
 def finish(restart: RollingRestart, node_id: str, version: str) -> None:
     """Returns when the node and the services are back."""
-    with _work_on(restart, restart.client.get(pb.Node, node_id)) as work:
-        work.begin([node_id], is_quiet=True)
+    with _open_upgrade_record(restart, restart.client.get(pb.Node, node_id)) as record:
+        record.begin([node_id], is_quiet=True)
         restart.finish(node_id, _Progress(), version)
 
 
@@ -100,19 +102,20 @@ def clean_up(restart: RollingRestart) -> None:
     upgrade.restore_heartbeat(restart.client)
 
 
-def _work_on(restart: RollingRestart, node: pb.Node) -> CommandRecord:
+def _open_upgrade_record(restart: RollingRestart, node: pb.Node) -> CommandRecord:
     name = node.description.hostname or node.id
     return restart.open_work("upgrade", [name], words=("node", "upgrade", name))
 
 
 class _Progress:
-    """Ansible adds the host's name."""
+    """Reports a node's steps without the host's name, which Ansible adds."""
 
     def say(self, text: str) -> None:
         click.echo(text)
 
     @contextmanager
     def step(self, what: str) -> Iterator[None]:
+        """Adds the step's name to a CliError from the block."""
         try:
             yield
         except CliError as error:

@@ -36,12 +36,12 @@ def reboot_nodes(
     `names` are nodes or [user@]host[:port]; none: all nodes. Raises CliError.
     """
     restart = RollingRestart(options, timeout_seconds)
-    work = restart.open_work("reboot", names)
+    record = restart.open_work("reboot", names)
     client = restart.client
     hosts = _find_hosts(restart, options, names)
     nodes = {node.id: node for node in client.find(pb.Node)}
     earlier = next(
-        (each for each in work.left if time.time() - each.expires_at.seconds < RESUME_SECONDS), None
+        (run for run in record.left if time.time() - run.expires_at.seconds < RESUME_SECONDS), None
     )
     due = {node_id: host for node_id, host in hosts.items() if not _is_done(nodes[node_id], earlier)}
     _refuse_old_versions(nodes, due)
@@ -51,13 +51,13 @@ def reboot_nodes(
             host.say("was rebooted by the run that was interrupted")
     waiting = [loss.text for loss in losses if loss.kind == pb.LOSS_KIND_WAIT]
     waiting += dict.fromkeys(
-        describe_loss(each) for each in losses if each.kind == pb.LOSS_KIND_FEWER_REPLICAS
+        describe_loss(loss) for loss in losses if loss.kind == pb.LOSS_KIND_FEWER_REPLICAS
     )
     warn((describe_loss(loss) for loss in losses if loses_data(loss)), "WARNING: ")
     for line in [*waiting, *_manager_notices(client, nodes, due)]:
         click.echo(line, err=True)
-    with work:
-        work.begin(due)
+    with record:
+        record.begin(due)
         for node in restart.in_order(due):
             host = hosts[node.id]
             restart.begin(node, host)
@@ -72,12 +72,12 @@ def reboot_nodes(
 def _find_hosts(restart: RollingRestart, options: GlobalOptions, names: Sequence[str]) -> dict[str, Host]:
     """Returns the checked hosts, after waiting for one that an interrupted run is rebooting."""
 
-    def away() -> list[pb.Node]:
+    def rebooting_nodes() -> list[pb.Node]:
         nodes = restart.client.find(pb.Node)
         return [node for node in nodes if _old_boot(node) and is_begun(node) and why_not_ready(node)]
 
     def why_not_back() -> str:
-        return ", ".join(map(why_not_ready, away()))
+        return ", ".join(map(why_not_ready, rebooting_nodes()))
 
     while True:
         if reason := why_not_back():
@@ -85,7 +85,7 @@ def _find_hosts(restart: RollingRestart, options: GlobalOptions, names: Sequence
             try:
                 restart.wait_until(why_not_back)
             except CliError as error:
-                raise CliError("\n".join([str(error), *map(how_to_skip, away())])) from None
+                raise CliError("\n".join([str(error), *map(how_to_skip, rebooting_nodes())])) from None
         try:
             return HostFinder(restart.client, options, "node reboot").find(names, lambda _: True)
         except CliError:
@@ -111,7 +111,7 @@ def _reboot(restart: RollingRestart, node: pb.Node, host: Host) -> None:
 
 
 def _old_boot(node: pb.Node) -> str:
-    """Returns the boot that an unfinished run has set out to end, if any."""
+    """Returns the boot id that an unfinished run saved before the node's reboot; empty if none or stale."""
     since, _, boot = node.spec.labels.get(REBOOT_LABEL, "").partition(" ")
     return boot if since.isdecimal() and time.time() - int(since) < RESUME_SECONDS else ""
 
@@ -142,6 +142,7 @@ def _check_data(client: Client, nodes: Iterable[pb.Node], *, force: bool) -> lis
 
 
 def _manager_notices(client: Client, nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> Iterator[str]:
+    """Yields the effects of rebooting managers: a lost quorum, autolock, and the end of this command."""
     managers = [node.id for node in nodes.values() if node.HasField("manager_status")]
     rebooted = [node_id for node_id in managers if node_id in due]
     if rebooted and len(managers) < 3:

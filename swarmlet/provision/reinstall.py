@@ -56,6 +56,7 @@ def reinstall_broken(
 
 
 def _connect(options: GlobalOptions) -> Client:
+    """Connects, and checks that the swarm responds. Raises CliError."""
     client = options.connect()
     client.get(pb.Cluster)
     return client
@@ -70,6 +71,7 @@ def _why_no_swarm(options: GlobalOptions) -> str:
 
 
 def _why_not_back(client: Client, host: Host) -> str:
+    """Returns why a reinstalled host's node is not Ready with this version; empty if it is."""
     assert host.broken is not None
     nodes = [node for node in client.find(pb.Node) if node.id == host.broken.node_id]
     is_back = all(
@@ -97,7 +99,7 @@ def _broken_nodes(client: Client, options: GlobalOptions, names: Sequence[str]) 
 
 
 def _broken(destinations: Iterable[str]) -> list[Host]:
-    """Returns the hosts that can be reached, are in a swarm, and are broken; each node once."""
+    """Returns the reachable hosts that are in a swarm, and on which Swarmlet does not start; one per node."""
     found = {}
     for destination in destinations:
         with suppress(CliError):

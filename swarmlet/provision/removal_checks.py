@@ -1,4 +1,4 @@
-"""The reasons for which `node rm --uninstall` refuses, each with the way out."""
+"""The reasons for which `node rm --uninstall` refuses, each with its remedy."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def check_removal(client: Client, nodes: Sequence[pb.Node], *, force: bool) -> N
     losses = losses_of(client, removed_node_ids=leaving)
     if not force:
         refuse_data_loss(losses, "--force")
-        fail_with([reason for node in nodes for reason in _without_place(client, node, staying)])
+        fail_with([reason for node in nodes for reason in _unplaceable_services(client, node, staying)])
     Warnings().announce(losses, is_accepted=True)
 
 
@@ -34,8 +34,11 @@ def is_reachable_manager(node: pb.Node) -> bool:
 
 
 def _why_quorum_needs(nodes: Collection[pb.Node], staying: Collection[pb.Node]) -> str:
+    """Returns why removing the nodes would cost the managers their quorum; empty if it would not."""
     managers = ", ".join(node.description.hostname for node in nodes if is_reachable_manager(node))
-    voters = [n for n in staying if n.HasField("manager_status") and n.spec.role == pb.NODE_ROLE_MANAGER]
+    voters = [
+        node for node in staying if node.HasField("manager_status") and node.spec.role == pb.NODE_ROLE_MANAGER
+    ]
     lost = [node for node in voters if not is_reachable_manager(node)]
     if not managers or len(lost) * 2 < len(voters):
         return ""
@@ -53,12 +56,13 @@ def _why_quorum_needs(nodes: Collection[pb.Node], staying: Collection[pb.Node]) 
     )
 
 
-def _without_place(client: Client, node: pb.Node, staying: Collection[pb.Node]) -> list[str]:
+def _unplaceable_services(client: Client, node: pb.Node, staying: Collection[pb.Node]) -> list[str]:
     """Returns a refusal for each service on the node whose constraints no other available node meets."""
     available = [
-        each
-        for each in staying
-        if each.status.state == pb.NODE_STATE_READY and each.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+        other
+        for other in staying
+        if other.status.state == pb.NODE_STATE_READY
+        and other.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
     ]
     names = {
         task.service_name
@@ -66,7 +70,7 @@ def _without_place(client: Client, node: pb.Node, staying: Collection[pb.Node]) 
         if task.slot
         and is_desired(task)
         and task.status.state <= pb.TASK_STATE_RUNNING
-        and not any(node_matches(task.spec.placement.constraints, each) for each in available)
+        and not any(node_matches(task.spec.placement.constraints, other) for other in available)
     }
     return [
         f"no node but {node.description.hostname} can run service {name}: change its constraints, or the "

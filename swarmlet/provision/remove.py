@@ -37,7 +37,7 @@ _LEAVE_TIMEOUT_SECONDS = 120.0
 class Settings(NamedTuple):
     force: bool
     timeout_seconds: float
-    """For each wait."""
+    """The timeout of each wait."""
 
 
 class _Target(NamedTuple):
@@ -64,7 +64,7 @@ def remove_nodes(options: GlobalOptions, references: Sequence[str], settings: Se
     client = options._replace(
         host=",".join(urls), context="", timeout_seconds=seconds, is_patient=True
     ).connect()
-    for node, host in sorted(targets, key=_rank):
+    for node, host in sorted(targets, key=_removal_order):
         if node is not None:
             try:
                 _drain(client, node, settings)
@@ -76,7 +76,7 @@ def remove_nodes(options: GlobalOptions, references: Sequence[str], settings: Se
         if host is not None:
             _uninstall(options, host, force=settings.force)
         if node is not None:
-            _remove_entry(client, node)
+            _remove_node_entry(client, node)
 
 
 def _find_targets(client: Client, finder: HostFinder, references: Sequence[str]) -> list[_Target]:
@@ -175,7 +175,7 @@ def _remind_of_dns(client: Client, nodes: Sequence[pb.Node]) -> None:
     At a terminal, it lets the user stop before a node that serves is changed. Raises CliError.
     """
     routes = client.read(client.control.ListRoutes, pb.ListRoutesRequest()).routes
-    names = ", ".join(sorted({each.route.host for each in routes}))
+    names = ", ".join(sorted({listed.route.host for listed in routes}))
     if not nodes or not (names or any(service.endpoint.ports for service in client.find(pb.Service))):
         return
     servers = ", ".join(f"{node.description.hostname} ({node.status.addr})" for node in nodes)
@@ -186,7 +186,7 @@ def _remind_of_dns(client: Client, nodes: Sequence[pb.Node]) -> None:
         raise CliError("cancelled: nothing was changed")
 
 
-def _rank(target: _Target) -> tuple[bool, bool, bool]:
+def _removal_order(target: _Target) -> tuple[bool, bool, bool]:
     """Puts Down nodes first, as their votes endanger the majority, and the leader last."""
     node = target.node or pb.Node()
     return (
@@ -210,7 +210,7 @@ def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
         return [task for task in waiting if (task.service_id, task.slot) in slots]
 
     def why_not_replaced() -> str:
-        names = sorted({task.service_name for task in not_running() if not _has_no_node(task)})
+        names = sorted({task.service_name for task in not_running() if not _is_unschedulable(task)})
         return f"tasks of {', '.join(names)} are not running" if names else ""
 
     if node.status.state == pb.NODE_STATE_DOWN:
@@ -233,11 +233,12 @@ def _check_data(client: Client, node: pb.Node, settings: Settings) -> None:
     fail_with([describe_loss(loss) for loss in losses if loses_data(loss)])
 
 
-def _has_no_node(task: pb.Task) -> bool:
+def _is_unschedulable(task: pb.Task) -> bool:
     return task.status.state == pb.TASK_STATE_PENDING and bool(task.status.err)
 
 
 def _save_context(options: GlobalOptions, urls: Sequence[str]) -> None:
+    """Replaces the hosts of the context in use, if there is one and they differ."""
     hosts, name = options.choose()
     if name and hosts.split(",") != list(urls):
         with user_errors():
@@ -274,7 +275,7 @@ def _uninstall(options: GlobalOptions, host: Host, *, force: bool) -> None:
     host.uninstall(force=force)
 
 
-def _remove_entry(client: Client, node: pb.Node) -> None:
+def _remove_node_entry(client: Client, node: pb.Node) -> None:
     name = node.description.hostname
     with suppress(NotFound):
         # Forced, as a node that has just left is not Down yet.

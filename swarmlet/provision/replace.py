@@ -59,7 +59,7 @@ def check_distinct(former: Iterable[Sequence[pb.Node]]) -> None:
     counts = Counter(node.id for node in nodes)
     if shared := [node for node in nodes if counts[node.id] > 1]:
         raise CliError(
-            f"several of these hosts have the name or address of {_described(shared[0])}, which is Down: "
+            f"several of these hosts have the name or address of {_describe_node(shared[0])}, which is Down: "
             "first add only the one that replaces it"
         )
 
@@ -78,20 +78,20 @@ def labels_of(former: Sequence[pb.Node]) -> dict[str, str]:
 def demote(client: Client, host: Host, node: pb.Node) -> None:
     """Demotes a manager that is being replaced. Raises CliError.
 
-    The managers that answer keep theirs, so they are a majority of the smaller group too.
+    The reachable managers keep their votes, so they are a majority of the smaller group too.
     """
 
     def edit(found: pb.Node) -> None:
         if not _is_down(found):
-            raise Refused(f"{_described(node)} is no longer Down, and is not replaced")
+            raise Refused(f"{_describe_node(node)} is no longer Down, and is not replaced")
         found.spec.labels.setdefault(_REPLACED_LABEL, word_of(pb.NodeRole, found.spec.role))
         found.spec.role = pb.NODE_ROLE_WORKER
 
     def why_not_demoted() -> str:
         is_voter = client.get(pb.Node, node.id).HasField("manager_status")
-        return f"{_described(node)} still votes" if is_voter else ""
+        return f"{_describe_node(node)} still votes" if is_voter else ""
 
-    host.say(f"replacing {_described(node)}, which is Down")
+    host.say(f"replacing {_describe_node(node)}, which is Down")
     client.update(pb.Node, node.id, edit)
     wait_until(why_not_demoted, _DEMOTION_TIMEOUT_SECONDS)
 
@@ -102,7 +102,7 @@ def remove(client: Client, node: pb.Node, successor: pb.Node) -> None:
     has_backups = bool(client.get(pb.Cluster).spec.backup.repository)
     notes = _volume_notes(volumes, node, successor, has_backups=has_backups)
     if node.spec.availability != successor.spec.availability:
-        before, now = (word_of(pb.NodeAvailability, each.spec.availability) for each in (node, successor))
+        before, now = (word_of(pb.NodeAvailability, member.spec.availability) for member in (node, successor))
         notes.append(f'its availability was "{before}", and that of the new node is "{now}"')
     warn(notes, f"WARNING: the former {node.description.hostname}: ")
     with suppress(NotFound):
@@ -110,7 +110,7 @@ def remove(client: Client, node: pb.Node, successor: pb.Node) -> None:
 
 
 def _joined_nodes(client: Client) -> list[pb.Node]:
-    """Leaves out the entries of unfinished joins: the leader removes those when their host joins."""
+    """Lists the nodes, except unfinished joins: the leader removes those when their host joins."""
     return [node for node in client.find(pb.Node) if not is_unfinished_join(node)]
 
 
@@ -118,11 +118,15 @@ def _wait_until_down(client: Client, host: Host) -> None:
     """Waits for nodes at the address of a host that is in no swarm: they have only just been lost."""
 
     def still_up() -> list[pb.Node]:
-        return [n for n in _joined_nodes(client) if n.status.addr in host.addresses and not _is_down(n)]
+        return [
+            node
+            for node in _joined_nodes(client)
+            if node.status.addr in host.addresses and not _is_down(node)
+        ]
 
     if nodes := still_up():
-        host.say(f"waiting until {_described(nodes[0])} is Down")
-        reason = f"{_described(nodes[0])} has its address, and is not Down"
+        host.say(f"waiting until {_describe_node(nodes[0])} is Down")
+        reason = f"{_describe_node(nodes[0])} has its address, and is not Down"
         try:
             wait_until(lambda: reason * bool(still_up()), _DOWN_TIMEOUT_SECONDS)
         except CliError as error:
@@ -130,19 +134,19 @@ def _wait_until_down(client: Client, host: Host) -> None:
 
 
 def _check_safe(host: Host, former: Sequence[pb.Node]) -> None:
-    """Raises Refused if one of them may still run, or if they were different servers."""
+    """Raises Refused if one of the former nodes may still run, or if they were different servers."""
     for node in former:
         answers = node.manager_status.reachability == pb.REACHABILITY_REACHABLE
         if (answers or not is_silent(node)) and node.status.addr not in host.addresses:
             sign = "it answers as a manager" if answers else node.status.message
             raise Refused(
-                f"it has the name of {_described(node)}, which is Down, but whose daemon may still run: "
+                f"it has the name of {_describe_node(node)}, which is Down, but whose daemon may still run: "
                 f'{sign}\nTo keep both, rename this host: "hostnamectl set-hostname NAME". '
                 + _how_to_remove(node)
             )
     if len({(node.description.hostname, node.status.addr) for node in former}) > 1:
         raise Refused(
-            f"it has the name or address of several Down nodes: {', '.join(map(_described, former))}. "
+            f"it has the name or address of several Down nodes: {', '.join(map(_describe_node, former))}. "
             'Remove those that it does not replace with "swarmlet node rm --uninstall ID"'
         )
 
@@ -150,6 +154,7 @@ def _check_safe(host: Host, former: Sequence[pb.Node]) -> None:
 def _volume_notes(
     volumes: Iterable[pb.Volume], node: pb.Node, successor: pb.Node, *, has_backups: bool
 ) -> list[str]:
+    """Returns advice on the replaced node's volumes and paths: how to restore, claim or release them."""
     name, present = successor.description.hostname, set(successor.description.volumes.names)
     notes, unclaimed = [], []
     for volume in volumes:
@@ -195,5 +200,5 @@ def _is_down(node: pb.Node) -> bool:
     return node.status.state == pb.NODE_STATE_DOWN
 
 
-def _described(node: pb.Node) -> str:
+def _describe_node(node: pb.Node) -> str:
     return f"{node.description.hostname} ({node.id}, {node.status.addr})"

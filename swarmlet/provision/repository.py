@@ -62,7 +62,7 @@ class Repository:
         host.pull(self.image or layout.DEFAULT_IMAGE)
         listed = self._restic(host, ["snapshots", "--json", "--tag", layout.STATE], LIST_TIMEOUT_SECONDS)
         snapshots = filter(None, map(layout.snapshot_of, json.loads(listed)))
-        snapshot = self._choose([each for each in snapshots if each.cluster_id.startswith(swarm_id)], at)
+        snapshot = self._choose([found for found in snapshots if found.cluster_id.startswith(swarm_id)], at)
         content = self._restic(host, ["dump", snapshot.id, layout.STATE_PATH], READ_TIMEOUT_SECONDS)
         sealed = file_format.decode(content, f"the state in {self.url}")
         try:
@@ -71,12 +71,17 @@ class Repository:
             raise CliError(f"{error.message}: check {PASSPHRASE} in the credentials") from None
 
     def _choose(self, snapshots: Sequence[pb.BackupSnapshot], at: datetime | None) -> pb.BackupSnapshot:
-        swarms = {each.cluster_id: each for each in sorted(snapshots, key=lambda each: each.time.seconds)}
+        """Returns the newest snapshot up to `at`. Raises CliError for none, or for several swarms."""
+        swarms = {
+            snapshot.cluster_id: snapshot
+            for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.time.seconds)
+        }
         if len(swarms) > 1:
             raise CliError(
                 f"{self.url} has backups of several swarms; choose one with --swarm-id:"
                 + "".join(
-                    f"\n  {id_}  until {s.time.ToDatetime():%Y-%m-%d %H:%M} UTC" for id_, s in swarms.items()
+                    f"\n  {id_}  until {latest.time.ToDatetime():%Y-%m-%d %H:%M} UTC"
+                    for id_, latest in swarms.items()
                 )
             )
         chosen = layout.newest(snapshots, at)
@@ -102,10 +107,12 @@ class Repository:
         done = session.run(host.destination, host.as_root(line), setup_line(self.url, self.credentials))
         if done.status == 0:
             return done.data
-        said = "\n".join(done.errors.splitlines()[-3:])
+        last_errors = "\n".join(done.errors.splitlines()[-3:])
         reasons = {
             _NO_REPOSITORY: f"there is no repository at {self.url}",
             _WRONG_PASSWORD: f"{PASSWORD} in the credentials is not the password of {self.url}",
-            **dict.fromkeys(_TIMED_OUT, f"{self.url} did not answer within {timeout_seconds} s\n{said}"),
+            **dict.fromkeys(
+                _TIMED_OUT, f"{self.url} did not answer within {timeout_seconds} s\n{last_errors}"
+            ),
         }
-        raise CliError(reasons.get(done.status, f"cannot read {self.url}: {said}"))
+        raise CliError(reasons.get(done.status, f"cannot read {self.url}: {last_errors}"))

@@ -1,8 +1,9 @@
 """Restarts nodes one at a time: the order and the safeguards of `node upgrade`, `node reboot` and Ansible.
 
-The run's record has the nodes that are left, and the turn, which one command has at a time. What a turn must
-undo is in labels of its node: they change in the same write as the node, and a swarm that is being upgraded
-may keep no records yet. So an interrupted run can be repeated, also from another computer.
+The command record has the remaining nodes and the restart lease, which one command holds at a time. What must
+be undone after a restart is in labels of the node: they change in the same write as the node, and a swarm
+that is being upgraded may keep no records yet. So an interrupted run can be repeated, also from another
+computer.
 """
 
 from __future__ import annotations
@@ -39,15 +40,16 @@ class Progress(Protocol):
 
 
 class RollingRestart:
-    """Within the block of `open_work`, the caller calls `begin`, `confirm` and `finish` for each node.
+    """The safeguards around each node's restart.
 
-    It restarts the node after `confirm`.
+    Within the block of `open_work`, the caller calls `begin`, `confirm` and `finish` for each node. It
+    restarts the node after `confirm`.
     """
 
-    _work: CommandRecord
+    _record: CommandRecord
 
     def __init__(self, options: GlobalOptions, timeout_seconds: float) -> None:
-        """The timeout is for each wait. Raises CliError."""
+        """Connects to the swarm. The timeout applies to each wait. Raises CliError."""
         # A swarm without a leader is reported in the usual time.
         options.connect().get(pb.Cluster)
         # Managers restart, and the connection goes to one of them.
@@ -55,11 +57,11 @@ class RollingRestart:
         self._timeout_seconds = timeout_seconds
 
     def open_work(self, kind: str, names: Iterable[str], words: Sequence[str] = ()) -> CommandRecord:
-        """Returns the run's work, which the caller begins with the nodes that are due."""
+        """Returns the run's command record, which the caller begins with the nodes that are due."""
         listed = ", ".join(sorted(names))
-        self._work = CommandRecord(self.client, f"the {kind} of {listed or 'all nodes'}", words=words)
-        self.client = self._work.client
-        return self._work
+        self._record = CommandRecord(self.client, f"the {kind} of {listed or 'all nodes'}", words=words)
+        self.client = self._record.client
+        return self._record
 
     def in_order(self, node_ids: Iterable[str]) -> Iterator[pb.Node]:
         """Yields a node that was interrupted, then workers, managers, and whichever is the leader by then."""
@@ -70,30 +72,30 @@ class RollingRestart:
             yield node
 
     def begin(self, node: pb.Node, progress: Progress) -> None:
-        """Waits until the node may restart, and records that its turn has begun. Raises CliError."""
+        """Waits for the restart lease, and labels the node's restart as begun. Raises CliError."""
         with progress.step("wait for the other managers"):
-            self._wait_for_turn(node, progress)
-            lacking = {each.id: each.name for each in not_running(self.client)}
+            self._acquire_lease(node, progress)
+            lacking = {service.id: service.name for service in not_running(self.client)}
             if BEGUN_LABEL not in self.client.get(pb.Node, node.id).spec.labels:
                 if lacking:
-                    progress.say(f"not waiting for services that lack tasks already: {_listed(lacking)}")
+                    progress.say(f"not waiting for services that lack tasks already: {_join_names(lacking)}")
                 self.label(node.id, BEGUN_LABEL, ",".join(lacking))
 
     def confirm(self, node: pb.Node, progress: Progress) -> None:
-        """Waits until it is still, or again, the node's turn: the command may have slept since `begin`."""
+        """Renews or retakes the node's restart lease: the command may have been suspended since `begin`."""
         with progress.step("wait for the other managers"):
-            self._wait_for_turn(node, progress)
+            self._acquire_lease(node, progress)
 
     def drain(self, node: pb.Node, progress: Progress) -> None:
         """Moves the node's tasks away, unless that interrupts a service or loses data. Raises CliError."""
-        if names := self._only_on(node):
+        if names := self._services_only_on(node):
             progress.say(f"not draining, as no other node runs {', '.join(names)}")
-        elif names := self._with_data_on(node):
+        elif names := self._services_with_data_on(node):
             progress.say(f"not draining, as it has data of {', '.join(names)}")
         elif self._has_others(node):
             progress.say("draining")
             with progress.step("drain the node"):
-                self._empty(node, progress)
+                self._drain_and_wait(node, progress)
 
     def wait_for_budgets(self, node: pb.Node, progress: Progress) -> None:
         """Waits until the budgets let the node's replicas stop, before its host goes down. Raises CliError.
@@ -113,10 +115,13 @@ class RollingRestart:
             self.wait_until(why_not)
             if self._exceeds_a_budget(node):
                 progress.say("draining, as it has more replicas than may be missing at once")
-                self._empty(node, progress)
+                self._drain_and_wait(node, progress)
 
     def finish(self, node_id: str, progress: Progress, version: str = "") -> None:
-        """Waits for the node, with this version if one is given, and for the services. Raises CliError."""
+        """Waits for the restarted node and the services, undoes its drain, and releases the restart lease.
+
+        The node must report `version`, if one is given. Raises CliError.
+        """
 
         def why_not_back() -> str:
             found = self.client.get(pb.Node, node_id)
@@ -124,8 +129,10 @@ class RollingRestart:
             return why_not_ready(found) or ("" if is_new else "it does not report the new version")
 
         def why_not_running() -> str:
-            lacking = {each.id: each.name for each in not_running(self.client) if each.id not in excused}
-            return f"tasks of {_listed(lacking)} are not running" if lacking else ""
+            lacking = {
+                service.id: service.name for service in not_running(self.client) if service.id not in excused
+            }
+            return f"tasks of {_join_names(lacking)} are not running" if lacking else ""
 
         with progress.step("wait until the node is back"):
             self.wait_until(why_not_back)
@@ -141,7 +148,7 @@ class RollingRestart:
                 self.label(node_id, BEGUN_LABEL, None)
                 raise
             self.label(node_id, BEGUN_LABEL, None)
-            self._work.update(turn="", restarted_node_id=node_id)
+            self._record.update(turn="", restarted_node_id=node_id)
 
     def label(self, node_id: str, key: str, value: str | None) -> None:
         """Sets a label of the node; None removes it. Raises CliError."""
@@ -172,23 +179,24 @@ class RollingRestart:
 
         wait_until(attempt, self._timeout_seconds, work_left)
 
-    def _wait_for_turn(self, node: pb.Node, progress: Progress) -> None:
+    def _acquire_lease(self, node: pb.Node, progress: Progress) -> None:
+        """Waits until the node may restart, and takes the restart lease for it."""
         report = reporter(progress.say)
 
         def why_not() -> str:
             if reason := self._why_not_restart(node):
                 return reason
-            if obstacle := self._work.update(turn=node.id):
+            if obstacle := self._record.update(turn=node.id):
                 report([obstacle])
                 return obstacle
             # Only now can no other command change the answer.
             if reason := self._why_not_restart(node):
-                self._work.update(turn="")
+                self._record.update(turn="")
             return reason
 
         self.wait_until(why_not)
 
-    def _empty(self, node: pb.Node, progress: Progress) -> None:
+    def _drain_and_wait(self, node: pb.Node, progress: Progress) -> None:
         self.client.update(pb.Node, node.id, _drain)
         drain = DrainProgress(self.client, node.id, progress.say)
         self.wait_until(drain.why_not_empty, drain.tasks_left)
@@ -196,7 +204,7 @@ class RollingRestart:
     def _exceeds_a_budget(self, node: pb.Node) -> bool:
         """Whether the node runs more replicas of a service or group than its budget lets stop at once."""
         tasks = self.client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
-        specs = {each.id: each.spec for each in self.client.find(pb.Service)}
+        specs = {service.id: service.spec for service in self.client.find(pb.Service)}
         running = (specs.get(task.service_id) for task in tasks if is_running(task) and not task.one_off)
         limited = [spec for spec in running if spec is not None and spec.HasField("disruption_budget")]
         counts = Counter(budget_group(spec) or spec.name for spec in limited)
@@ -205,14 +213,14 @@ class RollingRestart:
             for spec in limited
         )
 
-    def _with_data_on(self, node: pb.Node) -> list[str]:
+    def _services_with_data_on(self, node: pb.Node) -> list[str]:
         losses = losses_of_drain(self.client, node)
         return sorted({loss.service for loss in losses if loss.kind != pb.LOSS_KIND_BUDGET})
 
     def _why_not_restart(self, node: pb.Node) -> str:
         """Returns why the node may not restart now; empty if it may.
 
-        Nodes whose turn has begun must be ready again, and for a manager all other managers.
+        Nodes whose restart has begun must be ready again, and for a manager all other managers.
         """
         is_manager = node.HasField("manager_status")
         reasons = []
@@ -225,7 +233,7 @@ class RollingRestart:
                 reasons.append(f"{reason} since its turn to restart. {how_to_skip(other)}\nIt is still so")
         return ", ".join(reasons)
 
-    def _only_on(self, node: pb.Node) -> list[str]:
+    def _services_only_on(self, node: pb.Node) -> list[str]:
         """Returns the services that a drain would interrupt, and that a daemon's restart does not."""
         running = [task for task in self.client.find(pb.Task) if is_running(task) and not is_router(task)]
         elsewhere = {task.service_id for task in running if task.node_id != node.id and is_ready(task)}
@@ -233,17 +241,17 @@ class RollingRestart:
         return sorted({task.service_name for task in here if task.service_id not in elsewhere})
 
     def _has_others(self, node: pb.Node) -> bool:
-        """Whether its tasks could go anywhere; if not, draining would only stop them."""
+        """Whether another node is Ready and active; if not, a drain would only stop the tasks."""
         return any(
-            each.id != node.id
-            and each.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
-            and each.status.state == pb.NODE_STATE_READY
-            for each in self.client.find(pb.Node)
+            other.id != node.id
+            and other.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+            and other.status.state == pb.NODE_STATE_READY
+            for other in self.client.find(pb.Node)
         )
 
 
 def how_to_skip(node: pb.Node) -> str:
-    """Says how to go on without a node that has not come back from its turn."""
+    """Returns advice on how to continue without a node that has not come back from its restart."""
     labels = (label for label in (REBOOT_LABEL, BEGUN_LABEL, DRAINED_LABEL) if label in node.spec.labels)
     flags = "".join(f" --label-rm {label}" for label in labels)
     if before := node.spec.labels.get(DRAINED_LABEL):
@@ -264,15 +272,17 @@ def unlock_notices(client: Client, hosts: Mapping[str, Host]) -> list[str]:
 
 
 def _rank(node: pb.Node) -> tuple[bool, bool, bool, str]:
+    """Sort key: an interrupted node first, then workers, managers, and the leader."""
     is_manager = node.spec.role == pb.NODE_ROLE_MANAGER
     return not is_begun(node), is_manager, node.manager_status.leader, node.description.hostname
 
 
-def _listed(names: dict[str, str]) -> str:
+def _join_names(names: dict[str, str]) -> str:
     return ", ".join(sorted(names.values()))
 
 
 def _drain(node: pb.Node) -> None:
+    """Sets the node's availability to drain, and saves the previous one in a label."""
     if DRAINED_LABEL not in node.spec.labels:
         node.spec.labels[DRAINED_LABEL] = word_of(pb.NodeAvailability, node.spec.availability)
     node.spec.availability = pb.NODE_AVAILABILITY_DRAIN

@@ -28,7 +28,7 @@ class Settings(NamedTuple):
     drain: bool
     force: bool
     timeout_seconds: float
-    """For each wait."""
+    """The timeout of each wait."""
 
 
 def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settings) -> None:
@@ -39,11 +39,11 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
     new = version.current()
 
     def is_downgrade(installed: str) -> bool:
-        return not settings.force and _order(installed) > _order(new)
+        return not settings.force and _version_key(installed) > _version_key(new)
 
     has_reinstalled = reinstall_broken(options, names, is_downgrade, settings.timeout_seconds)
     restart = RollingRestart(options, settings.timeout_seconds)
-    work = restart.open_work("upgrade", names)
+    record = restart.open_work("upgrade", names)
     client = restart.client
     hosts = HostFinder(client, options, "node upgrade").find(
         names, lambda node: node.description.swarmlet_version != new or is_begun(node)
@@ -57,8 +57,8 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
         host.copy_release()
     for line in unlock_notices(client, hosts):
         click.echo(line, err=True)
-    with work:
-        work.begin(hosts)
+    with record:
+        record.begin(hosts)
         try:
             for node in restart.in_order(hosts):
                 host = hosts[node.id]
@@ -82,18 +82,21 @@ def refuse_downgrade(upgrades: Iterable[tuple[pb.Node, str]], advice: str) -> No
         [
             f"{node.description.hostname} has the newer version {running}, and would get {new}: {advice}"
             for node, new in upgrades
-            if _order(running := node.description.swarmlet_version) > _order(new)
+            if _version_key(running := node.description.swarmlet_version) > _version_key(new)
         ]
     )
 
 
 def announces_restarts(node: pb.Node) -> bool:
     """Whether its version tells the leader before it stops, and as a leader honours that: 0.2 and newer."""
-    return _order(node.description.swarmlet_version) >= (0, 2)
+    return _version_key(node.description.swarmlet_version) >= (0, 2)
 
 
 def lengthen_heartbeat(client: Client) -> None:
-    """Keeps nodes from going Down while they restart, if any has version 0.1. Raises CliError."""
+    """Lengthens the heartbeat period if a node has version 0.1, so that restarting nodes do not go Down.
+
+    Raises CliError.
+    """
 
     def lengthen(cluster: pb.Cluster) -> None:
         cluster.spec.labels[_HEARTBEAT_LABEL] = str(cluster.spec.dispatcher.heartbeat_period_ns)
@@ -119,7 +122,7 @@ def restore_heartbeat(client: Client) -> None:
         click.echo("WARNING: if this run lengthened the heartbeat period, the next one restores it", err=True)
 
 
-def _order(text: str) -> tuple[int, ...]:
-    """Returns the release's numbers, then the commit's. Nodes that report no version have 0.1."""
+def _version_key(text: str) -> tuple[int, ...]:
+    """Parses a version into a sort key: the release's numbers, then the commit's. The default is 0.1."""
     found = re.match(r"(\d+)\.(\d+)\.(\d+)(?:\+(\d+)\.)?", text)
     return tuple(int(number or 0) for number in found.groups()) if found else (0, 1, 0, 0)

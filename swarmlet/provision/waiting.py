@@ -15,7 +15,7 @@ from swarmlet.client.options import GlobalOptions
 _POLL_SECONDS = 0.5
 _ELECTION_TIMEOUT_SECONDS = 90.0
 _PARALLEL_MAX = 8
-"""Each may need a session with a manager, and sshd allows ten on one connection."""
+"""The limit of parallel hosts: each may need a session with a manager, and sshd allows ten per login."""
 
 Item = TypeVar("Item")
 
@@ -57,7 +57,7 @@ def reporter(say: Callable[[str], None]) -> Callable[[list[str]], None]:
 
 
 def parallel_failures_of(act: Callable[[Item], object], items: Sequence[Item]) -> list[str]:
-    """Like `failures_of`, with a thread for each item."""
+    """Calls `act` for the items in parallel threads, and returns the text of each CliError."""
     slots = threading.Semaphore(_PARALLEL_MAX)
 
     def run(item: Item, result: Future[object]) -> None:

@@ -38,10 +38,10 @@ class DialFailed(CliError):
 
 
 class Attempt:
-    """`connect` blocks; the other methods are for another thread."""
+    """A connection attempt to one host. `connect` blocks; the other methods are for another thread."""
 
     def __init__(self, host: Destination, *, is_interactive: bool, without_relay: set[str]) -> None:
-        """`without_relay` are the URLs of hosts whose version has no `system dial-stdio`; it may grow."""
+        """Prepares the attempt, which adds the host's URL to `without_relay` if it lacks `dial-stdio`."""
         self.host = host
         self.is_interactive = is_interactive
         self._without_relay = without_relay
@@ -55,7 +55,7 @@ class Attempt:
         return self._login is not None and self._login.is_authenticating()
 
     def cancel(self) -> None:
-        """Ends the session. A login without questions goes on, so that later commands can share it."""
+        """Ends the session. A non-interactive login continues, so that later commands can share it."""
         self._is_cancelled = True
         if self._login is not None and self.is_interactive:
             self._login.cancel()
@@ -82,8 +82,9 @@ class Attempt:
         return self._start_relay()
 
     def _start_relay(self) -> Connection:
+        """Logs in if needed, runs the relay on the host, and waits for its greeting. Raises DialFailed."""
         host = self.host
-        command = _sent_relay(host) if host.url in self._without_relay else host.dial_command
+        command = _inline_relay_command(host) if host.url in self._without_relay else host.dial_command
         with tempfile.TemporaryFile() as errors:
             try:
                 if not session.is_shared(host):
@@ -96,7 +97,7 @@ class Attempt:
                 raise DialFailed(str(error)) from None
             stream = self._stream = socket.socket(fileno=opened.detach())
             try:
-                if _is_greeted(stream):
+                if _await_greeting(stream):
                     threading.Thread(target=os.waitpid, args=(pid, 0), daemon=True).start()
                     return Connection(stream)
             except TimeoutError:
@@ -123,7 +124,7 @@ def info_of(connection: Connection) -> control_pb2.SwarmInfoResponse:
         raise DialFailed(f"the daemon does not answer: {error.details()}") from None
 
 
-def _is_greeted(stream: socket.socket) -> bool:
+def _await_greeting(stream: socket.socket) -> bool:
     """Waits for the relay's greeting. Returns False if the session ends first. Raises TimeoutError."""
     deadline = time.monotonic() + _GREETING_TIMEOUT_SECONDS
     stream.settimeout(_GREETING_TIMEOUT_SECONDS)
@@ -138,7 +139,7 @@ def _is_greeted(stream: socket.socket) -> bool:
     return False
 
 
-def _sent_relay(host: Destination) -> str:
+def _inline_relay_command(host: Destination) -> str:
     """Returns a command that carries the relay's source.
 
     For hosts whose version has no `system dial-stdio`. Encoded, so that every shell passes it on whole.

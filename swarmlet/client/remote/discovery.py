@@ -33,8 +33,11 @@ def update(
     connection: Connection,
     info: control_pb2.SwarmInfoResponse,
 ) -> contexts.Learned:
-    """Returns what the context knows now, and stores it. `host` has answered with `info`. Never fails."""
-    members = {each.node_id for each in info.managers}
+    """Refreshes, stores and returns the learned managers of the context `name`.
+
+    `host` has responded with `info`. Never fails: if the query does, `before` is returned.
+    """
+    members = {manager.node_id for manager in info.managers}
     if set(before.managers.values()) == members and before.managers.get(host.url) == info.node_id:
         return before
     request = control_pb2.ListNodesRequest(filters=[pb.Filter(key="role", values=["manager"])])
@@ -94,37 +97,41 @@ def learn(
 
 def leads_to(url: str, node: Node) -> bool:
     """Whether the URL has the node's name or address, or the host that it was added by."""
-    place, label = Destination(url), _label_of(node)
-    is_named = place.host in (node.status.addr, _address_of(node), node.description.hostname)
-    return is_named or (label is not None and (label.host, label.port) == (place.host, place.port))
+    destination, label = Destination(url), _parse_ssh_label(node)
+    is_named = destination.host in (node.status.addr, _manager_host(node), node.description.hostname)
+    return is_named or (
+        label is not None and (label.host, label.port) == (destination.host, destination.port)
+    )
 
 
 def _url_of(node: Node, host: Destination, own: Node) -> str:
-    """How a user who reaches the node `own` at `host` would reach `node`; empty if there is no way."""
-    label, own_label = _label_of(node), _label_of(own)
+    """Derives the ssh URL of `node` from `host`, which reaches the node `own`; empty if there is none."""
+    label, own_label = _parse_ssh_label(node), _parse_ssh_label(own)
     # A label may be a name from somebody else's SSH configuration.
-    prefers_address = host.host == _address_of(own) and own_label is not None and own_label.host != host.host
-    place = Destination(host.url)
+    prefers_address = (
+        host.host == _manager_host(own) and own_label is not None and own_label.host != host.host
+    )
+    destination = Destination(host.url)
     if label is not None and not prefers_address:
-        place.host, place.port = label.host, label.port
+        destination.host, destination.port = label.host, label.port
         if own_label is not None and own_label.user == host.user:
-            place.user = label.user
+            destination.user = label.user
     else:
-        place.host = _address_of(node)
-        if place.host.startswith("127.") or place.host == "::1":
+        destination.host = _manager_host(node)
+        if destination.host.startswith("127.") or destination.host == "::1":
             return ""
     try:
-        return Destination(place.url).url
+        return Destination(destination.url).url
     except ValueError:
         return ""
 
 
-def _label_of(node: Node) -> Destination | None:
+def _parse_ssh_label(node: Node) -> Destination | None:
     try:
         return Destination(node.spec.labels.get(SSH_LABEL, ""))
     except ValueError:
         return None
 
 
-def _address_of(node: Node) -> str:
+def _manager_host(node: Node) -> str:
     return node.manager_status.addr.rpartition(":")[0].strip("[]")

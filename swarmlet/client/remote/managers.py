@@ -1,7 +1,7 @@
 """Connections to a daemon through ssh: to one host, or to the first of several that can serve.
 
-A host that has lost power is as silent as a slow one. So no attempt is given up early: the next host is
-tried beside it (as in RFC 8305), and the first manager that answers gets the command's requests.
+A host without power cannot be told from a slow one. So no attempt is abandoned early: the next host is tried
+in parallel (as in RFC 8305), and the first manager that responds gets the command's requests.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ class _Reached(NamedTuple):
 
     @property
     def rank(self) -> _Rank:
+        """How well the daemon can serve commands; the lowest rank is preferred."""
         if not self.info.control_available:
             return _Rank.NO_MANAGER
         if self.info.leader_id:
@@ -45,10 +46,10 @@ class _Reached(NamedTuple):
 
 
 class Managers:
-    """What `client.Address` is for a local socket."""
+    """Connects through ssh to the best of several hosts. The remote counterpart of `client.Address`."""
 
     def __init__(self, urls: str, context: str = "") -> None:
-        """`urls` are separated by commas; `context` is the one that they come from. Raises CliError."""
+        """Parses the comma-separated `urls`, and adds the managers that `context` knows. Raises CliError."""
         self._given = [session.parse(url).url for url in urls.split(",")]
         self._context = context
         try:
@@ -61,7 +62,7 @@ class Managers:
         self.current = self._hosts[0]
         """The host of the last connection."""
         self._failures: dict[str, DialFailed] = {}
-        self._overtaken: set[str] = set()
+        self._slow_urls: set[str] = set()
         """Hosts that were still silent when another one had answered."""
         self._error: CliError | None = None
         self._first: Connection | None = None
@@ -75,7 +76,7 @@ class Managers:
             try:
                 self._first = self._choose()
             except CannotConnect:
-                is_restarting = any(each.status == relay.RESTARTING for each in self._failures.values())
+                is_restarting = any(failure.status == relay.RESTARTING for failure in self._failures.values())
                 if not is_restarting or time.monotonic() > deadline:
                     raise
                 time.sleep(_RESTART_PAUSE_SECONDS)
@@ -105,9 +106,9 @@ class Managers:
         return [session.parse(url) for url in dict.fromkeys([*self._given, *self._learned.managers])]
 
     def _choose(self) -> Connection:
-        """A manager that has a leader; failing that, any manager, or any daemon. Raises CannotConnect."""
+        """Connects to a manager with a leader, else any manager, else any daemon. Raises CannotConnect."""
         hosts = sorted(self._hosts, key=self._order)
-        found = sorted(self._race(hosts), key=lambda each: each.rank)
+        found = sorted(self._race(hosts), key=lambda reached: reached.rank)
         if not found:
             text = "Cannot connect to the swarmlet daemon at {}: {}"
             raise CannotConnect("\n".join(text.format(host.url, self._failures[host.url]) for host in hosts))
@@ -121,11 +122,12 @@ class Managers:
         return chosen.connection
 
     def _order(self, host: Destination) -> tuple[bool, ...]:
+        """Sort key: hosts with a shared connection first; slow, failed and removed hosts last."""
         has_failed, is_removed = host.url in self._failures, host.url in self._learned.removed
-        return is_removed, has_failed, host.url in self._overtaken, not session.is_shared(host)
+        return is_removed, has_failed, host.url in self._slow_urls, not session.is_shared(host)
 
     def _race(self, hosts: list[Destination]) -> list[_Reached]:
-        """Tries the hosts, each after a failure or a short delay, until a manager with a leader answers.
+        """Tries the hosts, reached after a failure or a short delay, until a manager with a leader answers.
 
         Only an attempt that starts alone may ask the user. One that would have to is repeated alone.
         """
@@ -135,7 +137,7 @@ class Managers:
         outcomes: queue.SimpleQueue[tuple[Attempt, _Reached | DialFailed]] = queue.SimpleQueue()
         try:
             while waiting or needing_user or running:
-                is_asking = any(each.is_interactive and each.is_authenticating for each in running)
+                is_asking = any(other.is_interactive and other.is_authenticating for other in running)
                 if (waiting and not is_asking) or not running:
                     host = (waiting or needing_user).pop(0)
                     if found and host.url in self._failures and self._failures[host.url].status == FAILED:
@@ -152,13 +154,13 @@ class Managers:
                     attempt, outcome = outcomes.get(timeout=ssh.ATTEMPT_DELAY_SECONDS)
                 except queue.Empty:
                     # The silent host may be the leader that the others are replacing.
-                    if not waiting and any(each.rank == _Rank.ELECTING for each in found):
+                    if not waiting and any(reached.rank == _Rank.ELECTING for reached in found):
                         break
                     continue
                 running.remove(attempt)
                 if isinstance(outcome, _Reached):
                     self._failures.pop(attempt.host.url, None)
-                    self._overtaken.discard(attempt.host.url)
+                    self._slow_urls.discard(attempt.host.url)
                     found.append(outcome)
                     if outcome.rank == _Rank.HAS_LEADER:
                         break
@@ -168,13 +170,14 @@ class Managers:
                     self._failures[attempt.host.url] = outcome
         finally:
             for attempt in running:
-                self._overtaken.add(attempt.host.url)
+                self._slow_urls.add(attempt.host.url)
                 attempt.cancel()
         return found
 
     def _run(
         self, attempt: Attempt, outcomes: queue.SimpleQueue[tuple[Attempt, _Reached | DialFailed]]
     ) -> None:
+        """Makes the connection attempt, and puts its result or failure on the queue."""
         outcome: _Reached | DialFailed = DialFailed("the connection broke")
         try:
             outcome = self._reach(attempt)

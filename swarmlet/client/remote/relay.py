@@ -38,7 +38,7 @@ def relay(path: str = "") -> int:
     # systemd listens in the place of a daemon that has failed.
     if os.access(f"{path}.failure", os.F_OK):
         return _not_running(path)
-    start_new_thread(_upload, (daemon,))
+    start_new_thread(_forward_stdin, (daemon,))
     try:
         data = GREETING
         while data:
@@ -48,7 +48,7 @@ def relay(path: str = "") -> int:
     return 0
 
 
-def _upload(daemon: socket) -> None:
+def _forward_stdin(daemon: socket) -> None:
     while data := os.read(0, _READ_BYTES):
         try:
             daemon.sendall(data)
@@ -71,6 +71,7 @@ def _default_socket() -> str:
 
 
 def _not_running(path: str) -> int:
+    """Prints why the daemon at the socket is unreachable, and returns the matching exit status."""
     try:
         if os.access(f"{path}.failure", os.R_OK):
             with open(f"{path}.failure", errors="replace") as note:  # noqa: PTH123

@@ -31,7 +31,7 @@ class Completed(NamedTuple):
 
     @property
     def output(self) -> str:
-        return _text(self.data)
+        return _decode_output(self.data)
 
 
 def parse(text: str) -> Destination:
@@ -45,7 +45,7 @@ def parse(text: str) -> Destination:
 
 
 def is_shared(destination: Destination) -> bool:
-    """Whether a shared ssh connection to it exists. Raises SshFailed."""
+    """Whether a shared ssh connection to the host exists. Raises SshFailed."""
     try:
         return destination.is_shared()
     except OSError as error:
@@ -53,7 +53,7 @@ def is_shared(destination: Destination) -> bool:
 
 
 class Login:
-    """Opens the shared connection. Only here may ssh ask questions."""
+    """Opens the shared connection. Only here may ssh prompt the user."""
 
     def __init__(self, destination: Destination, *, is_interactive: bool = True) -> None:
         """Starts ssh. Raises SshFailed."""
@@ -75,7 +75,7 @@ class Login:
             )
         except OSError as error:
             self._log.close()
-            raise _cannot_run(error) from None
+            raise _spawn_error(error) from None
 
     def is_authenticating(self) -> bool:
         """Whether the server has answered, and the login has not ended yet."""
@@ -102,12 +102,15 @@ def share(destination: Destination) -> None:
 
 
 def needs_user(errors: str) -> bool:
-    """Whether a login without questions has failed for want of a password or a host key's confirmation."""
+    """Whether a non-interactive login failed because it needs a password or a host key's confirmation."""
     return "Permission denied" in errors or "Host key verification failed" in errors
 
 
 def unshare(destination: Destination) -> None:
-    """Makes the next session log in anew, and so get the user's current groups. Open sessions go on."""
+    """Stops sharing the ssh connection, so that the next session logs in and gets the user's current groups.
+
+    Open sessions continue.
+    """
     _run(destination.command("-O", "stop"), b"")
 
 
@@ -131,23 +134,24 @@ def explain(destination: Destination, errors: str) -> str:
 
 def text_of(file: IO[bytes]) -> str:
     file.seek(0)
-    return _text(file.read())
+    return _decode_output(file.read())
 
 
-def _text(data: bytes) -> str:
+def _decode_output(data: bytes) -> str:
     return data.decode(errors="replace").replace("\r\n", "\n").strip()
 
 
-def _cannot_run(error: OSError) -> SshFailed:
+def _spawn_error(error: OSError) -> SshFailed:
     return SshFailed(f"cannot run ssh: {error.strerror}. Install OpenSSH's client")
 
 
 def _run(words: Sequence[str], stdin: bytes) -> Completed:
+    """Runs an ssh command line, and returns its exit status and output. Raises SshFailed."""
     # Not pipes: the process that holds the shared connection may keep them open.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         try:
             status = subprocess.run(words, input=stdin, stdout=output, stderr=errors, check=False).returncode
         except OSError as error:
-            raise _cannot_run(error) from None
+            raise _spawn_error(error) from None
         output.seek(0)
         return Completed(FAILED if status < 0 else status, output.read(), text_of(errors))

@@ -36,7 +36,7 @@ class Destination:
     """`ssh://[user@]host[:port][/socket]`; the scheme may be left out."""
 
     def __init__(self, text: str) -> None:
-        """Raises ValueError with the reason."""
+        """Parses an ssh URL. Raises ValueError with the reason."""
         authority, _, path = text.removeprefix(SCHEME).partition("/")
         self.user, at, place = authority.rpartition("@")
         if place.startswith("[") and "]" in place:
@@ -73,7 +73,7 @@ class Destination:
     def command(self, *options: str, run: str = "") -> list[str]:
         """The command line of ssh; `run` is for the host's shell. Raises OSError."""
         # %C stands for the host, port and user that the SSH configuration makes of the name.
-        settings = (f'ControlPath="{_control_directory()}/{self._prefix}%C"', *_OPTIONS)
+        settings = (f'ControlPath="{_control_directory()}/{self._socket_prefix}%C"', *_OPTIONS)
         words = ["ssh", "-T", *options, *(f"-o{setting}" for setting in settings)]
         words += ["-l", self.user] if self.user else []
         words += ["-p", self.port] if self.port else []
@@ -83,7 +83,7 @@ class Destination:
         """Whether a shared connection is open. Raises OSError."""
         directory = _control_directory()
         for name in os.listdir(directory):  # noqa: PTH208 - pathlib is slow to import
-            if name.startswith(self._prefix):
+            if name.startswith(self._socket_prefix):
                 probe = socket(AF_UNIX)
                 try:
                     if probe.connect_ex(f"{directory}/{name}") == 0:
@@ -106,7 +106,7 @@ class Destination:
         return os.posix_spawnp("ssh", words, os.environ, file_actions=files, setpgroup=0)
 
     def open(self, run: str, errors: int | None = None) -> tuple[socket, int]:
-        """Like `spawn`; also returns a socket that is the session's input and output."""
+        """Starts `run` on the host. Returns a socket for its input and output, and the pid of ssh."""
         ours, theirs = socketpair()
         try:
             return ours, self.spawn(run=run, stdio=theirs.fileno(), errors=errors)
@@ -117,13 +117,13 @@ class Destination:
             theirs.close()
 
     @property
-    def _prefix(self) -> str:
+    def _socket_prefix(self) -> str:
         return f"{crc32(str(self).encode()):08x}"
 
 
 def _is_word(text: str, punctuation: str) -> bool:
-    """Whether neither ssh nor a shell can take it for anything but a name."""
-    is_plain = all(each.isalnum() or each in punctuation for each in text)
+    """Whether the text is a plain name, without special meaning to ssh or a shell."""
+    is_plain = all(char.isalnum() or char in punctuation for char in text)
     return is_plain and text.isascii() and 0 < len(text) < 256 and text[0] != "-"
 
 

@@ -30,7 +30,10 @@ _BACKOFF_SECONDS_MAX = 10.0
 
 
 class Tunnel:
-    """Each connection gets an `ssh -W`: a forwarding of the shared connection would outlive the command."""
+    """A local port that leads to a manager's dashboard.
+
+    Each connection gets an `ssh -W`: a forwarding of the shared connection would outlive the command.
+    """
 
     def __init__(self, managers: Managers, request: OpenDashboardRequest) -> None:
         """Listens on loopback, at the dashboard's own port if that is free. Raises CliError or CallFailed."""
@@ -52,7 +55,7 @@ class Tunnel:
 
     def serve(self, say: Callable[[str], None]) -> NoReturn:
         """Forwards connections until the user interrupts it."""
-        threading.Thread(target=self._accept, daemon=True).start()
+        threading.Thread(target=self._forward_connections, daemon=True).start()
         try:
             while True:
                 with contextlib.suppress(DialFailed):
@@ -82,16 +85,16 @@ class Tunnel:
         return connection, response
 
     def _reopen(self, say: Callable[[str], None]) -> None:
-        """Repeats `_open` until it succeeds, and says why it fails whenever that changes."""
-        backoff_seconds, said = _PROBE_SECONDS, ""
+        """Reconnects to a manager's dashboard, with backoff, until it succeeds. Reports each new error."""
+        backoff_seconds, last_reason = _PROBE_SECONDS, ""
         while True:
             try:
                 self._connection, self.response = self._open()
                 return
             except (CliError, CallFailed) as error:
                 reason = error.details() if isinstance(error, CallFailed) else str(error)
-            if reason != said:
-                say(said := reason)
+            if reason != last_reason:
+                say(last_reason := reason)
             time.sleep(backoff_seconds)
             backoff_seconds = min(backoff_seconds * 1.5, _BACKOFF_SECONDS_MAX)
 
@@ -104,7 +107,7 @@ class Tunnel:
                 os.waitpid(pid, 0)
             self._sessions.clear()
 
-    def _accept(self) -> None:
+    def _forward_connections(self) -> None:
         while True:
             with contextlib.suppress(OSError), self._listener.accept()[0] as connection, self._lock:
                 self._sessions = [pid for pid in self._sessions if os.waitpid(pid, os.WNOHANG)[0] == 0]

@@ -63,7 +63,7 @@ class VmLab(ClusterView):
             return await client.info(timeout=_DAEMON_TIMEOUT_SECONDS * self.layout.slowdown, wait=True)
 
     async def nodes_without_machine(self) -> list[str]:
-        """The ids of the first manager's nodes that no machine's daemon has. Raises Unavailable."""
+        """Returns the ids of the swarm's nodes that belong to no machine of the lab. Raises Unavailable."""
         async with self.connect(self.layout.nodes[0].name) as client:
             known = await client.nodes(timeout=_DAEMON_TIMEOUT_SECONDS * self.layout.slowdown)
         # Asked last, so that a join that has ended meanwhile counts.
@@ -80,7 +80,7 @@ class VmLab(ClusterView):
         machine = self.machine(name)
         was_on = bool(await asyncio.to_thread(machine.pids))
         if was_on:
-            await asyncio.to_thread(self._running, name)
+            await asyncio.to_thread(self._require_running, name)
         else:
             await asyncio.to_thread(self._power_on, name)
         await machine.await_boot()
@@ -94,13 +94,13 @@ class VmLab(ClusterView):
         await asyncio.to_thread(self.machine(name).power_off)
 
     async def stop_daemon(self, name: str) -> None:
-        """Has systemd stop the daemon; its tasks go on. `start` starts it again."""
-        machine = await asyncio.to_thread(self._running, name)
+        """Stops the daemon through systemd; its tasks continue. `start` starts it again."""
+        machine = await asyncio.to_thread(self._require_running, name)
         await machine.run(f"systemctl stop {_UNITS}")
 
     async def shut_down(self, name: str) -> None:
         """Has systemd shut the machine down, which first lets the daemon move its tasks away."""
-        machine = await asyncio.to_thread(self._running, name)
+        machine = await asyncio.to_thread(self._require_running, name)
         await machine.shut_down()
 
     async def halt(self, name: str) -> None:
@@ -108,13 +108,13 @@ class VmLab(ClusterView):
         await self.machine(name).shut_down()
 
     async def pause(self, name: str) -> None:
-        """Freezes the whole machine. Its clock goes on."""
-        machine = await asyncio.to_thread(self._powered, name)
+        """Freezes the whole machine. Its clock keeps running."""
+        machine = await asyncio.to_thread(self._require_powered, name)
         await asyncio.to_thread(Switch(self.layout).disconnect, machine.node)
         await asyncio.to_thread(processes.stop_all, machine.pids)
 
     async def resume(self, name: str) -> None:
-        await asyncio.to_thread(lambda: processes.send(self._powered(name).pids(), signal.SIGCONT))
+        await asyncio.to_thread(lambda: processes.send(self._require_powered(name).pids(), signal.SIGCONT))
         await asyncio.to_thread(Switch(self.layout).update_link, self.layout.node(name))
         await asyncio.to_thread(self._load_images, [name])
 
@@ -123,12 +123,13 @@ class VmLab(ClusterView):
         await asyncio.to_thread(Switch(self.layout).cut, self.layout.node(name))
 
     async def heal(self, name: str) -> None:
+        """Reconnects a machine that was cut off."""
         await asyncio.to_thread(Switch(self.layout).heal, self.layout.node(name))
 
     def command_on(self, name: str, command: Sequence[str]) -> tuple[list[str], dict[str, str]]:
         """The command line that runs `command` as root on the machine, and no variables."""
         terminal = "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T"
-        return [*self._running(name).ssh_command(terminal), shlex.join(command)], {}
+        return [*self._require_running(name).ssh_command(terminal), shlex.join(command)], {}
 
     def log_command(self, name: str, *, follow: bool, tail: int | None) -> list[str]:
         """The command line that prints the daemon's journal. Raises FailedPrecondition."""
@@ -145,6 +146,7 @@ class VmLab(ClusterView):
         self._load_images(sorted(self._live()))
 
     def _daemons(self) -> dict[str, frozenset[int]]:
+        """Returns the pids of each node's QEMU, which stands for its daemon, by node name."""
         return {node.name: self.machine(node.name).pids() for node in self.layout.nodes}
 
     def cut_nodes(self) -> frozenset[str]:
@@ -177,14 +179,16 @@ class VmLab(ClusterView):
         if errors:
             raise Unavailable("\n".join(errors))
 
-    def _powered(self, name: str) -> Machine:
+    def _require_powered(self, name: str) -> Machine:
+        """Returns the node's machine. Raises FailedPrecondition if it is off."""
         machine = self.machine(name)
         if not machine.pids():
             raise FailedPrecondition(f"{name} is not running; `swarmlet lab start {name}` starts it")
         return machine
 
-    def _running(self, name: str) -> Machine:
-        machine = self._powered(name)
+    def _require_running(self, name: str) -> Machine:
+        """Returns the node's machine. Raises FailedPrecondition if it is off or paused."""
+        machine = self._require_powered(name)
         if any(map(processes.is_stopped, machine.pids())):
             raise FailedPrecondition(f"{name} is paused; `swarmlet lab resume {name}` resumes it")
         return machine

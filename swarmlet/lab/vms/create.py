@@ -54,8 +54,8 @@ ln -sf /dev/null /etc/systemd/system/systemd-time-wait-sync.service
 The forwarder gives machines this host's time, which a time service would undo if the two differ.
 """
 _FORGET_KEY = "rm /root/.ssh/authorized_keys"
-"""Later labs must not admit this lab's user. No further login is possible."""
-_FINISH = "touch /etc/cloud/cloud-init.disabled && sync"
+"""Removes this lab's ssh key, which later labs must not accept. No further login is possible."""
+_DISABLE_CLOUD_INIT = "touch /etc/cloud/cloud-init.disabled && sync"
 """Later boots are faster without cloud-init, which has nothing more to do."""
 
 
@@ -110,6 +110,7 @@ def _plan(directory: Path, managers: int, workers: int) -> Layout:
 
 
 def _choose_ports(layout: Layout) -> None:
+    """Assigns free local ports for each machine's ssh and each manager's dashboard."""
     for node, port in zip(layout.nodes, resources.free_ports(_FIRST_SSH_PORT), strict=False):
         node.ssh_port = port
     for node, port in zip(layout.managers, resources.free_ports(_FIRST_DASHBOARD_PORT), strict=False):
@@ -126,6 +127,7 @@ class _Setup:
         self._machines = [lab.machine(node.name) for node in lab.layout.nodes]
 
     def run(self, image: Path, cache: Path) -> None:
+        """Prepares the base disk or takes it from the cache, boots all machines, and forms the swarm."""
         self._write_shared_files()
         base, cached = self._shared / "installed.qcow2", disks.installed_path(image, cache)
         if not disks.take(cached, base):
@@ -136,10 +138,11 @@ class _Setup:
         self._lab.start_forwarder()
         self._boot(self._machines, base)
         for machine in self._machines:
-            asyncio.run(machine.run(_FINISH))
+            asyncio.run(machine.run(_DISABLE_CLOUD_INIT))
         self._form_swarm()
 
     def _write_shared_files(self) -> None:
+        """Writes the lab's ssh keys and settings, an `ssh` wrapper that uses them, and the pid directory."""
         programs = self._shared / "bin"
         programs.mkdir(parents=True)
         pidfiles.directory(self._layout.directory).mkdir()
@@ -192,7 +195,7 @@ class _Setup:
         asyncio.run(self._lab.wait_ready(names, timeout=READY_TIMEOUT_SECONDS * self._layout.slowdown))
 
     def _remove_unfinished_joins(self) -> None:
-        """Removes the nodes that a join has left which timed out: `node add` would refuse their addresses."""
+        """Removes the nodes left by joins that timed out: `node add` would refuse their addresses."""
         # If a machine is still too slow to answer, the next attempt fails and comes here again.
         with contextlib.suppress(SwarmletError):
             for node_id in asyncio.run(self._lab.nodes_without_machine()):
@@ -200,12 +203,13 @@ class _Setup:
                     self._run_installer(("--host", self._machines[0].node.host, "node", *words))
 
     def _initialize(self, machine: Machine) -> None:
+        """Runs `swarm init` for the machine, which first installs what is missing there."""
         self._swarmlet(
             "swarm", "init", *(_EMULATED_SWARM_FLAGS if self._layout.emulated else ()), machine.destination
         )
 
     def _swarmlet(self, *words: str, before_retry: Callable[[], None] = lambda: None) -> None:
-        """Runs one of the installer's commands. Raises FailedPrecondition with its last lines."""
+        """Runs a `swarmlet` command, with retries if emulated. Raises FailedPrecondition with its output."""
         for attempts_left in reversed(range(_EMULATED_ATTEMPTS if self._layout.emulated else 1)):
             status, lines = self._run_installer(words)
             if status == 0:
@@ -221,7 +225,7 @@ class _Setup:
         raise FailedPrecondition(f"the machines could not be set up, and are removed:\n  {reason}{advice}")
 
     def _run_installer(self, words: Sequence[str]) -> tuple[int, list[str]]:
-        """Shows the command's progress. Returns its exit status and its other lines."""
+        """Runs a `swarmlet` command and shows its progress. Returns its exit status and its other lines."""
         environment = layouts.marked_environment(self._layout.directory, self._shared / "installer")
         environment["PATH"] = os.pathsep.join([str(self._shared / "bin"), *os.get_exec_path()])
         # `swarm init` makes a context and selects it, which the user's own must not notice.

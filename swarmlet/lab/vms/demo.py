@@ -44,8 +44,8 @@ dpkg-deb --fsys-tarfile *.deb | tar -xO --wildcards '*/bin/busybox'
 
 def run(directory: Path | None, *, image: str, keep: bool, memory_mib: int | None = None) -> int:
     """Runs the demo in a new lab; returns the exit status. Raises the error if the lab cannot be made."""
-    place = directory or layouts.default_directory()
-    chosen = [] if directory is None else ["--dir", str(directory)]
+    lab_directory = directory or layouts.default_directory()
+    dir_flags = [] if directory is None else ["--dir", str(directory)]
     began = monotonic()
     resources.require_port(example.PUBLISHED_PORT, "the demo's service")
     show = Show()
@@ -53,48 +53,50 @@ def run(directory: Path | None, *, image: str, keep: bool, memory_mib: int | Non
     show.chapter("Three virtual machines become one cluster")
     flags = ["--image", download.shown(image)] if image else []
     flags += ["--memory", f"{memory_mib}m"] if memory_mib else []
-    show.command(["swarmlet", "lab", "up", "--vms", *flags, *chosen])
-    lab = create.up(place, managers=3, workers=0, image=image, memory_mib=memory_mib, say=show.output)
+    show.command(["swarmlet", "lab", "up", "--vms", *flags, *dir_flags])
+    lab = create.up(lab_directory, managers=3, workers=0, image=image, memory_mib=memory_mib, say=show.output)
     try:
         show.time("three machines installed and ready", monotonic() - began)
-        asyncio.run(_Story(show, lab, chosen).play())
+        asyncio.run(_Scenario(show, lab, dir_flags).play())
     except SwarmletError as error:
         show.holds("the demo ran to its end", False, error.message)
     finally:
-        (say_kept if keep else take_down)(show, place, chosen)
+        (say_kept if keep else take_down)(show, lab_directory, dir_flags)
     show.end(monotonic() - began)
     return 1 if show.broken else 0
 
 
-class _Story:
-    def __init__(self, show: Show, lab: VmLab, chosen: list[str]) -> None:
+class _Scenario:
+    def __init__(self, show: Show, lab: VmLab, dir_flags: list[str]) -> None:
         self._show = show
         self._lab = lab
-        self._chosen = chosen
+        self._dir_flags = dir_flags
         self._slowdown = lab.layout.slowdown
         self._names = [node.name for node in lab.layout.nodes]
 
     async def play(self) -> None:
-        await self._swarmlet("node", "ls")
-        await self._create()
+        """Runs the chapters: create a service, update it under load, and kill the leader."""
+        await self._run_swarmlet("node", "ls")
+        await self._create_service()
         await self._update()
         await self._kill_leader()
 
-    async def _create(self) -> None:
+    async def _create_service(self) -> None:
         self._show.chapter("A service with three replicas, published on every node")
         program = await self._lab.machine(self._names[0]).run(_FETCH_BUSYBOX)
         image_and_command = await asyncio.to_thread(self._load_image, program)
         began = monotonic()
-        await self._swarmlet(
+        await self._run_swarmlet(
             *("service", "create", "--name", SERVICE, "--replicas", str(REPLICAS), "--env", "VERSION=1"),
             *("--publish", f"{example.PUBLISHED_PORT}:{example.TARGET_PORT}"),
             *("--no-resolve-image", *image_and_command),
         )
         self._show.time("three replicas running", monotonic() - began)
-        await self._swarmlet("service", "ps", SERVICE)
+        await self._run_swarmlet("service", "ps", SERVICE)
         await self._check_answers(self._names, "version 1")
 
     async def _update(self) -> None:
+        """Runs a rolling update under load, and checks that no request fails."""
         rate = _EMULATED_REQUESTS_PER_SECOND if self._lab.layout.emulated else _REQUESTS_PER_SECOND
         self._show.chapter(f"Rolling update, under {rate} requests a second to every node in turn")
         start_seconds = round(example.SLOW_START_SECONDS * self._slowdown)
@@ -102,7 +104,7 @@ class _Story:
         slow_start = f"START_SECONDS={start_seconds}"
         began = monotonic()
         async with LoadGenerator([URL], rate=rate, timeout=_REQUEST_TIMEOUT_SECONDS * self._slowdown) as load:
-            await self._swarmlet(
+            await self._run_swarmlet(
                 "service", "update", "--env-add", "VERSION=2", "--env-add", slow_start, SERVICE
             )
         outcome = load.outcome
@@ -120,7 +122,7 @@ class _Story:
         node_id = self._lab.layout.node(leader).node_id
         self._show.chapter(f"Power loss of the leader, {leader}: its whole machine dies at once")
         began = monotonic()
-        await self._swarmlet("lab", "kill", leader, *self._chosen)
+        await self._run_swarmlet("lab", "kill", leader, *self._dir_flags)
         successor = await self._await_view(lambda *_: True, "a new leader")
         self._show.time("leader killed: a new one elected", monotonic() - began)
         await self._await_view(
@@ -132,11 +134,12 @@ class _Story:
         self._show.holds(
             f"{successor} leads, and {REPLICAS} tasks run on the survivors after {seconds:.1f} s", True
         )
-        await self._swarmlet("node", "ls")
-        await self._swarmlet("service", "ps", SERVICE)
+        await self._run_swarmlet("node", "ls")
+        await self._run_swarmlet("service", "ps", SERVICE)
         await self._check_answers([name for name in self._names if name != leader], "version 2")
 
     def _load_image(self, program: bytes) -> list[str]:
+        """Loads an image of this busybox binary into the lab, and returns the service's image and command."""
         with tempfile.TemporaryDirectory() as directory:
             busybox = Path(directory, "busybox")
             busybox.write_bytes(program)
@@ -144,7 +147,10 @@ class _Story:
             return example.prepare_hosts(self._lab.load_image, busybox)
 
     async def _check_answers(self, nodes: list[str], expected: str) -> None:
-        """Shows a curl command, but makes the requests in Python: not every host has curl."""
+        """Waits until the port is forwarded to `nodes`, and checks that responses contain `expected`.
+
+        Shows a curl command, but makes the requests in Python: not every host has curl.
+        """
         async for _ in self._attempts(f"port {example.PUBLISHED_PORT} to be forwarded"):
             forwarded = ports.load(self._lab.layout)
             if errors := [port.error for port in forwarded if port.error]:
@@ -183,5 +189,5 @@ class _Story:
             await asyncio.sleep(_POLL_SECONDS * self._slowdown)
         raise FailedPrecondition(f"waited {timeout:.0f} s for {what}")
 
-    async def _swarmlet(self, *words: str) -> None:
+    async def _run_swarmlet(self, *words: str) -> None:
         await run_swarmlet(self._show, self._lab, *words)

@@ -37,16 +37,16 @@ def virtual_size(image: Path) -> int:
 def make_overlay(disk: Path, base: Path) -> None:
     """Makes a disk that begins as a copy of `base`, and never writes to it. Raises FailedPrecondition."""
     size = max(virtual_size(base), _SIZE_BYTES_MIN)
-    _image_tool("create", "-f", "qcow2", "-F", "qcow2", "-b", str(base), str(disk), str(size))
+    _run_qemu_img("create", "-f", "qcow2", "-F", "qcow2", "-b", str(base), str(disk), str(size))
 
 
 def flatten(disk: Path, copy: Path) -> None:
     """Copies an overlay and its base into one file. Raises FailedPrecondition."""
-    _image_tool("convert", "-t", "writeback", "-O", "qcow2", str(disk), str(copy))
+    _run_qemu_img("convert", "-t", "writeback", "-O", "qcow2", str(disk), str(copy))
 
 
 def installed_path(image: Path, cache: Path) -> Path:
-    """Where the cache has the disk with this very Swarmlet installed on `image`, if it has it."""
+    """Returns the cache path for the disk that has this exact Swarmlet installed on `image`."""
     found = image.stat()
     key = hashlib.sha256(f"{image} {found.st_size} {found.st_mtime_ns}".encode() + wheels.own_wheel().content)
     return cache / f"installed-{key.hexdigest()[:16]}.qcow2"
@@ -79,7 +79,7 @@ def _link_or_copy(source: Path, target: Path) -> None:
         shutil.copyfile(source, target)
 
 
-def _image_tool(*arguments: str) -> None:
+def _run_qemu_img(*arguments: str) -> None:
     done = subprocess.run([IMAGE_TOOL, *arguments], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise FailedPrecondition(f"cannot make a machine's disk: {done.stderr.strip()}")

@@ -50,19 +50,19 @@ def fetch(source: str, cache: Path) -> Path:
         name = PurePosixPath(unquote(urlsplit(source).path)).name
     except ValueError as error:
         raise InvalidArgument(f"--image is not a valid URL: {error}") from error
-    kept = cache / f"image-{hashlib.sha256(source.encode()).hexdigest()[:16]}.qcow2"
+    cached = cache / f"image-{hashlib.sha256(source.encode()).hexdigest()[:16]}.qcow2"
     try:
         cache.mkdir(parents=True, exist_ok=True)
         with locked(cache):
-            if not kept.exists():
-                _download_with_retries(source, name, kept)
+            if not cached.exists():
+                _download_with_retries(source, name, cached)
     except requests.RequestException as error:
         raise Unavailable(f"cannot download {shown(source)}: {_reason(error)}. {_ADVICE}") from error
     except OSError as error:
         raise FailedPrecondition(
             f"cannot keep the image in {cache}: {error.strerror}; XDG_CACHE_HOME chooses another place"
         ) from error
-    return kept
+    return cached
 
 
 def shown(source: str) -> str:
@@ -70,16 +70,16 @@ def shown(source: str) -> str:
     return re.sub(r"^(https?://)(?:[^/]*@)?([^?]*).*", r"\1\2", source)
 
 
-def _download_with_retries(url: str, name: str, kept: Path) -> None:
-    partial = kept.with_suffix(".part")
+def _download_with_retries(url: str, name: str, cached: Path) -> None:
+    partial = cached.with_suffix(".part")
     try:
         for pause_seconds in (*_RETRY_SECONDS, None):
             try:
                 _download(url, name, partial)
-                partial.replace(kept)
+                partial.replace(cached)
                 return
             except (requests.RequestException, Unavailable) as error:
-                if pause_seconds is None or not _may_pass(error):
+                if pause_seconds is None or not _is_transient(error):
                     raise
                 reason = "its digest does not match" if isinstance(error, Unavailable) else _reason(error)
                 sys.stderr.write(f"The download has failed: {reason}. Trying again.\n")
@@ -88,7 +88,7 @@ def _download_with_retries(url: str, name: str, kept: Path) -> None:
         partial.unlink(missing_ok=True)
 
 
-def _may_pass(error: requests.RequestException | Unavailable) -> bool:
+def _is_transient(error: requests.RequestException | Unavailable) -> bool:
     """Whether another attempt may succeed."""
     if isinstance(error, requests.HTTPError) and error.response is not None:
         # Debian's server redirects to mirrors, and one may not have a new image yet.
@@ -97,7 +97,7 @@ def _may_pass(error: requests.RequestException | Unavailable) -> bool:
 
 
 def _download(url: str, name: str, partial: Path) -> None:
-    """Completes the file `partial`, and checks it."""
+    """Downloads the image into `partial`, or resumes that, and verifies its published digest."""
     algorithm, published = _published_digest(url, name)
     present = partial.stat().st_size if partial.exists() else 0
     headers = {"Range": f"bytes={present}-"} if present else {}

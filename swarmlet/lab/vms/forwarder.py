@@ -47,7 +47,7 @@ async def keep_connected(machine: Machine, lab_directory: Path) -> None:
     ]
     if node.dashboard_port:
         forwards.append(f"./{machine.dashboard_socket.name}:{LOOPBACK}:{node.dashboard_port}")
-    options = ["-N", "-M", "-q", "-oStreamLocalBindUnlink=yes", *(f"-L{each}" for each in forwards)]
+    options = ["-N", "-M", "-q", "-oStreamLocalBindUnlink=yes", *(f"-L{forward}" for forward in forwards)]
     command, log = machine.ssh_command(*options), node.directory / "ssh.log"
     while True:
         processes.reap()
@@ -58,7 +58,7 @@ async def keep_connected(machine: Machine, lab_directory: Path) -> None:
 
 
 async def keep_clock(machine: Machine) -> None:
-    """Keeps the machine's clock at this host's: on a Mac, it stands still while the host sleeps."""
+    """Periodically syncs the machine's clock with this host's: on a Mac, it stops while the host sleeps."""
     while True:
         await asyncio.sleep(_CLOCK_SECONDS)
         if machine.control_socket.exists():
@@ -72,7 +72,7 @@ class Balancer:
     def __init__(self) -> None:
         self._servers: dict[int, asyncio.Server] = {}
         self._backends: dict[int, list[Path]] = {}
-        self._turns: dict[int, itertools.count[int]] = {}
+        self._round_robin: dict[int, itertools.count[int]] = {}
         self._clients: defaultdict[int, set[asyncio.StreamWriter]] = defaultdict(set)
 
     async def serve(self, backends: dict[int, list[Path]]) -> dict[int, str]:
@@ -82,7 +82,7 @@ class Balancer:
             self._servers.pop(port).close()
         errors = {}
         for port in backends.keys() - self._servers.keys():
-            self._turns[port] = itertools.count()
+            self._round_robin[port] = itertools.count()
             try:
                 self._servers[port] = await asyncio.start_server(partial(self._forward, port), LOOPBACK, port)
             except OSError as error:
@@ -95,18 +95,19 @@ class Balancer:
             client.transport.abort()
 
     async def _forward(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        backends, turn = self._backends.get(port, []), next(self._turns[port])
+        """Proxies a client's connection to the port's next reachable backend, round-robin."""
+        backends, offset = self._backends.get(port, []), next(self._round_robin[port])
         self._clients[port].add(writer)
         try:
             for attempt in range(len(backends)):
                 try:
-                    answers, requests = await asyncio.open_unix_connection(
-                        backends[(turn + attempt) % len(backends)]
+                    backend_reader, backend_writer = await asyncio.open_unix_connection(
+                        backends[(offset + attempt) % len(backends)]
                     )
                 except OSError:  # the machine has just lost its power
                     continue
-                with contextlib.closing(requests), contextlib.suppress(OSError):
-                    await asyncio.gather(_copy(reader, requests), _copy(answers, writer))
+                with contextlib.closing(backend_writer), contextlib.suppress(OSError):
+                    await asyncio.gather(_copy(reader, backend_writer), _copy(backend_reader, writer))
                 return
         finally:
             self._clients[port].discard(writer)
@@ -121,7 +122,7 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def serve_dashboards(lab: VmLab) -> None:
-    """Leads the port of each manager's dashboard to that manager, and to another while it does not answer."""
+    """Forwards each manager's dashboard port to that manager, or to another while it is unreachable."""
     balancer, managers = Balancer(), lab.layout.managers
     before: dict[int, list[Path]] = {}
     while True:
@@ -148,18 +149,19 @@ class PortFollower:
         self._balancer = Balancer()
         self._published: list[Port] = []
         self._saved: list[Port] | None = None
-        self._entrances: dict[tuple[str, frozenset[int], int], Path] = {}
+        self._tunnels: dict[tuple[str, frozenset[int], int], Path] = {}
         """The sockets that lead to published ports, by the node, the pids of its ssh, and the port."""
 
     async def run(self) -> None:
+        """Polls the swarm's published ports and updates the balancer, until cancelled."""
         while True:
             # Without a manager, tasks keep serving at the ports that were known.
             with contextlib.suppress(SwarmletError):
-                self._published = await self._ask_swarm()
+                self._published = await self._fetch_published_ports()
             await self._apply(deepcopy(self._published))
             await asyncio.sleep(_POLL_SECONDS * self._lab.layout.slowdown)
 
-    async def _ask_swarm(self) -> list[Port]:
+    async def _fetch_published_ports(self) -> list[Port]:
         timeout = VIEW_TIMEOUT_SECONDS * self._lab.layout.slowdown
         connected = await asyncio.to_thread(self._lab.connected_nodes)
         for manager in (node for node in self._lab.layout.managers if node.name in connected):
@@ -176,14 +178,15 @@ class PortFollower:
         raise Unavailable("no manager answers")
 
     async def _apply(self, published: list[Port]) -> None:
+        """Points the balancer at the connected nodes of each port, and saves the report if it changed."""
         connected = await asyncio.to_thread(self._lab.connected_nodes)
         backends: dict[int, list[Path]] = {}
-        for port in (each for each in published if not each.error):
-            entrances = {}
-            for name in (each for each in port.nodes if each in connected):
+        for port in (candidate for candidate in published if not candidate.error):
+            tunnels = {}
+            for name in (node for node in port.nodes if node in connected):
                 with contextlib.suppress(SwarmletError):  # it has just lost its power
-                    entrances[name] = await self._entrance(name, port.published)
-            port.nodes, backends[port.local] = list(entrances), list(entrances.values())
+                    tunnels[name] = await self._tunnel(name, port.published)
+            port.nodes, backends[port.local] = list(tunnels), list(tunnels.values())
         errors = await self._balancer.serve(backends)
         for port in published:
             port.error = port.error or errors.get(port.local, "")
@@ -191,16 +194,17 @@ class PortFollower:
             await asyncio.to_thread(ports.save, self._lab.layout, published)
             self._saved = published
 
-    async def _entrance(self, name: str, published: int) -> Path:
-        """Returns a socket that leads to the machine's port, and opens it at first."""
+    async def _tunnel(self, name: str, published: int) -> Path:
+        """Returns a socket that is forwarded to the machine's port; opens it on first use."""
         machine = self._lab.machine(name)
         key = name, await asyncio.to_thread(machine.ssh_pids), published
-        if key not in self._entrances:
-            self._entrances[key] = await machine.forward(published)
-        return self._entrances[key]
+        if key not in self._tunnels:
+            self._tunnels[key] = await machine.forward(published)
+        return self._tunnels[key]
 
 
 async def main(directory: Path) -> None:
+    """Runs the forwarder of the lab in the directory, until it is killed."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(_OPEN_FILES, hard)), hard))

@@ -46,19 +46,19 @@ class Machine:
         self.engine_socket = node.directory / "engine.sock"
         self.dashboard_socket = node.directory / "dashboard.sock"
         self.control_socket = node.directory / "ssh"
-        """Of the forwarder's ssh connection, which commands share."""
+        """The control socket of the forwarder's ssh connection, which commands share."""
         self.destination = f"root@{LOOPBACK}:{node.ssh_port}"
 
     def pids(self) -> frozenset[int]:
-        """Its QEMU, if it has power."""
+        """Returns the pid of the machine's QEMU; empty if it is off."""
         return pidfiles.find(self._layout.directory, self.node.directory)
 
     def ssh_pids(self) -> frozenset[int]:
-        """The ssh of the shared connection, if it runs."""
+        """Returns the pid of the ssh that holds the shared connection; empty if there is none."""
         return pidfiles.find(self._layout.directory, self.control_socket)
 
     def write_seed(self) -> None:
-        """Makes the next boot the first one of a new machine."""
+        """Writes cloud-init's seed files, so that the next boot is the first of a new machine."""
         seed.write(self._seed, self._layout, self.node, mac=self._mac, shared=self._shared)
 
     def power_on(self, qemu: Qemu) -> None:
@@ -107,7 +107,7 @@ class Machine:
         return done.stdout
 
     async def shut_down(self, first: str = "true") -> None:
-        """Runs the command `first`, shuts the system down in order, and returns when the power is off.
+        """Runs the command `first`, shuts the system down gracefully, and returns when the power is off.
 
         Raises Unavailable.
         """
@@ -125,7 +125,7 @@ class Machine:
         processes.reap()
 
     async def forward(self, port: int) -> Path:
-        """Returns a socket that the shared connection leads to this TCP port. Raises FailedPrecondition.
+        """Forwards a local socket to the machine's TCP port, and returns it. Raises FailedPrecondition.
 
         QEMU's own forwarded ports have a backlog of 1, and so delay or reset connections that come together.
         """
@@ -137,7 +137,7 @@ class Machine:
         """Sets its clock if that differs from this host's, as after a sleep. Raises FailedPrecondition."""
         before = time.time()
         shown = float((await self.run("date +%s.%N")).split()[-1])
-        # It was read at some time between these two. A step by the difference loses nothing on its way there.
+        # The clock was read between `before` and now. A relative step is immune to the delay of ssh.
         error = shown - min(max(shown, before), time.time())
         if abs(error) > _CLOCK_ERROR_SECONDS_MAX:
             await self.run(f"date --set='{-error:+.3f} seconds'")
@@ -154,6 +154,7 @@ class Machine:
     async def _ssh(
         self, script: str, timeout_seconds: float, *options: str
     ) -> subprocess.CompletedProcess[bytes]:
+        """Runs a script on the machine through ssh. A timeout gives the status `SSH_FAILED`."""
         command = [*self.ssh_command(*options), *filter(None, [script])]
         # Not pipes: the shared connection would keep them open after the command was killed.
         with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:

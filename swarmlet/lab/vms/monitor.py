@@ -36,6 +36,7 @@ def _connect(path: Path) -> TextIO:
 
 
 def _negotiate(path: Path) -> TextIO:
+    """Connects to the QMP socket, completes the handshake, and returns the stream."""
     # The stream keeps the connection open.
     with socket.socket(socket.AF_UNIX) as connection, contextlib.ExitStack() as on_failure:
         connection.settimeout(_TIMEOUT_SECONDS)

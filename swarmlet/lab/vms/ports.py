@@ -27,12 +27,12 @@ class Port:
     local: int
     """The port of the loopback address."""
     nodes: list[str] = field(default_factory=list)
-    """Those that answer at the published port."""
+    """The names of the nodes that serve the published port."""
     error: str = ""
     """Why it is not forwarded."""
 
     def row(self) -> tuple[str, str, str, str]:
-        """Its cells in `lab status`."""
+        """Returns the port's row in the table of `lab status`."""
         place = f"not forwarded: {self.error}" if self.error else f"{LOOPBACK}:{self.local}"
         return (
             self.service,
@@ -72,20 +72,22 @@ def published(
 
 
 def save(layout: Layout, ports: Iterable[Port]) -> None:
-    replace_file(_path(layout), [json.dumps([asdict(port) for port in ports]).encode()])
+    """Writes the forwarder's report of the forwarded ports."""
+    replace_file(_report_file(layout), [json.dumps([asdict(port) for port in ports]).encode()])
 
 
 def load(layout: Layout) -> list[Port]:
     """The ports as the forwarder last saw them."""
     try:
-        return [Port(**each) for each in json.loads(_path(layout).read_text())]
+        return [Port(**fields) for fields in json.loads(_report_file(layout).read_text())]
     except FileNotFoundError:
         return []
 
 
 def forget(layout: Layout) -> None:
-    _path(layout).unlink(missing_ok=True)
+    """Deletes the forwarder's report of the forwarded ports."""
+    _report_file(layout).unlink(missing_ok=True)
 
 
-def _path(layout: Layout) -> Path:
+def _report_file(layout: Layout) -> Path:
     return layout.directory / layouts.VMS / "ports.json"

@@ -103,7 +103,7 @@ class Qemu:
             # The boot loader of Debian's image expects a screen when a BIOS starts it.
             options.append(("-device", "VGA"))
         words = [word for option in options for word in option]
-        return [*self._bare(), *self._hardware(), *words]
+        return [*self._base_command(), *self._hardware(), *words]
 
     def switch_command(self, monitor: Path) -> list[str]:
         """The command line of a QEMU without a machine, which only connects network back ends."""
@@ -111,16 +111,26 @@ class Qemu:
         # takes all frames, so that a machine may boot alone.
         sink = ("-netdev", "hubport,id=sink,hubid=0")
         listener = f"socket,id=monitor,server=on,wait=off,path={_escaped(monitor)}"
-        return [*self._bare(), "-machine", "none", *sink, "-chardev", listener, "-qmp", "chardev:monitor"]
+        return [
+            *self._base_command(),
+            "-machine",
+            "none",
+            *sink,
+            "-chardev",
+            listener,
+            "-qmp",
+            "chardev:monitor",
+        ]
 
     def probe_command(self) -> list[str]:
         """The command line of a machine that never runs, and takes commands on standard input."""
-        return [*self._bare(), *self._hardware(), "-S", "-monitor", "stdio"]
+        return [*self._base_command(), *self._hardware(), "-S", "-monitor", "stdio"]
 
-    def _bare(self) -> list[str]:
+    def _base_command(self) -> list[str]:
         return [self.program, "-nodefaults", "-no-user-config", "-display", "none"]
 
     def _hardware(self) -> list[str]:
+        """Returns QEMU's options for the machine type, the accelerator and the processor."""
         accelerator, processor = self.accelerator, "host"
         if self.is_emulated:
             accelerator, processor = "tcg,tb-size=256", _EMULATED_PROCESSORS[self.architecture]
@@ -206,10 +216,11 @@ def _how_to_get_kvm() -> str:
     return f"run `sudo chown $USER {_KVM}`, now and after every reboot"
 
 
-def _run(command: list[str], typed: str = "") -> subprocess.CompletedProcess[str]:
+def _run(command: list[str], stdin: str = "") -> subprocess.CompletedProcess[str]:
+    """Runs the command with that input. A timeout or a failure to start gives status 1."""
     try:
         return subprocess.run(
-            command, input=typed, capture_output=True, text=True, timeout=_PROBE_TIMEOUT_SECONDS, check=False
+            command, input=stdin, capture_output=True, text=True, timeout=_PROBE_TIMEOUT_SECONDS, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return subprocess.CompletedProcess(command, 1, "", str(error))

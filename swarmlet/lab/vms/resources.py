@@ -43,8 +43,8 @@ def require_memory(machines: int, each_mib: int) -> None:
     available = memory.total - _MAC_OWN_BYTES if is_mac else memory.available
     if available < needed:
         raise FailedPrecondition(
-            f"not enough memory for {counted(machines, 'virtual machine')}: {_gib(needed)} needed, "
-            f"{_gib(available)} available; {'' if is_mac else 'close other programs, or '}"
+            f"not enough memory for {counted(machines, 'virtual machine')}: {_format_gib(needed)} needed, "
+            f"{_format_gib(available)} available; {'' if is_mac else 'close other programs, or '}"
             "make a lab with fewer nodes or less --memory"
         )
 
@@ -62,7 +62,7 @@ def require_disk(machines: int, directory: Path, cache: Path) -> None:
         free = shutil.disk_usage(disk).free
         if free < needed:
             raise FailedPrecondition(
-                f"not enough disk space in {disk}: {_gib(needed)} needed, {_gib(free)} free; "
+                f"not enough disk space in {disk}: {_format_gib(needed)} needed, {_format_gib(free)} free; "
                 f"delete files there, or choose another place with {setting}"
             )
 
@@ -90,8 +90,8 @@ def is_free(port: int) -> bool:
 
 
 def _nearest_existing(path: Path) -> Path:
-    return next(each for each in (path, *path.parents) if each.exists())
+    return next(ancestor for ancestor in (path, *path.parents) if ancestor.exists())
 
 
-def _gib(size_bytes: int) -> str:
+def _format_gib(size_bytes: int) -> str:
     return f"{size_bytes / _GIB:.1f} GiB"

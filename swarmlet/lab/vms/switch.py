@@ -70,6 +70,7 @@ class Switch:
         self.update_link(node)
 
     def heal(self, node: NodeLayout) -> None:
+        """Reconnects a machine that was cut off."""
         (node.directory / _CUT_FILE).unlink(missing_ok=True)
         self.update_link(node)
 

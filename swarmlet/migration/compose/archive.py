@@ -42,7 +42,7 @@ ReadPart = Callable[[str], AbstractContextManager[IO[bytes]]]
 
 @dataclass(frozen=True)
 class ProjectFiles:
-    """What in a folder is not its data. Paths begin at the folder."""
+    """The entries of a folder that belong to the project, and are not data. Paths are relative to it."""
 
     members: Mapping[PurePosixPath, Member]
     """What `up` sends."""
@@ -77,7 +77,7 @@ class Contents:
     """The project's files that may have been deleted there, and that tasks get all the same."""
 
     def add(self, member: tarfile.TarInfo, content: IO[bytes] | None) -> Iterator[bytes]:
-        """Yields the content as it reads it."""
+        """Records the entry's digest and size, and yields its content in chunks while it hashes them."""
         path = str(PurePosixPath(member.name))
         kind = tarfile.REGTYPE if member.isreg() else member.type
         digest = hashlib.sha256(
@@ -95,6 +95,7 @@ class Contents:
             self.size_bytes += member.size
 
     def first_difference(self, other: Contents) -> str:
+        """Returns the first path whose entry differs or is missing on one side; empty if there is none."""
         paths = self.digests.keys() | other.digests.keys()
         return min((path for path in paths if self.digests.get(path) != other.digests.get(path)), default="")
 
@@ -113,7 +114,9 @@ def repack(
     pending = bytearray()
     entries = _entries(stream, files.single_file if files else "")
     if covered:
-        entries = (e for e in entries if covered.isdisjoint(_with_parents(PurePosixPath(e[0].name))))
+        entries = (
+            entry for entry in entries if covered.isdisjoint(_with_parents(PurePosixPath(entry[0].name)))
+        )
     if files:
         entries = _without_project_files(entries, files, contents)
     for member, content in _with_link_targets(entries, contents, read_part):
@@ -147,9 +150,11 @@ def project_files(
     single_file = mount.volume_options.labels.get(FILE_LABEL, "")
     folder = source.parent if single_file else source
     configs = {config.name: config.data for config in translation.stack.configs}
-    parts = [each for each in spec.task_template.container_spec.configs if each.file.name == mount.target]
-    parts.sort(key=lambda each: each.file.archive_part)
-    data = b"".join(configs[each.config_name] for each in parts)
+    parts = [
+        config for config in spec.task_template.container_spec.configs if config.file.name == mount.target
+    ]
+    parts.sort(key=lambda part: part.file.archive_part)
+    data = b"".join(configs[part.config_name] for part in parts)
     archive = read_archive(data, source) if parts[0].file.archive_part else None
     members = archive.members if archive else {source: Member(tarfile.REGTYPE, 0, data)}
     try:
@@ -159,8 +164,10 @@ def project_files(
         history = {}
         dropped = set()
     sent = {PurePosixPath(path.relative_to(folder)): member for path, member in members.items()}
-    versions = {path: blob_ids(each.data) | history.get(folder / path, set()) for path, each in sent.items()}
-    for path in (PurePosixPath(each.relative_to(folder)) for each in dropped):
+    versions = {
+        path: blob_ids(member.data) | history.get(folder / path, set()) for path, member in sent.items()
+    }
+    for path in (PurePosixPath(file.relative_to(folder)) for file in dropped):
         # `git pull` leaves a file that the server's git does not track.
         if old_index is None or path in old_index:
             versions.setdefault(path, history[folder / path])
@@ -176,17 +183,21 @@ def covered_paths(uses: Sequence[tuple[pb.ServiceSpec, pb.Mount]]) -> set[PurePo
 def subfolders(uses: Sequence[tuple[pb.ServiceSpec, pb.Mount]]) -> set[PurePosixPath]:
     """Returns the paths in a data folder that are imported into volumes of their own."""
     inner = {
-        PurePosixPath(each.target).relative_to(mount.target)
+        PurePosixPath(other.target).relative_to(mount.target)
         for spec, mount in uses
-        for each in spec.task_template.container_spec.mounts
-        if INNER_LABEL in each.volume_options.labels and each.target.startswith(f"{mount.target}/")
+        for other in spec.task_template.container_spec.mounts
+        if INNER_LABEL in other.volume_options.labels and other.target.startswith(f"{mount.target}/")
     }
     return inner & covered_paths(uses)
 
 
 def _covered(spec: pb.ServiceSpec, mount: pb.Mount) -> set[PurePosixPath]:
+    """Returns the paths inside the mount, relative to it, that the service's other mounts or configs hide."""
     container, outer = spec.task_template.container_spec, PurePosixPath(mount.target)
-    targets = (*(each.target for each in container.mounts), *(each.file.name for each in container.configs))
+    targets = (
+        *(other.target for other in container.mounts),
+        *(config.file.name for config in container.configs),
+    )
     return {target.relative_to(outer) for target in map(PurePosixPath, targets) if outer in target.parents}
 
 
@@ -196,9 +207,9 @@ def _entries(stream: IO[bytes], root: str) -> Iterator[_Entry]:
         member.name = str(root / PurePosixPath(member.name).relative_to(MOUNT_POINT))
         if member.islnk():
             member.linkname = str(PurePosixPath(member.linkname).relative_to(MOUNT_POINT))
-        # Long names are repeated there, and would win.
+        # PAX headers repeat long names, and would override the new ones.
         member.pax_headers = {
-            k: value for k, value in member.pax_headers.items() if k not in ("path", "linkpath")
+            key: value for key, value in member.pax_headers.items() if key not in ("path", "linkpath")
         }
         yield member, content
 
@@ -206,13 +217,16 @@ def _entries(stream: IO[bytes], root: str) -> Iterator[_Entry]:
 def _without_project_files(
     entries: Iterator[_Entry], files: ProjectFiles, contents: Contents
 ) -> Iterator[_Entry]:
-    """Yields the data in a folder, and the record that makes its volume take the project's files too."""
+    """Yields a folder's data without unchanged project files, and notes the differences in `contents`.
+
+    The last entry is the record that lets the volume receive the project's files too.
+    """
     record = pb.FolderRecord()
     if files.single_file:
         yield _new_member(".", tarfile.DIRTYPE, 0o755), None
     missing = {path for path in files.members if not _is_left_out(path, files)}
     former = {parent for path in files.versions for parent in path.parents} - files.members.keys()
-    held: dict[PurePosixPath, tarfile.TarInfo] = {}
+    deferred: dict[PurePosixPath, tarfile.TarInfo] = {}
     for member, found in entries:
         path, content = PurePosixPath(member.name), found
         missing.discard(path)
@@ -220,7 +234,7 @@ def _without_project_files(
             continue
         if member.isdir() and path in former:
             # Git removes a folder with its last file, so this one waits for a file that is brought.
-            held[path] = member
+            deferred[path] = member
             continue
         if path in files.versions and not member.isdir():
             if member.size <= UNPACKED_BYTES_MAX:
@@ -231,15 +245,15 @@ def _without_project_files(
                 content = None if found is None else io.BytesIO(data)
             contents.changed += [member.name] if path in files.members else []
         if path in files.members and not _is_changed_by_commit(path, files):
-            record.imported.append(path_key(_in_record(path)))
+            record.imported.append(path_key(_record_path(path)))
         elif path in files.unknown:
             contents.unknown.append(member.name)
-        yield from _released(held, path)
+        yield from _pop_deferred_folders(deferred, path)
         yield member, content
     emptied = {parent for name in contents.dropped for parent in PurePosixPath(name).parents}
-    for path in sorted(held.keys() - emptied):
-        yield from _released(held, path)
-    record.laid.extend(_deleted(missing, files, contents))
+    for path in sorted(deferred.keys() - emptied):
+        yield from _pop_deferred_folders(deferred, path)
+    record.laid.extend(_deleted_versions(missing, files, contents))
     data = record.SerializeToString()
     yield _new_member(RECORD, tarfile.REGTYPE, 0o600, len(data)), io.BytesIO(data)
 
@@ -251,17 +265,20 @@ def _is_changed_by_commit(path: PurePosixPath, files: ProjectFiles) -> bool:
 
 
 def _is_left_out(path: PurePosixPath, files: ProjectFiles) -> bool:
+    """Whether the path is excluded: git's metadata, bytecode, the record, or hidden by another mount."""
     return not (_NO_DATA.isdisjoint(path.parts) and files.covered.isdisjoint(_with_parents(path)))
 
 
-def _released(held: dict[PurePosixPath, tarfile.TarInfo], path: PurePosixPath) -> Iterator[_Entry]:
-    """Takes out and yields the held folders that lead to the path."""
+def _pop_deferred_folders(
+    deferred: dict[PurePosixPath, tarfile.TarInfo], path: PurePosixPath
+) -> Iterator[_Entry]:
+    """Removes from `deferred` and yields the folders that lead to the path, the outermost first."""
     for folder in reversed(_with_parents(path)):
-        if folder in held:
-            yield held.pop(folder), None
+        if folder in deferred:
+            yield deferred.pop(folder), None
 
 
-def _deleted(missing: Set[PurePosixPath], files: ProjectFiles, contents: Contents) -> list[str]:
+def _deleted_versions(missing: Set[PurePosixPath], files: ProjectFiles, contents: Contents) -> list[str]:
     """Returns the versions of the project's entries that were deleted on the old server.
 
     Recorded as laid, they count as removed by a task: a file comes back once the project changes it, as it
@@ -282,14 +299,15 @@ def _deleted(missing: Set[PurePosixPath], files: ProjectFiles, contents: Content
 def _version(path: PurePosixPath, member: Member) -> str:
     """Returns the entry's version as the node records it once it has unpacked the member."""
     if member.is_folder:
-        return f"{fingerprint(_in_record(path))}{stat.S_IFDIR | member.mode | 0o700:o}"
+        return f"{fingerprint(_record_path(path))}{stat.S_IFDIR | member.mode | 0o700:o}"
     is_link = member.type == tarfile.SYMTYPE
     digest = link_digest(member.data) if is_link else hashlib.sha256(member.data).hexdigest()
     mode = (stat.S_IFLNK if is_link else stat.S_IFREG) | member.mode
-    return f"{fingerprint(_in_record(path), digest)}{mode:o}"
+    return f"{fingerprint(_record_path(path), digest)}{mode:o}"
 
 
-def _in_record(path: PurePosixPath) -> str:
+def _record_path(path: PurePosixPath) -> str:
+    """Formats a relative path as a FolderRecord has it: "/a/b", or empty for the root."""
     return "".join(f"/{part}" for part in path.parts)
 
 
@@ -335,6 +353,7 @@ def _members(stream: IO[bytes]) -> Iterator[_Entry]:
 
 
 def _full_chunks(pending: bytearray) -> Iterator[bytes]:
+    """Removes and yields full-size chunks from the buffer, and leaves the remainder."""
     while len(pending) >= TRANSFER_CHUNK_BYTES:
         yield bytes(pending[:TRANSFER_CHUNK_BYTES])
         del pending[:TRANSFER_CHUNK_BYTES]

@@ -52,17 +52,17 @@ class Item:
     specs: list[pb.ServiceSpec]
     """The services that mount it."""
     files: ProjectFiles | None = None
-    """Of a folder into which `up` also puts the project's files."""
+    """The project's files, for a folder into which `up` also puts them."""
     owner: pb.UnnamedVolume | None = None
-    """Of an anonymous volume."""
+    """The service, slot and target, for an anonymous volume."""
     subfolders: set[PurePosixPath] = field(default_factory=set)
-    """Those of a data folder that are items of their own."""
+    """The subfolders of a data folder that are separate items."""
     volumes: list[str] = field(default_factory=list)
-    """Of a path: the volumes that stand for it by their `driver_opts`."""
+    """For a path: the volumes that bind it through their `driver_opts`."""
     old_volumes: list[str] = field(default_factory=list)
     """The old server's volumes that stand for the source."""
     shown: str = ""
-    """Of a project's folder: its path as the Compose file has it."""
+    """For a project's folder: its path as the Compose file has it."""
 
     def __str__(self) -> str:
         if self.owner is not None:
@@ -72,7 +72,7 @@ class Item:
 
 @dataclass
 class Discovery:
-    """Raises CliError."""
+    """The search for a project's data on the old server. Its methods raise CliError."""
 
     server: OldServer
     translation: Translation
@@ -85,12 +85,17 @@ class Discovery:
     """What is not brought, and why."""
 
     def __post_init__(self) -> None:
+        """Lists the old server's volumes and containers, and selects the project's containers."""
         self._stack = self.translation.stack
         self._volumes = self.server.volumes()
         self._tracking = Tracking(self.server)
         self._all_containers = self.server.containers()
-        own = [each for each in self._all_containers if _label(each, _PROJECT_LABEL) == self.project]
-        self._containers = [each for each in own if _label(each, _ONE_OFF_LABEL) != "True"]
+        own = [
+            container
+            for container in self._all_containers
+            if _label(container, _PROJECT_LABEL) == self.project
+        ]
+        self._containers = [container for container in own if _label(container, _ONE_OFF_LABEL) != "True"]
         self._explained: set[str] = set()
         """The sources that are brought, or that an omission names."""
 
@@ -106,10 +111,11 @@ class Discovery:
             self._add_unused()
 
     def _check_project(self) -> None:
+        """Raises CliError if the old server lacks the given folder, or seems not to have the project."""
         if self.directory and not self.server.first_entries(self.directory):
             raise CliError(f"{self.server} has no folder {self.directory}")
         labelled = (*self._all_containers, *self._volumes.values())
-        projects = {_label(each, _PROJECT_LABEL) for each in labelled} - {""}
+        projects = {_label(resource, _PROJECT_LABEL) for resource in labelled} - {""}
         if self.project not in projects and (projects or not self.directory) and self._has_own_volumes():
             others = (
                 f", but of {', '.join(sorted(projects))}: choose one with --from-project" if projects else ""
@@ -118,11 +124,14 @@ class Discovery:
 
     def _has_own_volumes(self) -> bool:
         """Whether Compose would have made a volume for the project, which `down` leaves."""
-        mounts = (m for spec in self._stack.services.values() for m in local_mounts(spec.task_template))
+        mounts = (
+            mount for spec in self._stack.services.values() for mount in local_mounts(spec.task_template)
+        )
         names = {mount.source for mount in mounts} - self.translation.sources.keys() - self._volumes.keys()
         return any(name.startswith(f"{self._stack.name}_") for name in names)
 
     def _add_mount(self, key: str, mount: pb.Mount) -> None:
+        """Adds the data behind a service's mount to `items`, or the reason against it to `omissions`."""
         storage = Storage.of(mount)
         name = storage.source
         is_storage = is_data_path(name) if storage.is_path else storage.type == pb.MOUNT_TYPE_VOLUME
@@ -149,7 +158,7 @@ class Discovery:
             item.shown = shown(self.translation.sources[name].relative)
         elif name in self.translation.sources:
             item.subfolders = subfolders(uses)
-        if same := next((each for each in self.items if each.name == item.name), None):
+        if same := next((other for other in self.items if other.name == item.name), None):
             same.specs += item.specs
             same.volumes += item.volumes
             same.old_volumes += item.old_volumes
@@ -157,13 +166,14 @@ class Discovery:
             self.items.append(item)
 
     def _uses(self, name: str) -> Iterator[tuple[pb.ServiceSpec, pb.Mount]]:
+        """Yields each service and mount that uses this volume or path."""
         for spec in self._stack.services.values():
             for mount in spec.task_template.container_spec.mounts:
                 if Storage.of(mount).source == name:
                     yield spec, mount
 
     def _mounted_source(self, key: str, target: str) -> str:
-        """Returns what the service's old container had at that place; empty if that is not known."""
+        """Returns the volume or path that the service's old container had at `target`; empty if unknown."""
         mounts = [mount for container in self._containers_of(key)[:1] for mount in container["Mounts"]]
         around = [mount for mount in mounts if PurePosixPath(target).is_relative_to(mount["Destination"])]
         innermost = max(around, key=lambda mount: len(mount["Destination"]), default=None)
@@ -175,7 +185,7 @@ class Discovery:
         return "" if below.parts else str(innermost.get("Name", ""))
 
     def _declared_source(self, name: str) -> str:
-        """Returns what Compose makes of the file's mount, on the old server."""
+        """Returns the old server's volume name or path for a mount's source, by Compose's naming rules."""
         if name in self.translation.sources:
             relative = self.translation.sources[name].relative
             return posixpath.normpath(posixpath.join(self._directory(relative), relative))
@@ -183,7 +193,8 @@ class Discovery:
         return renamed if name.startswith(f"{self._stack.name}_") and renamed in self._volumes else name
 
     def _directory(self, needed_for: str) -> str:
-        labelled = {_label(each, _DIRECTORY_LABEL) for each in self._containers}
+        """Returns the project's folder on the old server, as given or from labels. Raises CliError."""
+        labelled = {_label(container, _DIRECTORY_LABEL) for container in self._containers}
         directory = self.directory or (labelled.pop() if len(labelled) == 1 else "")
         if not directory:
             raise CliError(
@@ -202,7 +213,7 @@ class Discovery:
         if driver.options and not (item.volumes and is_data_path(item.name)):
             device = driver.options.get("device", "a disk")
             return f"its options put its data on {device} of the old server. Copy it to the node yourself"
-        if mount.type == pb.MOUNT_TYPE_BIND and all(each.read_only for _, each in uses):
+        if mount.type == pb.MOUNT_TYPE_BIND and all(use.read_only for _, use in uses):
             return "no service writes to it. Copy it to every node yourself"
         if all(ignores_claims(spec.task_template.placement) for spec, _ in uses):
             return "its services say pin_volumes: false, so they may start on any node"
@@ -222,6 +233,7 @@ class Discovery:
         return "it is a file there, but not in this folder. Copy it into this folder"
 
     def _add_anonymous(self, key: str, spec: pb.ServiceSpec) -> None:
+        """Adds the service's non-empty anonymous volumes: as items if tasks inherit them, else omissions."""
         task = spec.task_template
         covered = {Storage.of(mount).target for mount in task.container_spec.mounts if mount.source}
         for container in self._containers_of(key):
@@ -236,19 +248,20 @@ class Discovery:
                 owner = pb.UnnamedVolume(service=spec.name, slot=slot, target=target)
                 item = Item("", source, [spec], owner=owner)
                 is_inside = any(
-                    PurePosixPath(target).is_relative_to(t) for t in archive_targets(task.container_spec)
+                    PurePosixPath(target).is_relative_to(folder)
+                    for folder in archive_targets(task.container_spec)
                 )
-                is_passed_on = spec.mode.HasField("replicated") and inherits_unnamed(
+                is_inherited = spec.mode.HasField("replicated") and inherits_unnamed(
                     pb.Task(slot=slot), task.placement
                 )
-                if is_passed_on and not is_inside:
+                if is_inherited and not is_inside:
                     self.items.append(item)
                 else:
                     advice = "If it holds data, mount a named volume there, and import again"
                     self.omissions.append(f"{item}: each new container gets a new one. {advice}")
 
     def _add_unused(self) -> None:
-        """Names the rest of what the old server has of the project."""
+        """Adds omissions for the project's remaining volumes and paths on the old server."""
         if copied := sorted(self.translation.copied):
             self.omissions.append(f'{", ".join(copied)}: "up" sends what this folder has')
         for key, spec in self._stack.services.items():
@@ -257,7 +270,7 @@ class Discovery:
         mounts = (mount for container in self._containers for mount in container["Mounts"] if mount["RW"])
         sources = {_source(mount) for mount in mounts if mount["Type"] in ("bind", "volume")}
         sources |= {
-            name for name, each in self._volumes.items() if _label(each, _PROJECT_LABEL) == self.project
+            name for name, volume in self._volumes.items() if _label(volume, _PROJECT_LABEL) == self.project
         }
         for source in sorted(sources - self._explained):
             if not is_path(source) or is_data_path(source):
@@ -268,13 +281,15 @@ class Discovery:
             )
 
     def _omit(self, source: str, reason: str) -> None:
+        """Records why the source is not imported, unless it is already accounted for."""
         if source not in self._explained:
             self.omissions.append(f"{describe_claimed(source)}: {reason}")
         self._explained.add(source)
 
     def _containers_of(self, key: str) -> list[Json]:
-        found = [each for each in self._containers if _label(each, _SERVICE_LABEL) == key]
-        return sorted(found, key=lambda each: int(_label(each, _NUMBER_LABEL) or 1))
+        """Returns the old containers of a Compose service, ordered by their number."""
+        found = [container for container in self._containers if _label(container, _SERVICE_LABEL) == key]
+        return sorted(found, key=lambda container: int(_label(container, _NUMBER_LABEL) or 1))
 
 
 def writers(containers: list[Json], project: str, item: Item) -> Iterator[Json]:
@@ -284,7 +299,7 @@ def writers(containers: list[Json], project: str, item: Item) -> Iterator[Json]:
     """
     for container in containers:
         is_own = _label(container, _PROJECT_LABEL) == project
-        for mount in (each for each in container["Mounts"] if each["RW"] and _source(each)):
+        for mount in (other for other in container["Mounts"] if other["RW"] and _source(other)):
             mounted, source = PurePosixPath(_source(mount)), PurePosixPath(item.source)
             is_around = is_own and source.is_relative_to(mounted)
             if mounted.is_relative_to(source) or is_around or _source(mount) in item.old_volumes:
@@ -308,8 +323,9 @@ def _bound_path(options: Mapping[str, str]) -> str:
 
 
 def _source(mount: Json) -> str:
+    """Returns a container mount's volume name, or else its host path."""
     return str(mount.get("Name") or mount.get("Source", ""))
 
 
-def _label(found: Json, name: str) -> str:
-    return str((found.get("Labels") or {}).get(name, ""))
+def _label(resource: Json, name: str) -> str:
+    return str((resource.get("Labels") or {}).get(name, ""))

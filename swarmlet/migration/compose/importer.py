@@ -41,8 +41,9 @@ class Importer:
         self.copies = [placed for placed in self.plan if not placed.is_in_place]
 
     def preview(self) -> None:
+        """Prints what would be copied, and warns of replaced data and of containers that still write."""
         for placed in self.plan:
-            _say(_in_place(placed) if placed.is_in_place else f"Would copy {_route(placed)}")
+            _say(_in_place_message(placed) if placed.is_in_place else f"Would copy {_describe_copy(placed)}")
         warn(self._replacements(), "WARNING: ")
         try:
             self._last_starts()
@@ -50,11 +51,14 @@ class Importer:
             warn([str(error)], "WARNING: ")
 
     def carry_out(self, swarm: Swarm, work: CommandRecord) -> None:
+        """Copies and verifies all data, stops the services that use it, and then installs the copies."""
         starts = self._last_starts()
         self._confirm()
         work.begin()
         for placed in self.copies:
-            for leftover in (each for each in swarm.volumes if each.name == import_name(placed.key.name)):
+            for leftover in (
+                volume for volume in swarm.volumes if volume.name == import_name(placed.key.name)
+            ):
                 transfer.discard(self.client, placed.key.name, leftover.node_id)
         # Paths come first, since only their node knows whether it can take them.
         waiting = sorted(self.copies, key=lambda placed: not is_path(placed.key.name))
@@ -69,9 +73,9 @@ class Importer:
                 # Once its replacement has begun, the temporary volume must not be discarded below.
                 placed = waiting.pop(0)
                 self._install(placed, contents[placed.key])
-            for placed in (each for each in self.plan if each.is_in_place):
+            for placed in (entry for entry in self.plan if entry.is_in_place):
                 transfer.claim(self.client, placed)
-                _say(_in_place(placed))
+                _say(_in_place_message(placed))
         except (CliError, KeyboardInterrupt):
             warn(['The import is not complete. Run it again before "swarmlet compose up".'])
             for placed in waiting:
@@ -80,6 +84,7 @@ class Importer:
             raise
 
     def conclude(self) -> None:
+        """Tells the user the next steps after the import."""
         next_step = 'Now run "swarmlet compose up".'
         if len(self.copies) == len(self.plan):
             _say(f"The data on {self.server} is unchanged. {next_step}")
@@ -98,7 +103,7 @@ class Importer:
             for container in writers(containers, self.project, placed.item)
             if not (placed.is_in_place and is_task(container))
         }
-        if names := sorted(each["Names"][0].lstrip("/") for each in found.values() if is_running(each)):
+        if names := sorted(writer["Names"][0].lstrip("/") for writer in found.values() if is_running(writer)):
             raise CliError(
                 f"containers on {self.server} still write to the data: {', '.join(names)}. First run "
                 '"docker compose stop" there'
@@ -106,6 +111,7 @@ class Importer:
         return {name: self.server.last_start(container) for name, container in found.items()}
 
     def _replacements(self) -> list[str]:
+        """Returns a warning for each volume or path whose existing data would be replaced."""
         return [
             f"{placed.item} on {placed.hostname} has data already, which the old server's would replace"
             + (f" (used by {', '.join(placed.users)})" if placed.users else "")
@@ -114,6 +120,7 @@ class Importer:
         ]
 
     def _confirm(self) -> None:
+        """Prompts before existing data is replaced, unless --replace is given. Raises CliError."""
         replacements, warnings = self._replacements(), Warnings()
         if replacements and not (self.may_replace or warnings.can_ask):
             advice = (
@@ -125,7 +132,7 @@ class Importer:
             warnings.give([*replacements, "a copy of the present data is kept"], asks=True)
 
     def _stop_services(self) -> None:
-        """Stops the project's users of the copies, which `up` starts again.
+        """Stops the project's services that mount the target volumes; `up` starts them again.
 
         Otherwise they would restart after each volume, and a database would find files that do not match.
         """
@@ -137,10 +144,12 @@ class Importer:
             self.client.update(pb.Service, name, _stop)
 
     def _copy(self, placed: Placed) -> Contents:
-        _say(f"Copying {_route(placed)}")
+        """Copies an item to a temporary volume on its node, and returns its verified digests."""
+        _say(f"Copying {_describe_copy(placed)}")
         return transfer.copy(self.client, self.server, placed)
 
     def _install(self, placed: Placed, contents: Contents) -> None:
+        """Moves a verified copy into its volume or path and claims that, or discards a copy without data."""
         item = placed.item
         attention.add(_notices(item.shown, contents))
         if item.files is not None and not (contents.file_count or contents.deleted):
@@ -180,13 +189,15 @@ def _notices(folder: str, contents: Contents) -> Iterator[Notice]:
 
 
 def _stop(service: pb.Service) -> None:
+    """Scales the spec to zero and records its replica count, unless it is autoscaled."""
     mode = service.spec.mode.replicated
     if mode.replicas and not mode.HasField("autoscale"):
         mode.stopped_replicas = mode.replicas
         mode.replicas = 0
 
 
-def _route(placed: Placed) -> str:
+def _describe_copy(placed: Placed) -> str:
+    """Describes a copy's source and destination for the user."""
     item = placed.item
     if item.owner is not None or item.source == item.name:
         return f"{item} to {placed.hostname}"
@@ -194,7 +205,7 @@ def _route(placed: Placed) -> str:
     return f"{part}{describe_claimed(item.source)} to {item} on {placed.hostname}"
 
 
-def _in_place(placed: Placed) -> str:
+def _in_place_message(placed: Placed) -> str:
     return f"No copy is needed of {placed.item}: the services use it where it is, on {placed.hostname}"
 
 

@@ -31,11 +31,14 @@ MOUNT_POINT = "data"
 """The first name in each archive."""
 _IMAGE = "swarmlet-import:empty"
 _LABEL = "io.swarmlet.import"
-"""On the temporary containers and volumes; the project's name."""
+"""The label of the temporary containers and volumes. Its value is the project's name."""
 
 
 class OldServer(EngineClient):
-    """A source is a volume's name or an absolute path. All methods raise CliError."""
+    """A client that reads data from the old server's engine.
+
+    A source is a volume's name or an absolute path. All methods raise CliError.
+    """
 
     def __init__(self, address: str, project: str) -> None:
         self._label = f"{_LABEL}={project}"
@@ -59,14 +62,15 @@ class OldServer(EngineClient):
                 self._clean_up()
 
     def containers(self) -> list[Json]:
+        """Lists all containers, stopped ones too, except the import's temporary ones."""
         listed: list[Json] = self.get("/containers/json?all=1")
-        return [each for each in listed if _LABEL not in (each["Labels"] or {})]
+        return [container for container in listed if _LABEL not in (container["Labels"] or {})]
 
     def last_start(self, container: Json) -> str:
         return str(self.get(f"/containers/{container['Id']}/json")["State"]["StartedAt"])
 
     def volumes(self) -> dict[str, Json]:
-        return {each["Name"]: each for each in self.get("/volumes")["Volumes"] or ()}
+        return {volume["Name"]: volume for volume in self.get("/volumes")["Volumes"] or ()}
 
     def create_marker(self) -> str:
         """Makes an empty volume whose name no other engine has, and returns the name."""
@@ -85,7 +89,7 @@ class OldServer(EngineClient):
             raise
 
     def read_file(self, path: str) -> bytes | None:
-        """Returns None unless the path is a file that the engine can mount."""
+        """Returns the content of a file on the server; None unless it is a file that the engine can mount."""
         with suppress(EngineError), self.archive(path) as stream:
             with tarfile.open(fileobj=stream, mode="r|") as archive:
                 member = archive.next()
@@ -107,6 +111,7 @@ class OldServer(EngineClient):
             yield response
 
     def _clean_up(self) -> None:
+        """Closes the connections, and removes the import's temporary containers, volumes and image."""
         # A failed copy leaves its archive half read, and the engine locks the container meanwhile.
         for connection in self._connections:
             with suppress(OSError):
@@ -137,6 +142,7 @@ class OldServer(EngineClient):
                 raise CliError(f"cannot read from the Docker Engine of {self}: {reason}") from None
 
     def _connect(self, stack: ExitStack, errors: int) -> socket.socket:
+        """Returns a socket to the engine, local or through ssh, which `stack` closes."""
         if self._ssh is None:
             connection = stack.enter_context(socket.socket(socket.AF_UNIX))
             connection.connect(self._socket)

@@ -44,7 +44,10 @@ class Swarm:
     tasks: Sequence[pb.Task] = ()
 
     def place(self, items: Sequence[Item], chosen: pb.Node | None) -> list[Placed]:
-        """`chosen` is the user's node. Raises CliError."""
+        """Assigns each item to a node, and names the anonymous volumes. Raises CliError.
+
+        `chosen` is the node of --node, if any.
+        """
         for item in items:
             item.name = item.name or self._anonymous_name(item)
         placed = []
@@ -64,16 +67,19 @@ class Swarm:
         assert item.owner is not None
         place = (item.owner.service, item.owner.slot, item.owner.target)
         claims = [volume.claim for volume in self.volumes if volume.claim.HasField("owner")]
-        own = [c for c in claims if (c.owner.service, c.owner.slot, c.owner.target) == place]
+        own = [
+            claim for claim in claims if (claim.owner.service, claim.owner.slot, claim.owner.target) == place
+        ]
         newest = max(own, key=lambda claim: claim.created_at.ToNanoseconds(), default=None)
         return newest.spec.name if newest else hashlib.sha256(f"{item.source} {place}".encode()).hexdigest()
 
     def _copies(self, item: Item) -> list[pb.Volume]:
-        return [each for each in self.volumes if each.name == item.name and not each.HasField("superseded")]
+        """Returns the nodes' existing copies of the item's volume or path, except superseded ones."""
+        return [copy for copy in self.volumes if copy.name == item.name and not copy.HasField("superseded")]
 
     def _bound(self, item: Item) -> list[pb.Volume]:
         """Returns the claimed volumes that stand for the item's path."""
-        return [each for each in self.volumes if each.name in item.volumes and each.HasField("claim")]
+        return [volume for volume in self.volumes if volume.name in item.volumes and volume.HasField("claim")]
 
     def _home(self, item: Item) -> pb.Node | None:
         """Returns the node on which the project's services have the volume or path already."""
@@ -81,7 +87,11 @@ class Swarm:
         copies = self._bound(item) or self._copies(item)
         if is_path(item.name):
             # Other projects may have the same path on other nodes.
-            copies = [c for c in copies if not c.claim.uses or names & {use.service for use in c.claim.uses}]
+            copies = [
+                copy
+                for copy in copies
+                if not copy.claim.uses or names & {use.service for use in copy.claim.uses}
+            ]
         claimed = [copy for copy in copies if copy.HasField("claim")]
         if any(is_moving(copy.claim) for copy in claimed):
             raise CliError(f"{item} is being moved or replaced: import again when that is done")
@@ -93,26 +103,33 @@ class Swarm:
         return next((node for node in self.nodes if node.id == home.node_id), gone)
 
     def _best_node(self, group: Sequence[Item], places: VolumeNodes) -> pb.Node:
-        """The old server comes first: its volumes need no copy, and it has the paths that services read."""
+        """Chooses the eligible node for the items: the old server, else the one with the fewest claims.
+
+        The old server's volumes need no copy, and it has the paths that services read. Raises CliError.
+        """
         specs = _specs(group)
         claims = Counter(volume.node_id for volume in self.volumes if volume.HasField("claim"))
         eligible = places.best(specs)
         if not eligible:
             reasons = sorted(places.refusal(node, specs) for node in self.nodes)
             raise CliError(f"no node can run the services of {group[0]}: {'; '.join(reasons[:_REASONS_MAX])}")
-        return min(eligible, key=lambda n: (n.id != self.old_node_id, claims[n.id], n.description.hostname))
+        return min(
+            eligible,
+            key=lambda node: (node.id != self.old_node_id, claims[node.id], node.description.hostname),
+        )
 
     def _placed(self, item: Item, node: pb.Node) -> Placed:
-        copy = next((each for each in self._copies(item) if each.node_id == node.id), pb.Volume())
+        """Builds the item's placement on the node: its replica, its users, and whether data exists there."""
+        copy = next((volume for volume in self._copies(item) if volume.node_id == node.id), pb.Volume())
         replica = copy.claim.spec.replica or SHARED
         if is_path(item.name) and not copy.HasField("claim"):
-            taken = {each.claim.spec.replica for each in self._copies(item)}
+            taken = {volume.claim.spec.replica for volume in self._copies(item)}
             replica = next(number for number in count(SHARED) if number not in taken)
         is_in_place = node.id == self.old_node_id and item.source == item.name
         bound = self._bound(item)
-        is_used = any(each.services or each.claim.uses for each in bound)
+        is_used = any(volume.services or volume.claim.uses for volume in bound)
         has_data = not is_in_place and (is_used or _has_data(copy, node))
-        users = [name for each in (copy, *bound) for name in each.services]
+        users = [name for volume in (copy, *bound) for name in volume.services]
         return Placed(item, VolumeKey(item.name, replica), node, is_in_place, users, has_data)
 
 
@@ -122,13 +139,14 @@ def _has_data(copy: pb.Volume, node: pb.Node) -> bool:
     folder = reported_folder(node, copy.name)
     if folder is not None and not folder.is_written:
         return False
-    if copy.services or copy.claim.uses or any(each.name == copy.name for each in inventory.unnamed):
+    if copy.services or copy.claim.uses or any(volume.name == copy.name for volume in inventory.unnamed):
         return True
-    is_imported = any(each.name == copy.name for each in inventory.imported)
+    is_imported = any(volume.name == copy.name for volume in inventory.imported)
     return copy.name in inventory.names and copy.name not in inventory.empty and not is_imported
 
 
 def _check_node(item: Item, node: pb.Node, chosen: pb.Node | None, places: VolumeNodes) -> None:
+    """Raises CliError unless the node matches --node, can run the item's services, and supports imports."""
     hostname = node.description.hostname
     if chosen is not None and chosen.id != node.id:
         raise CliError(
@@ -144,16 +162,17 @@ def _check_node(item: Item, node: pb.Node, chosen: pb.Node | None, places: Volum
 
 
 def _specs(group: Sequence[Item]) -> list[pb.ServiceSpec]:
+    """Returns the distinct services that mount any of the items."""
     return list({spec.name: spec for item in group for spec in item.specs}.values())
 
 
 def _groups(items: Sequence[Item]) -> list[list[Item]]:
-    """Returns the items that must be on one node, because services connect them."""
+    """Groups the items that must be on one node, because they share services."""
     groups: list[list[Item]] = []
     for item in items:
         joined = [
-            group for group in groups if any(spec in item.specs for each in group for spec in each.specs)
+            group for group in groups if any(spec in item.specs for other in group for spec in other.specs)
         ]
         groups = [group for group in groups if group not in joined]
-        groups.append([*(each for group in joined for each in group), item])
+        groups.append([*(other for group in joined for other in group), item])
     return groups

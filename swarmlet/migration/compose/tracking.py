@@ -15,7 +15,7 @@ Index = dict[PurePosixPath, str]
 
 
 class Tracking:
-    """Methods raise CliError."""
+    """A cached reader of git's indexes on the old server. Methods raise CliError."""
 
     def __init__(self, server: OldServer) -> None:
         self._server = server
@@ -24,7 +24,7 @@ class Tracking:
     def files_in(self, folder: PurePosixPath) -> Index | None:
         """Returns what git tracks in the old server's folder, by relative path; None if that is nothing."""
         index = next(filter(None, map(self._index_of, (folder, *folder.parents))), {})
-        inside = {p.relative_to(folder): blob for p, blob in index.items() if folder in p.parents}
+        inside = {path.relative_to(folder): blob for path, blob in index.items() if folder in path.parents}
         return inside or None
 
     def _read_index(self, repository: PurePosixPath) -> Index:

@@ -95,17 +95,20 @@ def install(client: Client, placed: Placed) -> pb.RestoreVolumeResponse:
 
 
 def claim(client: Client, placed: Placed) -> None:
-    """Ties the services to this copy. Forced, since an old server that is a node may have the same name."""
+    """Claims the volume or path on its node, so that its services are scheduled there.
+
+    The claim is forced, since an old server that is a node may have a volume of the same name.
+    """
     name, replica = placed.key
     request = pb.ClaimVolumeRequest(
         name=name, replica=replica, node=placed.node.id, force=True, owner=placed.item.owner
     )
     bound = (
-        pb.ClaimVolumeRequest(name=each, replica=SHARED, node=placed.node.id, force=True)
-        for each in placed.item.volumes
+        pb.ClaimVolumeRequest(name=volume, replica=SHARED, node=placed.node.id, force=True)
+        for volume in placed.item.volumes
     )
-    for each in (request, *bound):
-        attention.warn(client.write(client.control.ClaimVolume, each).warnings)
+    for claim_request in (request, *bound):
+        attention.warn(client.write(client.control.ClaimVolume, claim_request).warnings)
 
 
 def _is_missing(error: DaemonError) -> bool:
@@ -114,6 +117,7 @@ def _is_missing(error: DaemonError) -> bool:
 
 
 def _export(client: Client, name: str, node: pb.Node) -> Generator[bytes, None, None]:
+    """Yields the tar archive of a node's volume in chunks."""
     request = pb.ExportVolumeRequest(name=name, node=node.id)
     responses = client.stream(client.control.ExportVolume, lambda: request, may_repeat=lambda: False)
     try:

@@ -14,7 +14,10 @@ from swarmlet.rules.nodes.constraints import parse_constraints
 
 
 def conflicts(client: Client, plan: MigrationPlan, joined: Collection[str]) -> list[str]:
-    """Returns why the move must not go on. The first kind wins: the advice of a later one would be wrong."""
+    """Returns the conflicts between the two swarms that forbid continuing the migration.
+
+    Only the first kind that occurs is returned: the advice of a later one would be wrong.
+    """
     return (
         [*_in_both_swarms(client, plan)]
         or [*_other_copies(client, plan, joined)]
@@ -23,8 +26,9 @@ def conflicts(client: Client, plan: MigrationPlan, joined: Collection[str]) -> l
 
 
 def _in_both_swarms(client: Client, plan: MigrationPlan) -> Iterator[str]:
+    """Yields an error for each service with data that has started here, and still runs in Docker."""
     hostnames = {node.id: node.description.hostname for node in client.find(pb.Node)}
-    started = [t for t in client.find(pb.Task) if t.HasField("running_since") or is_running(t)]
+    started = [task for task in client.find(pb.Task) if task.HasField("running_since") or is_running(task)]
     for service in client.find(pb.Service):
         name = service.spec.name
         here = {hostnames.get(task.node_id, "") for task in started if task.service_id == service.id} - {""}
@@ -37,8 +41,13 @@ def _in_both_swarms(client: Client, plan: MigrationPlan) -> Iterator[str]:
 
 
 def _other_copies(client: Client, plan: MigrationPlan, joined: Collection[str]) -> Iterator[str]:
+    """Yields an error for each volume that has moved here while Docker uses a copy on another host."""
     claims = (copy.claim.spec for copy in client.find(pb.Volume) if copy.HasField("claim"))
-    moved = {(c.name, c.replica): c.hostname for c in claims if c.node_id != expected_node_id(c.hostname)}
+    moved = {
+        (claim.name, claim.replica): claim.hostname
+        for claim in claims
+        if claim.node_id != expected_node_id(claim.hostname)
+    }
     for key, hostname in sorted(plan.claims.items()):
         if hostname not in joined and moved.get(key, hostname) != hostname:
             yield (
@@ -48,11 +57,18 @@ def _other_copies(client: Client, plan: MigrationPlan, joined: Collection[str]) 
 
 
 def _changed_in_docker(client: Client, plan: MigrationPlan) -> Iterator[str]:
+    """Yields an error for each service that has new hosts or mounts in Docker since its import."""
     imported = {service.spec.name: service.spec.task_template for service in client.find(pb.Service)}
     for spec in (spec for spec in plan.specs.services if spec.name in plan.running & imported.keys()):
         here = imported[spec.name]
-        by_name = [c for c in parse_constraints(here.placement.constraints) if c.key == "node.hostname"]
-        nodes = [pb.Node(description=pb.NodeDescription(hostname=each)) for each in plan.hosts[spec.name]]
+        by_name = [
+            constraint
+            for constraint in parse_constraints(here.placement.constraints)
+            if constraint.key == "node.hostname"
+        ]
+        nodes = [
+            pb.Node(description=pb.NodeDescription(hostname=hostname)) for hostname in plan.hosts[spec.name]
+        ]
         has_moved = not all(constraint.matches(node) for constraint in by_name for node in nodes)
         if has_moved or set(storages(spec.task_template)) - set(storages(here)):
             yield (

@@ -32,7 +32,7 @@ _STOP_TIMEOUT_SECONDS = 600.0
 _TIMEOUT_SECONDS = 120.0
 _FLUSH_INGRESS = """PATH=$PATH:/usr/sbin:/sbin
 for table in nat filter; do iptables -w -t $table -F DOCKER-INGRESS 2>/dev/null || true; done"""
-"""Rules that Docker leaves behind would take the published ports."""
+"""Flushes the ingress rules that Docker leaves behind, which would capture the published ports."""
 
 
 def check_quorum(nodes: Iterable[Json], node_id: str) -> None:
@@ -48,11 +48,13 @@ def check_quorum(nodes: Iterable[Json], node_id: str) -> None:
 
 def is_last(swarm: DockerSwarm, plan: MigrationPlan, node: Json, joined: Collection[str]) -> bool:
     """Returns whether the node is Docker's only manager. Raises Refused if other hosts still need it."""
-    if any(each["ID"] != node["ID"] and each.get("ManagerStatus") for each in swarm.nodes):
+    if any(other["ID"] != node["ID"] and other.get("ManagerStatus") for other in swarm.nodes):
         return False
     with_data = set[str]().union(*plan.hosts.values())
     needed = (
-        each for each in swarm.nodes if each["Status"]["State"] != "down" or hostname_of(each) in with_data
+        other
+        for other in swarm.nodes
+        if other["Status"]["State"] != "down" or hostname_of(other) in with_data
     )
     remaining = set(map(hostname_of, needed)) - {hostname_of(node), *joined}
     if remaining:
@@ -66,7 +68,7 @@ def is_last(swarm: DockerSwarm, plan: MigrationPlan, node: Json, joined: Collect
 
 def check_containers(engine: Engine) -> None:
     """Raises Refused for containers outside of services that would keep an overlay network alive."""
-    overlays = _overlays(engine)
+    overlays = _overlay_network_names(engine)
     for container in engine.get("/containers/json"):
         used = overlays.intersection(container["NetworkSettings"]["Networks"] or ())
         if used and _TASK_LABEL not in (container["Labels"] or ()):
@@ -83,8 +85,8 @@ def check_role(
     """Raises Refused if with its new role the host could not run a service that needs it."""
     name, before = hostname_of(node), from_docker(pb.Node, node)
     after = from_docker(pb.Node, {**node, "Spec": {**node["Spec"], "Role": role or node["Spec"]["Role"]}})
-    docker = (from_docker(pb.Node, each) for each in swarm.nodes if each["Status"]["State"] != "down")
-    others = {each.description.hostname: each for each in (*docker, *joined, after)}.values()
+    docker = (from_docker(pb.Node, other) for other in swarm.nodes if other["Status"]["State"] != "down")
+    others = {other.description.hostname: other for other in (*docker, *joined, after)}.values()
     problems = []
     for spec in plan.specs.services:
         fits = partial(node_matches, spec.task_template.placement.constraints)
@@ -138,7 +140,7 @@ def wait_for_tasks(engine: Engine) -> None:
     """Waits until no task of Docker's runs on the host."""
 
     def why_not() -> str:
-        names = [each["Names"][0].lstrip("/") for each in _containers(engine, _TASK_LABEL)]
+        names = [container["Names"][0].lstrip("/") for container in _labelled_containers(engine, _TASK_LABEL)]
         return f"Docker still runs {', '.join(names)}" if names else ""
 
     wait_until(why_not, _STOP_TIMEOUT_SECONDS)
@@ -150,7 +152,7 @@ def demote(engine: Engine) -> None:
     if not status.get("ControlAvailable"):
         return
     nodes = engine.get("/nodes")
-    (node,) = (each for each in nodes if each["ID"] == status["NodeID"])
+    (node,) = (member for member in nodes if member["ID"] == status["NodeID"])
     if node["Spec"]["Role"] == "manager":
         check_quorum(nodes, node["ID"])
         engine.host.say("demoting it in Docker's swarm")
@@ -176,33 +178,41 @@ def leave(engine: Engine, *, force: bool) -> None:
 
 
 def clean_up(engine: Engine) -> None:
-    """Waits until Docker has released its VXLAN ids and published ports."""
+    """Waits until Docker's overlay networks are gone, and flushes its rules for published ports.
+
+    Also removes the containers of `keep_unnamed_volumes`.
+    """
 
     def why_not() -> str:
-        names = ", ".join(sorted(_overlays(engine)))
+        names = ", ".join(sorted(_overlay_network_names(engine)))
         return f'the engine needs "systemctl restart docker": it still has {names}' if names else ""
 
     wait_until(why_not, _TIMEOUT_SECONDS)
     engine.shell(_FLUSH_INGRESS)
-    for holder in _containers(engine, _HOLDER_LABEL, "all=1&"):
+    for holder in _labelled_containers(engine, _HOLDER_LABEL, "all=1&"):
         # Docker removes its tasks' containers after it has left, with each volume that nothing else uses.
         with suppress(CliError):
-            wait_until(lambda: "wait" if _containers(engine, _TASK_LABEL, "all=1&") else "", _TIMEOUT_SECONDS)
+            wait_until(
+                lambda: "wait" if _labelled_containers(engine, _TASK_LABEL, "all=1&") else "",
+                _TIMEOUT_SECONDS,
+            )
             engine.delete(f"/containers/{holder['Id']}")
 
 
 def _filled_volumes(engine: Engine) -> Iterator[tuple[Json, Json]]:
-    """Yields the tasks' containers and mounts with a volume that the engine has named, if it has files."""
-    for container in _containers(engine, _TASK_LABEL):
-        for mount in (m for m in container["Mounts"] or () if ANONYMOUS.fullmatch(m.get("Name", ""))):
+    """Yields the container and mount of each task's anonymous volume that has files."""
+    for container in _labelled_containers(engine, _TASK_LABEL):
+        for mount in (
+            mount for mount in container["Mounts"] or () if ANONYMOUS.fullmatch(mount.get("Name", ""))
+        ):
             directory = shlex.quote(engine.get(f"/volumes/{mount['Name']}")["Mountpoint"])
             if engine.shell(f"find {directory} -type f | head -n 1"):
                 yield container, mount
 
 
-def _containers(engine: Engine, label: str, query: str = "") -> list[Json]:
+def _labelled_containers(engine: Engine, label: str, query: str = "") -> list[Json]:
     return list(engine.get(f"/containers/json?{query}filters={quote(json.dumps({'label': [label]}))}"))
 
 
-def _overlays(engine: Engine) -> set[str]:
+def _overlay_network_names(engine: Engine) -> set[str]:
     return {network["Name"] for network in engine.get("/networks") if network["Driver"] == "overlay"}

@@ -36,12 +36,12 @@ def import_swarm(client: Client, manager: Engine, *, with_registry_auth: bool) -
     check_hostnames(client, swarm)
     with manager.host.step("read the secrets"):
         known = {secret.spec.name for secret in client.find(pb.Secret)}
-        read_secrets(manager, [each for each in swarm.secrets if each["Spec"]["Name"] not in known])
+        read_secrets(manager, [secret for secret in swarm.secrets if secret["Spec"]["Name"] not in known])
         plan = make_plan(swarm, client.find(pb.Node))
     fail_with(conflicts(client, plan, joined_hosts(client)))
     with importing(client) as recorded:
         recorded.update(
-            pb.Cluster, None, lambda it: it.spec.labels.update({MANAGER_LABEL: str(manager.host)})
+            pb.Cluster, None, lambda cluster: cluster.spec.labels.update({MANAGER_LABEL: str(manager.host)})
         )
         apply_plan(recorded, plan, with_registry_auth=with_registry_auth)
     if remaining := sorted(set(map(hostname_of, swarm.nodes)) - joined_hosts(client).keys()):
@@ -60,7 +60,7 @@ def apply_plan(client: Client, plan: MigrationPlan, *, with_registry_auth: bool)
     _show_waiting(plan, joined)
     warn(plan.changes, "WARNING: ")
     existing = existing_objects(client)
-    errors += [str(each) for each in plan.problems if f"{each.kind} {each.name}" not in existing]
+    errors += [str(problem) for problem in plan.problems if f"{problem.kind} {problem.name}" not in existing]
     fail_with(errors)
 
 
@@ -82,7 +82,7 @@ def preview_import(manager: Engine) -> None:
             if (roles := role_constraints(spec))
         )
     images = {spec.task_template.container_spec.image for spec in plan.specs.services}
-    if unknown := sorted(each.partition("@")[0] for each in images - swarm.image_volumes.keys()):
+    if unknown := sorted(image.partition("@")[0] for image in images - swarm.image_volumes.keys()):
         plan.changes.append(
             f"{manager.host} lacks {', '.join(unknown)}: volumes that these images declare would start "
             "empty, and the move of a host refuses if they have files"
@@ -132,7 +132,9 @@ def release_services(client: Client, hostname: str) -> None:
 def awaited_hosts(spec: pb.ServiceSpec) -> set[str]:
     """Returns the hosts that a service waits for by its constraints."""
     constraints = spec.task_template.placement.constraints
-    return {each.removeprefix(WAITS_FOR) for each in constraints if each.startswith(WAITS_FOR)}
+    return {
+        constraint.removeprefix(WAITS_FOR) for constraint in constraints if constraint.startswith(WAITS_FOR)
+    }
 
 
 def joined_hosts(client: Client) -> dict[str, str]:
@@ -149,13 +151,17 @@ def existing_objects(client: Client) -> set[str]:
         *client.find(pb.Config),
         *client.find(pb.Service),
     ]
-    return {f"{kind_of(each.spec)} {each.spec.name}" for each in found}
+    return {f"{kind_of(stored.spec)} {stored.spec.name}" for stored in found}
 
 
 def check_hostnames(client: Client, swarm: DockerSwarm) -> None:
     """Raises CliError unless hostnames tell the hosts apart, as claims and constraints rely on that."""
     joined = joined_hosts(client)
-    up = {n.description.hostname for n in client.find(pb.Node) if n.status.state != pb.NODE_STATE_DOWN}
+    up = {
+        member.description.hostname
+        for member in client.find(pb.Node)
+        if member.status.state != pb.NODE_STATE_DOWN
+    }
     seen = set()
     for node in swarm.nodes:
         # A host that has moved is drained, and Docker takes a while to see that it is gone.
@@ -168,6 +174,7 @@ def check_hostnames(client: Client, swarm: DockerSwarm) -> None:
 
 
 def _awaits_another(claim: pb.VolumeClaimSpec, hostname: str) -> bool:
+    """Whether the claim is for a different host, which has not joined yet."""
     return claim.hostname != hostname and claim.node_id == expected_node_id(claim.hostname)
 
 
@@ -184,12 +191,14 @@ def _update_awaited_hosts(client: Client, service: pb.Service, hosts: Collection
 
 
 def _set_awaited_hosts(spec: pb.ServiceSpec, hosts: Collection[str]) -> None:
+    """Replaces the constraints that keep the service waiting with one for each of the hosts."""
     constraints = spec.task_template.placement.constraints
-    own: Sequence[str] = [each for each in constraints if not each.startswith(WAITS_FOR)]
+    own: Sequence[str] = [constraint for constraint in constraints if not constraint.startswith(WAITS_FOR)]
     constraints[:] = [*own, *(WAITS_FOR + hostname for hostname in sorted(hosts))]
 
 
 def _show_waiting(plan: MigrationPlan, joined: Collection[str]) -> None:
+    """Prints which hosts each service with data still waits for."""
     for name, hosts in sorted(plan.hosts.items()):
         if awaited := sorted(hosts.difference(joined)):
             click.echo(f"Service {name} has data, and starts after the move of {', '.join(awaited)}")

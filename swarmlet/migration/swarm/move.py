@@ -44,11 +44,11 @@ _TWO_MANAGERS = (
 @dataclass
 class Record:
     node: Json
-    """As Docker had it before the move."""
+    """The node as Docker had it before the move."""
     network: Json
     """Docker's addresses of the node, and the swarm's address pool and VXLAN port."""
     services: list[str]
-    """Those with data that wait only for this host."""
+    """The services with data that wait only for this host."""
     is_last: bool
     is_drained: bool = False
 
@@ -57,10 +57,12 @@ class MovingHost(Host):
     """A host whose engine may still be in a Docker swarm while Swarmlet is installed."""
 
     def check_new(self) -> None:
+        """Checks the host for a new installation, but accepts an engine in a Docker swarm."""
         self._facts.pop("docker_swarm", None)
         super().check_new()
 
     def say(self, text: str) -> None:
+        """Prints progress, except the warning that the engine is in a Docker swarm."""
         if "the engine is in a Docker swarm" not in text:
             super().say(text)
 
@@ -78,7 +80,7 @@ def requested_move(hosts: Sequence[Host], flags: Mapping[str, Any]) -> Move | No
 
 
 class Move:
-    """`flags` are the command's. All methods raise CliError."""
+    """The move of one host from Docker's swarm. `flags` are the command's. All methods raise CliError."""
 
     def __init__(self, host: Host, flags: Mapping[str, Any]) -> None:
         self._host = MovingHost(host.destination)
@@ -87,7 +89,7 @@ class Move:
         self._kernel_settings = not flags["no_kernel_settings"]
         self._allows_data_loss = flags["allow_data_loss"]
         self._role = "manager"
-        """That the host will have; empty for the one that it has in Docker."""
+        """The host's role after the move; empty to keep the one that it has in Docker."""
 
     def init_swarm(
         self, options: GlobalOptions, request: pb.SwarmInitRequest, name: str
@@ -99,7 +101,7 @@ class Move:
         enroll.check_first_host(self._host, name)
         record = self._leave(None)
         if record is not None:
-            _take_addresses(request, record.network)
+            _default_addresses(request, record.network)
             request.data_path_port = request.data_path_port or record.network.get("DataPathPort", 0)
             if not request.default_addr_pool and not request.subnet_size:
                 request.default_addr_pool.extend(record.network.get("DefaultAddrPool") or ())
@@ -127,7 +129,7 @@ class Move:
         self._role = role
         record = self._leave(options.connect())
         if record is not None:
-            _take_addresses(request, record.network)
+            _default_addresses(request, record.network)
             # Until it has its labels, which constraints may exclude.
             request.availability = pb.NODE_AVAILABILITY_PAUSE
             role = role or ("manager" if record.node["Spec"]["Role"] == "manager" else "")
@@ -148,14 +150,20 @@ class Move:
             return
 
         def why_not() -> str:
-            stalled = [each for each in not_running(client) if record.is_last or each.name in record.services]
+            stalled = [
+                service
+                for service in not_running(client)
+                if record.is_last or service.name in record.services
+            ]
             return "; ".join(
                 f"{name} does not run ({(task and task.status.err) or 'starting'})"
                 for name, _, task in stalled
             )
 
         if record.is_last:
-            client.update(pb.Cluster, None, lambda it: it.spec.labels.pop(importer.MANAGER_LABEL, None))
+            client.update(
+                pb.Cluster, None, lambda cluster: cluster.spec.labels.pop(importer.MANAGER_LABEL, None)
+            )
         if why_not():
             self._host.say("waiting for the services to start")
         failure = ""
@@ -220,7 +228,10 @@ class Move:
         return record.is_drained
 
     def _drain(self, client: Client | None, info: Json, earlier: Record | None) -> Record:
-        """Checks all that can be checked, installs Swarmlet, and only then stops anything."""
+        """Checks the move, installs Swarmlet, and only then drains the host in Docker's swarm.
+
+        Returns the record that it has written on the host.
+        """
         host, engine = self._host, self._engine
         host.check_new()
         with host.step("check Docker's swarm"):
@@ -245,6 +256,7 @@ class Move:
         return record
 
     def _find_manager(self, client: Client | None, info: Json) -> Engine:
+        """Returns the engine of a Docker manager: this host, --docker-manager, or the import's source."""
         if info["Swarm"].get("ControlAvailable"):
             return self._engine
         if info["Swarm"]["LocalNodeState"] == "locked":
@@ -253,7 +265,9 @@ class Move:
         for host in hosts_from(filter(None, [self._docker_manager or labels.get(importer.MANAGER_LABEL)])):
             if is_manager(manager := Engine(host)):
                 return manager
-        addresses = (each["Addr"].rpartition(":")[0] for each in info["Swarm"].get("RemoteManagers") or ())
+        addresses = (
+            remote["Addr"].rpartition(":")[0] for remote in info["Swarm"].get("RemoteManagers") or ()
+        )
         raise Refused(
             "it is a worker of Docker's swarm: name a manager of that swarm with --docker-manager USER@HOST "
             f"(it knows {', '.join(addresses) or 'none'}). "
@@ -263,15 +277,15 @@ class Move:
     def _check(
         self, client: Client | None, manager: Engine, swarm: DockerSwarm, info: Json
     ) -> tuple[MigrationPlan, Record]:
-        """Raises CliError unless the host can leave now."""
-        node = next((each for each in swarm.nodes if each["ID"] == info["Swarm"]["NodeID"]), None)
+        """Checks that the host can leave now, and returns the plan and the move's record. Raises CliError."""
+        node = next((member for member in swarm.nodes if member["ID"] == info["Swarm"]["NodeID"]), None)
         if node is None:
             raise Refused(f"it is no node of the Docker swarm of {manager.host}: see --docker-manager")
         if (hostname := hostname_of(node)) != self._host.hostname:
             raise Refused(f'Docker knows it as {hostname}: run "systemctl restart docker" there')
         nodes = client.find(pb.Node) if client is not None else []
         plan = make_plan(swarm, nodes)
-        joined = {each.description.hostname for each in nodes}
+        joined = {member.description.hostname for member in nodes}
         is_last = departure.is_last(swarm, plan, node, joined)
         if node.get("ManagerStatus"):
             departure.check_quorum(swarm.nodes, node["ID"])
@@ -281,10 +295,10 @@ class Move:
             importer.check_hostnames(client, swarm)
             fail_with(conflicts(client, plan, joined))
             # The drain would start their tasks anew, from a spec that may not work.
-            updates = {each["Spec"]["Name"]: unfinished_update(each) for each in swarm.services}
+            updates = {service["Spec"]["Name"]: unfinished_update(service) for service in swarm.services}
             fail_with([f"service {name}: {why}" for name, why in updates.items() if why])
             _check_imported(client, manager, swarm, plan, None if is_last else local)
-        elif problems := [str(each) for each in plan.problems if is_last or each.kind == "service"]:
+        elif problems := [str(problem) for problem in plan.problems if is_last or problem.kind == "service"]:
             raise Refused("\n- ".join(["this could not be imported afterwards:", *problems]))
         departure.check_role(swarm, plan, node, self._role, nodes)
         if not self._allows_data_loss:
@@ -300,14 +314,15 @@ class Move:
         return plan, Record(node, network, services, is_last)
 
     def _save_snapshot(self, swarm: DockerSwarm) -> None:
-        (node,) = (each for each in swarm.nodes if each.get("ManagerStatus"))
+        """Saves a one-host Docker swarm with its secrets to the host's tmpfs, for the later import."""
+        (node,) = (member for member in swarm.nodes if member.get("ManagerStatus"))
         if node["Spec"]["Availability"] == "drain" and self._engine.read_file(SNAPSHOT_FILE):
             return
         if self._engine.shell("stat -f -c %T /run").strip() != b"tmpfs":
             raise Refused("/run is no tmpfs, and the secrets must not be written to a disk: mount one there")
         read_secrets(self._engine, swarm.secrets)
         self._engine.write_file(
-            SNAPSHOT_FILE, {each.name: getattr(swarm, each.name) for each in fields(swarm)}
+            SNAPSHOT_FILE, {field.name: getattr(swarm, field.name) for field in fields(swarm)}
         )
 
     def _take_over(
@@ -336,12 +351,15 @@ class Move:
 def _check_imported(
     client: Client, manager: Engine, swarm: DockerSwarm, plan: MigrationPlan, only: set[str] | None
 ) -> None:
-    """Raises Refused for what the move would lose: the services of `only`, or else any object."""
-    refused = {each.name for each in plan.problems if each.kind == "service"}
+    """Raises Refused if a service of `only` has not been imported, and warns of images that differ.
+
+    If `only` is None, checks all services, secrets and configs.
+    """
+    refused = {problem.name for problem in plan.problems if problem.kind == "service"}
     services = refused | {spec.name for spec in plan.specs.services} if only is None else only
     needed = {f"service {name}" for name in services}
     if only is None:
-        needed |= {f"secret {each['Spec']['Name']}" for each in swarm.secrets}
+        needed |= {f"secret {secret['Spec']['Name']}" for secret in swarm.secrets}
         needed |= {f"config {spec.name}" for spec in plan.specs.configs}
     if missing := sorted(needed - importer.existing_objects(client)):
         raise Refused(
@@ -350,14 +368,15 @@ def _check_imported(
             "or remove from Docker's swarm what you do not need"
         )
     images = {
-        each.spec.name: each.spec.task_template.container_spec.image for each in client.find(pb.Service)
+        service.spec.name: service.spec.task_template.container_spec.image
+        for service in client.find(pb.Service)
     }
     for spec in (spec for spec in plan.specs.services if spec.name in services):
         if (image := spec.task_template.container_spec.image) != images[spec.name]:
             warn([f"WARNING: service {spec.name} has {image} in Docker, and {images[spec.name]} here"])
 
 
-def _take_addresses(request: pb.SwarmInitRequest | pb.SwarmJoinRequest, network: Json) -> None:
+def _default_addresses(request: pb.SwarmInitRequest | pb.SwarmJoinRequest, network: Json) -> None:
     """Defaults the request's addresses to those that Docker used, which firewalls already allow."""
     request.advertise_addr = request.advertise_addr or network["AdvertiseAddr"]
     request.data_path_addr = request.data_path_addr or network["DataPathAddr"]

@@ -66,13 +66,13 @@ def create_missing(client: Client, specs: Specs, *, with_registry_auth: bool) ->
     errors += failures_of(create, missing(specs.configs, client.find(pb.Config)))
     for kind in (pb.Network, pb.Secret, pb.Config):
         listed: Iterable[Any] = client.find(kind)
-        ids |= {(kind_of(kind), each.spec.name): each.id for each in listed}
+        ids |= {(kind_of(kind), stored.spec.name): stored.id for stored in listed}
     return errors + failures_of(create, missing(specs.services, client.find(pb.Service)))
 
 
 def missing(desired: Iterable[Spec], current: Iterable[Any]) -> Iterator[Spec]:
     """Yields the specs whose names no current object has, and says which are skipped."""
-    names = {each.spec.name for each in current}
+    names = {stored.spec.name for stored in current}
     for spec in desired:
         if spec.name in names:
             click.echo(f"{kind_of(spec).capitalize()} {spec.name} already exists")
@@ -93,7 +93,10 @@ class Refusal:
 
 
 def refusals(specs: Specs) -> Iterator[Refusal]:
-    """Yields what any swarm would refuse. Secrets are not checked: a dry run does not read their data."""
+    """Validates the specs, and yields a refusal for each invalid one.
+
+    Secrets are not checked: a dry run does not read their data.
+    """
     for spec in specs:
         try:
             if isinstance(spec, pb.NetworkSpec):

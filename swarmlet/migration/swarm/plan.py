@@ -35,7 +35,7 @@ _UNFINISHED = {
     "rollback_started": "is being rolled back: wait for that",
     "rollback_paused": 'could not be rolled back: repair it with "docker service update {}"',
 }
-"""By the state of an update in which a service's spec is not what its tasks run."""
+"""The advice for each update state in which a service's spec is not what its tasks run."""
 
 
 @dataclass
@@ -61,9 +61,11 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPl
     """
     plan = MigrationPlan()
     specs = plan.specs
-    specs.networks = [objects.network_spec(each) for each in swarm.networks if objects.is_made_by_users(each)]
-    specs.configs = [from_docker(pb.ConfigSpec, each["Spec"]) for each in swarm.configs]
-    for spec in (each["Spec"] for each in swarm.secrets):
+    specs.networks = [
+        objects.network_spec(network) for network in swarm.networks if objects.is_made_by_users(network)
+    ]
+    specs.configs = [from_docker(pb.ConfigSpec, config["Spec"]) for config in swarm.configs]
+    for spec in (secret["Spec"] for secret in swarm.secrets):
         if reason := why_unreadable(spec):
             advice = 'create it with "swarmlet secret create"'
             plan.problems.append(objects.Refusal("secret", spec["Name"], f"{reason}; {advice}"))
@@ -81,7 +83,9 @@ def make_plan(swarm: DockerSwarm, joined: Iterable[pb.Node] = ()) -> MigrationPl
             continue
         places, unnamed = swarm.slots_of(service), _unnamed(swarm, spec)
         changes = [*_replace_node_ids(spec, swarm.nodes), *_losses(spec, service, unnamed)]
-        changes += _short_period(spec, (each for each in swarm.tasks if each["ServiceID"] == service["ID"]))
+        changes += _short_period(
+            spec, (docker_task for docker_task in swarm.tasks if docker_task["ServiceID"] == service["ID"])
+        )
         if spec.mode.HasField("replicated") and (unnamed or _data_mounts(spec)):
             slots[name], plan.hosts[name] = places, set(places.values()) or _only_host(task, nodes)
             if places and not stopped_state(service):
@@ -117,6 +121,7 @@ def role_constraints(spec: pb.ServiceSpec) -> list[str]:
 
 
 def _spec_before_the_move(swarm: DockerSwarm, service: Json, networks: Mapping[str, str]) -> pb.ServiceSpec:
+    """Converts a Docker service to a spec, undoing the scaling to 0 by which the move has stopped it."""
     spec = objects.service_spec(service["Spec"], networks)
     if spec.mode.HasField("replicated"):
         spec.mode.replicated.replicas = swarm.replicas_of(service)
@@ -125,14 +130,14 @@ def _spec_before_the_move(swarm: DockerSwarm, service: Json, networks: Mapping[s
 
 
 def _only_host(task: pb.TaskSpec, nodes: list[pb.Node]) -> set[str]:
-    """Returns the host of the paths of a service without tasks, if its constraints leave only one."""
-    allowed = _allowed(task.placement.constraints, nodes)
-    return allowed if len(allowed) == 1 and any(each.is_path for each in storages(task)) else set()
+    """Returns the only host that the constraints allow, if the task mounts host paths; else an empty set."""
+    allowed = _matching_hostnames(task.placement.constraints, nodes)
+    return allowed if len(allowed) == 1 and any(storage.is_path for storage in storages(task)) else set()
 
 
 def _why_data_is_lost(spec: pb.ServiceSpec, slots: Mapping[int, str], hosts: set[str] | None) -> str:
     """Returns why the tasks would look for their data elsewhere; empty if they would not."""
-    paths = [each.source for each in storages(spec.task_template) if each.is_path]
+    paths = [storage.source for storage in storages(spec.task_template) if storage.is_path]
     if paths and hosts == set():
         return (
             f"no task shows which host has its data in {paths[0]}: "
@@ -147,6 +152,7 @@ def _why_data_is_lost(spec: pb.ServiceSpec, slots: Mapping[int, str], hosts: set
 
 
 def _replace_node_ids(spec: pb.ServiceSpec, nodes: list[Json]) -> Iterator[str]:
+    """Rewrites `node.id` constraints as `node.hostname`, and yields a notice for each."""
     constraints = spec.task_template.placement.constraints
     hostnames = {node["ID"]: hostname_of(node) for node in nodes}
     for index, constraint in enumerate(constraints):
@@ -160,21 +166,22 @@ def _replace_node_ids(spec: pb.ServiceSpec, nodes: list[Json]) -> Iterator[str]:
 
 
 def _losses(spec: pb.ServiceSpec, service: Json, unnamed: Iterable[Storage]) -> Iterator[str]:
+    """Yields what the service does not keep: completed replicas, ports that Docker chose, unnamed volumes."""
     if not spec.mode.replicated.replicas and service["Spec"]["Mode"].get("Replicated", {}).get("Replicas"):
         yield f"service {spec.name} gets 0 replicas, as its tasks have completed and would run again"
     fixed = {port.published_port for port in spec.endpoint_spec.ports}
     for port in service.get("Endpoint", {}).get("Ports") or ():
         if port.get("PublishedPort", 0) not in (0, *fixed):
             yield f"service {spec.name} may get another port for {port['PublishedPort']}, which Docker chose"
-    for each in unnamed:
+    for storage in unnamed:
         yield (
-            f"service {spec.name} gets an empty volume at {each.target}, as the volume has no name: "
+            f"service {spec.name} gets an empty volume at {storage.target}, as the volume has no name: "
             "the move of its host refuses if that has files"
         )
 
 
 def _short_period(spec: pb.ServiceSpec, tasks: Iterable[Json]) -> Iterator[str]:
-    """Reports a command that a restart delay repeats too often to count as periodic."""
+    """Yields a warning if the service is rerun by a restart delay too short to count as periodic."""
     policy = spec.task_template.restart_policy
     is_short = _DOCKER_DELAY_NS < policy.delay_ns < PERIOD_NS_MIN
     is_repeated = policy.condition == pb.RESTART_CONDITION_ANY and not spec.endpoint_spec.ports
@@ -186,12 +193,14 @@ def _short_period(spec: pb.ServiceSpec, tasks: Iterable[Json]) -> Iterator[str]:
 
 
 def _unnamed(swarm: DockerSwarm, spec: pb.ServiceSpec) -> list[Storage]:
-    """Returns the volumes without a name of the spec, and of its image if the manager has that."""
+    """Returns the anonymous volumes that the spec declares, and its image if the manager has that."""
     container = spec.task_template.container_spec
     mounts = {Storage.of(mount).target: mount for mount in container.mounts}
     targets = {target.rstrip("/") for target in swarm.image_volumes.get(container.image, ())} - mounts.keys()
-    targets |= {target for target, m in mounts.items() if m.type == pb.MOUNT_TYPE_VOLUME and not m.source}
-    return unnamed_storages(pb.Task(unnamed_volumes=[pb.UnnamedVolume(target=each) for each in targets]))
+    targets |= {
+        target for target, mount in mounts.items() if mount.type == pb.MOUNT_TYPE_VOLUME and not mount.source
+    }
+    return unnamed_storages(pb.Task(unnamed_volumes=[pb.UnnamedVolume(target=target) for target in targets]))
 
 
 def _data_mounts(spec: pb.ServiceSpec) -> list[pb.Mount]:
@@ -199,13 +208,16 @@ def _data_mounts(spec: pb.ServiceSpec) -> list[pb.Mount]:
     stored, local = storages(spec.task_template), local_mounts(spec.task_template)
     volumes = (pb.MOUNT_TYPE_VOLUME, pb.MOUNT_TYPE_CLUSTER)
     return [
-        m
-        for m in spec.task_template.container_spec.mounts
-        if Storage.of(m) in stored or m in local or (m.type in volumes and m.source and not m.read_only)
+        mount
+        for mount in spec.task_template.container_spec.mounts
+        if Storage.of(mount) in stored
+        or mount in local
+        or (mount.type in volumes and mount.source and not mount.read_only)
     ]
 
 
 def _is_on_host(mount: pb.Mount) -> bool:
+    """Whether the mount's data is on the host itself: no cluster volume, and no remote driver."""
     return mount.type != pb.MOUNT_TYPE_CLUSTER and is_local(mount.volume_options.driver_config)
 
 
@@ -215,11 +227,14 @@ def _place_data(
     nodes: list[pb.Node],
     everywhere: list[pb.Node],
 ) -> None:
-    """Fills in claims and held, for the services of `slots`. `everywhere` has the nodes of both swarms."""
+    """Adds the volume claims and constraints that keep the services of `slots` with their data.
+
+    `everywhere` has the nodes of both swarms.
+    """
     stateful = [spec for spec in plan.specs.services if spec.name in slots]
     uses = {spec.name: list(_volumes_in_use(spec, slots[spec.name])) for spec in stateful}
     holders: defaultdict[VolumeKey, set[str]] = defaultdict(set)
-    for key, hostname in (use for each in uses.values() for use in each):
+    for key, hostname in (use for service_uses in uses.values() for use in service_uses):
         holders[key].add(hostname)
     for key, hostnames in holders.items():
         # A host's copy can be claimed only once.
@@ -232,7 +247,9 @@ def _place_data(
             plan.needs_constraint.add(spec.name)
             _record_guard(spec)
         if not hosts:
-            hosts.update(n.description.hostname for n in nodes if n.status.state != pb.NODE_STATE_DOWN)
+            hosts.update(
+                node.description.hostname for node in nodes if node.status.state != pb.NODE_STATE_DOWN
+            )
             if local_mounts(spec.task_template):
                 spec.task_template.placement.pin_volumes = True
                 _record_guard(spec, PIN)
@@ -259,27 +276,34 @@ def _volumes_in_use(spec: pb.ServiceSpec, slots: Mapping[int, str]) -> Iterator[
 
 
 def _keep_on_hosts(spec: pb.ServiceSpec, hosts: set[str], nodes: list[pb.Node]) -> Iterator[str]:
-    """Adds constraints, unless the service's own already exclude the hosts without its data.
+    """Constrains the service to `hosts` and yields a notice, unless its own constraints already do that.
 
-    Those on roles do not count: the first host that moves becomes a manager, and others may.
+    Constraints on roles do not count: the first host that moves becomes a manager, and others may.
     """
     constraints = spec.task_template.placement.constraints
-    own = [each for each in constraints if not _ROLE.match(each)]
-    others, added = sorted(_allowed(own, nodes) - hosts), []
+    own = [constraint for constraint in constraints if not _ROLE.match(constraint)]
+    others, added = sorted(_matching_hostnames(own, nodes) - hosts), []
     if others:
         added = (
-            [f"node.hostname!={n}" for n in others] if len(hosts) > 1 else [f"node.hostname=={min(hosts)}"]
+            [f"node.hostname!={hostname}" for hostname in others]
+            if len(hosts) > 1
+            else [f"node.hostname=={min(hosts)}"]
         )
         constraints.extend(added)
         yield f"service {spec.name} gets {' and '.join(added)}, to stay with its data: add that to its file"
     # Its own may have been added by `docker service update`, and be in no file either.
-    excluding = [each for each in own if _allowed([each], nodes) != _allowed([], nodes)]
+    excluding = [
+        constraint
+        for constraint in own
+        if _matching_hostnames([constraint], nodes) != _matching_hostnames([], nodes)
+    ]
     _record_guard(spec, *added, *(() if added and len(hosts) == 1 else excluding))
 
 
-def _allowed(constraints: Sequence[str], nodes: Iterable[pb.Node]) -> set[str]:
+def _matching_hostnames(constraints: Sequence[str], nodes: Iterable[pb.Node]) -> set[str]:
     return {node.description.hostname for node in nodes if node_matches(constraints, node)}
 
 
 def _record_guard(spec: pb.ServiceSpec, *parts: str) -> None:
+    """Sets the import guard's label, and appends the settings that a later deploy must keep."""
     spec.labels[IMPORT_GUARD_LABEL] = ",".join(filter(None, [spec.labels.get(IMPORT_GUARD_LABEL), *parts]))

@@ -33,7 +33,7 @@ def why_unreadable(spec: Json) -> str:
 
 def read_secrets(manager: Engine, secrets: Sequence[Json]) -> None:
     """Adds "Data" to the specs of the readable secrets. Raises CliError."""
-    readable = {each["ID"]: each["Spec"] for each in secrets if not why_unreadable(each["Spec"])}
+    readable = {secret["ID"]: secret["Spec"] for secret in secrets if not why_unreadable(secret["Spec"])}
     # An interrupted run may have left it.
     _remove_reader(manager)
     if not readable:
@@ -64,6 +64,7 @@ def read_secrets(manager: Engine, secrets: Sequence[Json]) -> None:
 
 
 def _reader_spec(node_id: str, secrets: dict[str, Json], directories: Sequence[str]) -> Json:
+    """Returns the spec of the temporary service that sleeps on the node with all secrets mounted."""
     return {
         "Name": READER,
         "TaskTemplate": {
@@ -75,7 +76,7 @@ def _reader_spec(node_id: str, secrets: dict[str, Json], directories: Sequence[s
                 "StopSignal": "SIGKILL",
                 "Privileges": {"SELinuxContext": {"Disable": True}},
                 "Mounts": [
-                    {"Type": "bind", "Source": each, "Target": each, "ReadOnly": True} for each in directories
+                    {"Type": "bind", "Source": path, "Target": path, "ReadOnly": True} for path in directories
                 ],
                 "Secrets": [
                     {
@@ -94,6 +95,7 @@ def _reader_spec(node_id: str, secrets: dict[str, Json], directories: Sequence[s
 
 
 def _wait_for_pid(manager: Engine, service_id: str) -> int:
+    """Waits until the service's task runs, and returns its container's pid. Raises CliError."""
     path = f"/tasks?filters={quote(json.dumps({'service': [service_id]}))}"
     status: Json = {}
 
@@ -110,6 +112,7 @@ def _wait_for_pid(manager: Engine, service_id: str) -> int:
 
 
 def _remove_reader(manager: Engine) -> None:
+    """Removes the temporary service that reads secrets, waits for its container, and removes its image."""
     manager.delete(f"/services/{READER}")
     path = f"/containers/json?all=1&filters={quote(json.dumps({'name': [READER]}))}"
     wait_until(lambda: "the task that read the secrets is still there" if manager.get(path) else "", 60)

@@ -63,7 +63,7 @@ class DockerSwarm:
     def _latest_tasks(self) -> dict[str, dict[int, Json]]:
         """By service and slot, the task that runs, or else the latest that got a container."""
         latest: dict[str, dict[int, Json]] = {}
-        for task in sorted(self.tasks, key=lambda task: (_runs(task), task["CreatedAt"].rstrip("Z"))):
+        for task in sorted(self.tasks, key=lambda task: (_is_running(task), task["CreatedAt"].rstrip("Z"))):
             if _has_started(task) and task.get("Slot") and task["DesiredState"] != "remove":
                 latest.setdefault(task["ServiceID"], {})[task["Slot"]] = task
         return latest
@@ -73,15 +73,17 @@ def read_swarm(manager: Engine) -> DockerSwarm:
     """Reads the objects of a Docker swarm, and changes nothing. Raises CliError."""
     if not is_manager(manager):
         raise CliError(f"{manager.host} is not a manager of a Docker swarm")
-    services = [each for each in manager.get("/services") if each["Spec"]["Name"] != READER]
+    services = [service for service in manager.get("/services") if service["Spec"]["Name"] != READER]
     services.sort(key=lambda service: service["Spec"]["Name"])
-    networks = {each["Id"]: each for each in manager.get("/networks") if each["Scope"] == "swarm"}
+    networks = {network["Id"]: network for network in manager.get("/networks") if network["Scope"] == "swarm"}
     # The list hides `host` and `bridge`, to which services refer by id too.
-    used = {each["Target"] for service in services for each in _attachments(service["Spec"])}
-    networks |= {each: manager.get(f"/networks/{each}") for each in used - networks.keys()}
+    used = {
+        attachment["Target"] for service in services for attachment in _network_attachments(service["Spec"])
+    }
+    networks |= {network_id: manager.get(f"/networks/{network_id}") for network_id in used - networks.keys()}
     image_volumes = {}
-    containers = (each["Spec"]["TaskTemplate"].get("ContainerSpec") for each in services)
-    for image in {each["Image"] for each in containers if each}:
+    containers = (service["Spec"]["TaskTemplate"].get("ContainerSpec") for service in services)
+    for image in {container["Image"] for container in containers if container}:
         with suppress(EngineError):
             config = manager.get(f"/images/{quote(image, safe='/:@')}/json").get("Config") or {}
             image_volumes[image] = sorted(config.get("Volumes") or ())
@@ -105,12 +107,12 @@ def attached_containers(manager: Engine, swarm: DockerSwarm) -> list[tuple[str, 
     hostnames = {node["ID"]: hostname_of(node) for node in swarm.nodes}
     tasks = manager.get(f"/tasks?filters={quote(json.dumps({'runtime': ['attachment']}))}")
     return sorted(
-        (hostnames[task["NodeID"]], container["ContainerID"][:12], each["Network"]["Spec"]["Name"])
+        (hostnames[task["NodeID"]], container["ContainerID"][:12], attachment["Network"]["Spec"]["Name"])
         for task in tasks
         if (container := task.get("Spec", {}).get("NetworkAttachmentSpec"))
         and task["NodeID"] in hostnames
-        and _runs(task)
-        for each in task.get("NetworksAttachments") or ()
+        and _is_running(task)
+        for attachment in task.get("NetworksAttachments") or ()
     )
 
 
@@ -123,14 +125,14 @@ def hostname_of(node: Json) -> str:
 
 
 def stopped_state(service: Json) -> Json | None:
-    """Returns the content of STOPPED_LABEL, unless the service has been scaled up again since."""
+    """Returns the saved replicas and slots of a service that the move has stopped; None for any other."""
     label = (service["Spec"].get("Labels") or {}).get(STOPPED_LABEL, "")
     is_stopped = label and not service["Spec"]["Mode"].get("Replicated", {}).get("Replicas")
     return json.loads(label) if is_stopped else None
 
 
 def stop_service(manager: Engine, swarm: DockerSwarm, service_id: str) -> None:
-    """Scales a replicated service to 0. That removes its tasks, so a label keeps what they told."""
+    """Scales a replicated service to 0. That removes its tasks, so a label saves its replicas and hosts."""
     service = manager.get(f"/services/{service_id}")
     spec = service["Spec"]
     label = json.dumps({"Replicas": swarm.replicas_of(service), "Slots": swarm.slots_of(service)})
@@ -142,9 +144,9 @@ def _has_started(task: Json) -> bool:
     return bool((task["Status"].get("ContainerStatus") or {}).get("ContainerID"))
 
 
-def _runs(task: Json) -> bool:
+def _is_running(task: Json) -> bool:
     return bool(task["Status"].get("State") == task["DesiredState"] == "running")
 
 
-def _attachments(spec: Json) -> list[Json]:
+def _network_attachments(spec: Json) -> list[Json]:
     return spec["TaskTemplate"].get("Networks") or spec.get("Networks") or []

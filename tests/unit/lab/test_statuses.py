@@ -24,7 +24,7 @@ async def test_a_dead_node_does_not_lead(tmp_path: Path, monkeypatch: pytest.Mon
         return pb.SwarmInfoResponse(node_id=node.node_id, leader_id="id-of-manager1"), []
 
     monkeypatch.setattr(lab, "_live", lambda: frozenset({"manager2", "manager3"}))
-    monkeypatch.setattr(lab, "_send_request", ask)
+    monkeypatch.setattr(lab, "_query_manager", ask)
 
     assert [status.name for status in await lab.statuses() if status.leader] == []
     with pytest.raises(Unavailable, match="no leader right now"):

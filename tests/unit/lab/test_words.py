@@ -24,7 +24,7 @@ def made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     async def up(*_: object, **__: object) -> SimpleNamespace:
         return lab
 
-    monkeypatch.setattr(cli, "_load", lambda _: lab)
+    monkeypatch.setattr(cli, "_load_lab", lambda _: lab)
     monkeypatch.setattr(cluster, "up", up)
     monkeypatch.delenv("SWARMLET_LAB_DIR", raising=False)
     return lab

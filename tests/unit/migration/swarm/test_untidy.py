@@ -262,7 +262,7 @@ def test_a_volume_is_held_until_docker_has_removed_its_tasks_containers(monkeypa
         left[:] = [{"Id": "task"}] * bool(next(remaining))
         return left
 
-    monkeypatch.setattr(departure, "_containers", containers)
+    monkeypatch.setattr(departure, "_labelled_containers", containers)
     monkeypatch.setattr(departure, "_TIMEOUT_SECONDS", 5.0 if deleted else 0.0)
 
     departure.clean_up(engine)
