@@ -56,7 +56,7 @@ def stack_filter(stack: str) -> pb.Filter:
 
 
 def count_stacks(client: Client) -> Counter[str]:
-    """How many services constraint stack has."""
+    """How many services each stack has."""
     services = client.find(pb.Service, pb.Filter(key="label", values=[STACK_LABEL]))
     return Counter(service.spec.labels[STACK_LABEL] for service in services)
 

@@ -52,7 +52,7 @@ Frame = str | bytes
 
 
 class Feed(SharedPoller):
-    """Streams the cluster's view as frames. Call `frames` for coroutine browser tab. Not thread-safe."""
+    """Streams the cluster's view as frames. Call `frames` for each browser tab. Not thread-safe."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(_LINGER_SECONDS)

@@ -127,7 +127,7 @@ class Managers:
         return is_removed, has_failed, host.url in self._slow_urls, not session.is_shared(host)
 
     def _race(self, hosts: list[Destination]) -> list[_Reached]:
-        """Tries the hosts, reached after a failure or a short delay, until a manager with a leader answers.
+        """Tries the hosts, each after a failure or a short delay, until a manager with a leader answers.
 
         Only an attempt that starts alone may ask the user. One that would have to is repeated alone.
         """
