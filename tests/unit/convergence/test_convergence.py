@@ -1,4 +1,4 @@
-"""When a command that waits is over: the same rule for all of them."""
+"""When a command that waits for a service reports convergence, a failure or a timeout."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def ended(found: pb.Service, state: pb.TaskState.ValueType, **fields: object) ->
 # ---- done
 
 
-def test_a_task_has_to_run_for_the_monitors_time() -> None:
+def test_a_service_converges_once_its_task_has_run_for_the_monitor_time() -> None:
     watched = Watched()
     created = service(replicas=1)
 
@@ -65,7 +65,7 @@ def test_a_task_has_to_run_for_the_monitors_time() -> None:
     )
 
 
-def test_the_service_says_for_how_long_a_task_is_watched() -> None:
+def test_the_monitor_time_comes_from_the_services_update_config() -> None:
     watched = Watched()
     quick = service(replicas=1)
     quick.spec.update_config.monitor_ns = 2 * 10**9
@@ -74,7 +74,7 @@ def test_the_service_says_for_how_long_a_task_is_watched() -> None:
     assert watched.see(after=2.1)
 
 
-def test_what_has_run_for_long_is_not_watched_again() -> None:
+def test_a_task_that_has_already_run_for_the_monitor_time_is_not_monitored_again() -> None:
     old = task(1)
     old.running_since.FromSeconds(5000)
 
@@ -148,7 +148,7 @@ def test_a_global_service_is_waited_for_on_every_node_by_its_name() -> None:
     )
 
 
-def test_what_a_follower_still_shows_of_before_the_change_does_not_count() -> None:
+def test_a_stale_service_version_from_a_follower_does_not_count_as_converged() -> None:
     watched = Watched(version=6)
 
     early = watched.see(service(replicas=1, version=5), task(1))
@@ -158,7 +158,7 @@ def test_what_a_follower_still_shows_of_before_the_change_does_not_count() -> No
     assert (early, late) == (False, True)
 
 
-def test_the_cluster_has_a_moment_to_begin_with_an_update() -> None:
+def test_a_changed_service_converges_only_after_the_cluster_had_time_to_start_an_update() -> None:
     """Where only the placement changed, tasks suit the service until the cluster has looked."""
     old = task(1)
     old.running_since.FromSeconds(1000)
@@ -235,7 +235,7 @@ def test_a_failure_before_a_task_that_ran_until_it_was_stopped_is_not_shown() ->
     assert "0 out of 1" in watched.text and "No such image" not in watched.text
 
 
-def test_what_fails_again_and_again_ends_the_wait_with_its_reason() -> None:
+def test_a_crash_loop_times_out_with_the_tasks_error() -> None:
     watched = Watched(timeout=WaitTimeout(60))
     reason = "No such image: " + 30 * "very/" + "long:1"
     watched.see(service(replicas=1), task(1, pb.TASK_STATE_REJECTED, identifier="t0", err=reason))
@@ -253,7 +253,7 @@ def test_what_fails_again_and_again_ends_the_wait_with_its_reason() -> None:
     )
 
 
-def test_a_command_that_ends_at_once_is_told_as_what_it_is() -> None:
+def test_a_command_that_exits_with_0_is_shown_as_ended_and_restarted() -> None:
     watched = Watched()
 
     watched.see(service(replicas=1), task(1, COMPLETE))
@@ -261,7 +261,7 @@ def test_a_command_that_ends_at_once_is_told_as_what_it_is() -> None:
     assert "1/1: ended, tried again every 5s: its command ended with exit code 0" in watched.text
 
 
-def test_what_no_node_can_take_ends_the_wait_and_is_told_meanwhile() -> None:
+def test_unplaceable_tasks_show_their_reason_and_time_out() -> None:
     watched = Watched(timeout=WaitTimeout(60))
     reason = (
         "no suitable node (scheduling constraints not satisfied on 3 nodes: node.labels.disk==ssd, "
@@ -279,7 +279,7 @@ def test_what_no_node_can_take_ends_the_wait_and_is_told_meanwhile() -> None:
         watched.see(after=1)
 
 
-def test_progress_renews_the_patience() -> None:
+def test_progress_resets_the_wait_timeout() -> None:
     watched = Watched(timeout=WaitTimeout(60))
     watched.see(service(replicas=2), *(task(n, PENDING, node="", err="no room") for n in (1, 2)))
     watched.see(task(1), after=50)
@@ -334,7 +334,7 @@ def test_a_failure_that_nothing_replaces_ends_the_wait() -> None:
         f"update paused due to failure or early termination of task {'bad'.ljust(25, '0')}",
     ],
 )
-def test_a_paused_update_is_told_by_its_cause_once_and_the_way_back(message: str) -> None:
+def test_a_paused_update_fails_with_one_cause_and_the_rollback_command(message: str) -> None:
     watched = Watched(version=6, revision=2)
     reason = "No such image: busybox:1.99"
     failed = task(1, pb.TASK_STATE_REJECTED, identifier="bad", revision=2, err=reason)
@@ -376,7 +376,7 @@ def test_an_update_that_was_rolled_back_has_failed() -> None:
     )
 
 
-def test_a_rollback_that_was_asked_for_is_done() -> None:
+def test_a_requested_rollback_converges_when_it_completes() -> None:
     watched = Watched(version=6, revision=3)
     back = updating(pb.UPDATE_STATE_ROLLBACK_STARTED, message="manually requested rollback", revision=3)
     new = [task(n, identifier=f"n{n}", revision=3, image="nginx:2") for n in (1, 2)]
@@ -386,7 +386,7 @@ def test_a_rollback_that_was_asked_for_is_done() -> None:
     assert watched.see(back)
 
 
-def test_a_rollback_of_last_week_is_no_failure_of_today() -> None:
+def test_an_earlier_rollback_does_not_fail_an_unchanged_service() -> None:
     watched = Watched(version=6, revision=3, wall_clock=2000, is_changed=False)
     before = updating(pb.UPDATE_STATE_ROLLBACK_COMPLETED, message="rollback completed", revision=3)
     running = [task(n, revision=3, image="nginx:2") for n in (1, 2)]
@@ -396,7 +396,7 @@ def test_a_rollback_of_last_week_is_no_failure_of_today() -> None:
     assert watched.see(before, *running)
 
 
-def test_failures_of_a_revision_that_is_gone_back_to_do_not_count() -> None:
+def test_old_failures_of_a_redeployed_revision_are_not_shown() -> None:
     """After one, two and one again, the failures of the first time are history."""
     watched = Watched(version=6, revision=3)
     once_more = updating(pb.UPDATE_STATE_NONE, image="nginx:1", revision=3)
@@ -458,7 +458,9 @@ def test_a_task_stays_where_its_node_suits_the_new_constraints() -> None:
     ("text", "seconds", "shown"),
     [("90", 90, "1m30s"), ("2m", 120, "2m"), ("1h", 3600, "1h"), ("0", float("inf"), "")],
 )
-def test_the_patience_is_a_duration_or_seconds(text: str, seconds: float, shown: str) -> None:
+def test_the_wait_timeout_is_parsed_as_a_duration_or_as_seconds(
+    text: str, seconds: float, shown: str
+) -> None:
     timeout = parse_wait_timeout(text)
 
     assert timeout.seconds == seconds
@@ -469,7 +471,7 @@ def test_the_patience_is_a_duration_or_seconds(text: str, seconds: float, shown:
 
 
 @pytest.mark.parametrize("had_a_task", [True, False])
-def test_an_update_is_done_without_a_slot_that_had_no_node_before_but_not_without_a_new_one(
+def test_an_unplaced_slot_blocks_convergence_of_an_update_only_if_the_slot_is_new(
     had_a_task,
 ) -> None:
     watched = Watched(version=6, revision=2)

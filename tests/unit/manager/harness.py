@@ -38,7 +38,7 @@ ROUNDS_MAX = 2000
 
 
 def now_or_never(coroutine: Coroutine[Any, Any, R]) -> R:
-    """The result of a coroutine that has nothing to wait for."""
+    """Runs a coroutine without an event loop and returns its result. Fails if it suspends."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
@@ -50,7 +50,7 @@ def now_or_never(coroutine: Coroutine[Any, Any, R]) -> R:
 
 @dataclass(frozen=True)
 class Behaviour:
-    """How tasks of one image fare; seconds."""
+    """How long the tasks of one image take for each step, and how they end."""
 
     prepare_seconds: float = 0.2
     start_seconds: float = 0.1
@@ -81,7 +81,7 @@ def behaviour_of(task: pb.Task) -> Behaviour:
 
 
 class Cluster:
-    """Time stands still between calls; `run` lets it pass."""
+    """All controllers and simulated agents on one store, with a virtual clock that `run` advances."""
 
     def __init__(self, *objects: StoredObject, seed: int | None = None) -> None:
         self.now = NOW
@@ -126,7 +126,7 @@ class Cluster:
         return [t for t in self.tasks(name) if is_running(t)]
 
     def serving(self, name: str = "web") -> list[pb.Task]:
-        """Running on a node that is up, wanted or not."""
+        """Returns the tasks in the state Running on reachable nodes, whatever their desired state."""
         return [
             t for t in self.tasks(name) if t.status.state == pb.TASK_STATE_RUNNING and self._is_up(t.node_id)
         ]
@@ -198,7 +198,7 @@ class Cluster:
         self.commit(lambda tx: tx.delete(pb.Node, node.id))
 
     def report(self, task: pb.Task, state: pb.TaskState.ValueType, wait_reason: str = "") -> None:
-        """A status from the task's agent, committed as the dispatcher does."""
+        """Commits a status from the task's agent, as the dispatcher does."""
 
         def change(tx: Transaction) -> None:
             changed = pb.Task()
@@ -213,7 +213,7 @@ class Cluster:
         self.commit(change)
 
     def change_leader(self) -> None:
-        """Fresh controllers that know nothing but the store."""
+        """Replaces the controllers with new ones, which have only the store's state."""
         self._stack.close()
         self._watcher = self._stack.enter_context(self.store.watching())
         self._controllers = all_controllers(CONTROLLERS, self.usage)
@@ -227,13 +227,13 @@ class Cluster:
     # ---- time
 
     def set_clock(self, now: datetime) -> None:
-        """The managers' clock jumps; what agents were doing takes as long as before."""
+        """Sets the managers' clock. The agents' pending steps keep their remaining time."""
         jump = now - self.now
         self.now = now
         self._agents_due = {id: (what, at + jump) for id, (what, at) in self._agents_due.items()}
 
     def run(self, seconds: float, *, until: Callable[[], bool] | None = None) -> None:
-        """Lets everything happen that happens within `seconds`, or until a condition holds."""
+        """Advances the cluster by `seconds`, or until `until` holds. Fails if it does not hold in time."""
         end = self.now + timedelta(seconds=seconds)
         self.settle()
         while until is None or not until():
@@ -254,7 +254,7 @@ class Cluster:
         """Runs controllers and agents until nothing more happens at this time."""
         for _ in range(ROUNDS_MAX):
             self._deliver()
-            self._ring_timers()
+            self._fire_timers()
             ready = [c for c in self._controllers if self._queues[c.name]]
             if ready:
                 controller = self._rng.choice(ready) if self._rng else ready[0]
@@ -266,7 +266,7 @@ class Cluster:
         )
 
     def next_due(self) -> datetime:
-        """When something happens next by itself."""
+        """Returns the time of the next controller timer or agent step."""
         return min(at for at in self._due_times() if at > self.now)
 
     def _due_times(self) -> list[datetime]:
@@ -285,7 +285,7 @@ class Cluster:
             for change in changes:
                 self._queues[controller.name].update(dict.fromkeys(controller.keys(change)))
 
-    def _ring_timers(self) -> None:
+    def _fire_timers(self) -> None:
         for name, timers in self._timers.items():
             for key in [key for key, at in timers.items() if at <= self.now]:
                 del timers[key]
@@ -324,7 +324,7 @@ class Cluster:
         return node_id not in self.unreachable and self.view.nodes.get(node_id) is not None
 
     def _run_agents(self) -> bool:
-        """One step of every task whose time has come; whether there was any."""
+        """Advances each task that is due by one state, and returns whether there was any."""
         moved = False
         for task in list(self.view.tasks):
             step = self._next_step(task)
@@ -371,20 +371,20 @@ class Cluster:
 # ---- invariants
 
 
-def is_promised(task: pb.Task) -> bool:
-    """Whether the task gets its node's room only once another has left it."""
+def awaits_predecessor(task: pb.Task) -> bool:
+    """Whether the task uses no resources yet, because it waits for those of its predecessor."""
     is_let_run = task.desired_state == pb.TASK_STATE_RUNNING or task.status.state >= pb.TASK_STATE_STARTING
     return bool(task.takes_place_of) and not is_let_run
 
 
 def check_invariants(cluster: Cluster) -> None:
-    """What must hold after every commit, whatever happened."""
+    """Asserts the invariants of slots, nodes, networks and addresses. Runs after every commit."""
     by_slot: dict[object, list[pb.Task]] = {}
     by_node: dict[str, list[pb.Task]] = {}
     for task in cluster.view.tasks:
         if task.desired_state != pb.TASK_STATE_READY and is_desired(task):
             by_slot.setdefault(slot_key(task), []).append(task)
-        if is_occupying(task) and not is_promised(task):
+        if is_occupying(task) and not awaits_predecessor(task):
             by_node.setdefault(task.node_id, []).append(task)
     for slot, tasks in by_slot.items():
         check_slot(cluster, slot, tasks)
@@ -409,7 +409,7 @@ def check_networks(cluster: Cluster) -> None:
 
 
 def check_addresses(cluster: Cluster) -> None:
-    """Nothing on a network has the address of another, of the gateway, or one of another network."""
+    """Asserts that each address is unique, within its network's subnet, and not reserved."""
     held = [
         (a.network.id, address)
         for task in cluster.view.tasks

@@ -1,4 +1,4 @@
-"""A service that is updated, and how far it is."""
+"""Builders, conditions and checks for tests of whole updates."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SECOND = 1_000_000_000
 
 
 def a_web(replicas: int = 6, *, image: str = "image:1", policy: Any = None, **config: Any) -> pb.Service:
-    """A service with an update config of its own."""
+    """Builds the service "web" with `config` as its update config and `policy` as its restart policy."""
     config.setdefault("parallelism", 2)
     service = a_service("web", replicas=replicas, update_config=pb.UpdateConfig(**config))
     service.spec.task_template.container_spec.image = image

@@ -19,12 +19,12 @@ def a_waiting_task(service: pb.Service, slot: int = 1, **fields: Any) -> pb.Task
 
 
 def schedule(*objects: StoredObject) -> Store:
-    """A store in which the scheduler has done its work once."""
+    """Returns a store with the objects after one pass of the scheduler."""
     store = make_store(*objects)
-    now_or_never(store.batch(placing(Scheduler(), store)))
+    now_or_never(store.batch(placement_edits(Scheduler(), store)))
     return store
 
 
-def placing(scheduler: Scheduler, store: Store, now: datetime = NOW) -> list[Edit]:
-    """The edits of one whole pass."""
+def placement_edits(scheduler: Scheduler, store: Store, now: datetime = NOW) -> list[Edit]:
+    """Returns the edits of one whole pass of the scheduler."""
     return [edit for edit in scheduler.plan(store.view, KEY, now).gradual if edit is not None]

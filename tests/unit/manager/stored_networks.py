@@ -19,6 +19,7 @@ def an_overlay(name: str = "front", *subnets: str, **fields: Any) -> pb.Network:
 
 
 def on(service: pb.Service, *attached: pb.Network, aliases: tuple[str, ...] = ()) -> pb.Service:
+    """Attaches the service to the networks, and returns it."""
     for network in attached:
         service.spec.task_template.networks.add(target=network.id, aliases=aliases)
     return service
@@ -40,7 +41,7 @@ def remove_network(cluster: Cluster, name: str) -> None:
 
 
 def set_networks(cluster: Cluster, name: str, *attached: pb.Network) -> None:
-    """As control does it: a new revision."""
+    """Replaces the service's networks in a new revision, as the control API does."""
 
     def change(tx: Transaction) -> None:
         service = pb.Service()

@@ -1,4 +1,4 @@
-"""Managers of different versions over one log: what only some know is used once all do."""
+"""Feature levels: managers of different versions use a feature only once all of them support it."""
 
 from __future__ import annotations
 

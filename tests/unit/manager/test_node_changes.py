@@ -190,7 +190,7 @@ def test_tasks_are_evicted_when_a_label_they_need_is_taken_away() -> None:
         }
 
 
-def test_a_follower_stops_waiting_when_the_node_of_its_predecessor_goes_down() -> None:
+def test_a_successor_stops_waiting_when_the_node_of_its_predecessor_goes_down() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_service("web")) as cluster:
         cluster.run(1)
@@ -207,7 +207,7 @@ def test_a_follower_stops_waiting_when_the_node_of_its_predecessor_goes_down() -
         assert len(cluster.running()) == 1
 
 
-def test_a_prepared_follower_whose_node_goes_down_is_prepared_elsewhere() -> None:
+def test_a_prepared_successor_whose_node_goes_down_is_prepared_elsewhere() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_service("web")) as cluster:
         cluster.run(1)
@@ -266,7 +266,7 @@ def test_a_task_that_starts_first_serves_until_its_successor_runs_elsewhere(how:
         assert len(cluster.serving()) == 1
 
 
-def test_a_task_and_its_successor_that_both_have_to_leave_do_not_both_wait_for_the_next() -> None:
+def test_a_slot_keeps_serving_when_the_nodes_of_a_task_and_its_successor_are_both_drained() -> None:
     with Cluster(*(a_node(name) for name in ("a", "b", "c")), starts_first()) as cluster:
         cluster.run(10)
         (first,) = cluster.running()

@@ -81,7 +81,7 @@ async def test_every_key_is_planned_at_the_beginning() -> None:
     assert set(controller.planned) == {s.id for s in services}
 
 
-async def test_a_change_brings_its_keys_and_a_burst_is_planned_once() -> None:
+async def test_a_burst_of_changes_to_one_key_is_planned_once() -> None:
     store, controller, node = make_store(), Scripted(), a_node()
 
     async with running(store, controller):
@@ -111,7 +111,7 @@ async def test_edits_are_committed() -> None:
         await until(lambda: store.view.services.by_name("renamed") is not None)
 
 
-async def test_a_key_is_looked_at_again_when_its_time_has_come() -> None:
+async def test_a_key_is_planned_again_at_its_requeue_time() -> None:
     due = wall_clock() + timedelta(seconds=0.1)
     times: list[datetime] = []
 
@@ -125,7 +125,7 @@ async def test_a_key_is_looked_at_again_when_its_time_has_come() -> None:
     assert times[1] >= due
 
 
-def test_a_key_whose_time_has_come_is_looked_at_however_much_else_changes() -> None:
+def test_constant_changes_do_not_starve_a_requeued_key() -> None:
     service, node = a_service(), a_node()
 
     async def times_in_a_second() -> int:
@@ -152,7 +152,7 @@ def test_a_key_whose_time_has_come_is_looked_at_however_much_else_changes() -> N
     assert run_virtually(times_in_a_second) >= 9
 
 
-async def test_a_clock_that_is_set_back_while_a_key_waits_does_not_hold_it_up() -> None:
+async def test_setting_the_clock_back_does_not_delay_a_requeued_key() -> None:
     set_forward = timedelta(hours=5)
     planned: list[datetime] = []
 
@@ -169,7 +169,7 @@ async def test_a_clock_that_is_set_back_while_a_key_waits_does_not_hold_it_up() 
         await until(lambda: len(planned) == 4)
 
 
-def test_a_key_is_looked_at_in_time_although_the_machine_was_asleep_meanwhile() -> None:
+def test_a_requeued_key_is_planned_on_time_after_the_machine_was_suspended() -> None:
     async def seconds_late() -> float:
         loop = asyncio.get_running_loop()
         asleep_seconds = 0.0
@@ -193,7 +193,7 @@ def test_a_key_is_looked_at_in_time_although_the_machine_was_asleep_meanwhile() 
     assert 0 <= run_virtually(seconds_late) < 1
 
 
-async def test_a_plan_that_came_to_nothing_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_plan_whose_edits_wrote_nothing_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconcile, "RETRY_SECONDS", 0.01)
 
     def plan(view: Tables, key: Key, now: datetime) -> ReconcilePlan:
@@ -236,7 +236,7 @@ async def test_a_defect_in_one_edit_does_not_hold_up_the_others() -> None:
     assert [service.id for service in store.view.services] == [broken.id]
 
 
-async def test_what_the_store_refuses_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_commit_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     node = a_node()
     store = make_store(a_service())
     refusals: list[Exception] = [Unavailable("no quorum"), RuntimeError("defect")]
@@ -259,7 +259,7 @@ async def test_what_the_store_refuses_is_tried_again(monkeypatch: pytest.MonkeyP
     assert refusals == []
 
 
-async def test_a_defect_in_keys_means_planning_everything_again() -> None:
+async def test_an_exception_in_keys_makes_the_loop_plan_all_keys_again() -> None:
     service = a_service()
     store, controller = make_store(service), Scripted()
 
@@ -303,7 +303,7 @@ def compute_for_long() -> None:
         pass
 
 
-async def test_a_long_round_lets_others_have_their_turn() -> None:
+async def test_a_long_round_yields_to_the_event_loop_between_plans() -> None:
     services = [a_service(f"s{i}") for i in range(5)]
     seen: list[int] = []
     store = make_store(*services)
@@ -322,7 +322,7 @@ async def test_a_long_round_lets_others_have_their_turn() -> None:
     assert len(set(seen)) == 5
 
 
-async def test_a_look_at_everything_lets_others_have_their_turn() -> None:
+async def test_listing_all_keys_yields_to_the_event_loop() -> None:
     seen: list[int] = []
     store = make_store()
     store.time_slicer = TimeSlicer()
@@ -343,7 +343,7 @@ async def test_a_look_at_everything_lets_others_have_their_turn() -> None:
     assert len(set(seen)) == 5
 
 
-def test_who_has_much_to_plan_leaves_others_half_of_the_time() -> None:
+def test_a_busy_controller_plans_for_only_about_half_of_the_time() -> None:
     async def share_of_planning() -> float:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)

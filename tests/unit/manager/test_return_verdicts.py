@@ -1,6 +1,6 @@
-"""Whether one plan reinstates a task that may return, gives it up, or waits.
+"""Whether one plan reinstates a task that may return, abandons it, or waits.
 
-`test_returning_tasks` has whole gaps.
+`test_returning_tasks` has whole network partitions.
 """
 
 import pytest
@@ -123,7 +123,7 @@ def test_the_task_of_a_removed_service_is_left_to_the_reaper():
         "its run was replaced": ([JOB], [lost(on="down", **LAST_RUN)], "give up lost"),
     },
 )
-def test_a_task_is_given_up_during_the_gap_only_if_it_can_never_return(settings, tasks, expected):
+def test_a_task_is_abandoned_during_a_partition_only_if_it_can_never_return(settings, tasks, expected):
     assert decide(SlotState(settings, tasks)) == expected
 
 
@@ -249,7 +249,7 @@ def test_a_task_returns_only_once_its_node_has_reported_on_it(status, expected):
     assert decide(state) == expected
 
 
-def test_a_reinstated_task_keeps_no_trace_of_the_gap():
+def test_a_reinstated_task_loses_its_error_and_its_lost_node_marks():
     state = SlotState([], [lost()])
 
     decide(state)
@@ -286,7 +286,7 @@ def start_stand_in(state):
         ("drained", remove_task),
     ],
 )
-def test_a_verdict_is_dropped_if_what_it_rests_on_has_changed_since_the_plan(node, meanwhile):
+def test_a_verdict_is_dropped_if_its_inputs_have_changed_since_the_plan(node, meanwhile):
     assert decide(SlotState([VOLUME], [lost(on=node)]), meanwhile) == ""
 
 
@@ -306,7 +306,7 @@ def test_a_task_that_is_given_up_says_how_long_its_node_was_silent(task_state, s
     assert state["lost"].status.err == error
 
 
-def test_a_stand_in_stands_in_only_for_tasks_of_its_slot_that_may_return():
+def test_the_absent_tasks_of_a_stand_in_are_those_of_its_slot_that_may_return():
     state = SlotState([], [earlier(), lost(), lost(name="other", slot=2), stand_in()])
 
     assert absent_tasks(state.view, state["stand-in"]) == [state["lost"]]
@@ -333,7 +333,9 @@ IMAGE_VOLUME = {"status": {"container_status": {"unnamed_volumes": [{"name": "f0
         "pinning off, sticky": ([VOLUME, unpinned(sticky_volumes=True)], {}, False),
     },
 )
-def test_a_task_may_run_twice_unless_it_has_work_a_name_or_data_of_its_own(settings, fields, expected):
+def test_a_task_may_run_twice_unless_it_belongs_to_a_job_or_has_an_identity_or_data(
+    settings, fields, expected
+):
     state = SlotState(settings, [task("one", **fields)])
 
     assert (not why_no_stand_in(state.view, state["one"])) is expected

@@ -105,7 +105,7 @@ def constrained():
 
 
 @pytest.mark.parametrize("make", [a_service, lambda: a_user(pin=False)], ids=["no data", "pinning off"])
-def test_a_replica_gets_a_stand_in_at_once_which_goes_when_the_node_is_back(cluster, make):
+def test_a_replica_gets_a_stand_in_at_once_that_is_removed_when_the_node_returns(cluster, make):
     task = start(cluster, make())
     name = task.service_name
 
@@ -136,7 +136,7 @@ def test_after_a_minute_the_stand_in_stays_and_the_old_task_says_why_it_ended(cl
     [a_user, a_global_service, constrained, lambda: with_policy(a_service(), pb.RESTART_CONDITION_NONE)],
     ids=["pinned", "global", "constrained", "not restarted"],
 )
-def test_a_task_that_nothing_can_replace_outlasts_any_gap(cluster, make):
+def test_a_task_that_cannot_be_replaced_survives_a_partition_of_any_length(cluster, make):
     task = start(cluster, make())
     before = ids(cluster.running(task.service_name))
 
@@ -146,7 +146,7 @@ def test_a_task_that_nothing_can_replace_outlasts_any_gap(cluster, make):
 
 
 @pytest.mark.parametrize("make", [a_job, unpinned, on_a_path, member, sticky_job])
-def test_work_and_data_wait_half_a_minute_for_their_node(cluster, make):
+def test_jobs_and_stateful_tasks_wait_half_a_minute_for_their_node(cluster, make):
     task = start(cluster, make())
     name = task.service_name
 
@@ -161,7 +161,7 @@ def test_work_and_data_wait_half_a_minute_for_their_node(cluster, make):
 
 
 @pytest.mark.parametrize("make", [a_job, unpinned, on_a_path, member])
-def test_work_and_data_that_have_started_elsewhere_never_go_back(cluster, make):
+def test_jobs_and_stateful_tasks_do_not_return_once_a_stand_in_has_started(cluster, make):
     task = start(cluster, make())
 
     gap(cluster, task, 31)
@@ -183,7 +183,7 @@ def test_a_service_whose_completion_others_await_gets_no_stand_in_at_once(cluste
 
 
 @pytest.mark.parametrize("make", [a_job, on_a_path, member])
-def test_a_task_that_was_told_to_stop_on_a_silent_node_is_awaited_as_long(cluster, make):
+def test_a_stopping_task_on_a_lost_node_also_delays_its_successor_by_half_a_minute(cluster, make):
     task = start(cluster, make())
     cluster.unreachable.add(task.node_id)
     drain(cluster, task)
@@ -208,7 +208,7 @@ def test_a_waiting_replica_does_not_take_the_place_of_one_that_may_return(cluste
     assert sorted(ids(cluster.running())) == before
 
 
-def test_only_as_many_tasks_return_as_a_limit_allows_that_was_lowered_in_the_gap(cluster):
+def test_returning_tasks_respect_max_replicas_that_was_lowered_during_the_partition(cluster):
     service = constrained()
     service.spec.mode.replicated.replicas = 2
     task = start(cluster, service)
@@ -277,7 +277,7 @@ def test_an_older_agents_task_returns_after_it_has_had_the_time_to_report_its_en
     assert ids(cluster.running("db")) == [task.id]
 
 
-def test_a_task_returns_only_on_a_report_about_the_last_return(cluster):
+def test_a_task_is_reinstated_only_by_a_report_for_its_nodes_latest_return(cluster):
     task = start(cluster, a_user())
     earlier = cluster.now
 
@@ -301,7 +301,7 @@ def test_a_task_returns_only_on_a_report_about_the_last_return(cluster):
     assert ids(cluster.running("db")) == [task.id]
 
 
-def test_a_migration_that_has_succeeded_during_the_gap_does_not_run_again(cluster):
+def test_a_migration_that_has_succeeded_during_a_partition_does_not_run_again(cluster):
     task = start(cluster, with_policy(a_user(), pb.RESTART_CONDITION_ON_FAILURE))
     go_down(cluster, task)
 
@@ -366,7 +366,7 @@ def test_a_task_that_is_no_longer_wanted_stops_without_having_served_again(clust
 
 
 @pytest.mark.parametrize("make", [a_service, a_global_service])
-def test_a_revision_that_was_replaced_during_the_gap_does_not_serve_again(cluster, make):
+def test_a_revision_that_was_replaced_during_a_partition_does_not_serve_again(cluster, make):
     task = start(cluster, make())
     name, old_image = task.service_name, task.spec.container_spec.image
     go_down(cluster, task)
@@ -417,7 +417,7 @@ def test_a_task_that_a_canary_holds_back_returns_unless_its_secret_was_rotated(c
     assert secrets == ["new" if is_rotated else "old"] * 2
 
 
-def test_a_database_serves_on_while_the_image_of_a_deployment_in_the_gap_is_pulled(cluster):
+def test_a_database_that_was_updated_during_a_partition_serves_while_the_new_image_is_pulled(cluster):
     task = start(cluster, a_user())
     go_down(cluster, task)
     cluster.update_service("db", image="slow:2")
@@ -432,7 +432,7 @@ def test_a_database_serves_on_while_the_image_of_a_deployment_in_the_gap_is_pull
     assert cluster.service("db").update_status.state == pb.UPDATE_STATE_COMPLETED
 
 
-def test_a_deployment_that_is_taken_back_during_the_gap_restarts_nothing(cluster):
+def test_a_deployment_that_is_reverted_during_a_partition_restarts_nothing(cluster):
     task = start(cluster, a_user())
     go_down(cluster, task)
     for image in ("app:2", task.spec.container_spec.image):

@@ -25,7 +25,9 @@ def test_filters_store_only_reasons_that_a_leader_of_release_0_5_can_count() -> 
         ([a_node(state=pb.NODE_STATE_DOWN), a_node(), a_node()], "constraints"),
     ],
 )
-def test_a_task_waits_for_what_kept_it_from_most_nodes(nodes: list[pb.Node], reason: str) -> None:
+def test_the_wait_reason_is_the_filter_that_rejected_the_most_nodes(
+    nodes: list[pb.Node], reason: str
+) -> None:
     service = a_service()
     service.spec.task_template.placement.constraints.append("node.labels.zone == west")
 
@@ -34,7 +36,7 @@ def test_a_task_waits_for_what_kept_it_from_most_nodes(nodes: list[pb.Node], rea
     assert [reason_of(task) for task in store.view.tasks] == [reason]
 
 
-def test_a_task_of_an_earlier_version_gets_its_reason() -> None:
+def test_a_waiting_task_stored_by_an_older_release_gets_a_wait_reason() -> None:
     task = a_waiting_task(a_service())
     task.status.err = "no suitable node"
 

@@ -1,4 +1,4 @@
-"""The addresses of attachable networks that nodes give to standalone containers by themselves."""
+"""Each node's block of addresses for standalone containers on an attachable network."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def shares(cluster: Cluster, network: str = "front") -> dict[str, str]:
     }
 
 
-def test_every_node_has_a_share_of_an_attachable_network_and_of_no_other() -> None:
+def test_only_attachable_networks_give_each_attached_node_an_address_block() -> None:
     nodes = [an_attached_node(name) for name in ("a", "b")]
     front, back = an_attachable("front", "10.1.0.0/24"), an_overlay("back")
     with Cluster(*nodes, a_node("process"), front, back) as cluster:
@@ -39,7 +39,7 @@ def test_every_node_has_a_share_of_an_attachable_network_and_of_no_other() -> No
         assert shares(cluster, "back") == {}
 
 
-def test_a_node_that_comes_later_gets_its_share_and_one_that_goes_gives_it_back() -> None:
+def test_a_new_node_gets_an_address_block_and_a_removed_node_releases_its_block() -> None:
     first = an_attached_node("first")
     with Cluster(first, an_attachable("front", "10.1.0.0/29")) as cluster:
         cluster.run(1)
@@ -56,7 +56,7 @@ def test_a_node_that_comes_later_gets_its_share_and_one_that_goes_gives_it_back(
         assert held in shares(cluster).values()
 
 
-def test_shares_of_a_removed_network_are_given_back() -> None:
+def test_address_blocks_of_a_removed_network_are_released() -> None:
     with Cluster(an_attached_node(), an_attachable("front"), an_attachable("kept")) as cluster:
         cluster.run(1)
 
@@ -67,7 +67,7 @@ def test_shares_of_a_removed_network_are_given_back() -> None:
         assert [block.network_id for block in node.shares] == [stored(cluster, "kept").id]
 
 
-def test_a_network_without_room_has_no_shares_until_there_is_some() -> None:
+def test_a_node_gets_no_block_of_a_full_network_until_addresses_are_free() -> None:
     network = an_attachable("front", "10.1.0.0/29")
     service = on(a_service("web", 5, endpoint_spec=pb.EndpointSpec(mode=pb.ENDPOINT_MODE_DNSRR)), network)
     with Cluster(a_node(), network, service) as cluster:
@@ -84,7 +84,7 @@ def test_a_network_without_room_has_no_shares_until_there_is_some() -> None:
         assert len(cluster.running()) == 3
 
 
-def test_networks_that_were_there_before_get_shares_from_a_new_leader() -> None:
+def test_a_new_leader_allocates_missing_blocks_of_existing_networks() -> None:
     network = an_attachable("front", "10.1.0.0/24", id=an_id("net"))
     network.driver_state.name = networks.OVERLAY
     network.ipam_options.configs.add(subnet="10.1.0.0/24", gateway="10.1.0.1")
@@ -95,7 +95,7 @@ def test_networks_that_were_there_before_get_shares_from_a_new_leader() -> None:
         assert shares(cluster) == {"old": "10.1.0.240/29"}
 
 
-def test_the_search_for_a_share_does_not_look_at_all_those_of_other_nodes() -> None:
+def test_the_search_for_a_free_block_does_not_scan_all_allocated_blocks() -> None:
     pool = pool_of(pb.IPAMConfig(subnet="10.1.0.0/16"))
     looked_at: list[str] = []
     taken: set[str] = set()
@@ -159,7 +159,7 @@ def happen(cluster: Cluster, attachable: list[pb.Network], what: str, argument: 
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
 @given(history=st.lists(happenings, max_size=20), seed=st.integers(0, 1000))
-def test_whatever_happens_a_share_is_nobody_elses(history: list[tuple[str, Any, Any]], seed: int) -> None:
+def test_address_blocks_never_overlap_in_any_history(history: list[tuple[str, Any, Any]], seed: int) -> None:
     attachable = [
         an_attachable("one", "10.1.0.0/27"),
         an_attachable("two", "10.2.0.0/28"),

@@ -56,7 +56,7 @@ def request(cluster, hostname, *addresses):
 
 
 @pytest.mark.integration
-def test_a_node_gets_all_free_addresses_and_tasks_get_them_when_it_gives_them_back(cluster):
+def test_a_node_can_lease_all_free_addresses_and_tasks_wait_until_it_releases_them(cluster):
     leases = request(cluster, "a", *[""] * 238)
     assert sum(bool(lease.address) for lease in leases) == 253 - 16
     assert "no available IPv4 addresses" in leases[-1].error
@@ -89,7 +89,7 @@ def test_an_address_that_is_asked_for_twice_at_once_is_granted_once(cluster):
         ("nonsense", "is not valid"),
     ],
 )
-def test_a_refusal_says_why(cluster, address, reason):
+def test_a_refused_lease_has_a_reason_and_no_address(cluster, address, reason):
     cluster.add(on(a_service("web", 1), stored(cluster, "front")))
     cluster.run(5)
 
@@ -100,7 +100,7 @@ def test_a_refusal_says_why(cluster, address, reason):
     assert not lease.is_waiting
 
 
-def test_an_address_of_another_share_is_granted_only_after_its_node_has_released_it(cluster):
+def test_an_address_in_another_nodes_block_is_leased_only_after_that_node_releases_it(cluster):
     (share,) = node(cluster, "b").shares
     address = networks.addresses_of(share)[3]
 

@@ -1,4 +1,4 @@
-"""Subnets, virtual IPs and addresses: who gets which, who waits and why, and when they come back."""
+"""Allocation, exhaustion and release of subnets, virtual IPs and task addresses."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_networks_get_ids_from_4096_and_the_lowest_subnets_that_are_free() -> No
 
 
 @pytest.mark.parametrize(("given", "port"), [(0, 4789), (4789, 4789), (7789, 7789)])
-def test_networks_go_by_the_port_that_the_swarm_was_made_with(given, port) -> None:
+def test_networks_use_the_swarms_data_path_port_for_vxlan(given, port) -> None:
     found = allocated_network(an_overlay(), [], pb.Cluster(data_path_port=given))
 
     assert networks.vxlan_port(found) == port
@@ -65,7 +65,7 @@ def test_networks_go_by_the_port_that_the_swarm_was_made_with(given, port) -> No
         (["10.0.0.0/9", "10.128.0.0/9"], "10.0.0.0/24"),
     ],
 )
-def test_subnets_of_hosts_are_avoided_as_far_as_that_leaves_one(of_hosts, chosen) -> None:
+def test_subnets_of_hosts_are_avoided_unless_no_other_subnet_is_left(of_hosts, chosen) -> None:
     nodes = [pb.Node(description={"engine": {"subnets": [each]}}) for each in of_hosts]
 
     found = allocated_network(an_overlay(), [], pb.Cluster(), nodes)
@@ -119,7 +119,7 @@ def test_a_service_waits_for_the_subnet_of_its_network_and_says_so() -> None:
         assert [t.status.err for t in cluster.running()] == [""]
 
 
-def test_of_two_networks_that_came_to_one_subnet_at_the_same_moment_one_waits_and_says_so() -> None:
+def test_the_second_network_with_an_overlapping_subnet_waits_with_an_error() -> None:
     late = an_overlay("late", "10.0.1.0/25")
     with Cluster(a_node(), an_overlay("early", "10.0.1.0/24"), late, on(a_service(), late)) as cluster:
         cluster.run(1)
@@ -133,7 +133,7 @@ def test_of_two_networks_that_came_to_one_subnet_at_the_same_moment_one_waits_an
         assert [t.status.err for t in cluster.running()] == [""]
 
 
-def test_of_two_networks_that_want_the_last_subnet_at_once_one_waits_and_says_so() -> None:
+def test_one_of_two_networks_that_compete_for_the_last_subnet_waits_with_an_error() -> None:
     one, other = an_overlay("one"), an_overlay("other")
     with Cluster(a_node()) as cluster:
 
@@ -186,7 +186,7 @@ def test_tasks_have_an_address_and_aliases_on_every_network_and_the_service_a_vi
             assert task.endpoint.virtual_ips == cluster.service().endpoint.virtual_ips
 
 
-def test_a_task_of_a_service_that_has_all_it_needs_never_waits_for_the_allocator() -> None:
+def test_new_tasks_of_an_allocated_service_are_created_as_pending_with_addresses() -> None:
     front = an_overlay()
     with Cluster(a_node(), front, on(a_service(replicas=1), front)) as cluster:
         cluster.run(1)
@@ -253,7 +253,7 @@ def test_a_removed_ingress_network_does_not_come_back_by_itself() -> None:
         assert virtual_ips(cluster) == {"mesh": "10.11.0.2/24"}
 
 
-def test_nodes_with_the_networks_in_their_kernel_have_an_address_on_the_ingress_network() -> None:
+def test_docker_nodes_get_an_ingress_address_and_process_nodes_do_not() -> None:
     docker = a_node("docker")
     docker.description.engine.runtime = "docker"
     with Cluster(docker, a_node("process")) as cluster:
@@ -308,7 +308,7 @@ def test_ipv6_networks_have_both_families() -> None:
         assert vips == [(own.id, False), (own.id, True), (given_one.id, False), (given_one.id, True)]
 
 
-def test_a_service_of_a_cluster_that_gave_ipv4_alone_gets_the_address_that_it_lacks() -> None:
+def test_a_service_on_an_ipv6_network_gets_its_missing_ipv6_virtual_ip() -> None:
     front = an_overlay("front", ipv6_enabled=True)
     with Cluster(a_node(), front, on(a_service(), front)) as cluster:
         cluster.run(3)
@@ -337,7 +337,7 @@ def test_a_range_far_up_in_a_large_ipv6_subnet_is_used() -> None:
         assert held == {"fd00:7:0:ff00::/48", "fd00:7:0:ff00::1/48", "fd00:7:0:ff00::2/48"}
 
 
-def test_who_finds_no_address_says_so_and_others_go_on() -> None:
+def test_tasks_on_a_full_network_report_an_error_and_block_no_other_service() -> None:
     tiny, front = an_overlay("tiny", "10.1.0.0/29"), an_overlay("front")
     with Cluster(a_node(), tiny, front, on(a_service(replicas=6), tiny)) as cluster:
         cluster.add(on(a_service("other", replicas=3), front))
@@ -375,7 +375,7 @@ def test_a_lost_nodes_addresses_are_used_again_only_when_no_others_are_left(
         assert sum(task.status.state == pb.TASK_STATE_ORPHANED for task in cluster.tasks()) == orphaned
 
 
-def test_who_waited_for_an_address_gets_that_of_a_lost_task_that_nothing_replaces() -> None:
+def test_a_waiting_task_gets_the_address_of_a_lost_task_that_is_not_replaced() -> None:
     tiny, lost = an_overlay("tiny", "10.1.0.0/29"), a_node("lost")
     once = on(a_service("once", replicas=3), tiny)
     once.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
@@ -393,7 +393,7 @@ def test_who_waited_for_an_address_gets_that_of_a_lost_task_that_nothing_replace
         assert len(cluster.running()) == 2
 
 
-def test_who_waited_for_an_address_gets_the_one_that_is_released() -> None:
+def test_a_waiting_task_gets_a_released_address() -> None:
     tiny = an_overlay("tiny", "10.1.0.0/29")
     with Cluster(a_node(), tiny, on(a_service("one", replicas=2), tiny)) as cluster:
         cluster.run(3)
@@ -418,7 +418,7 @@ def test_a_service_that_finds_no_virtual_ip_waits_with_its_tasks() -> None:
         assert [t.status.err for t in cluster.tasks("two")] == [f"{NO_IPV4}tiny ({tiny.id})"]
 
 
-def test_an_address_is_given_again_as_late_as_possible() -> None:
+def test_a_released_address_is_reused_as_late_as_possible() -> None:
     front = an_overlay("front", "10.1.0.0/28")
     with Cluster(a_node(), front, on(a_service(endpoint_spec=pb.EndpointSpec(mode=DNSRR)), front)) as cluster:
         cluster.run(3)
@@ -526,7 +526,7 @@ class World:
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
 @given(history=st.lists(happenings, max_size=25), seed=st.integers(0, 1000))
-def test_whatever_happens_nothing_is_given_twice_and_everything_comes_back(
+def test_no_address_is_allocated_twice_or_leaked_in_any_history(
     history: list[tuple[str, Any, Any]], seed: int
 ) -> None:
     attachable = [

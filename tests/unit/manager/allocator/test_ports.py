@@ -37,7 +37,7 @@ def edit_ports(cluster: Cluster, name: str, change: Callable[[Any], None]) -> No
     cluster.run(1)
 
 
-def test_open_ports_get_the_lowest_free_numbers() -> None:
+def test_dynamic_ports_get_the_lowest_free_numbers() -> None:
     with Cluster(a_node(), a_published("a", 0, 0), a_published("b", 30001)) as cluster:
         cluster.run(1)
 
@@ -45,7 +45,7 @@ def test_open_ports_get_the_lowest_free_numbers() -> None:
         assert published(cluster, "a") == [30000, 30002]
 
 
-def test_open_ports_leave_out_those_that_tasks_have_on_their_hosts() -> None:
+def test_dynamic_ports_skip_ports_that_are_published_in_host_mode() -> None:
     local = a_published("local", 30000)
     local.spec.endpoint_spec.ports[0].publish_mode = pb.PUBLISH_MODE_HOST
     with Cluster(a_node(), local, a_published("a", 0)) as cluster:
@@ -63,7 +63,7 @@ def test_two_services_of_one_moment_never_get_the_same_port() -> None:
         assert sorted(given) == list(range(30000, 30020))
 
 
-def test_protocols_have_ports_of_their_own() -> None:
+def test_tcp_and_udp_ports_are_allocated_independently() -> None:
     udp = a_published("udp", 8080, 0, protocol=pb.PORT_PROTOCOL_UDP)
     with Cluster(a_node(), a_published("tcp", 8080, 0), udp) as cluster:
         cluster.run(1)
@@ -71,7 +71,7 @@ def test_protocols_have_ports_of_their_own() -> None:
         assert published(cluster, "tcp") == published(cluster, "udp") == [8080, 30000]
 
 
-def test_a_port_that_was_given_stays_when_others_come_and_go() -> None:
+def test_a_dynamic_port_keeps_its_number_when_other_ports_are_added_or_freed() -> None:
     with Cluster(a_node(), a_published("a", 0), a_published("b", 0)) as cluster:
         cluster.run(1)
         before = published(cluster, "b")
@@ -95,7 +95,7 @@ def test_a_port_that_is_no_longer_published_is_free_again() -> None:
         assert published(cluster, "b") == [30000]
 
 
-def test_a_taken_port_is_said_on_the_tasks_until_it_is_free() -> None:
+def test_tasks_report_a_port_conflict_until_the_port_is_free() -> None:
     first, second = a_published("first", 8080), a_published("second", 8080)
     with Cluster(a_node(), first) as cluster:
         cluster.run(1)
@@ -124,7 +124,7 @@ def test_of_two_services_that_want_one_port_at_once_one_waits() -> None:
         assert "already in use" in waiting[0].status.err
 
 
-def test_running_out_of_ports_is_said_on_the_tasks(monkeypatch: Any) -> None:
+def test_tasks_report_an_error_when_dynamic_ports_run_out(monkeypatch: Any) -> None:
     monkeypatch.setattr(ports, "DYNAMIC_PORTS", range(30000, 30002))
     with Cluster(a_node(), a_published("a", 0, 0), a_published("b", 0)) as cluster:
         cluster.run(1)
@@ -134,7 +134,7 @@ def test_running_out_of_ports_is_said_on_the_tasks(monkeypatch: Any) -> None:
         assert texts[0].startswith("no free published port for target port 80: 30000 to 30001 are all in use")
 
 
-def test_host_mode_ports_are_not_the_clusters() -> None:
+def test_two_services_may_publish_the_same_host_mode_port_on_different_nodes() -> None:
     services = []
     for name in ("a", "b"):
         service = a_service(name)

@@ -1,4 +1,4 @@
-"""A manager's calls to an agent, over gRPC: commands, measurements, and both sides going away."""
+"""A manager's calls to an agent over gRPC: exec, stats, and disconnects of either side."""
 
 from __future__ import annotations
 
@@ -88,7 +88,9 @@ def typing(monkeypatch: pytest.MonkeyPatch, typewriter: Typewriter) -> None:
     monkeypatch.setattr(SimulatedController, "execute", execute)
 
 
-async def test_a_command_is_talked_to_until_it_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_exec_streams_input_and_output_and_ends_with_the_exit_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     typewriter = Typewriter()
     typing(monkeypatch, typewriter)
 
@@ -145,7 +147,7 @@ async def test_a_silent_command_ends_when_its_user_leaves(
 
 
 @pytest.mark.integration
-async def test_the_agents_refusal_and_its_numbers_come_back(tmp_path: Path) -> None:
+async def test_an_agents_errors_stats_and_disk_usage_reach_the_caller(tmp_path: Path) -> None:
     async with a_running_task(tmp_path) as (calls, _, task):
         with pytest.raises(FailedPrecondition, match="task gone is not on the node any more"):
             await anext(calls.call(NODE.id, pb.AgentCall(exec=pb.ExecCall(task_id="gone"))))
@@ -156,7 +158,7 @@ async def test_the_agents_refusal_and_its_numbers_come_back(tmp_path: Path) -> N
     assert usage.disk_usage.kinds[0].active == 1
 
 
-async def test_a_node_that_is_down_leaves_or_keeps_silent_is_an_error(
+async def test_a_call_fails_if_the_node_is_down_disconnects_or_does_not_respond(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = a_node()

@@ -63,7 +63,7 @@ async def _batches(agent: FakeAgent, index: int, lines: Sequence[bytes]) -> Asyn
     yield pb.LogBatch(subscription_id=subscription_id, last=True)
 
 
-async def test_lines_of_all_nodes_come_together_and_then_it_ends() -> None:
+async def test_the_log_stream_merges_the_lines_of_all_nodes_and_ends() -> None:
     nodes = [a_node("a"), a_node("b")]
     service = a_service()
     tasks = [a_task(service, slot=i + 1, node_id=node.id) for i, node in enumerate(nodes)]
@@ -84,7 +84,7 @@ async def test_lines_of_all_nodes_come_together_and_then_it_ends() -> None:
             await agent.close()
 
 
-async def test_a_node_that_is_not_connected_is_warned_of() -> None:
+async def test_an_unavailable_node_causes_an_incomplete_log_warning() -> None:
     node = a_node("gone", state=pb.NODE_STATE_DOWN)
     service = a_service()
     store = make_store(node, service, a_task(service, node_id=node.id))
@@ -96,7 +96,7 @@ async def test_a_node_that_is_not_connected_is_warned_of() -> None:
     assert reader.warnings == ["incomplete log stream: node gone is not available (web.1)"]
 
 
-async def test_a_node_that_is_away_for_a_moment_is_read_to_the_end() -> None:
+async def test_logs_are_complete_if_a_node_reconnects_quickly() -> None:
     node = a_node()
     service = a_service()
     store = make_store(node, service, a_task(service, node_id=node.id))
@@ -116,7 +116,7 @@ async def test_a_node_that_is_away_for_a_moment_is_read_to_the_end() -> None:
     assert (reader.lines, reader.warnings) == ([b"late"], [])
 
 
-async def test_a_node_that_loses_only_its_connection_for_logs_is_read_to_the_end(
+async def test_a_broken_log_connection_is_subscribed_again_without_a_warning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(logbroker, "SESSION_END_SECONDS", 0.05)
@@ -144,7 +144,7 @@ async def test_a_node_that_loses_only_its_connection_for_logs_is_read_to_the_end
     assert (reader.lines, reader.warnings) == ([b"late"], [])
 
 
-async def test_a_node_that_leaves_in_between_is_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_that_disconnects_causes_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_registry, "RETURN_TIMEOUT_SECONDS", 0.05)
     node = a_node()
     service = a_service()
@@ -160,7 +160,7 @@ async def test_a_node_that_leaves_in_between_is_warned_of(monkeypatch: pytest.Mo
     assert reader.warnings == ["incomplete log stream: node h was disconnected (web.1)"]
 
 
-async def test_following_takes_in_new_tasks_and_ends_with_the_service() -> None:
+async def test_following_includes_new_tasks_and_ends_when_the_service_is_removed() -> None:
     node = a_node()
     service = a_service()
     store = make_store(node, service)
@@ -254,7 +254,7 @@ async def test_logs_of_a_service_that_does_not_exist_are_not_found() -> None:
             await Reader(_broker(store, dispatcher), "nothing").finished()
 
 
-async def test_a_follower_reads_a_node_on_that_was_away_without_a_line_twice() -> None:
+async def test_following_resumes_after_a_reconnect_without_duplicate_lines() -> None:
     node = a_node()
     service = a_service()
     task = a_task(service, node_id=node.id)
@@ -340,7 +340,7 @@ async def _first_line(
     return line.data
 
 
-async def test_a_missing_log_is_told_of_once() -> None:
+async def test_an_unreadable_log_causes_only_one_warning_across_reconnects() -> None:
     node = a_node()
     service = a_service()
     store = make_store(node, service, a_task(service, node_id=node.id))
@@ -366,7 +366,7 @@ async def test_a_missing_log_is_told_of_once() -> None:
     ]
 
 
-async def test_a_stack_is_followed_with_the_services_that_it_gets() -> None:
+async def test_following_a_stack_includes_services_that_are_added_later() -> None:
     node = a_node()
     labels = {"stack": "shop"}
     web, db, other = a_service("web", labels=labels), a_service("db", labels=labels), a_service("other")
@@ -412,7 +412,7 @@ async def test_silent_nodes_that_are_still_ready_are_named_and_not_waited_for(
     }
 
 
-async def test_a_follower_is_told_of_a_silent_node_and_gets_its_lines_later(
+async def test_following_warns_of_an_unresponsive_node_and_delivers_its_lines_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(logbroker, "RESPONSE_SECONDS", 0.01)

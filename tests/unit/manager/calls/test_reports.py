@@ -53,7 +53,7 @@ async def examined(agent: FakeAgent) -> pb.NetworkExamination:
 
 
 @pytest.mark.integration
-async def test_every_node_is_asked_and_those_that_say_nothing_do_not_hide_the_others(
+async def test_unresponsive_nodes_get_an_error_while_the_other_reports_are_returned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reports, "NODE_TIMEOUT_SECONDS", 1.0)
@@ -93,7 +93,9 @@ async def test_a_node_that_loses_its_session_for_a_moment_is_asked_again() -> No
     assert found[node.id].HasField("report")
 
 
-async def test_a_node_that_goes_is_not_waited_for_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_that_does_not_reconnect_is_reported_as_disconnected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(session_registry, "RETURN_TIMEOUT_SECONDS", 0.05)
     node = a_node("a")
     async with leading(store := make_store(node)) as dispatcher:
@@ -106,7 +108,7 @@ async def test_a_node_that_goes_is_not_waited_for_for_long(monkeypatch: pytest.M
     assert found[node.id].error == reports.DISCONNECTED
 
 
-async def test_nobody_can_report_for_another_node_or_twice_or_too_much() -> None:
+async def test_unrequested_duplicate_and_oversized_reports_are_refused() -> None:
     nodes = [a_node("a"), a_node("b", state=pb.NODE_STATE_DOWN)]
     async with leading(store := make_store(*nodes)) as dispatcher:
         collector = a_collector(store, dispatcher)
@@ -130,7 +132,7 @@ async def test_nobody_can_report_for_another_node_or_twice_or_too_much() -> None
         await agent.close()
 
 
-async def test_who_leaves_is_not_reported_to() -> None:
+async def test_a_report_is_refused_after_its_request_was_cancelled() -> None:
     node = a_node("a")
     async with leading(store := make_store(node)) as dispatcher:
         collector = a_collector(store, dispatcher)

@@ -1,4 +1,4 @@
-"""Agents without a node: they record what a dispatcher tells them and say what a test wants."""
+"""A fake agent that records a dispatcher's messages, a leading dispatcher, and builders for their tests."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ TIMEOUT_SECONDS = 10.0
 
 
 class FakeAgent:
-    """One node's side of a session. `confirms` says whether it confirms every version at once.
+    """One node's side of a session.
 
-    One that is `old` is of the first release.
+    With `confirms`, it confirms each version of its assignments at once. With `old`, it accepts no deltas,
+    like an agent of the first release.
     """
 
     def __init__(
@@ -47,19 +48,19 @@ class FakeAgent:
         self.calls: list[pb.AgentCall] = []
         self.versions: list[int] = []
         self.parts: list[pb.Assignments] = []
-        self._begun = pb.Assignments()
+        self._partial = pb.Assignments()
         self.complete_sets = 0
         self.heartbeat_acks = 0
         self.error: BaseException | None = None
         self.confirms = confirms
         self.changes: list[pb.ServiceEndpointsChange] = []
         self.services_digest = self.nodes_digest = b""
-        self.services_told = 0
-        """Whole entries, in all messages."""
+        self.services_received = 0
+        """The number of whole service entries received, in all messages."""
         self._is_old = old
         self._dispatcher = dispatcher
         self._outgoing: asyncio.Queue[pb.AgentMessage | None] = asyncio.Queue()
-        self._heard = asyncio.Condition()
+        self._received = asyncio.Condition()
         self._session: asyncio.Task[None] | None = None
         self._beating: asyncio.Task[None] | None = None
 
@@ -81,7 +82,7 @@ class FakeAgent:
         return self
 
     def remember(self, former: FakeAgent) -> FakeAgent:
-        """What this node was told in an earlier session."""
+        """Copies the services, nodes and digests that `former` received in an earlier session."""
         self.services, self.nodes = dict(former.services), dict(former.nodes)
         self.services_digest, self.nodes_digest = former.services_digest, former.nodes_digest
         return self
@@ -97,6 +98,7 @@ class FakeAgent:
             self._beating.cancel()
 
     def say(self, message: pb.AgentMessage) -> None:
+        """Sends a message to the dispatcher."""
         self._outgoing.put_nowait(message)
 
     def confirm(self) -> None:
@@ -112,8 +114,8 @@ class FakeAgent:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            async with self._heard:
-                await self._heard.wait_for(condition)
+            async with self._received:
+                await self._received.wait_for(condition)
 
     def desired(self, task_id: str) -> TaskState.ValueType:
         return self.tasks[task_id].desired_state
@@ -142,15 +144,15 @@ class FakeAgent:
                 async for message in messages:
                     copy = pb.ManagerMessage()
                     copy.CopyFrom(message)
-                    async with self._heard:
+                    async with self._received:
                         self._take(copy)
-                        self._heard.notify_all()
+                        self._received.notify_all()
             error: BaseException | None = ConnectionError("ended")
         except Exception as raised:
             error = raised
-        async with self._heard:
+        async with self._received:
             self.error = error
-            self._heard.notify_all()
+            self._received.notify_all()
 
     def _take(self, message: pb.ManagerMessage) -> None:
         match message.WhichOneof("message"):
@@ -158,11 +160,11 @@ class FakeAgent:
                 self.info = message.session
             case "assignments_part":
                 self.parts.append(message.assignments_part)
-                self._begun.MergeFrom(message.assignments_part)
+                self._partial.MergeFrom(message.assignments_part)
             case "assignments":
-                self._begun.MergeFrom(message.assignments)
-                self._take_assignments(self._begun)
-                self._begun = pb.Assignments()
+                self._partial.MergeFrom(message.assignments)
+                self._take_assignments(self._partial)
+                self._partial = pb.Assignments()
             case "confirmation":
                 self.confirmations.append(message.confirmation.sequence)
             case "heartbeat_ack":
@@ -184,7 +186,7 @@ class FakeAgent:
             if not assignments.keeps_nodes:
                 self.nodes.clear()
         self.for_router += [assignments.router] if assignments.HasField("router") else []
-        self.services_told += len(assignments.services)
+        self.services_received += len(assignments.services)
         self.services_digest = assignments.services_digest or self.services_digest
         self.nodes_digest = assignments.nodes_digest or self.nodes_digest
         for secret_id in assignments.removed_secret_ids:
@@ -219,12 +221,12 @@ async def leading(
     barrier: Callable[[], Awaitable[None]] | None = None,
     managers: Sequence[pb.ManagerAddress] = (pb.ManagerAddress(node_id="m1", address="10.0.0.1:2377"),),
 ) -> AsyncGenerator[Dispatcher, None]:
-    """A dispatcher that leads inside the block. By default nothing in it ends by time alone.
+    """Runs a dispatcher as the leader inside the block. The default timeouts outlast a test.
 
-    Real agents connect to the `managers` that they are told: tell them none.
+    Pass `managers=()` with real agents, which would connect to those addresses.
     """
 
-    async def sure() -> None:
+    async def no_barrier() -> None:
         return
 
     dispatcher = Dispatcher(
@@ -233,7 +235,7 @@ async def leading(
         now=lambda: NOW,
         rng=random.Random(1),
         managers=lambda: managers,
-        barrier=barrier or sure,
+        barrier=barrier or no_barrier,
     )
     with (
         patch.object(heartbeats, "HEARTBEAT_SECONDS", heartbeat_seconds),
@@ -262,7 +264,7 @@ def a_serving_task(service: pb.Service, node_id: str, slot: int = 1) -> pb.Task:
 
 
 def an_overlay(name: str = "front", *, ingress: bool = False) -> pb.Network:
-    """As the allocator leaves it."""
+    """Builds an overlay network that is already allocated."""
     network = a_network(name, ingress=ingress, scope="swarm")
     network.spec.driver_configuration.name = network.driver_state.name = "overlay"
     network.ipam_options.configs.add(subnet="10.0.1.0/24", gateway="10.0.1.1")
@@ -305,7 +307,7 @@ async def change_task(store: Store, task_id: str, **fields: object) -> None:
 
 
 async def stored(store: Store, condition: Callable[[], bool]) -> None:
-    """Waits until the store is as `condition` says."""
+    """Waits until `condition` holds, checking it after each change of the store."""
     async with asyncio.timeout(TIMEOUT_SECONDS):
         with store.watching() as watcher:
             while not condition():

@@ -1,4 +1,4 @@
-"""Ports on which agents and managers speak the sessions' protocol, and real agents that call there."""
+"""A manager's port for session streams and relays, and real agents that connect to it."""
 
 from __future__ import annotations
 
@@ -44,10 +44,14 @@ NODE = a_node("worker", state=pb.NODE_STATE_UNKNOWN, id="w1")
 async def serving(
     dispatcher: Dispatcher | None,
     leader_address: str = "",
-    let_in: list[str] | None = None,
+    admitted: list[str] | None = None,
     relay: Relay | None = None,
 ) -> AsyncIterator[str]:
-    """A manager's port for joining nodes, with sessions unless it is one of the first release."""
+    """Serves a manager's bootstrap port, and yields the manager's address.
+
+    Without a dispatcher it accepts no sessions, like the first release. The node id of each accepted agent
+    connection is appended to `admitted`.
+    """
     streams = relayed = None
     if dispatcher is not None:
         if relay is None:
@@ -59,8 +63,8 @@ async def serving(
     def admit_node(transport: asyncio.BaseTransport) -> asyncio.Protocol:
         assert streams is not None
         caller, host = admit_agent(transport, cluster_id=CLUSTER_ID)
-        if let_in is not None:
-            let_in.append(caller.node_id)
+        if admitted is not None:
+            admitted.append(caller.node_id)
         return streams.accept(caller, host)
 
     def admit_manager(transport: asyncio.BaseTransport) -> asyncio.Protocol:
@@ -84,6 +88,8 @@ async def serving(
 def a_link(
     *addresses: str, channel: Callable[[str], Any] | None = None, node_id: str = NODE.id
 ) -> ManagerClient:
+    """Builds an agent's client for these managers, which prefers the stream to gRPC."""
+
     def no_channel(address: str) -> grpc.aio.Channel:
         # An agent tries gRPC at a manager that has gone, and passes over it only after this kind of error.
         raise Unavailable(f"nothing answers gRPC at {address}")
@@ -98,7 +104,8 @@ def an_agent(link: ManagerClient, state_dir: Path) -> AbstractAsyncContextManage
     return agents.an_agent(link, SimulatedRuntime("worker"), state_dir, node_id=NODE.id)
 
 
-async def answer_to(link: ManagerClient, first: pb.AgentMessage) -> pb.ManagerMessage:
+async def response_to(link: ManagerClient, first: pb.AgentMessage) -> pb.ManagerMessage:
+    """Opens a session, sends `first`, and returns the message after the heartbeat acknowledgement."""
     async with asyncio.timeout(TIMEOUT_SECONDS), link.session() as session:
         await session.send(first)
         messages = aiter(session)

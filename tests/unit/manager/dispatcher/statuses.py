@@ -10,7 +10,7 @@ from tests.builders import NOW, a_node, make_store
 
 
 async def status_after(task: pb.Task, reported: pb.TaskStatus) -> pb.TaskStatus:
-    """What is stored of the task once its node's report is confirmed."""
+    """Returns the task's stored status once its node's report is confirmed."""
     store = make_store(a_node(id=task.node_id), task)
     writer = StatusWriter(store, now=lambda: NOW)
     confirmed = asyncio.Event()

@@ -113,7 +113,7 @@ async def test_a_copy_is_refused_and_named_while_the_original_lives(advertised, 
 
 @pytest.mark.parametrize("seconds_before", [2, 10], ids=["undecided", "known"])
 @virtually
-async def test_the_original_keeps_its_place_if_the_copy_finds_the_new_leader_first(seconds_before):
+async def test_a_cloned_node_is_refused_even_if_it_reaches_a_new_leader_before_the_original(seconds_before):
     site = NodeAndLeader()
     original, copy = Daemon(site, OLD), Daemon(site, NEW, pause=0.1, after=1)
     await site.lead(seconds_before)
@@ -127,7 +127,7 @@ async def test_the_original_keeps_its_place_if_the_copy_finds_the_new_leader_fir
 
 @pytest.mark.parametrize("says", ["hello", "copy"])
 @virtually
-async def test_a_known_copy_does_not_replace_an_original_that_is_off_and_is_forgotten_when_it_ends(says):
+async def test_a_known_clone_stays_refused_while_the_original_is_off_and_is_forgotten_once_it_stops(says):
     site = NodeAndLeader()
     Daemon(site, OLD).power_off(after=10)
     copy = Daemon(site, NEW, says=says, after=1)
@@ -142,7 +142,7 @@ async def test_a_known_copy_does_not_replace_an_original_that_is_off_and_is_forg
 
 
 @virtually
-async def test_an_original_that_can_run_no_tasks_keeps_its_place():
+async def test_a_cloned_node_is_refused_even_if_the_original_is_not_ready():
     site = NodeAndLeader()
     Daemon(site, OLD, says="not_ready", pause=10)
     copy = Daemon(site, NEW, after=11)

@@ -114,7 +114,7 @@ async def test_an_agent_that_never_confirms_holds_a_shutdown_up_only_for_a_while
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-async def test_a_node_that_went_among_too_many_changes_holds_nothing_up(
+async def test_a_node_that_is_lost_during_a_watch_overflow_delays_no_shutdown(
     connect, monkeypatch: pytest.MonkeyPatch, is_removed: bool
 ) -> None:
     store, a, b, _, task = _world()
@@ -134,7 +134,7 @@ async def test_a_node_that_went_among_too_many_changes_holds_nothing_up(
         await other.until(lambda: isinstance(other.error, NotFound if is_removed else Unavailable))
 
 
-async def test_a_shutdown_goes_on_as_soon_as_the_last_node_that_it_waits_for_is_down(connect) -> None:
+async def test_a_shutdown_continues_as_soon_as_the_last_awaited_node_is_down(connect) -> None:
     a, b, service = a_node("a"), a_node("b"), a_published_service()
     task = a_serving_task(service, a.id)
     store = make_store(a, b, service, task)
@@ -150,7 +150,7 @@ async def test_a_shutdown_goes_on_as_soon_as_the_last_node_that_it_waits_for_is_
         await until_stopped(own, task)
 
 
-async def test_a_node_that_is_down_holds_nothing_up(connect) -> None:
+async def test_a_node_that_is_down_delays_no_shutdown(connect) -> None:
     a, b = a_node("a"), a_node("b", state=pb.NODE_STATE_DOWN)
     service = a_published_service()
     task = a_serving_task(service, a.id)
@@ -179,7 +179,7 @@ async def test_a_node_that_was_down_for_a_moment_learns_of_a_shutdown_once_all_c
         await until_stopped(own, task)
 
 
-async def test_a_task_that_may_return_is_a_last_resort_and_drains_when_it_is_given_up(
+async def test_a_task_that_may_return_is_a_last_resort_and_drains_when_it_is_abandoned(
     connect,
 ) -> None:
     store, a, b, service, task = _world()
@@ -227,7 +227,7 @@ async def test_a_slow_node_is_waited_for_again_when_it_has_caught_up(connect) ->
 
 
 @pytest.mark.integration
-async def test_a_node_that_comes_late_has_the_whole_time_to_confirm(connect) -> None:
+async def test_a_node_that_connects_late_gets_the_full_timeout_to_confirm(connect) -> None:
     store, a, b, _, task = _world()
     wait_seconds = 0.3
 
@@ -332,7 +332,7 @@ async def test_a_new_leader_does_not_wait_for_ever_for_nodes_that_do_not_return(
         await until_stopped(own, task)
 
 
-async def test_a_session_that_begins_in_between_does_not_learn_of_the_shutdown_early(connect) -> None:
+async def test_a_session_that_begins_during_draining_does_not_get_the_shutdown_early(connect) -> None:
     store, a, b, service, task = _world()
 
     async with leading(store) as dispatcher:
@@ -348,7 +348,7 @@ async def test_a_session_that_begins_in_between_does_not_learn_of_the_shutdown_e
         await until_stopped(own, task)
 
 
-async def test_a_task_of_before_an_update_keeps_its_own_target_port(connect) -> None:
+async def test_an_outdated_task_keeps_its_own_target_port(connect) -> None:
     node = a_node()
     service = a_published_service()
     old = a_serving_task(service, node.id)
@@ -362,7 +362,7 @@ async def test_a_task_of_before_an_update_keeps_its_own_target_port(connect) -> 
         assert [p.target_port for p in endpoint.ports] == [80]
 
 
-async def test_nodes_are_told_what_a_task_serves_by_what_is_published_now(connect) -> None:
+async def test_an_outdated_tasks_endpoint_lists_the_currently_published_ports(connect) -> None:
     """Those of older versions know a target port by its published port alone."""
     node = a_node()
     service = a_published_service()
@@ -378,7 +378,7 @@ async def test_nodes_are_told_what_a_task_serves_by_what_is_published_now(connec
         assert {p.published_port: p.target_port for p in endpoint.ports} == {8081: 80, 8080: 80}
 
 
-async def test_a_node_that_has_to_be_told_nothing_holds_nothing_up(connect) -> None:
+async def test_a_node_that_needs_no_table_update_delays_no_shutdown(connect) -> None:
     store, a, b, _, task = _world()
 
     async with leading(store) as dispatcher:

@@ -1,4 +1,4 @@
-"""Which nodes count as there."""
+"""How heartbeats and sessions make a node Ready or Down."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ async def test_a_broken_stream_alone_does_not_make_a_node_down() -> None:
         await stored(store, lambda: _state(store, node.id) == pb.NODE_STATE_DOWN)
 
 
-async def test_a_node_that_somebody_else_called_down_during_its_session_comes_anew() -> None:
+async def test_marking_a_node_down_ends_its_session_and_it_is_ready_after_reconnecting() -> None:
     node = a_node()
     store = make_store(node)
 
@@ -214,7 +214,7 @@ def test_a_node_is_not_down_while_the_manager_is_slow_to_answer_it() -> None:
     assert run_virtually(connect) == [pb.NODE_STATE_READY]
 
 
-def test_a_node_that_returns_while_it_is_called_down_is_waited_for_again() -> None:
+def test_a_node_that_registers_while_being_marked_down_gets_a_new_heartbeat_deadline() -> None:
     node = a_node()
     store = make_store(node)
 
@@ -236,7 +236,7 @@ def test_a_node_that_returns_while_it_is_called_down_is_waited_for_again() -> No
     assert run_virtually(come_and_go) == [pb.NODE_STATE_DOWN, pb.NODE_STATE_READY, pb.NODE_STATE_DOWN]
 
 
-def test_what_came_while_the_manager_stood_still_is_read_before_a_node_is_called_down() -> None:
+def test_heartbeats_that_arrived_during_a_manager_stall_keep_the_node_ready() -> None:
     node = a_node()
     store = make_store(node)
 
@@ -260,7 +260,7 @@ def test_what_came_while_the_manager_stood_still_is_read_before_a_node_is_called
     assert _state(store, node.id) == pb.NODE_STATE_READY
 
 
-def test_time_in_which_the_manager_stands_still_does_not_count_against_nodes() -> None:
+def test_manager_stalls_do_not_count_towards_the_heartbeat_timeout() -> None:
     node = a_node()
     store = make_store(node)
 
@@ -282,7 +282,7 @@ def test_time_in_which_the_manager_stands_still_does_not_count_against_nodes() -
     assert 10 < run_virtually(be_busy) < 20
 
 
-def test_a_node_that_says_nothing_is_down_after_three_periods() -> None:
+def test_a_node_without_heartbeats_is_down_after_three_periods() -> None:
     node = a_node()
     store = make_store(node)
 
@@ -301,7 +301,7 @@ def test_a_node_that_says_nothing_is_down_after_three_periods() -> None:
 
 
 @pytest.mark.parametrize(("were_heard", "seconds"), [(True, 30.0), (False, 3.0)])
-def test_a_leader_waits_longer_for_most_nodes_only_if_it_has_heard_them_before(were_heard, seconds) -> None:
+def test_the_timeout_is_extended_if_most_nodes_stop_sending_heartbeats_at_once(were_heard, seconds) -> None:
     nodes = [a_node(), a_node()]
     store = make_store(*nodes)
 
@@ -353,7 +353,7 @@ def test_a_down_node_whose_certificate_has_expired_is_shown_as_refused() -> None
     assert run_virtually(messages) == ["its certificate has expired", "", "", ""]
 
 
-async def test_only_an_agent_that_checks_its_tasks_is_expected_to() -> None:
+async def test_the_return_time_is_stored_only_for_an_agent_that_checks_its_tasks() -> None:
     node = a_node(state=pb.NODE_STATE_DOWN)
     store = make_store(node)
     liveness = Liveness(store, now=lambda: NOW, period_seconds=lambda: 1.0)

@@ -1,4 +1,4 @@
-"""What the leader counts of tasks' lives, and of heartbeats."""
+"""The leader's metrics of tasks and heartbeats."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_placing_and_starting_are_timed_once_each() -> None:
     assert (metrics.starting_seconds.count, metrics.starting_seconds.sum) == (1, 2.0)
 
 
-def test_only_who_was_to_run_has_failed() -> None:
+def test_a_failure_is_counted_only_if_the_task_was_desired_to_run() -> None:
     metrics, web = TaskMetrics(), a_service()
 
     metrics.note(moved(web, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED))

@@ -1,4 +1,4 @@
-"""Who is told the keys of encrypted networks, and when."""
+"""Which nodes receive the keys of encrypted networks, and when."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def stored(keys: pb.OverlayKeys) -> pb.OverlayKeys:
     return found
 
 
-async def test_keys_are_told_to_nodes_with_a_task_on_an_encrypted_network_as_they_change() -> None:
+async def test_current_keys_are_sent_only_to_nodes_with_a_task_on_an_encrypted_network() -> None:
     inside, outside = a_node("inside"), a_node("outside")
     secret, plain = an_overlay("secret"), an_overlay("plain")
     secret.spec.driver_configuration.options["encrypted"] = ""

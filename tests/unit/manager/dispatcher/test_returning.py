@@ -1,4 +1,4 @@
-"""Agents that have been told before: a new leader does not repeat what they still have."""
+"""Agents that reconnect: a new leader does not resend the assignments that they still have."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def _told_before(store: Store) -> FakeAgent:
     return agent
 
 
-async def test_what_all_nodes_are_told_is_not_repeated_to_one_that_has_it() -> None:
+async def test_a_new_leader_does_not_resend_published_services_that_an_agent_has() -> None:
     store = _a_store()
     before = await _told_before(store)
     assert before.services.keys() == {PUBLISHED.id, INTERNAL.id}
@@ -45,7 +45,7 @@ async def test_what_all_nodes_are_told_is_not_repeated_to_one_that_has_it() -> N
         agent = FakeAgent(dispatcher, HERE.id).remember(before)
         await agent.connect(runtime="docker")
 
-        assert agent.services_told == 1
+        assert agent.services_received == 1
         assert agent.services == before.services
         assert agent.nodes == before.nodes
 
@@ -56,7 +56,7 @@ async def test_what_all_nodes_are_told_is_not_repeated_to_one_that_has_it() -> N
         await agent.close()
 
 
-async def test_one_that_has_missed_something_is_told_everything() -> None:
+async def test_an_agent_that_has_missed_a_change_gets_all_services_again() -> None:
     store = _a_store()
     before = await _told_before(store)
     await change_task(store, SERVING.id, state=pb.TASK_STATE_FAILED)
@@ -65,13 +65,13 @@ async def test_one_that_has_missed_something_is_told_everything() -> None:
         agent = FakeAgent(dispatcher, HERE.id).remember(before)
         await agent.connect(runtime="docker")
 
-        assert agent.services_told == 2
+        assert agent.services_received == 2
         assert not agent.endpoint_states(PUBLISHED.id)
         assert agent.nodes == before.nodes
         await agent.close()
 
 
-async def test_what_a_node_is_near_to_no_more_is_not_kept() -> None:
+async def test_a_returning_agent_drops_the_services_of_networks_that_it_has_left() -> None:
     store = _a_store()
     before = await _told_before(store)
     await change_task(store, ON_FRONT.id, state=pb.TASK_STATE_FAILED)

@@ -75,7 +75,7 @@ def test_an_agent_stays_while_somebody_reads_its_logs_or_runs_a_command_there() 
     assert cluster.held[""] == [used]
 
 
-def test_agents_that_reach_the_leader_alone_are_left_in_peace() -> None:
+def test_agents_that_can_reach_only_the_leader_are_redirected_only_once() -> None:
     sent: list[str] = []
 
     def a_session(node_id: str) -> Session:

@@ -1,4 +1,4 @@
-"""What agents are told, and what of theirs is stored."""
+"""Agents' sessions: registration, assignments and status reports."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.unit.manager.dispatcher.fakes import (
 )
 
 
-async def test_node_becomes_ready_with_what_it_says_of_itself() -> None:
+async def test_a_hello_makes_the_node_ready_and_stores_its_address_and_description() -> None:
     node = a_node(state=pb.NODE_STATE_UNKNOWN)
     store = make_store(node)
 
@@ -81,7 +81,7 @@ async def test_a_message_that_only_a_later_version_knows_ends_no_session() -> No
         await agent.close()
 
 
-async def test_a_node_that_comes_back_wakes_only_those_who_wait_for_it(
+async def test_a_connecting_node_does_not_wake_the_waiters_for_other_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     nodes = [a_node(f"n{number}") for number in range(20)]
@@ -115,7 +115,7 @@ async def test_a_manager_that_does_not_lead_refuses() -> None:
 
 
 @pytest.mark.parametrize("node_id", ["known", "of which only the new leader knows"])
-async def test_a_leader_that_was_replaced_without_noticing_tells_nobody_its_old_state(node_id: str) -> None:
+async def test_a_stale_leader_refuses_sessions_and_sends_no_assignments(node_id: str) -> None:
     async def barrier() -> None:
         raise NotLeader("10.0.0.2:2377")
 
@@ -164,7 +164,7 @@ async def test_a_session_that_begins_when_its_agent_has_just_gone_is_ended(
         assert len(dispatcher.sessions) == 0
 
 
-async def test_a_node_that_is_removed_while_its_session_begins_is_told(
+async def test_a_node_that_is_removed_while_its_session_begins_gets_not_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = a_node()
@@ -183,7 +183,7 @@ async def test_a_node_that_is_removed_while_its_session_begins_is_told(
     assert isinstance(agent.error, NotFound)
 
 
-async def test_first_comes_everything_and_then_what_changes() -> None:
+async def test_a_session_gets_one_complete_set_of_assignments_and_then_only_changes() -> None:
     node = a_node()
     service = a_service()
     first = a_task(service, state=pb.TASK_STATE_ASSIGNED, node_id=node.id)
@@ -206,7 +206,7 @@ async def test_first_comes_everything_and_then_what_changes() -> None:
         await agent.close()
 
 
-async def test_a_desired_state_reaches_the_agent_and_its_own_reports_do_not_come_back() -> None:
+async def test_desired_states_are_sent_to_the_agent_but_its_own_reports_are_not_echoed() -> None:
     node = a_node()
     service = a_service()
     task = a_task(service, state=pb.TASK_STATE_ASSIGNED, node_id=node.id)
@@ -330,7 +330,7 @@ async def test_statuses_of_another_nodes_task_are_dropped() -> None:
         await agent.close()
 
 
-async def test_task_given_up_before_it_ended_is_shut_down_and_no_failure() -> None:
+async def test_a_failure_of_a_task_that_was_told_to_stop_is_stored_as_shutdown() -> None:
     node = a_node()
     service = a_service()
     task = a_task(service, state=pb.TASK_STATE_RUNNING, desired=pb.TASK_STATE_SHUTDOWN, node_id=node.id)
@@ -367,7 +367,7 @@ async def test_a_report_is_confirmed_only_once_it_is_committed() -> None:
         await agent.close()
 
 
-async def test_a_removed_node_is_told() -> None:
+async def test_removing_a_node_ends_its_session_with_not_found() -> None:
     node = a_node()
     store = make_store(node)
 
@@ -380,7 +380,7 @@ async def test_a_removed_node_is_told() -> None:
         await agent.close()
 
 
-async def test_who_waits_for_a_node_hears_that_it_was_removed_among_too_many_changes(
+async def test_waiting_for_a_node_ends_if_it_is_removed_during_a_watch_overflow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node = a_node(state=pb.NODE_STATE_DOWN)
@@ -395,7 +395,7 @@ async def test_who_waits_for_a_node_hears_that_it_was_removed_among_too_many_cha
         assert not await asyncio.wait_for(waiting, 5)
 
 
-async def test_a_hundred_tasks_are_told_in_few_messages() -> None:
+async def test_assignments_of_a_hundred_tasks_are_batched_into_few_messages() -> None:
     node = a_node()
     service = a_published_service()
     store = make_store(node, service)

@@ -87,7 +87,7 @@ async def test_of_a_backlog_only_the_latest_status_of_each_task_is_stored() -> N
     assert set(stored) == {pb.TASK_STATE_RUNNING}
 
 
-async def test_a_description_from_before_a_node_came_back_does_not_replace_the_present_one() -> None:
+async def test_a_description_from_a_closed_session_does_not_replace_a_newer_one() -> None:
     node = a_node("before")
     store = make_store(node)
     session = Mock(node_id=node.id, closed=asyncio.Event())
@@ -112,7 +112,7 @@ async def test_a_description_from_before_a_node_came_back_does_not_replace_the_p
     assert store.view.hostname(node.id) == "present"
 
 
-async def test_what_is_said_after_a_leadership_does_not_wait_for_the_next_one() -> None:
+async def test_a_report_that_arrives_after_leadership_has_ended_is_dropped() -> None:
     node, service = a_node(), a_service()
     task = a_task(service, state=pb.TASK_STATE_ASSIGNED, node_id=node.id)
     store = make_store(node, service, task)
@@ -134,7 +134,7 @@ async def test_what_is_said_after_a_leadership_does_not_wait_for_the_next_one() 
     await agent.close()
 
 
-async def test_why_a_task_had_to_leave_its_node_is_still_known_when_it_has_stopped() -> None:
+async def test_a_shutdown_report_keeps_the_error_of_a_misplaced_task() -> None:
     task = a_task(a_service(), state=pb.TASK_STATE_RUNNING, node_id="n1")
     task.desired_state = pb.TASK_STATE_SHUTDOWN
     task.status.err = taskstate.MISPLACED
@@ -144,7 +144,7 @@ async def test_why_a_task_had_to_leave_its_node_is_still_known_when_it_has_stopp
     assert (status.state, status.err) == (pb.TASK_STATE_SHUTDOWN, taskstate.MISPLACED)
 
 
-async def test_that_its_node_was_silent_is_still_known_when_a_task_has_stopped() -> None:
+async def test_a_shutdown_report_keeps_the_error_that_the_node_was_silent() -> None:
     task = a_task(a_service(), desired=pb.TASK_STATE_SHUTDOWN, node_id="n1")
     task.node_lost_at.FromDatetime(NOW)
     task.status.err = "node was silent for 1m3s"
@@ -154,7 +154,7 @@ async def test_that_its_node_was_silent_is_still_known_when_a_task_has_stopped()
     assert status.err == "node was silent for 1m3s"
 
 
-async def test_a_task_without_restarts_that_failed_during_a_gap_has_failed() -> None:
+async def test_a_failure_during_a_partition_is_stored_for_a_task_without_restarts() -> None:
     task = a_task(a_service(), desired=pb.TASK_STATE_SHUTDOWN, node_id="n1", may_return=True)
     task.spec.restart_policy.condition = pb.RESTART_CONDITION_NONE
 

@@ -1,4 +1,4 @@
-"""What carries a session: a real agent, and a dispatcher that is served by gRPC and on the stream."""
+"""How a real agent's session switches between gRPC and the stream."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ async def test_a_session_is_not_moved_while_it_carries_logs_or_a_command(tmp_pat
         pytest.param(1, {"prefers_stream": True}, "stream", id="older version"),
     ],
 )
-async def test_an_agent_that_cannot_change_keeps_its_session(tmp_path, nodes, options, transport):
+async def test_an_agent_that_cannot_switch_transport_keeps_its_session(tmp_path, nodes, options, transport):
     async with a_swarm(tmp_path, nodes, **options) as swarm:
         session = await swarm.session()
         await some_rounds()
@@ -145,7 +145,7 @@ async def test_an_agent_that_cannot_change_keeps_its_session(tmp_path, nodes, op
         assert swarm.link.transport == transport
 
 
-async def test_a_leader_that_names_no_transport_gets_the_stream(tmp_path, monkeypatch):
+async def test_an_agent_uses_the_stream_if_the_leader_names_no_transport(tmp_path, monkeypatch):
     monkeypatch.setattr(transport_switch, "transport_for", lambda *_: pb.SESSION_TRANSPORT_UNSPECIFIED)
     monkeypatch.setattr(transport_switch, "MOVES_MAX", 0)
     async with a_swarm(tmp_path, 1) as swarm:

@@ -1,4 +1,4 @@
-"""What agents say of themselves and their tasks has bounds."""
+"""Validation and size limits of the node descriptions and task statuses that agents report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.manager.dispatcher.fakes import FakeAgent, leading, stored
 NO_STATE = 4711
 
 
-async def test_a_task_is_never_in_a_state_that_there_is_not() -> None:
+async def test_a_report_with_an_unknown_task_state_is_confirmed_but_ignored() -> None:
     service = a_service()
     task = a_task(service, node_id="n1", state=pb.TASK_STATE_STARTING)
     store = make_store(service, task, a_node(id="n1"))
@@ -74,7 +74,7 @@ async def test_a_task_may_publish_thousands_of_ports() -> None:
         await agent.close()
 
 
-def test_a_status_that_no_store_should_hold_is_refused() -> None:
+def test_an_oversized_status_is_refused() -> None:
     task = a_task(a_service())
     report = pb.StatusReport()
     update = report.updates.add(task_id=task.id)
@@ -102,7 +102,7 @@ async def test_a_node_with_impossible_resources_gets_no_session(resources: pb.Re
         await agent.close()
 
 
-def test_a_description_has_a_size() -> None:
+def test_an_oversized_node_description_is_refused() -> None:
     description = pb.NodeDescription()
     description.engine.labels["a"] = "b" * validation.DESCRIPTION_BYTES_MAX
 

@@ -1,4 +1,4 @@
-"""Pushed images reach three nodes and those that need them, and go when nothing names them."""
+"""Replication of pushed images to three nodes and to nodes that need them, and cleanup of unused images."""
 
 import asyncio
 from datetime import timedelta
@@ -166,9 +166,7 @@ async def test_an_upload_that_breaks_leaves_nothing(swarm):
     assert (swarm.received, list(swarm.view.pushed_images), swarm.transfers.pushing) == ([], [], {})
 
 
-async def test_a_push_is_refused_with_a_wrong_name_beyond_the_limit_and_beside_old_managers(
-    swarm, monkeypatch
-):
+async def test_a_push_is_refused_for_a_wrong_name_too_many_images_or_an_old_feature_level(swarm, monkeypatch):
     forged = a_push(1)
     forged.spec.name = a_push(2).spec.name
     monkeypatch.setattr(pushed_images, "IMAGES_MAX", 1)
@@ -235,7 +233,7 @@ async def test_cleanup_keeps_the_images_of_stored_revisions_and_the_newest_for_a
     assert len(swarm.view.pushed_images) == 11
 
 
-async def test_a_full_disk_loses_only_copies_that_three_other_nodes_have(swarm):
+async def test_a_node_with_a_full_disk_deletes_only_images_that_three_other_nodes_have(swarm):
     for version in (1, 2):
         await swarm.push(version)
     await swarm.transfers.copy(a_push(2).spec.name, "d")

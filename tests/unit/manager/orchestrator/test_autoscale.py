@@ -42,14 +42,14 @@ REPORT_SECONDS = 15
         (4, [0.75000025] * 4, 7),
     ],
 )
-def test_as_many_replicas_as_would_use_half_of_their_processors(
+def test_the_replica_count_is_chosen_to_meet_the_cpu_target(
     replicas: int, shares: list[float], wanted: int
 ) -> None:
     assert replicas_for(replicas, 0.5, shares) == wanted
 
 
 @pytest.mark.parametrize(("target", "share", "wanted"), [(0.1, 0.2, 6), (0.9, 0.3, 1), (0, 0.5, 3)])
-def test_three_replicas_follow_any_target_but_zero(target, share, wanted):
+def test_the_replica_count_follows_any_cpu_target_except_zero(target, share, wanted):
     assert replicas_for(3, target, [share] * 3) == wanted
 
 
@@ -84,7 +84,7 @@ def use(cluster: Cluster, cpus: float, seconds: int, report_seconds: int = REPOR
         cluster.run(report_seconds)
 
 
-def test_busy_tasks_get_company_soon() -> None:
+def test_a_busy_service_is_scaled_up_within_one_interval() -> None:
     with autoscaled() as cluster:
         use(cluster, 1.0, 15)
 
@@ -94,7 +94,7 @@ def test_busy_tasks_get_company_soon() -> None:
         )
 
 
-def test_there_is_one_step_for_each_measurement() -> None:
+def test_a_service_is_scaled_only_once_per_measurement() -> None:
     with autoscaled(most=30) as cluster:
         use(cluster, 8.0, 15)
         assert len(cluster.running()) == 6
@@ -103,14 +103,14 @@ def test_there_is_one_step_for_each_measurement() -> None:
         assert len(cluster.running()) == 12
 
 
-def test_what_a_task_reserves_is_what_it_has() -> None:
+def test_cpu_use_is_measured_against_the_tasks_reservation() -> None:
     with autoscaled(cpus=2) as cluster:
         use(cluster, 1.0, 60)
 
         assert len(cluster.running()) == 2
 
 
-def test_idle_tasks_are_taken_away_only_when_they_were_idle_for_five_minutes() -> None:
+def test_a_service_is_scaled_down_only_after_five_idle_minutes() -> None:
     with autoscaled(6) as cluster:
         use(cluster, 0.1, 285)
         assert len(cluster.running()) == 6
@@ -119,7 +119,7 @@ def test_idle_tasks_are_taken_away_only_when_they_were_idle_for_five_minutes() -
         assert len(cluster.running()) == 2
 
 
-def test_a_moment_of_work_within_the_five_minutes_keeps_the_tasks() -> None:
+def test_a_short_load_within_the_window_prevents_scaling_down() -> None:
     with autoscaled(6) as cluster:
         use(cluster, 0.1, 240)
         use(cluster, 0.5, 45)
@@ -128,7 +128,7 @@ def test_a_moment_of_work_within_the_five_minutes_keeps_the_tasks() -> None:
         assert len(cluster.running()) == 6
 
 
-def test_a_service_may_ask_for_quicker_looks_and_a_shorter_memory() -> None:
+def test_a_service_may_set_a_shorter_interval_and_window() -> None:
     with autoscaled(6) as cluster:
         set_pace(cluster, interval_seconds=1, window_seconds=5)
         use(cluster, 0.5, 1, report_seconds=1)
@@ -139,7 +139,7 @@ def test_a_service_may_ask_for_quicker_looks_and_a_shorter_memory() -> None:
         assert len(cluster.running()) == 2
 
 
-def test_the_bounds_hold_whatever_is_measured() -> None:
+def test_replicas_stay_between_minimum_and_maximum_at_any_load() -> None:
     with autoscaled(1, least=3, most=4) as cluster:
         assert len(cluster.running()) == 3
 
@@ -228,7 +228,7 @@ def test_only_services_with_autoscaling_are_planned():
     assert list(autoscaler.all_keys(make_store(*objects).view)) == ["web"]
 
 
-def test_a_service_is_looked_at_every_fifteen_seconds_while_it_has_autoscaling():
+def test_a_service_is_planned_every_fifteen_seconds_while_it_has_autoscaling():
     scaling = Scaling(a_scaled_service(2))
     assert scaling.plan(0.5).requeue == NOW + timedelta(seconds=15)
 
@@ -289,7 +289,7 @@ def test_a_new_leader_removes_replicas_only_after_a_whole_window(window_ns, seco
     assert scaling.step(0.1, seconds + late)[0] == 2
 
 
-def test_replicas_fall_to_the_most_that_were_needed_in_the_window_and_never_rise_for_that():
+def test_the_windows_peak_limits_scaling_down_but_never_causes_scaling_up():
     scaling = Scaling(a_scaled_service(6))
     scaling.plan(1.0)
     assert scaling.step(0.25, 200) is None
@@ -316,7 +316,7 @@ PRIVILEGED = {"container_spec": {"privileges": {"privileged": True}}}
     ("replicas", "template", "reason"),
     [(8, None, "needs more than its maximum"), (4, PRIVILEGED, "needs more replicas, but this cluster")],
 )
-def test_why_there_are_no_more_replicas_is_stored_once(replicas, template, reason, before):
+def test_the_reason_for_not_scaling_up_is_stored_once(replicas, template, reason, before):
     count, message = Scaling(a_scaled_service(replicas, template=template, message=before)).step(1)
 
     assert count == replicas and message.startswith(reason)
@@ -352,7 +352,7 @@ def test_a_step_is_dropped_if_the_service_was_removed_or_scaled_since_the_plan(m
         (a_service(), 1),
     ],
 )
-def test_the_spec_for_a_rollback_follows_within_its_own_bounds_if_it_has_any(previous, replicas):
+def test_the_previous_spec_is_scaled_too_within_its_own_bounds(previous, replicas):
     service = a_scaled_service(2)
     service.previous_spec.CopyFrom(previous.spec)
     scaling = Scaling(service)

@@ -1,6 +1,6 @@
-"""What a budget allows, what it says, and what only the store's order decides about it.
+"""Disruption budgets: which stops they allow, their messages, and concurrent stops.
 
-tests/sim/stories/services/test_budget.py has the acts.
+tests/sim/stories/services/test_budget.py has whole scenarios.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def count_running(store):
     return sum(map(is_running, store.view.tasks))
 
 
-async def test_of_stops_that_were_planned_together_only_one_is_made():
+async def test_only_one_of_several_stops_that_were_planned_together_is_committed():
     store, stops = a_group("a", "a", "a")
 
     await store.batch(stops)
@@ -50,7 +50,7 @@ async def test_of_stops_that_were_planned_together_only_one_is_made():
     assert count_running(store) == 2
 
 
-async def test_a_stop_that_another_leader_has_counted_on_the_same_state_is_refused():
+async def test_a_stop_that_was_counted_against_a_stale_budget_conflicts():
     store, (first, second, _) = a_group("a", "a", "a")
     late = Transaction(store.view, str)
     second(late)
@@ -62,7 +62,7 @@ async def test_a_stop_that_another_leader_has_counted_on_the_same_state_is_refus
     assert count_running(store) == 2
 
 
-def test_a_service_is_planned_again_in_case_its_stop_is_refused_for_a_change_of_another():
+def test_an_allowed_stop_requeues_the_service_in_case_its_group_spends_the_budget_first():
     store, _ = a_group("a", "a")
     service, plan = store.view.services.by_name("e0"), ReconcilePlan()
     budget = Budget(store.view, service, NOW)
@@ -81,7 +81,7 @@ async def test_groups_of_the_same_name_in_two_stacks_do_not_wait_for_each_other(
     assert count_running(store) == 2
 
 
-async def test_a_task_does_not_count_until_its_node_has_reported_after_a_gap():
+async def test_a_task_counts_as_missing_until_its_node_has_reported_after_a_partition():
     store, (first, _) = a_group("a", "a")
 
     def come_back(tx):
@@ -175,7 +175,7 @@ def test_the_services_of_a_group_share_a_budget(group, names):
     ("limit", "group", "text"),
     [(0, "", "no replica"), (1, "", "at most 1 replica"), (2, "etcd", "at most 2 replicas of group etcd")],
 )
-def test_the_limit_is_put_in_words(limit, group, text):
+def test_the_limit_is_described_as_how_many_replicas_may_be_missing(limit, group, text):
     assert (
         RolloutState(limited(limit, group=group)).context.budget.describe_limit() == f"{text} may be missing"
     )
@@ -216,7 +216,9 @@ WAITS = {
 
 
 @pytest.mark.parametrize(("limit", "others", "awaited", "needed", "is_stalled"), WAITS.values(), ids=WAITS)
-def test_a_refusal_says_what_is_awaited_and_which_limit_would_do(limit, others, awaited, needed, is_stalled):
+def test_a_refusal_names_the_awaited_replicas_and_a_sufficient_limit(
+    limit, others, awaited, needed, is_stalled
+):
     wait = asked(limited(limit, 2), old(), *others).service.budget_wait
 
     assert wait.reason.startswith(f"web.1 keeps running{awaited}, as ")
@@ -236,7 +238,7 @@ STOPS = {
 
 
 @pytest.mark.parametrize(("service", "tasks", "is_allowed", "requeue"), STOPS.values(), ids=STOPS)
-def test_a_task_may_be_stopped_unless_that_costs_a_replica_too_many(service, tasks, is_allowed, requeue):
+def test_a_task_may_be_stopped_unless_that_exceeds_the_budget(service, tasks, is_allowed, requeue):
     state = asked(service, *tasks)
 
     assert (not state.service.HasField("budget_wait"), state.requeue) == (is_allowed, requeue)
@@ -244,7 +246,7 @@ def test_a_task_may_be_stopped_unless_that_costs_a_replica_too_many(service, tas
 
 
 @pytest.mark.parametrize("task", [old(1, STARTING), old(node="down"), old(service_id="removed")])
-def test_a_stop_that_costs_no_replica_leaves_the_budget_to_another(task):
+def test_stopping_an_unavailable_task_spends_no_budget(task):
     other = old(2)
     tx = Transaction(RolloutState(limited(2, 2), other).view, str)
 
@@ -265,7 +267,9 @@ def test_a_stop_that_costs_no_replica_leaves_the_budget_to_another(task):
         (1, -100, {"updated_at": at(-4), "availability": pb.NODE_AVAILABILITY_DRAIN}, 1, False),
     ],
 )
-def test_the_first_stop_waits_until_a_lost_node_would_be_down(limit, began, changed, period, waits):
+def test_the_first_stop_waits_until_the_other_replicas_nodes_have_proved_alive(
+    limit, began, changed, period, waits
+):
     objects = [old(node="own"), old(2), a_node("own", id="own", **changed)]
     spec = {"dispatcher": {"heartbeat_period_ns": period * SECOND}}
 
@@ -303,7 +307,7 @@ def reported(state, *tasks):
     return plan.edits
 
 
-def test_the_first_refusal_is_stored_once_and_for_as_long_as_it_lasts():
+def test_the_first_refusal_is_stored_once_and_cleared_when_it_ends():
     tasks = [old(1, STARTING), old(2), old(3), old(4, STARTING)]
     state = RolloutState(limited(0, 4), *tasks)
 

@@ -1,4 +1,4 @@
-"""Stories of scheduled jobs. The harness begins at 03:04:05."""
+"""When scheduled jobs run. The harness's clock starts at 03:04:05."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_leaders_that_change_neither_repeat_nor_forget_a_run() -> None:
         assert runs(cluster) == ["03:05", "03:10", "03:15"]
 
 
-def test_a_run_is_left_out_while_the_one_before_goes_on() -> None:
+def test_a_run_is_skipped_while_the_previous_run_continues() -> None:
     with Cluster(a_node(), a_job(schedule=EVERY_FIVE)) as cluster:
         cluster.run(60 * 12)
         assert runs(cluster) == ["03:05"]
@@ -125,7 +125,7 @@ def test_a_run_is_left_out_while_the_one_before_goes_on() -> None:
         assert runs(cluster) == ["03:05", "03:20"]
 
 
-def test_an_update_leaves_what_runs_alone_and_mends_what_does_not() -> None:
+def test_an_update_keeps_running_tasks_and_retries_failed_ones_with_the_new_spec() -> None:
     with Cluster(a_node(), a_job("job", 2, schedule=EVERY_FIVE)) as cluster:
         cluster.run(60)
         first, second = cluster.running("job")
@@ -140,7 +140,7 @@ def test_an_update_leaves_what_runs_alone_and_mends_what_does_not() -> None:
         assert [(t.slot, t.spec.container_spec.image) for t in done] == [(2, "done")]
 
 
-def test_a_run_that_cannot_be_placed_is_mended_by_an_update() -> None:
+def test_an_update_fixes_a_run_that_cannot_be_placed() -> None:
     too_much = pb.TaskSpec()
     too_much.resources.reservations.nano_cpus = 100 * 10**9
     with Cluster(a_node(), a_job(schedule=EVERY_FIVE, task_template=too_much)) as cluster:
@@ -153,7 +153,7 @@ def test_a_run_that_cannot_be_placed_is_mended_by_an_update() -> None:
         assert [t.job_iteration.index for t in cluster.tasks("job") if has_completed(t)] == [1]
 
 
-def test_runs_may_replace_each_other() -> None:
+def test_concurrency_replace_stops_the_previous_run() -> None:
     schedule = every_five(concurrency=pb.SCHEDULE_CONCURRENCY_REPLACE)
     with Cluster(a_node(), a_job(schedule=schedule)) as cluster:
         cluster.run(60 * 12)
@@ -162,7 +162,7 @@ def test_runs_may_replace_each_other() -> None:
         assert [t.job_iteration.index for t in cluster.running("job")] == [3]
 
 
-def test_runs_may_go_on_beside_each_other() -> None:
+def test_concurrency_allow_lets_runs_overlap_in_separate_slots() -> None:
     schedule = every_five(concurrency=pb.SCHEDULE_CONCURRENCY_ALLOW)
     with Cluster(a_node(), a_job("job", 2, schedule=schedule)) as cluster:
         cluster.run(60 * 12)
@@ -187,7 +187,7 @@ def test_runs_may_go_on_beside_each_other() -> None:
     ("missed", "expected"),
     [(pb.SCHEDULE_MISSED_SKIP, ["03:40"]), (pb.SCHEDULE_MISSED_RUN, ["03:37", "03:40"])],
 )
-def test_runs_whose_time_passed_without_a_manager(
+def test_the_missed_policy_decides_about_runs_that_were_due_without_a_leader(
     missed: pb.ScheduleMissed.ValueType, expected: list[str]
 ) -> None:
     with Cluster(a_node(), a_job(schedule=every_five(missed=missed), task_template=DONE)) as cluster:
@@ -201,7 +201,7 @@ def test_runs_whose_time_passed_without_a_manager(
         assert ("no manager led" in skipped) == (missed == pb.SCHEDULE_MISSED_SKIP)
 
 
-def test_a_run_that_is_a_little_late_is_none_that_was_missed() -> None:
+def test_a_slightly_late_run_does_not_count_as_missed() -> None:
     with Cluster(a_node(), a_job(schedule=EVERY_FIVE, task_template=DONE)) as cluster:
         cluster.run(10)
 
@@ -224,7 +224,7 @@ def test_a_clock_that_was_ahead_does_not_put_runs_off() -> None:
         assert runs(cluster)[-1] == "03:10"
 
 
-def test_a_schedule_is_meant_in_its_time_zone() -> None:
+def test_a_schedule_is_evaluated_in_its_time_zone() -> None:
     schedule = pb.Schedule(cron="30 4 * * *", time_zone="Europe/Berlin")
     with Cluster(a_node(), a_job(schedule=schedule, task_template=DONE)) as cluster:
         cluster.run(1)
@@ -292,7 +292,7 @@ def planned(now, due, schedule=EVERY_FIVE, *, is_running=False, earlier=0, meanw
 
 
 @pytest.mark.parametrize(("now", "due"), [("03:04:59.999", "03:05"), ("03:04", "03:10"), ("03:04", "03:05")])
-def test_a_run_is_waited_for_also_if_a_clock_that_was_a_minute_ahead_has_set_its_time(now, due):
+def test_the_stored_time_of_the_next_run_is_kept_despite_a_minute_of_clock_skew(now, due):
     assert planned(now, due) == (None, at(due))
 
 
@@ -311,7 +311,7 @@ def test_a_time_that_is_missing_or_too_far_off_is_set_without_a_run(now, due):
         ("03:06:00.001", 200, "2026-01-02 03:05:00 UTC: no manager led at that time"),
     ],
 )
-def test_a_run_begins_from_its_time_on_for_a_minute(now, run, skipped):
+def test_a_run_starts_up_to_a_minute_late_and_is_skipped_after_that(now, run, skipped):
     status, _ = planned(now, "03:05")
 
     assert (status.job_iteration.index, status.skipped) == (run, skipped)

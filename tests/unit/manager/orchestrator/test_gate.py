@@ -10,11 +10,11 @@ from swarmlet.rules.services.revision import revision_digest
 from tests.builders import NOW, a_node
 from tests.unit.manager.plans.rollout_state import (
     RolloutState,
+    after_rollout_plan,
     deploy_again,
     new,
     old,
     remove_service,
-    rolled,
     web,
 )
 from tests.unit.manager.plans.times import at, seconds_of
@@ -105,7 +105,7 @@ NEW_REVISIONS = {
 
 
 @pytest.mark.parametrize(("service", "stage"), NEW_REVISIONS.values(), ids=NEW_REVISIONS)
-def test_a_new_revision_waits_at_the_gate_unless_it_is_a_way_back(service, stage):
+def test_a_new_revision_waits_at_the_gate_unless_it_is_a_rollback(service, stage):
     after = reviewed(service, old())
 
     assert (after.gate.stage, after.gate.spec_version.index) == (stage, 5)
@@ -133,7 +133,7 @@ def test_a_held_update_goes_on_when_the_spec_has_no_gates_any_more():
 
 
 @pytest.mark.parametrize("keeps_canaries", [False, True])
-def test_a_revision_that_supersedes_another_begins_anew_from_the_same_stable_one(keeps_canaries):
+def test_a_superseding_revision_resets_the_gate_and_keeps_the_stable_revision(keeps_canaries):
     fields = {"step": 1, "step_task_id": "step", "held_at": NOW, "digest": HIGH, "stable_digest": LOW}
     service = with_unseen_spec(BOTH, stage=CANARY, keeps_canaries=keeps_canaries, **fields, **STABLE)
 
@@ -209,18 +209,18 @@ def canary(slot=1, **fields):
 def test_canaries_are_added_up_to_their_number(wanted, created, expected):
     service = at_canaries(7, HELD, tasks=wanted, held_at=NOW)
 
-    state = rolled(service, *canary(1), *canary(2), *map(old, range(3, 8)))
+    state = after_rollout_plan(service, *canary(1), *canary(2), *map(old, range(3, 8)))
 
     assert (state.created_slots, state.status.state) == (created, expected)
     assert (state.status.message == "update in progress") == (expected == UPDATING)
 
 
 @pytest.mark.parametrize(("wanted", "created"), [(1, [3]), (2, [2, 3]), (3, [1, 2, 3])])
-def test_superseded_canaries_come_first_and_slots_that_do_not_serve_last(wanted, created):
+def test_canaries_replace_superseded_canaries_first_and_failed_slots_last(wanted, created):
     failed = pb.TASK_STATE_FAILED
     tasks = [old(1, failed), old(2), old(3, failed, image="superseded"), old(4, failed)]
 
-    state = rolled(at_canaries(4, tasks=wanted), *tasks)
+    state = after_rollout_plan(at_canaries(4, tasks=wanted), *tasks)
 
     assert state.created_slots == created
     assert {task.spec.container_spec.image for task in state.created} == {"image:2"}
@@ -232,7 +232,7 @@ def test_a_global_canary_is_on_a_node_that_the_new_revision_may_run_on(mode, nam
     service = at_canaries(3, spec={"mode": mode, "task_template": placement})
     tasks = [old(0 if mode else n, node=node) for n, node in enumerate(["a", "removed", "zeta"], start=1)]
 
-    state = rolled(service, a_node("zeta", id="zeta"), *tasks)
+    state = after_rollout_plan(service, a_node("zeta", id="zeta"), *tasks)
 
     assert [task.name for task in state.created] == [name]
 
@@ -250,13 +250,13 @@ def test_a_global_canary_is_on_a_node_that_the_new_revision_may_run_on(mode, nam
     ],
 )
 def test_canaries_that_would_hold_nothing_back_are_skipped(replicas, slots, fields, stage):
-    state = rolled(at_canaries(replicas, tasks=2, **fields), *map(old, range(1, slots + 1)))
+    state = after_rollout_plan(at_canaries(replicas, tasks=2, **fields), *map(old, range(1, slots + 1)))
 
     assert state.service.gate.stage == stage
 
 
 def test_the_update_is_not_held_while_its_canaries_are_monitored():
-    state = rolled(at_canaries(), *canary(ran=-4), old(2))
+    state = after_rollout_plan(at_canaries(), *canary(ran=-4), old(2))
 
     assert (state.plan.edits, state.requeue) == ([], 1)
 
@@ -264,8 +264,8 @@ def test_the_update_is_not_held_while_its_canaries_are_monitored():
 @pytest.mark.parametrize(
     ("wait", "ending"), [(0, ""), (60, ". It goes on by itself at 2026-01-02 03:05:05 UTC")]
 )
-def test_a_hold_says_how_it_ends(wait, ending):
-    state = rolled(at_canaries(wait=wait, keeps_canaries=True), *canary(ran=-5), old(2))
+def test_the_message_of_a_held_update_says_how_the_hold_ends(wait, ending):
+    state = after_rollout_plan(at_canaries(wait=wait, keeps_canaries=True), *canary(ran=-5), old(2))
 
     assert (state.status.state, state.status.message) == (HELD, HOLD + ending)
     assert (seconds_of(state.service.gate.held_at), state.service.gate.keeps_canaries) == (0, False)
@@ -273,8 +273,10 @@ def test_a_hold_says_how_it_ends(wait, ending):
 
 @pytest.mark.parametrize("message", ["an earlier text", "with other numbers"])
 @pytest.mark.parametrize(("since", "expected"), [(-1000, -1000), (60, 60), (61, 0)])
-def test_a_hold_keeps_its_beginning_unless_the_clock_was_set_back(since, expected, message):
-    state = rolled(at_canaries(2, HELD, held_at=at(since), message=message), *canary(ran=-1), old(2))
+def test_a_hold_keeps_its_start_time_unless_the_clock_was_set_back(since, expected, message):
+    state = after_rollout_plan(
+        at_canaries(2, HELD, held_at=at(since), message=message), *canary(ran=-1), old(2)
+    )
 
     assert (seconds_of(state.service.gate.held_at), state.status.message) == (expected, HOLD)
 
@@ -284,14 +286,16 @@ def test_a_hold_keeps_its_beginning_unless_the_clock_was_set_back(since, expecte
     [(0, "", None), (61, ". It goes on by itself at 2026-01-02 03:04:06 UTC", 1)],
 )
 def test_a_hold_writes_nothing_while_it_lasts(wait, ending, requeue):
-    state = rolled(at_canaries(2, HELD, wait=wait, held_at=at(-60), message=HOLD + ending), *canary(), old(2))
+    state = after_rollout_plan(
+        at_canaries(2, HELD, wait=wait, held_at=at(-60), message=HOLD + ending), *canary(), old(2)
+    )
 
     assert (state.plan.edits, state.requeue) == ([], requeue)
 
 
 @pytest.mark.parametrize("since", [-60, -61])
 def test_a_hold_ends_when_its_wait_is_over(since):
-    state = rolled(at_canaries(2, HELD, wait=60, held_at=at(since)), *canary(), old(2))
+    state = after_rollout_plan(at_canaries(2, HELD, wait=60, held_at=at(since)), *canary(), old(2))
 
     assert (state.service.gate.stage, state.status.state) == (RELEASED, UPDATING)
 
@@ -299,7 +303,7 @@ def test_a_hold_ends_when_its_wait_is_over(since):
 def test_a_canary_that_fails_long_after_its_start_and_a_scaling_pauses_the_update():
     tasks = canary(state=pb.TASK_STATE_FAILED, ran=-90, ended=-1, spec_version={"index": 4})
 
-    state = rolled(at_canaries(2, HELD, held_at=at(-60)), *tasks, old(2))
+    state = after_rollout_plan(at_canaries(2, HELD, held_at=at(-60)), *tasks, old(2))
 
     assert (state.status.state, state.status.message) == (PAUSED, "web.1: failed without a reason")
 
@@ -309,7 +313,7 @@ def test_a_canary_that_fails_long_after_its_start_and_a_scaling_pauses_the_updat
     [at_canaries(), at_canaries(3, HELD, tasks=2, held_at=NOW), at_canaries(2, HELD, wait=1, held_at=at(-9))],
     ids=["hold", "interrupt", "promote"],
 )
-def test_what_was_planned_for_canaries_does_not_apply_to_the_next_revision(service):
+def test_a_plan_for_canaries_is_dropped_after_another_deployment(service):
     state = RolloutState(service, *canary(), old(2, pb.TASK_STATE_STARTING), old(3)).plan_rollout()
 
     assert state.is_dropped_after(deploy_again, state.plan.edits[-1])

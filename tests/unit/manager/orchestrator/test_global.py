@@ -1,4 +1,4 @@
-"""Stories of global services."""
+"""Global services: one task on each eligible node, through node changes and updates."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_tasks_of_a_removed_node_are_forgotten() -> None:
         assert [t.node_id for t in cluster.tasks("agent")] == [nodes[1].id]
 
 
-def test_a_failed_task_is_followed_on_its_node() -> None:
+def test_a_failed_task_is_replaced_on_the_same_node() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_global_service()) as cluster:
         cluster.run(1)
@@ -177,7 +177,7 @@ def test_a_task_whose_node_was_paused_during_an_update_is_updated_afterwards() -
         assert cluster.images("agent") == ["image:2", "image:2"]
 
 
-def test_nodes_that_change_at_every_moment_of_an_update_begin_nothing_twice() -> None:
+def test_node_changes_during_an_update_create_no_duplicate_tasks() -> None:
     nodes = [a_node(f"n{i}") for i in range(4)]
     with Cluster(*nodes, a_global_service()) as cluster:
         cluster.run(1)

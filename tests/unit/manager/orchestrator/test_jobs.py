@@ -1,4 +1,4 @@
-"""Stories of jobs: every slot of a run completes once, and no more tasks are at work than may be."""
+"""Jobs: every slot of a run completes once, within the limit of concurrent tasks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.builders import (
     make_store,
 )
 from tests.unit.manager.harness import Cluster
-from tests.unit.manager.plans.controllers import effects_of, effects_of_edits, meanwhile, planned
+from tests.unit.manager.plans.controllers import concurrent_write, effects_of, effects_of_edits, planned
 from tests.unit.manager.plans.nodes import NODES, with_nodes
 from tests.unit.manager.plans.task_states import (
     ASSIGNED,
@@ -50,7 +50,7 @@ def test_a_job_completes_once_in_every_slot_and_is_left_alone_then() -> None:
         assert {t.desired_state for t in cluster.tasks("job")} == {pb.TASK_STATE_COMPLETE}
 
 
-def test_no_more_tasks_are_at_work_than_may_be() -> None:
+def test_a_job_runs_at_most_max_concurrent_tasks() -> None:
     def check(cluster: Cluster) -> None:
         assert sum(is_occupying(t) for t in cluster.tasks("job")) <= 2
 
@@ -61,7 +61,7 @@ def test_no_more_tasks_are_at_work_than_may_be() -> None:
         assert completed(cluster) == [1, 2, 3, 4, 5]
 
 
-def test_a_failed_task_is_followed_until_one_completes() -> None:
+def test_a_failed_task_is_restarted_until_it_completes() -> None:
     with Cluster(a_node(), a_job()) as cluster:
         cluster.run(1)
         cluster.report(cluster.running("job")[0], pb.TASK_STATE_FAILED)
@@ -78,7 +78,7 @@ def test_a_failed_task_is_followed_until_one_completes() -> None:
         ]
 
 
-def test_a_job_that_is_not_to_be_restarted_gives_its_slot_up() -> None:
+def test_a_job_without_restarts_abandons_a_failed_slot_and_runs_the_others() -> None:
     template = pb.TaskSpec(restart_policy=pb.RestartPolicy(condition=pb.RESTART_CONDITION_NONE))
     with Cluster(a_node(), a_job("job", 3, concurrent=1, task_template=template)) as cluster:
         cluster.run(1)
@@ -92,7 +92,7 @@ def test_a_job_that_is_not_to_be_restarted_gives_its_slot_up() -> None:
         assert len(cluster.tasks("job")) == 3
 
 
-def test_an_update_stops_what_runs_and_begins_anew() -> None:
+def test_an_update_stops_the_running_tasks_and_starts_a_new_run() -> None:
     with Cluster(a_node(), a_job("job", 2, concurrent=1)) as cluster:
         cluster.run(1)
         cluster.report(cluster.running("job")[0], pb.TASK_STATE_COMPLETE)
@@ -108,7 +108,7 @@ def test_an_update_stops_what_runs_and_begins_anew() -> None:
         assert cluster.view.tasks.get(old.id).status.state == pb.TASK_STATE_SHUTDOWN
 
 
-def test_work_of_a_lost_node_is_done_elsewhere_and_counts_once() -> None:
+def test_a_task_of_a_lost_node_is_rerun_elsewhere_and_its_slot_completes_once() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_job()) as cluster:
         cluster.run(1)
@@ -128,7 +128,7 @@ def test_work_of_a_lost_node_is_done_elsewhere_and_counts_once() -> None:
         assert cluster.view.tasks.get(second.id).status.state == pb.TASK_STATE_SHUTDOWN
 
 
-def test_work_that_may_not_be_repeated_is_waited_for_while_its_node_is_lost() -> None:
+def test_a_task_without_restarts_is_not_rerun_when_its_node_is_lost() -> None:
     template = pb.TaskSpec(restart_policy=pb.RestartPolicy(condition=pb.RESTART_CONDITION_NONE))
     node = a_node("a")
     with Cluster(node, a_node("b"), a_job(task_template=template)) as cluster:
@@ -145,7 +145,7 @@ def test_work_that_may_not_be_repeated_is_waited_for_while_its_node_is_lost() ->
         assert len(cluster.tasks("job")) == 1
 
 
-def test_a_drained_nodes_work_moves() -> None:
+def test_a_task_of_a_drained_node_moves_to_another_node() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_job()) as cluster:
         cluster.run(1)
@@ -169,7 +169,7 @@ def test_a_new_leader_repeats_nothing_that_completed() -> None:
         assert len(cluster.tasks("job")) == 6
 
 
-def test_past_runs_are_history_and_the_present_one_is_not() -> None:
+def test_the_history_limit_applies_to_past_runs_but_not_to_the_current_run() -> None:
     with Cluster(a_node(), a_job("job", 3, task_template=DONE)) as cluster:
         for number in range(8):
             cluster.run(30)
@@ -181,7 +181,7 @@ def test_past_runs_are_history_and_the_present_one_is_not() -> None:
         assert completed(cluster, run=8) == [1, 2, 3]
 
 
-def test_slots_that_are_not_wanted_any_more_are_forgotten() -> None:
+def test_lowering_the_completions_deletes_the_tasks_of_surplus_slots() -> None:
     with Cluster(a_node(), a_job("job", 3, task_template=DONE)) as cluster:
         cluster.run(30)
 
@@ -262,7 +262,7 @@ def test_a_job_starts_as_soon_as_a_removed_service_has_left_its_volume(
         assert len(cluster.running("job")) == 1
 
 
-def test_others_have_their_turn_between_the_slots_of_a_large_job() -> None:
+def test_planning_a_large_job_yields_between_slots() -> None:
     job = a_job(completions=200)
     done = [a_task(job, slot, pb.TASK_STATE_COMPLETE, job_iteration=pb.Version()) for slot in range(1, 101)]
     failed = [a_task(job, slot, pb.TASK_STATE_FAILED, job_iteration=pb.Version()) for slot in range(101, 201)]
@@ -321,7 +321,7 @@ def status_of(store):
         (3, 2, [(1, COMPLETED | PAST)], [1, 2]),
     ],
 )
-def test_a_run_fills_open_slots_while_work_is_left_and_counts_tasks_that_still_stop(
+def test_a_run_fills_open_slots_up_to_its_concurrency_counting_stopping_tasks(
     completions, concurrent, tasks, filled
 ):
     store = store_of(a_job("job", completions, concurrent=concurrent), tasks)
@@ -384,7 +384,7 @@ def test_a_task_is_replaced_if_it_fails_is_lost_or_was_updated_before_it_ran(tas
         (a_global_job(), 0, AT_WORK | NO_ROOM | {"state": RUNNING}, False),
     ],
 )
-def test_a_run_has_ended_when_no_slot_is_open_or_at_work(job, slot, fields, has_ended):
+def test_a_run_has_ended_when_no_slot_is_open_or_active(job, slot, fields, has_ended):
     store = store_of(job, [(slot, fields)], newest=2, earlier=[1])
 
     effects_of(JOBS, store, "job")
@@ -407,11 +407,11 @@ def test_runs_at_the_same_time_have_different_slots_and_end_one_by_one():
     assert status_of(store).earlier_iterations == [0]
 
 
-def test_a_run_stays_on_the_list_if_the_job_has_changed_since_the_plan():
+def test_a_plan_to_end_a_run_is_dropped_if_the_job_has_changed():
     store = store_of(a_job(), [(1, COMPLETED)], newest=2, earlier=[1])
     edits = planned(JOBS, store, "job").edits
 
-    meanwhile(store, a_job(id="job"), {"spec": {"mode": {"replicated_job": {"total_completions": 2}}}})
+    concurrent_write(store, a_job(id="job"), {"spec": {"mode": {"replicated_job": {"total_completions": 2}}}})
     effects_of_edits(store, edits)
 
     assert status_of(store).earlier_iterations == [1]

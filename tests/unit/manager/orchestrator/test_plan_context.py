@@ -16,7 +16,7 @@ from tests.builders import (
     a_service,
     a_task,
 )
-from tests.unit.manager.plans.controllers import meanwhile
+from tests.unit.manager.plans.controllers import concurrent_write
 from tests.unit.manager.plans.nodes import NODES, with_nodes
 from tests.unit.manager.plans.task_states import (
     COMPLETE,
@@ -49,12 +49,12 @@ def running_since(seconds):
     return {"running_since": NOW - timedelta(seconds=seconds)}
 
 
-def test_a_plan_sees_a_node_as_it_was_at_first():
+def test_a_context_caches_a_node_after_the_first_lookup():
     store = with_nodes()
     context = PlanContext(store.view, WEB, NOW)
     first = context.node("a")
 
-    meanwhile(store, NODES["a"], None)
+    concurrent_write(store, NODES["a"], None)
 
     assert first is not None
     assert context.node("a") == first
@@ -69,7 +69,7 @@ def test_a_plan_sees_a_node_as_it_was_at_first():
         ("node.id==a", OUTDATED, NodeFit.LEAVING),
     ],
 )
-def test_a_task_is_rid_of_its_constraints_only_if_it_meets_all_that_is_required_now(required, fields, fit):
+def test_a_tasks_old_constraints_are_ignored_only_if_it_meets_all_current_ones(required, fields, fit):
     task = a_task(a_service(task_template=constrained("node.id==b")), node_id="a", **fields)
 
     assert context_of(a_service(task_template=constrained(required))).node_fit(task) is fit
@@ -83,7 +83,9 @@ def test_a_task_is_rid_of_its_constraints_only_if_it_meets_all_that_is_required_
         ("down", [], [], []),
     ],
 )
-def test_a_task_is_judged_by_its_state_and_its_node(node_id, healthy, up, serving_while_leaving):
+def test_state_and_node_decide_whether_a_task_is_viable_up_or_serves_while_leaving(
+    node_id, healthy, up, serving_while_leaving
+):
     context = context_of(WEB)
     tasks = {
         state: a_task(WEB, 1, state, node_id=node_id, **ITS_TURN)
@@ -129,7 +131,7 @@ def test_an_update_replaces_every_task_only_once_it_has_passed_its_gate():
     assert [context_of(service).is_rolling for service in services] == [False, False, True]
 
 
-def test_only_tasks_of_removed_services_that_still_occupy_a_node_are_left_on_a_volume():
+def test_leftovers_on_a_volume_are_tasks_of_removed_services_that_still_occupy_a_node():
     service, removed = (a_service(name, task_template=WITH_VOLUME) for name in ("web", "removed"))
     stopping = a_task(removed, 1, RUNNING, REMOVE, "a")
     context = context_of(service, stopping, a_task(removed, 2, PENDING), a_task(service, node_id="a"))
@@ -188,7 +190,7 @@ LAST = {"state": FAILED, "desired": SHUTDOWN, "spec": NEVER_RESTARTED}
         ([OUTDATED, LAST], False),
     ],
 )
-def test_a_slot_is_given_up_if_no_task_is_wanted_and_none_may_follow_the_last(tasks, expected):
+def test_a_slot_is_abandoned_if_no_task_is_desired_and_no_restart_is_allowed(tasks, expected):
     slot = sort_slot(context_of(WEB), [a_task(WEB, **fields) for fields in tasks])
 
     assert is_given_up(slot.tasks) is expected

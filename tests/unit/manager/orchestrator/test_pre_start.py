@@ -87,7 +87,7 @@ def test_only_the_tasks_of_other_steps_are_stopped():
         ("down", -30, None, f"web: pre_start failed: an earlier run {MAY_STILL_RUN}"),
     ],
 )
-def test_no_step_runs_beside_an_earlier_one(node, since, requeue, message):
+def test_a_step_does_not_start_while_an_earlier_step_may_still_run(node, since, requeue, message):
     earlier = a_step(id="earlier", node=node, desired=pb.TASK_STATE_SHUTDOWN)
 
     state = planned_steps(at_steps(task=""), earlier, down_since(since)).commit()
@@ -95,14 +95,14 @@ def test_no_step_runs_beside_an_earlier_one(node, since, requeue, message):
     assert (state.created, state.requeue, state.status.message) == ([], requeue, message)
 
 
-def test_no_step_runs_beside_one_that_has_begun_since_the_plan():
+def test_a_plan_is_dropped_if_another_step_has_started():
     assert planned_steps(at_steps(task="")).is_dropped_after(lambda tx: tx.create(a_step()))
 
 
 @pytest.mark.parametrize(
     ("task", "objects"), [("", []), ("step", [a_step(COMPLETE)]), ("step", [a_step(FAILED)])]
 )
-def test_what_was_planned_for_a_step_does_not_apply_to_the_next_revision(task, objects):
+def test_a_plan_for_a_step_is_dropped_after_another_deployment(task, objects):
     assert planned_steps(at_steps(task=task), *objects).is_dropped_after(deploy_again)
 
 

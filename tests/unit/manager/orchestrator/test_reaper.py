@@ -1,4 +1,4 @@
-"""How much of what is over is kept."""
+"""The task reaper: history limits, orphaned tasks, and the deletion of removed tasks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,13 @@ from tests.builders import (
     make_store,
 )
 from tests.unit.manager.harness import Cluster
-from tests.unit.manager.plans.controllers import effects_of, effects_of_edits, meanwhile, planned, woken
+from tests.unit.manager.plans.controllers import (
+    concurrent_write,
+    effects_of,
+    effects_of_edits,
+    keys_after_change,
+    planned,
+)
 from tests.unit.manager.plans.nodes import NODES, with_nodes
 from tests.unit.manager.plans.task_states import (
     ASSIGNED,
@@ -94,7 +100,7 @@ def test_a_negative_limit_keeps_everything() -> None:
         assert len(cluster.tasks()) > 20
 
 
-def test_what_restart_attempts_are_counted_from_is_kept() -> None:
+def test_tasks_that_count_as_restart_attempts_are_kept_beyond_the_history_limit() -> None:
     with Cluster(a_node(), a_crashing_service(max_attempts=9, delay_ns=0)) as cluster:
         set_history(cluster, 1)
         cluster.run(600)
@@ -216,7 +222,7 @@ def keeping(limit):
     ],
 )
 def test_the_reaper_wakes_when_less_may_be_kept_or_a_node_is_lost_or_back(old, new, keys):
-    assert woken(Reaper(), old, new) == keys
+    assert keys_after_change(Reaper(), old, new) == keys
 
 
 def test_a_new_leader_looks_at_every_slot_and_at_lost_nodes_with_tasks():
@@ -297,7 +303,7 @@ def test_a_database_on_a_file_server_is_given_up_only_with_its_node(nodes, state
 
 
 @pytest.mark.parametrize(("nodes", "state"), [([DOWN], RUNNING), ([], ORPHANED)])
-def test_a_task_that_may_return_waits_until_its_node_is_removed(nodes, state):
+def test_a_task_that_may_return_is_orphaned_only_when_its_node_is_removed(nodes, state):
     store = make_store(*nodes, MAY_RETURN)
 
     effects_of_edits(store, after_a_day(store))
@@ -317,7 +323,7 @@ def test_a_task_is_not_given_up_if_it_has_ended_or_its_node_is_back_since_the_pl
     store = make_store(DOWN, TASK)
     edits = after_a_day(store)
 
-    meanwhile(store, value, change)
+    concurrent_write(store, value, change)
 
     assert edits
     assert effects_of_edits(store, edits) == []
@@ -372,7 +378,7 @@ def test_a_task_that_is_gone_assigned_or_wanted_since_the_plan_is_not_deleted(se
     store = make_store(*services, task)
     edits = planned(Reaper(), store, SLOT).edits
 
-    meanwhile(store, task, change)
+    concurrent_write(store, task, change)
 
     assert edits
     assert effects_of_edits(store, edits) == []
@@ -430,7 +436,7 @@ def test_tasks_that_were_stopped_do_not_push_counted_attempts_out_of_the_history
         ({"state": RUNNING, "desired": SHUTDOWN}, False),
     ],
 )
-def test_only_a_task_that_has_ended_and_has_no_further_part_counts_as_history(newest, is_history):
+def test_only_an_ended_task_that_is_no_longer_needed_counts_as_history(newest, is_history):
     job = merged(a_job(id="web"), job_status={"job_iteration": {"index": 1}})
 
     assert history_left(job, [keeping(1)], [FAILED], newest) == ([] if is_history else [1])

@@ -111,7 +111,7 @@ def a_node_with_gpu(name: str) -> pb.Node:
     ],
 )
 @pytest.mark.parametrize("is_global", [False, True])
-def test_what_cannot_stand_beside_its_successor_gives_way(
+def test_a_task_with_an_exclusive_resource_stops_before_its_successor_starts(
     asks: Any, order: pb.UpdateOrder.ValueType, *, is_global: bool
 ) -> None:
     config = pb.UpdateConfig(order=order, parallelism=1)
@@ -131,7 +131,7 @@ def test_what_cannot_stand_beside_its_successor_gives_way(
 
 
 @pytest.mark.parametrize("source", ["/var/run/docker.sock", "/srv/app.conf", "/srv/site"])
-def test_a_path_of_the_host_keeps_no_task_waiting_that_starts_first(source: str) -> None:
+def test_a_bind_mount_does_not_prevent_start_first(source: str) -> None:
     service = a_web(1, order=pb.UPDATE_ORDER_START_FIRST)
     service.spec.task_template.MergeFrom(with_directory(source))
     with Cluster(a_node("a"), service) as cluster:
@@ -152,7 +152,9 @@ def test_a_path_of_the_host_keeps_no_task_waiting_that_starts_first(source: str)
         (with_volume(), False),
     ],
 )
-def test_a_volume_is_one_on_all_nodes_or_another_on_each(template: pb.TaskSpec, is_one: bool) -> None:
+def test_start_first_overlaps_tasks_only_if_their_volume_is_local_to_each_node(
+    template: pb.TaskSpec, is_one: bool
+) -> None:
     service = a_web(1, order=pb.UPDATE_ORDER_START_FIRST)
     service.spec.task_template.MergeFrom(template)
     with settled(service, nodes=3) as cluster:
@@ -165,7 +167,7 @@ def test_a_volume_is_one_on_all_nodes_or_another_on_each(template: pb.TaskSpec, 
 
 
 @BOTH_ORDERS
-def test_an_image_that_cannot_be_had_costs_no_replica(order: pb.UpdateOrder.ValueType) -> None:
+def test_an_update_to_a_missing_image_stops_no_replica(order: pb.UpdateOrder.ValueType) -> None:
     with settled(a_web(4, order=order)) as cluster:
         before = {task.id for task in cluster.running()}
         cluster.checks.append(at_least_serving(4))
@@ -178,7 +180,7 @@ def test_an_image_that_cannot_be_had_costs_no_replica(order: pb.UpdateOrder.Valu
         assert update_state(cluster) == pb.UPDATE_STATE_PAUSED
 
 
-def test_an_image_that_cannot_be_had_is_rolled_back_without_a_trace() -> None:
+def test_an_update_to_a_missing_image_is_rolled_back_without_replacing_a_task() -> None:
     with settled(a_web(4, failure_action=pb.FAILURE_ACTION_ROLLBACK)) as cluster:
         before = {task.id for task in cluster.running()}
         cluster.checks.append(at_least_serving(4))
@@ -190,7 +192,7 @@ def test_an_image_that_cannot_be_had_is_rolled_back_without_a_trace() -> None:
 
 
 @pytest.mark.integration
-def test_an_image_that_comes_back_takes_down_no_more_than_the_parallelism(monkeypatch: Any) -> None:
+def test_parallelism_holds_when_a_missing_image_becomes_available(monkeypatch: Any) -> None:
     config = {"parallelism": 1, "failure_action": pb.FAILURE_ACTION_CONTINUE}
     with settled(a_web(6, **config)) as cluster:
         cluster.checks.append(at_least_serving(5))
@@ -208,7 +210,7 @@ def test_an_image_that_comes_back_takes_down_no_more_than_the_parallelism(monkey
 @pytest.mark.parametrize("canaries", [0, 1])
 @pytest.mark.parametrize("then", ["stubborn:1", "stubborn:3"], ids=["back", "on"])
 @pytest.mark.parametrize("after", [1, 5, 8])
-def test_an_update_that_overtakes_another_takes_down_no_more_than_the_parallelism(canaries, then, after):
+def test_parallelism_holds_when_an_update_supersedes_another(canaries, then, after):
     service = a_web(3, image="stubborn:1", parallelism=1, monitor_ns=0)
     if canaries:
         service.spec.canary.CopyFrom(pb.Canary(tasks=canaries, wait_ns=SECOND))
@@ -224,7 +226,7 @@ def test_an_update_that_overtakes_another_takes_down_no_more_than_the_parallelis
 
 
 @BOTH_ORDERS
-def test_a_slot_in_which_a_revision_failed_before_takes_its_turn_again(order, monkeypatch: Any) -> None:
+def test_parallelism_holds_when_a_failed_revision_is_deployed_again(order, monkeypatch: Any) -> None:
     with settled(a_web(3, order=order, parallelism=1)) as cluster:
         cluster.update_service(image="missing:2")
         cluster.run(30, until=is_paused(cluster))
@@ -329,7 +331,7 @@ def test_a_second_update_that_no_node_can_take_fails_like_the_first() -> None:
             assert disk in cluster.service().update_status.message
 
 
-def test_an_update_of_what_runs_nowhere_is_complete_when_it_runs() -> None:
+def test_an_update_of_an_unplaceable_service_completes_only_once_its_tasks_run() -> None:
     service = a_web(2)
     service.spec.task_template.placement.constraints.append("node.hostname==later")
     with settled(service) as cluster:
@@ -353,7 +355,7 @@ def test_start_first_leaves_a_task_on_every_node() -> None:
 
 
 @pytest.mark.parametrize("image", ["crash", "short"])
-def test_start_first_gives_up_no_good_task_for_one_that_runs_for_an_instant(image: str) -> None:
+def test_start_first_keeps_the_old_task_if_the_new_one_exits_at_once(image: str) -> None:
     config = {"order": pb.UPDATE_ORDER_START_FIRST, "failure_action": pb.FAILURE_ACTION_ROLLBACK}
     with settled(a_web(1, **config)) as cluster:
         (before,) = cluster.running()
@@ -368,7 +370,7 @@ def test_start_first_gives_up_no_good_task_for_one_that_runs_for_an_instant(imag
 
 @pytest.mark.parametrize("condition", [pb.RESTART_CONDITION_ON_FAILURE, pb.RESTART_CONDITION_NONE])
 @BOTH_ORDERS
-def test_a_task_that_has_done_its_work_is_no_failure(
+def test_a_one_shot_task_that_completes_does_not_fail_the_update(
     condition: pb.RestartCondition.ValueType, order: pb.UpdateOrder.ValueType
 ) -> None:
     policy = pb.RestartPolicy(condition=condition)
@@ -400,7 +402,7 @@ def test_a_node_that_returns_runs_no_two_tasks_of_a_slot(*, is_sticky: bool) -> 
 
 
 @pytest.mark.parametrize("template", [with_volume(), with_directory()])
-def test_a_service_that_is_made_again_at_once_waits_for_its_data(template: pb.TaskSpec) -> None:
+def test_a_recreated_service_waits_until_the_old_task_has_released_its_data(template: pb.TaskSpec) -> None:
     template.container_spec.image = "stubborn:1"
     with Cluster(a_node("a"), a_service("db", task_template=template)) as cluster:
         cluster.run(10)

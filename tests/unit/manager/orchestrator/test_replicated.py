@@ -1,4 +1,4 @@
-"""Stories of replicated services: creation, scaling, removal."""
+"""Creation, scaling and removal of replicated services."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_scaling_down_leaves_the_nodes_evenly_used() -> None:
         assert set(Counter(t.node_id for t in cluster.running()).values()) == {1}
 
 
-def test_a_slot_given_up_and_wanted_again_waits_for_its_last_task_to_stop() -> None:
+def test_scaling_down_and_up_again_waits_for_the_slots_old_task_to_stop() -> None:
     with Cluster(a_node(), a_service("web", replicas=2)) as cluster:
         cluster.run(1)
 
@@ -235,7 +235,7 @@ def test_work_that_was_left_halfway_is_finished_by_the_next_leader() -> None:
         assert [t.slot for t in cluster.running()] == list(range(1, 51))
 
 
-def test_others_have_their_turn_between_the_slots_of_a_large_service() -> None:
+def test_planning_a_large_service_yields_between_slots() -> None:
     service = a_service("web", replicas=100)
     store = make_store(service, *(a_task(service, slot) for slot in range(1, 101)))
 
@@ -289,7 +289,7 @@ def test_missing_replicas_take_the_lowest_slots_that_are_neither_in_use_nor_give
         ({1: [B], 2: [A, B | OUTDATED], 3: [C]}, 3),
     ],
 )
-def test_the_slot_to_go_is_an_idle_one_else_the_highest_on_the_fullest_node(slots, removed):
+def test_scaling_down_removes_an_idle_slot_or_else_the_highest_on_the_fullest_node(slots, removed):
     effects = scaled(a_service("web", len(slots) - 1), slots)
 
     assert [each for each in effects if each.startswith("remove")] == [f"remove web.{removed}"]
@@ -312,7 +312,7 @@ def test_a_slot_that_is_being_removed_needs_no_further_edit():
     assert planned(REPLICATED, store, service.id).edits == []
 
 
-def test_a_new_spec_is_shown_to_its_gate_before_any_task_is_made():
+def test_the_gate_reviews_a_new_spec_before_any_task_is_created():
     service = a_service("web", canary={"tasks": 1})
     store = make_store(service)
 

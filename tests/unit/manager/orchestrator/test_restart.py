@@ -1,4 +1,4 @@
-"""What follows a task that ended."""
+"""Restarts of ended tasks in a cluster: conditions, delays and attempts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def a_policy(**fields: object) -> pb.TaskSpec:
     return pb.TaskSpec(restart_policy=pb.RestartPolicy(**fields))  # type: ignore[arg-type]
 
 
-def test_a_failed_task_is_followed_in_its_slot_after_the_delay() -> None:
+def test_a_failed_task_is_replaced_in_its_slot_after_the_delay() -> None:
     with Cluster(a_node(), a_service("web", replicas=2)) as cluster:
         cluster.run(1)
         victim = cluster.running()[0]
@@ -31,7 +31,7 @@ def test_a_failed_task_is_followed_in_its_slot_after_the_delay() -> None:
         assert victim.id not in [t.id for t in cluster.running()]
 
 
-def test_the_follower_is_prepared_while_it_waits() -> None:
+def test_the_replacement_is_prepared_during_the_restart_delay() -> None:
     with Cluster(a_node(), a_service("web")) as cluster:
         cluster.run(1)
 
@@ -43,7 +43,7 @@ def test_the_follower_is_prepared_while_it_waits() -> None:
         assert follower.status.state == pb.TASK_STATE_READY
 
 
-def test_without_a_delay_the_follower_runs_at_once() -> None:
+def test_without_a_delay_the_replacement_runs_at_once() -> None:
     template = a_policy(delay_ns=0)
     with Cluster(a_node(), a_service("web", task_template=template)) as cluster:
         cluster.run(1)
@@ -67,7 +67,7 @@ def test_without_a_delay_the_follower_runs_at_once() -> None:
         (pb.RESTART_CONDITION_NONE, pb.TASK_STATE_FAILED, False),
     ],
 )
-def test_the_condition_decides_whether_a_task_is_followed(
+def test_the_restart_condition_decides_whether_a_task_is_replaced(
     condition: pb.RestartCondition.ValueType, end: pb.TaskState.ValueType, is_followed: bool
 ) -> None:
     with Cluster(a_node(), a_service("web", task_template=a_policy(condition=condition))) as cluster:
@@ -80,7 +80,7 @@ def test_the_condition_decides_whether_a_task_is_followed(
         assert {t.slot for t in cluster.tasks()} == {1}
 
 
-def test_a_slot_that_was_given_up_stays_so_under_a_new_leader() -> None:
+def test_a_new_leader_does_not_restart_an_abandoned_slot() -> None:
     template = a_policy(condition=pb.RESTART_CONDITION_NONE)
     with Cluster(a_node(), a_service("web", replicas=2, task_template=template)) as cluster:
         cluster.run(1)
@@ -94,7 +94,7 @@ def test_a_slot_that_was_given_up_stays_so_under_a_new_leader() -> None:
         assert len(cluster.running()) == 1
 
 
-def test_after_max_attempts_no_task_follows() -> None:
+def test_restarts_stop_after_max_attempts() -> None:
     template = a_policy(max_attempts=3, delay_ns=SECOND)
     service = a_service("web", task_template=template)
     service.spec.task_template.container_spec.image = "crash"
@@ -105,7 +105,7 @@ def test_after_max_attempts_no_task_follows() -> None:
         assert cluster.wanted() == []
 
 
-def test_a_new_leader_counts_attempts_on() -> None:
+def test_the_count_of_attempts_survives_leader_changes() -> None:
     template = a_policy(max_attempts=3, delay_ns=SECOND)
     service = a_service("web", task_template=template)
     service.spec.task_template.container_spec.image = "crash"
@@ -183,7 +183,7 @@ def test_a_task_that_fails_while_it_is_prepared_does_not_spin() -> None:
         assert 10 <= len(made) <= 14
 
 
-def test_a_follower_waits_out_its_delay_under_a_new_leader() -> None:
+def test_the_restart_delay_survives_a_leader_change() -> None:
     with Cluster(a_node(), a_service("web")) as cluster:
         cluster.run(1)
         cluster.report(cluster.running()[0], pb.TASK_STATE_FAILED)
@@ -211,7 +211,7 @@ def test_a_clock_that_was_set_back_does_not_hold_up_a_start_for_long() -> None:
         assert len(cluster.running()) == 1
 
 
-def test_losing_its_node_is_no_attempt_of_the_task() -> None:
+def test_losing_a_node_does_not_count_as_a_restart_attempt() -> None:
     node_a, node_b = a_node("a"), a_node("b")
     template = a_policy(max_attempts=1, delay_ns=0)
     with Cluster(node_a, node_b, a_service("web", task_template=template)) as cluster:
@@ -244,16 +244,14 @@ def waits(cluster: Cluster, count: int) -> list[float]:
     ("delay", "longest", "expected"),
     [(5, 60, [5, 10, 20, 40, 60, 60]), (0, 3, [2, 3, 3]), (5, 0, [5, 5, 5]), (5, 2, [5, 5, 5])],
 )
-def test_the_delay_grows_to_the_longest_that_the_policy_has(
-    delay: int, longest: int, expected: list[float]
-) -> None:
+def test_the_restart_delay_grows_up_to_the_max_delay(delay: int, longest: int, expected: list[float]) -> None:
     template = a_policy(delay_ns=delay * SECOND, max_delay_ns=longest * SECOND)
     template.container_spec.image = "crash"
     with Cluster(a_node(), a_service("web", task_template=template)) as cluster:
         assert waits(cluster, len(expected)) == expected
 
 
-def test_a_new_leader_goes_on_with_the_grown_delay() -> None:
+def test_the_backoff_survives_a_leader_change() -> None:
     template = a_policy(delay_ns=SECOND, max_delay_ns=3600 * SECOND)
     template.container_spec.image = "crash"
     with Cluster(a_node(), a_service("web", task_template=template)) as cluster:
@@ -265,7 +263,7 @@ def test_a_new_leader_goes_on_with_the_grown_delay() -> None:
         assert waits(cluster, 2) == [256, 512]
 
 
-def test_a_task_that_ran_for_the_longest_delay_begins_anew() -> None:
+def test_the_backoff_is_reset_once_a_task_has_run_for_the_max_delay() -> None:
     template = a_policy(delay_ns=SECOND, max_delay_ns=60 * SECOND)
     with Cluster(a_node(), a_service("web", task_template=template)) as cluster:
         cluster.run(1)

@@ -60,7 +60,7 @@ def test_restarts_in_a_row_are_counted_until_a_task_has_run_for_the_longest_dela
 @pytest.mark.parametrize(
     ("seconds", "is_due"), [(None, True), (0, True), (1, False), (65, False), (66, True)]
 )
-def test_a_start_is_due_at_its_time_or_if_that_is_too_far_ahead_to_be_believed(seconds, is_due):
+def test_a_start_is_due_at_its_time_or_if_that_time_is_implausibly_far_ahead(seconds, is_due):
     waiting = task("one", start_after=None if seconds is None else at(seconds))
 
     assert restart.start_is_due(waiting, NOW) is is_due
@@ -74,7 +74,9 @@ def test_a_start_is_due_at_its_time_or_if_that_is_too_far_ahead_to_be_believed(s
         (pb.RESTART_CONDITION_NONE, ["complete"], []),
     ],
 )
-def test_the_condition_says_which_ends_are_final(condition, finally_complete, followed):
+def test_the_restart_condition_decides_which_end_states_allow_a_restart(
+    condition, finally_complete, followed
+):
     states = ("running", "complete", "shutdown", "failed")
     tasks = {state: ended_at(state=state, policy={"condition": condition}) for state in states}
 

@@ -1,4 +1,4 @@
-"""Stories of updates."""
+"""Whole rolling updates and rollbacks, with all controllers running."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.unit.manager.rollouts import (
 )
 
 
-def test_an_update_replaces_all_tasks_and_says_so() -> None:
+def test_an_update_replaces_all_tasks_and_reports_its_status() -> None:
     with settled(a_web()) as cluster:
         cluster.update_service(image="image:2")
         cluster.settle()
@@ -224,7 +224,7 @@ def test_a_paused_update_goes_no_further() -> None:
         assert update_state(cluster) == pb.UPDATE_STATE_PAUSED
 
 
-def test_a_paused_update_that_is_resumed_goes_on_until_something_fails_again() -> None:
+def test_a_resumed_update_continues_until_the_next_failure() -> None:
     with settled(a_web(delay_ns=3 * SECOND)) as cluster:
         cluster.update_service(image="crash")
         cluster.run(60, until=is_paused(cluster))
@@ -241,7 +241,7 @@ def test_a_paused_update_that_is_resumed_goes_on_until_something_fails_again() -
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
-def test_an_update_that_is_tried_again_late_does_not_complete_by_what_failed_before(replicas: int) -> None:
+def test_a_failed_update_that_is_retried_after_the_monitor_time_pauses_again(replicas: int) -> None:
     with settled(a_web(replicas, monitor_ns=SECOND)) as cluster:
         cluster.update_service(image="missing")
         cluster.run(60, until=is_paused(cluster))
@@ -254,7 +254,7 @@ def test_an_update_that_is_tried_again_late_does_not_complete_by_what_failed_bef
         assert update_state(cluster) == pb.UPDATE_STATE_PAUSED
 
 
-def test_a_paused_update_keeps_to_the_old_revision_where_that_still_runs() -> None:
+def test_an_old_task_that_fails_in_a_paused_update_restarts_with_the_old_revision() -> None:
     with settled(a_web()) as cluster:
         cluster.update_service(image="crash")
         cluster.run(60, until=is_paused(cluster))
@@ -266,7 +266,7 @@ def test_a_paused_update_keeps_to_the_old_revision_where_that_still_runs() -> No
         assert cluster.images().count("image:1") == 4
 
 
-def test_a_failure_before_it_was_noticed_is_counted_by_a_new_leader() -> None:
+def test_a_new_leader_counts_failures_that_the_old_leader_had_not_seen() -> None:
     with settled(a_web()) as cluster:
         cluster.update_service(image="short")
         cluster.run(1.0)
@@ -301,7 +301,7 @@ def test_after_the_monitor_time_only_a_crash_counts_and_only_by_default(config, 
         assert update_state(cluster) == expected
 
 
-def test_failures_up_to_the_ratio_are_borne() -> None:
+def test_failures_up_to_the_max_failure_ratio_are_tolerated() -> None:
     with settled(a_web(10, max_failure_ratio=0.15, parallelism=1)) as cluster:
         cluster.update_service(image="image:2")
         cluster.run(1.0)
@@ -314,7 +314,7 @@ def test_failures_up_to_the_ratio_are_borne() -> None:
         assert cluster.images() == ["image:2"] * 10
 
 
-def test_failure_action_continue_goes_on_to_the_end() -> None:
+def test_failure_action_continue_completes_the_update_despite_failures() -> None:
     with settled(a_web(failure_action=pb.FAILURE_ACTION_CONTINUE)) as cluster:
         cluster.update_service(image="crash")
 
@@ -380,7 +380,7 @@ def test_a_rollback_that_fails_too_is_paused() -> None:
         assert cluster.service().update_status.message.startswith("web.")
 
 
-def test_what_fails_while_a_rollback_is_paused_gets_the_revision_that_was_put_back() -> None:
+def test_a_task_that_fails_in_a_paused_rollback_restarts_with_the_restored_revision() -> None:
     with settled(a_web(failure_action=pb.FAILURE_ACTION_ROLLBACK)) as cluster:
 
         def starting() -> list[pb.Task]:
@@ -418,7 +418,7 @@ def test_without_a_previous_revision_a_rollback_is_a_pause() -> None:
         cluster.run(60, until=is_paused(cluster))
 
 
-def test_a_rollback_to_what_was_removed_is_a_pause() -> None:
+def test_an_update_pauses_if_its_rollback_needs_a_removed_secret() -> None:
     secret = a_secret("key")
     service = a_web(failure_action=pb.FAILURE_ACTION_ROLLBACK)
     service.spec.task_template.container_spec.secrets.add(secret_id=secret.id, secret_name="key")
@@ -493,7 +493,7 @@ def test_going_back_to_an_earlier_revision_is_an_update_like_any() -> None:
 
 
 @pytest.mark.parametrize("is_drained", [True, False])
-def test_what_a_node_loses_during_an_updates_delay_is_replaced_at_once(is_drained: bool) -> None:
+def test_tasks_of_a_lost_or_drained_node_are_replaced_without_the_update_delay(is_drained: bool) -> None:
     with settled(a_web(6, parallelism=1, delay_ns=600 * SECOND)) as cluster:
         cluster.update_service(image="image:2")
         cluster.run(5)
@@ -512,7 +512,7 @@ def test_what_a_node_loses_during_an_updates_delay_is_replaced_at_once(is_draine
 
 
 @pytest.mark.parametrize("order", [pb.UPDATE_ORDER_START_FIRST, pb.UPDATE_ORDER_STOP_FIRST])
-def test_nodes_that_change_at_every_moment_of_an_update_begin_nothing_twice(
+def test_node_changes_during_an_update_create_no_duplicate_tasks(
     order: pb.UpdateOrder.ValueType,
 ) -> None:
     with settled(a_web(6, parallelism=2, order=order, delay_ns=20 * SECOND)) as cluster:
@@ -608,7 +608,7 @@ def test_a_short_task_history_changes_nothing_for_an_update(limit: int) -> None:
         assert len(cluster.tasks()) == 6 * (1 + limit)
 
 
-def test_switching_to_stop_first_in_the_middle_of_start_first_ends_well() -> None:
+def test_an_update_completes_if_its_order_changes_to_stop_first_midway() -> None:
     with settled(a_web(order=pb.UPDATE_ORDER_START_FIRST)) as cluster:
         cluster.update_service(image="slow:2")
         cluster.run(2)

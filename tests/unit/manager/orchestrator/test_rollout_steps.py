@@ -11,11 +11,11 @@ from tests.builders import a_config, a_secret, a_service
 from tests.unit.manager.plans.parameters import cases
 from tests.unit.manager.plans.rollout_state import (
     RolloutState,
+    after_rollout_plan,
     deploy_again,
     new,
     old,
     remove_service,
-    rolled,
     unplaced,
     web,
 )
@@ -52,14 +52,14 @@ def test_an_update_begins_for_a_slot_that_has_yet_to_try_the_revision(state, tas
     service = web(2, state)
     service.update_status.output = "of the update before"
 
-    status = rolled(service, *tasks).status
+    status = after_rollout_plan(service, *tasks).status
 
     expected = (UPDATING, 0, "") if begins else (state, -100, "of the update before")
     assert (status.state, seconds_of(status.started_at), status.output) == expected
 
 
 def test_no_slot_is_updated_before_the_pre_start_steps_have_passed():
-    assert rolled(web(gate={"stage": pb.ROLLOUT_STAGE_PRE_START}), old()).plan.edits == []
+    assert after_rollout_plan(web(gate={"stage": pb.ROLLOUT_STAGE_PRE_START}), old()).plan.edits == []
 
 
 @cases(
@@ -95,7 +95,7 @@ def test_no_slot_is_updated_before_the_pre_start_steps_have_passed():
 def test_a_slot_counts_against_the_parallelism_until_its_new_task_has_run(tasks, created, requeue):
     service = web(4, update_config={"parallelism": 2, "delay_ns": 10 * SECOND, **CONTINUE})
 
-    state = rolled(service, *tasks, old(2), old(3), old(4))
+    state = after_rollout_plan(service, *tasks, old(2), old(3), old(4))
 
     assert (state.created_slots, state.requeue, state.stopped) == (created, requeue, [])
 
@@ -104,7 +104,9 @@ def test_a_slot_counts_against_the_parallelism_until_its_new_task_has_run(tasks,
 def test_as_many_slots_begin_as_the_parallelism_leaves(parallelism, created):
     changing = [gone(1), new(1, STARTING), gone(2), new(2, STARTING)]
 
-    state = rolled(web(7, update_config={"parallelism": parallelism}), *changing, *map(old, range(3, 8)))
+    state = after_rollout_plan(
+        web(7, update_config={"parallelism": parallelism}), *changing, *map(old, range(3, 8))
+    )
 
     assert state.created_slots == created
 
@@ -122,14 +124,14 @@ def test_as_many_slots_begin_as_the_parallelism_leaves(parallelism, created):
     },
 )
 def test_a_slot_that_does_not_serve_is_updated_first(tasks, created, stopped):
-    state = rolled(web(3, update_config={"parallelism": 2}), old(1), old(2), *tasks)
+    state = after_rollout_plan(web(3, update_config={"parallelism": 2}), old(1), old(2), *tasks)
 
     assert (state.created_slots, state.stopped) == (created, stopped)
 
 
 @pytest.mark.parametrize(("order", "waits_for"), [({}, "old"), (START_FIRST, "")])
 def test_the_new_task_waits_for_the_old_one_unless_it_starts_first(order, waits_for):
-    (task,) = rolled(web(update_config=order), old(id="old")).created
+    (task,) = after_rollout_plan(web(update_config=order), old(id="old")).created
 
     assert (task.spec.container_spec.image, task.takes_place_of) == ("image:2", waits_for)
 
@@ -146,7 +148,7 @@ def test_the_new_task_waits_for_the_old_one_unless_it_starts_first(order, waits_
     },
 )
 def test_a_slot_is_tried_again_unless_its_task_has_failed_in_this_update(began, task, created):
-    assert rolled(web(began=began, update_config=CONTINUE), old(), task).created_slots == created
+    assert after_rollout_plan(web(began=began, update_config=CONTINUE), old(), task).created_slots == created
 
 
 @cases(
@@ -159,17 +161,19 @@ def test_a_slot_is_tried_again_unless_its_task_has_failed_in_this_update(began, 
         "kept by the budget": (-2, [old(2), old(3)], {"max_unavailable": 0}, ([], [2], None)),
     },
 )
-def test_an_old_task_makes_way_for_the_next_slot_after_two_seconds(ran, others, budget, expected):
+def test_an_old_task_stops_and_the_next_slot_begins_once_the_new_task_has_run_two_seconds(
+    ran, others, budget, expected
+):
     service = web(3, update_config={"parallelism": 2, **START_FIRST}, disruption_budget=budget)
 
-    state = rolled(service, old(id="old"), new(ran=ran), *others)
+    state = after_rollout_plan(service, old(id="old"), new(ran=ran), *others)
 
     assert (state.stopped, state.created_slots, state.requeue) == expected
     assert state.status.state == UPDATING
 
 
 def test_without_a_delay_the_next_slot_begins_as_soon_as_a_task_has_taken_over():
-    assert rolled(web(2), gone(), new(ran=0), old(2)).created_slots == [2]
+    assert after_rollout_plan(web(2), gone(), new(ran=0), old(2)).created_slots == [2]
 
 
 @pytest.mark.parametrize(("order", "created"), [({}, []), (START_FIRST, [1])])
@@ -178,7 +182,7 @@ def test_a_budget_that_is_spent_lets_only_tasks_begin_that_start_first(node, ord
     service = web(2, update_config=order, disruption_budget={"max_unavailable": 1})
     task = old(node=node, spec={"container_spec": {"hostname": "web-{{.Task.Slot}}"}})
 
-    state = rolled(service, task, unplaced(new, 2, created=-1))
+    state = after_rollout_plan(service, task, unplaced(new, 2, created=-1))
 
     assert (state.created_slots, state.stopped) == (created, [])
 
@@ -207,7 +211,7 @@ def test_a_budget_that_is_spent_lets_only_tasks_begin_that_start_first(node, ord
     },
 )
 def test_an_update_completes_when_every_replaced_slot_has_been_monitored(tasks, expected, requeue):
-    state = rolled(web(2, update_config=CONTINUE), *tasks)
+    state = after_rollout_plan(web(2, update_config=CONTINUE), *tasks)
 
     assert (state.status.state, state.requeue) == (expected, requeue)
     assert state.status.HasField("completed_at") == (expected == COMPLETED)
@@ -215,7 +219,7 @@ def test_an_update_completes_when_every_replaced_slot_has_been_monitored(tasks, 
 
 
 def test_a_rollback_completes_as_a_rollback():
-    status = rolled(web(1, pb.UPDATE_STATE_ROLLBACK_STARTED), gone(), new()).status
+    status = after_rollout_plan(web(1, pb.UPDATE_STATE_ROLLBACK_STARTED), gone(), new()).status
 
     assert (status.state, seconds_of(status.completed_at)) == (pb.UPDATE_STATE_ROLLBACK_COMPLETED, 0)
 
@@ -245,17 +249,19 @@ def test_a_rollback_completes_as_a_rollback():
 def test_a_task_that_ends_early_or_finds_no_node_pauses_the_update(task, began, pauses):
     restarted = [new(1, STARTING, created=-1)] if task.status.state == FAILED else []
 
-    status = rolled(web(began=began), old(), task, *restarted).status
+    status = after_rollout_plan(web(began=began), old(), task, *restarted).status
 
     assert (status.state == PAUSED) == pauses
     assert not status.cannot_roll_back
 
 
 @pytest.mark.parametrize("policy", [{"condition": pb.RESTART_CONDITION_NONE}, {"delay_ns": 60 * SECOND}])
-def test_a_task_that_is_meant_to_end_does_not_fail_by_that(policy):
+def test_a_one_shot_task_that_completes_does_not_fail_the_update(policy):
     template = {"restart_policy": policy}
 
-    state = rolled(web(task_template=template), gone(), new(1, COMPLETE, ended=-20, spec=template))
+    state = after_rollout_plan(
+        web(task_template=template), gone(), new(1, COMPLETE, ended=-20, spec=template)
+    )
 
     assert state.status.state == COMPLETED
 
@@ -284,7 +290,7 @@ LOST = {"node_lost_at": {"seconds": 1}}
     },
 )
 def test_lack_of_room_is_a_failure_only_in_a_slot_that_had_room(before, pauses):
-    state = rolled(web(), *before, unplaced(new, created=-40))
+    state = after_rollout_plan(web(), *before, unplaced(new, created=-40))
 
     assert state.status.state == (PAUSED if pauses else UPDATING)
 
@@ -301,7 +307,7 @@ def test_lack_of_room_is_a_failure_only_in_a_slot_that_had_room(before, pauses):
     },
 )
 def test_the_failure_ratio_is_of_the_slots_that_the_update_replaces(tasks, ratio, pauses):
-    state = rolled(web(4, update_config={"max_failure_ratio": ratio}), *tasks)
+    state = after_rollout_plan(web(4, update_config={"max_failure_ratio": ratio}), *tasks)
 
     assert (state.status.state == PAUSED) == pauses
 
@@ -315,7 +321,9 @@ def test_the_failure_ratio_is_of_the_slots_that_the_update_replaces(tasks, ratio
     ],
 )
 def test_a_failure_stops_the_update_before_the_next_slot(state, action, expected):
-    after = rolled(web(2, state, update_config={"failure_action": action}), gone(), crashed(), old(2))
+    after = after_rollout_plan(
+        web(2, state, update_config={"failure_action": action}), gone(), crashed(), old(2)
+    )
 
     assert (after.status.state, after.created) == (expected, [])
     assert not after.status.HasField("completed_at")
@@ -334,7 +342,7 @@ def test_a_failure_stops_the_update_before_the_next_slot(state, action, expected
     ],
 )
 def test_a_pause_names_the_newest_task_that_failed(tasks, message):
-    assert rolled(web(3), *tasks).status.message == message
+    assert after_rollout_plan(web(3), *tasks).status.message == message
 
 
 @pytest.mark.parametrize("change", [deploy_again, remove_service])

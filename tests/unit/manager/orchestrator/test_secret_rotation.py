@@ -108,7 +108,7 @@ def test_a_slot_with_two_tasks_is_judged_by_the_one_that_serves(budget, second, 
     assert planned_rotation(rotating(parallelism=1, budget=budget), *tasks).commit().stopped == [stopped]
 
 
-def test_a_slot_that_the_budget_keeps_does_not_use_up_the_parallelism():
+def test_a_slot_that_the_budget_blocks_does_not_count_against_the_parallelism():
     service = rotating(parallelism=1, budget={"max_unavailable": 0})
 
     assert planned_rotation(service, stale(1), stale(2, STARTING)).commit().created_slots == [2]
@@ -154,5 +154,5 @@ def test_only_failures_with_the_new_secret_since_the_update_was_resumed_count(ta
 
 
 @pytest.mark.parametrize("stable", ["before", "after"])
-def test_what_was_planned_for_a_rotation_does_not_apply_to_the_next_revision(stable):
+def test_a_plan_for_a_rotation_is_dropped_after_another_deployment(stable):
     assert planned_rotation(rotating(stable), fresh(1)).is_dropped_after(deploy_again)

@@ -16,7 +16,7 @@ from tests.builders import (
     a_task,
     make_store,
 )
-from tests.unit.manager.plans.controllers import effects_of, effects_of_edits, planned, woken
+from tests.unit.manager.plans.controllers import effects_of, effects_of_edits, keys_after_change, planned
 from tests.unit.manager.plans.nodes import NODES, with_nodes
 from tests.unit.manager.plans.task_states import (
     ASSIGNED,
@@ -52,7 +52,7 @@ UPDATING = {"update_status": {"state": pb.UPDATE_STATE_UPDATING}}
     ],
 )
 def test_a_task_wakes_only_the_controller_of_its_mode(task, keys):
-    assert [woken(controller, None, task) for controller in CONTROLLERS] == keys
+    assert [keys_after_change(controller, None, task) for controller in CONTROLLERS] == keys
 
 
 @pytest.mark.parametrize(
@@ -70,8 +70,8 @@ def test_a_task_wakes_only_the_controller_of_its_mode(task, keys):
         (RUNNING, RUNNING, FAILED, True),
     ],
 )
-def test_steps_before_the_start_of_a_task_matter_only_if_it_has_to_wait(desired, old, new, wakes):
-    keys = woken(REPLICATED, a_task(WEB, 1, old, desired), a_task(WEB, 1, new, desired))
+def test_state_changes_before_the_start_wake_the_controller_only_for_a_waiting_task(desired, old, new, wakes):
+    keys = keys_after_change(REPLICATED, a_task(WEB, 1, old, desired), a_task(WEB, 1, new, desired))
 
     assert keys == (["web"] if wakes else [])
 
@@ -86,10 +86,10 @@ def test_steps_before_the_start_of_a_task_matter_only_if_it_has_to_wait(desired,
         ({"status": {"message": "started"}}, []),
     ],
 )
-def test_a_task_wakes_its_controller_for_what_plans_depend_on(change, keys):
+def test_a_task_change_wakes_its_controller_only_if_plans_depend_on_it(change, keys):
     task = a_task(WEB)
 
-    assert woken(REPLICATED, task, merged(task, **change)) == keys
+    assert keys_after_change(REPLICATED, task, merged(task, **change)) == keys
 
 
 @pytest.mark.parametrize(
@@ -106,10 +106,10 @@ def test_a_task_wakes_its_controller_for_what_plans_depend_on(change, keys):
 def test_a_task_of_any_mode_that_leaves_a_volume_wakes_those_that_wait_for_it(old, new, wakes):
     tasks = [state and a_task(WEB, 1, state, node_id="a", spec=WITH_VOLUME) for state in (old, new)]
 
-    assert woken(GLOBAL, *tasks) == ([("volume", "data")] if wakes else [])
+    assert keys_after_change(GLOBAL, *tasks) == ([("volume", "data")] if wakes else [])
 
 
-def test_for_a_volume_only_own_services_with_a_waiting_task_are_planned():
+def test_a_volume_key_plans_only_the_controllers_services_with_a_waiting_task():
     store = make_store(
         a_task(WEB, 1, READY, READY, spec=WITH_VOLUME),
         a_task(a_service("db"), spec=WITH_VOLUME),
@@ -129,13 +129,15 @@ def test_for_a_volume_only_own_services_with_a_waiting_task_are_planned():
         ({"status": {"message": "hello"}}, False),
     ],
 )
-def test_a_node_wakes_controllers_for_what_placement_depends_on(change, wakes):
-    assert woken(GLOBAL, NODES["a"], merged(NODES["a"], **change)) == ([("node", "a")] if wakes else [])
+def test_a_node_change_wakes_controllers_only_if_placement_depends_on_it(change, wakes):
+    assert keys_after_change(GLOBAL, NODES["a"], merged(NODES["a"], **change)) == (
+        [("node", "a")] if wakes else []
+    )
 
 
 def test_of_other_objects_only_services_wake_controllers():
-    assert woken(REPLICATED, None, WEB) == ["web"]
-    assert woken(REPLICATED, None, a_network()) == []
+    assert keys_after_change(REPLICATED, None, WEB) == ["web"]
+    assert keys_after_change(REPLICATED, None, a_network()) == []
 
 
 def test_each_controller_plans_only_the_services_of_its_modes():
@@ -164,7 +166,7 @@ def test_each_controller_plans_only_the_services_of_its_modes():
         (held_back(WEB), {"one_off": pb.ONE_OFF_PRE_START}, ["web"]),
     ],
 )
-def test_a_node_has_all_of_a_replicated_service_planned_only_if_its_slots_depend_on_each_other(
+def test_a_node_key_plans_a_whole_replicated_service_only_if_its_slots_depend_on_each_other(
     service, task, others
 ):
     store = make_store(NODES["a"], service, a_task(service, node_id="a", **task))
@@ -172,7 +174,7 @@ def test_a_node_has_all_of_a_replicated_service_planned_only_if_its_slots_depend
     assert planned(REPLICATED, store, ("node", "a")).others == others
 
 
-def test_a_lost_node_has_its_replicas_replaced_whatever_else_it_ran():
+def test_the_replicated_controller_replaces_only_the_replicas_of_a_lost_node():
     store = with_nodes(
         WEB,
         AGENT,
@@ -197,7 +199,7 @@ def test_a_lost_node_has_its_replicas_replaced_whatever_else_it_ran():
         (held_back(AGENT), {}, ["agent"], []),
     ],
 )
-def test_a_node_has_all_of_a_global_service_planned_only_for_an_update(service, task, others, effects):
+def test_a_node_key_plans_a_whole_global_service_only_for_an_update(service, task, others, effects):
     store = with_nodes(WEB, a_global_job(), service, a_task(service, 0, node_id="a", **task))
 
     plan = planned(GLOBAL, store, ("node", "a"))
@@ -206,7 +208,7 @@ def test_a_node_has_all_of_a_global_service_planned_only_for_an_update(service, 
 
 
 @pytest.mark.parametrize(("state", "others"), [(RUNNING, ["everywhere", "job"]), (COMPLETE, ["everywhere"])])
-def test_a_node_has_global_jobs_planned_and_those_at_work_on_it(state, others):
+def test_a_node_key_plans_global_jobs_and_jobs_with_an_active_task_on_the_node(state, others):
     tasks = (a_task(JOB, 1, state, node_id="a"), a_task(WEB, node_id="a"))
     store = make_store(a_global_job("everywhere", id="everywhere"), JOB, WEB, *tasks)
 

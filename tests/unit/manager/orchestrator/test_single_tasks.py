@@ -32,7 +32,7 @@ from tests.builders import (
     make_store,
 )
 from tests.unit.manager.harness import now_or_never
-from tests.unit.manager.plans.controllers import effects_of_edits, meanwhile
+from tests.unit.manager.plans.controllers import concurrent_write, effects_of_edits
 from tests.unit.manager.plans.nodes import NODES, with_nodes
 from tests.unit.manager.plans.task_states import (
     ASSIGNED,
@@ -112,7 +112,7 @@ def test_a_wait_is_over_at_its_end_or_if_the_clock_was_set_back_by_over_a_minute
     assert is_over(NOW + timedelta(seconds=seconds_left), timedelta(seconds=10), NOW) is expected
 
 
-def test_revision_and_run_say_more_about_the_age_of_a_task_than_the_clock():
+def test_tasks_are_ordered_by_revision_then_run_then_creation_time():
     oldest_first = [
         pb.Task(id="e", created_at={"seconds": 1, "nanos": 1}),
         pb.Task(id="d", created_at={"seconds": 1, "nanos": 2}),
@@ -135,14 +135,14 @@ def test_revision_and_run_say_more_about_the_age_of_a_task_than_the_clock():
         (FAILED, {}, NOW),
     ],
 )
-def test_a_task_has_shown_how_it_fares_when_it_first_ran_or_ended_by_itself(state, fields, expected):
+def test_reached_running_at_is_when_a_task_first_ran_or_ended_by_itself(state, fields, expected):
     assert reached_running_at(a_task(WEB, 1, state, **fields)) == expected
 
 
 # ---- new tasks
 
 
-def test_a_new_task_is_to_run_at_once():
+def test_a_new_task_is_pending_with_the_desired_state_running():
     task = made(WEB, slot=3, node_id="a")
 
     assert (task.name, task.status.state, task.desired_state, task.restarts) == ("web.3", PENDING, RUNNING, 0)
@@ -150,7 +150,7 @@ def test_a_new_task_is_to_run_at_once():
     assert not task.HasField("job_iteration")
 
 
-def test_a_new_task_of_a_job_is_to_complete_its_run():
+def test_a_new_job_task_has_its_run_and_the_desired_state_complete():
     task = made(a_global_job(), slot=0, node_id="a", run=4)
 
     assert (task.name, task.desired_state, task.job_iteration.index) == ("job.a", COMPLETE, 4)
@@ -186,7 +186,7 @@ def test_a_new_task_waits_for_the_allocator_while_a_port_or_network_is_missing(s
         ("image:4", b"own", "image:2"),
     ],
 )
-def test_a_task_like_another_gets_the_newest_login_for_its_image(image, login, rollback_image):
+def test_a_task_copied_from_another_gets_the_newest_login_for_its_image(image, login, rollback_image):
     def template(image, login):
         return pb.TaskSpec(container_spec={"image": image, "pull_auth": login})
 
@@ -253,7 +253,7 @@ def test_a_task_that_is_stopped_on_a_node_against_its_constraints_says_so(state,
 
 
 @pytest.mark.parametrize(("desired", "effects"), [(READY, ["shutdown web.1"]), (SHUTDOWN, []), (REMOVE, [])])
-def test_stopping_only_ever_advances_a_task(desired, effects):
+def test_stopping_never_moves_the_desired_state_backwards(desired, effects):
     task = a_task(WEB, desired=desired)
 
     assert effects_of_edits(make_store(task), [stop("deleted", NOW), stop(task.id, NOW)]) == effects
@@ -295,7 +295,7 @@ def test_a_slot_is_free_unless_a_task_is_wanted_in_it_or_is_being_created():
 )
 def test_a_plan_holds_until_the_spec_gate_or_status_of_its_service_changes(change, holds):
     store = make_store(WEB)
-    meanwhile(store, WEB, change)
+    concurrent_write(store, WEB, change)
 
     current = in_transaction(store, unchanged_service, WEB)
 

@@ -165,7 +165,7 @@ def test_a_task_whose_volume_was_claimed_on_another_node_does_not_wait_for_the_l
         "other removed service": ([DIRECTORY], leftover("wiki"), prepared(on="b"), "wait 60s"),
     },
 )
-def test_a_task_may_start_beside_a_stopping_one_that_another_has_run_beside(settings, old, new, expected):
+def test_a_second_successor_awaits_a_stopping_task_only_for_its_place_or_data(settings, old, new, expected):
     assert SlotState(settings, [old, failed_task(**RAN), new]).plan_slots() == expected
 
 
@@ -273,7 +273,7 @@ def test_an_outdated_task_is_restarted_in_its_own_revision_only_while_the_update
 
 
 @pytest.mark.parametrize(("desired", "awaited"), [("running", "old"), ("shutdown", "")])
-def test_the_successor_of_a_failed_task_waits_for_the_same_task_while_that_serves(desired, awaited):
+def test_a_failed_tasks_successor_inherits_its_predecessor_while_that_still_serves(desired, awaited):
     state = SlotState(
         [], [outdated("old", "running", desired), task("new", "rejected", takes_place_of="old")]
     )
@@ -401,7 +401,9 @@ def test_only_a_canary_is_dropped_if_the_gate_has_changed_since_the_plan(is_cana
         "given": ([AT_CANARIES], {"like": pb.Task(spec=container(image="image:7"))}, "image:7"),
     },
 )
-def test_a_successor_gets_the_revision_that_is_trusted(settings, options, image):
+def test_a_successor_gets_the_current_revision_unless_the_gate_or_caller_chooses_another(
+    settings, options, image
+):
     state = SlotState(settings, [outdated("old")])
 
     state.changes_by(replace(state.context, state["old"], **options))
@@ -465,7 +467,7 @@ def test_a_slot_is_not_filled_if_it_or_its_service_has_changed_since_the_plan(ha
         "replaced run": ([JOB], 2, []),
     },
 )
-def test_an_empty_slot_is_filled_only_with_what_may_run(settings, run, images):
+def test_an_empty_slot_gets_no_task_of_a_held_back_revision_or_a_replaced_run(settings, run, images):
     state = SlotState(settings, [])
 
     state.changes_by(fill(state.context, 1, "", [], run=run))

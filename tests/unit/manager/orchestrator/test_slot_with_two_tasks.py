@@ -113,7 +113,7 @@ def test_the_old_task_serves_until_the_new_one_needs_its_place(settings, new, ex
         "has to leave too": (running_for(0, on="drained", created_at=at(0)), "create, stop old"),
     },
 )
-def test_a_task_serves_on_a_drained_node_for_two_minutes_while_its_successor_may_come_to_run(new, expected):
+def test_a_task_on_a_drained_node_serves_up_to_two_minutes_while_its_successor_starts(new, expected):
     assert SlotState([START_FIRST, UPDATING], [outdated("old", on="drained"), new]).plan_slots() == expected
 
 
@@ -157,7 +157,7 @@ def test_a_task_that_neither_serves_nor_takes_over_is_stopped(tasks, expected):
         "the old one has failed": ([], "failed", task("new", "starting", moves_from="old"), "stop old"),
     },
 )
-def test_a_move_is_given_up_rather_than_cause_a_gap(settings, old_state, new, expected):
+def test_a_move_is_abandoned_rather_than_cause_downtime(settings, old_state, new, expected):
     assert SlotState(settings, [task("old", old_state), new]).plan_slots() == expected
 
 
@@ -194,7 +194,7 @@ def test_a_paused_update_keeps_a_task_that_serves_unless_the_new_one_has_taken_o
         "another awaits its turn": (2, [outdated("other", "preparing", slot=4)], 2),
     },
 )
-def test_no_more_slots_are_between_two_tasks_than_the_parallelism(parallelism, others, stopped):
+def test_simultaneous_takeovers_are_limited_by_the_parallelism(parallelism, others, stopped):
     pairs = [each for n in (1, 2, 3) for each in (outdated(f"old{n}", slot=n), successor(slot=n))]
 
     changes = SlotState([update_config(parallelism=parallelism)], [*pairs, *others]).plan_slots()
@@ -202,7 +202,7 @@ def test_no_more_slots_are_between_two_tasks_than_the_parallelism(parallelism, o
     assert changes.count("stop old") == stopped
 
 
-def test_a_slot_that_waits_for_its_budget_leaves_its_turn_to_another():
+def test_a_slot_that_waits_for_its_budget_does_not_block_the_next_slot():
     tasks = [
         outdated("old1"),
         successor(),
@@ -243,7 +243,7 @@ MISPLACED = template(placement={"constraints": ["node.hostname==b"]})
         "successor was stopped": ([START_FIRST], [LEAVING, task("new", "shutdown", "shutdown")], True),
     },
 )
-def test_a_leaving_task_runs_beside_its_successor_only_if_that_does_no_harm(settings, tasks, is_joined):
+def test_a_leaving_task_overlaps_with_its_successor_only_if_that_is_safe(settings, tasks, is_joined):
     state = SlotState(settings, tasks)
     leaving = state["leaving"]
 

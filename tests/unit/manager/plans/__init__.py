@@ -1,6 +1,6 @@
-"""Tests of one plan: an exact state, one controller, and no time that passes.
+"""Support for tests of a single plan: an exact state, one controller, and a fixed time.
 
-For a story in which all controllers run and time passes, use `harness.Cluster` instead.
+For a scenario in which all controllers run and time passes, use `harness.Cluster` instead.
 
 To plan, begin with the module for the code under test. All that commit do so through `state.State`.
 

@@ -1,4 +1,4 @@
-"""What wakes any controller, and what one plan of it does to a store."""
+"""Runs one plan of any controller on a store, and finds the keys that a change queues."""
 
 from __future__ import annotations
 
@@ -17,20 +17,23 @@ from tests.unit.manager.plans.state import State
 from tests.unit.manager.plans.variants import merged
 
 
-def woken(controller: Controller, old: StoredObject | None, new: StoredObject | None) -> list[Key]:
-    """The keys that the controller plans after this change."""
+def keys_after_change(
+    controller: Controller, old: StoredObject | None, new: StoredObject | None
+) -> list[Key]:
+    """Returns the keys that the controller queues when `old` changes to `new`."""
     kind = pb.CHANGE_KIND_UPDATE if old and new else pb.CHANGE_KIND_CREATE if new else pb.CHANGE_KIND_DELETE
     return list(controller.keys(ObjectChange(kind, 2, old, new)))
 
 
 def planned(controller: Controller, store: Store, key: Key, now: datetime = NOW) -> ReconcilePlan:
-    """The finished plan, with all of its edits in `edits`."""
+    """Returns the finished plan for the key, with all of its edits in `edits`."""
     plan = controller.plan(store.view, key, now)
     plan.edits[:0] = [edit for edit in plan.gradual if edit is not None]
     return plan
 
 
 def effects_of(controller: Controller, store: Store, key: Key, now: datetime = NOW) -> list[str]:
+    """Plans the key, commits the edits, and returns `State.effects`."""
     return effects_of_edits(store, planned(controller, store, key, now).edits)
 
 
@@ -39,7 +42,7 @@ def effects_of_edits(store: Store, edits: Iterable[Edit]) -> list[str]:
     return State(store).commit(*edits).effects
 
 
-def meanwhile(store: Store, value: StoredObject, fields: dict[str, Any] | None) -> None:
+def concurrent_write(store: Store, value: StoredObject, fields: dict[str, Any] | None) -> None:
     """Merges fields into a stored object, or deletes it for None, as another writer would."""
 
     def change(tx: Any) -> None:

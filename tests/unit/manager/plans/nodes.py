@@ -20,7 +20,7 @@ def nodes(names, zone=""):
 
 
 def host(name, *volumes, shares=(), superseded=(), unwritten=(), **fields):
-    """A node that reports these volumes."""
+    """Builds a node that reports these volumes. `unwritten` names project folders without data."""
     node = a_node(name, **{"id": name, **fields})
     node.description.feature_level = 7
     inventory = pb.VolumeInventory(
@@ -28,16 +28,16 @@ def host(name, *volumes, shares=(), superseded=(), unwritten=(), **fields):
         is_complete=True,
         keeps_folders=True,
         shared_mounts=shares,
-        superseded=[pb.VolumeMark(name=each, successor="n9") for each in superseded],
-        folders=[pb.ProjectFolder(name=each) for each in unwritten],
+        superseded=[pb.VolumeMark(name=volume, successor="n9") for volume in superseded],
+        folders=[pb.ProjectFolder(name=volume) for volume in unwritten],
     )
     node.description.volumes.CopyFrom(inventory)
     return node
 
 
 NODES = {
-    each.id: each
-    for each in (
+    member.id: member
+    for member in (
         *(node(name) for name in "abc"),
         node("down", state=pb.NODE_STATE_DOWN),
         node("unknown", state=pb.NODE_STATE_UNKNOWN),

@@ -6,7 +6,7 @@ import pytest
 
 
 def cases(names, table):
-    """Parametrizes a test with rows by their ids."""
+    """Parametrizes a test from a dict that maps each case's id to its arguments."""
     return pytest.mark.parametrize(names, table.values(), ids=table)
 
 

@@ -10,12 +10,13 @@ STOPPED = {"desired": pb.TASK_STATE_SHUTDOWN}
 
 
 def cluster_store(*objects, level=7):
-    """A store with the objects, and with a cluster of that feature level unless they have one."""
-    has_cluster = any(isinstance(each, pb.Cluster) for each in objects)
+    """Builds a store with the objects, and adds a cluster of feature `level` if they include none."""
+    has_cluster = any(isinstance(value, pb.Cluster) for value in objects)
     return make_store(*objects) if has_cluster else make_store(a_cluster(feature_level=level), *objects)
 
 
 def using(*mounts, name="db", replicas=1, revision=1, memory=0, configs=(), **placement):
+    """Builds a service with these mounts and placement fields. Its id is its name."""
     service = a_service(name, replicas, id=name)
     service.spec_version.index = revision
     template = service.spec.task_template
@@ -27,6 +28,7 @@ def using(*mounts, name="db", replicas=1, revision=1, memory=0, configs=(), **pl
 
 
 def pinned(*mounts, **fields):
+    """Builds a service with these mounts that pins its volumes."""
     return using(*mounts, pin_volumes=True, **fields)
 
 
@@ -35,5 +37,5 @@ def running(service, node_id, slot=1, **fields):
 
 
 def ended(service, node_id, slot=1, **fields):
-    """A task that has run on the node."""
+    """Builds a task that ran on the node and was shut down."""
     return running(service, node_id, slot, state=pb.TASK_STATE_SHUTDOWN, **STOPPED, **fields)

@@ -17,11 +17,15 @@ IS_PREPARING = {"state": pb.TASK_STATE_PREPARING, "desired": pb.TASK_STATE_READY
 IS_UNPLACED = {"state": pb.TASK_STATE_PENDING, "desired": pb.TASK_STATE_READY, "on": ""}
 IN_UPDATE = {"update_status": {"state": pb.UPDATE_STATE_UPDATING}}
 CANARY_GATE = {"gate": {"stage": pb.ROLLOUT_STAGE_CANARY, "spec_version": {"index": 1}}}
-UNSEEN = {"gate": {"spec_version": {"index": 7}}}
+UNREVIEWED = {"gate": {"spec_version": {"index": 7}}}
+"""Fields of a service whose gate has not reviewed the current spec."""
 
 
 def spread_over(name, hosts, template=None, *, asked=600, **spec):
-    """Returns a service, and a task on each of `hosts`. It was asked for so many seconds ago."""
+    """Returns a service, and a task on each of `hosts`.
+
+    Its rebalance was requested `asked` seconds ago, or never for None.
+    """
     made = a_service(name, len(hosts), id=name, task_template=template, **spec)
     if asked is not None:
         made.rebalance_asked.FromDatetime(at(-asked))
@@ -30,7 +34,7 @@ def spread_over(name, hosts, template=None, *, asked=600, **spec):
 
 
 def others(hosts):
-    """Tasks that nobody has asked to move."""
+    """Returns the service "other", without a rebalance request, and a task on each of `hosts`."""
     return spread_over("other", hosts, asked=None)
 
 
@@ -41,7 +45,7 @@ def aged(task, seconds):
 
 
 def move_successor(of, slot, to, age=60, *, on=None, **fields):
-    """The task that a move of this slot has made `age` seconds ago."""
+    """Builds the task that was created `age` seconds ago to move the slot to the node `to`."""
     old_id = f"{of.id}.{slot}"
     node_id = to if on is None else on
     task = a_task(of, slot, node_id=node_id, id=f"{old_id}+", moves_from=old_id, moves_to=to, **fields)
@@ -57,6 +61,7 @@ class RebalanceState(State):
         self.plan = planned(Rebalancer(), self.store, KEY)
 
     def acts(self):
+        """Describes each write of the plan, like "move web.2 to b"."""
         return [_describe_write(value) for value in self.written()]
 
     def outcome(self):
@@ -72,6 +77,6 @@ def _describe_write(value):
     return f"{verb}: {result.reason}" if result.reason else f"{verb} {value.id}"
 
 
-def spreading(hosts, *objects, template=None):
-    """What the setting does, which only spreads."""
+def automatic_moves(hosts, *objects, template=None):
+    """Returns the writes that automatic rebalancing plans for "web" with replicas on `hosts`."""
     return RebalanceState(AUTOMATIC, *spread_over("web", hosts, template, asked=None), *objects).acts()

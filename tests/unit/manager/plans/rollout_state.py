@@ -14,7 +14,7 @@ from tests.unit.manager.plans.times import at
 from tests.unit.manager.plans.variants import merged
 
 _HOSTNAMES = {"a": "alpha", "down": "beta", "drained": "gamma", "unknown": "delta", "disconnected": "epsilon"}
-"""They differ from the ids here, to show that a message names the host."""
+"""Hostnames by node id. They differ from the ids, to show that a message uses the hostname."""
 
 
 def web(replicas=1, state=pb.UPDATE_STATE_UPDATING, *, began=-100, gate=None, **spec):
@@ -63,7 +63,7 @@ class RolloutState(State):
 
     def __init__(self, service, *objects, **cluster):
         named = (merged(NODES[id], description={"hostname": name}) for id, name in _HOSTNAMES.items())
-        objects = {each.id: each for each in (*named, service, *objects)}.values()
+        objects = {value.id: value for value in (*named, service, *objects)}.values()
         super().__init__(make_store(a_cluster(**cluster), *objects))
         for given in objects:
             stored = self.view.table_of(type(given)).get(given.id)
@@ -89,7 +89,7 @@ class RolloutState(State):
         return self
 
 
-def rolled(service, *objects, **cluster):
+def after_rollout_plan(service, *objects, **cluster):
     """Returns the state after one plan of the rollout."""
     return RolloutState(service, *objects, **cluster).plan_rollout().commit()
 

@@ -29,9 +29,9 @@ _VERBS = {
 
 
 def task(name, state="running", desired="running", on="a", **fields):
-    """A task of slot 1 and of the present revision, unless `fields` say otherwise.
+    """Builds a task of slot 1 and of the current revision, unless `fields` say otherwise.
 
-    On the drained node, its turn has come.
+    On the node "drained", the drain already allows the task to move.
     """
     made = pb.Task(id=name, node_id=on, desired_state=f"TASK_STATE_{desired.upper()}", **fields)
     made.status.state = pb.TaskState.Value(f"TASK_STATE_{state.upper()}")
@@ -100,15 +100,18 @@ def service_with(*settings):
 
 
 class SlotState(State):
-    """The nodes are "a", "b", "drained", and "down" since 10 s. Any other has been removed."""
+    """The service "web" with these settings and tasks.
+
+    The nodes are "a", "b", "drained", and "down", which went down 10 s ago. Any other counts as removed.
+    """
 
     def __init__(self, settings, tasks):
         down = merged(NODES["down"], status={"down_since": at(-10)})
         objects = (NODES["a"], NODES["b"], NODES["drained"], down, service_with(*settings))
         super().__init__(make_store(a_cluster(feature_level=FEATURE_LEVEL), *objects, now=lambda: at(-3600)))
         self.context = PlanContext(self.view, self.view.services.get("web"), NOW)
-        for each in tasks:
-            self.add(each)
+        for given in tasks:
+            self.add(given)
 
     def __getitem__(self, name):
         return self.view.tasks.get(name)
@@ -131,10 +134,11 @@ class SlotState(State):
 
     def slot(self, number):
         tasks = self.view.tasks.find("service", "web")
-        return sort_slot(self.context, [each for each in tasks if each.slot == number])
+        return sort_slot(self.context, [task for task in tasks if task.slot == number])
 
     def plan_slots(self):
-        slots = [self.slot(n) for n in sorted({each.slot for each in self.view.tasks.find("service", "web")})]
+        """Plans all slots, commits the edits, and describes them as `changes_by` does."""
+        slots = [self.slot(n) for n in sorted({task.slot for task in self.view.tasks.find("service", "web")})]
         plan = ReconcilePlan()
         count_takeovers(self.context, slots)
         for slot in slots:

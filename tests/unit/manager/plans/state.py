@@ -12,7 +12,7 @@ from tests.unit.manager.harness import now_or_never
 
 
 class State:
-    """A store, one plan, and what has become of the tasks since the state was laid out."""
+    """A store, one plan, and the changes to tasks since the setup or the last `forget_changes`."""
 
     def __init__(self, store):
         self.store = store
@@ -63,11 +63,12 @@ class State:
 
     @property
     def requeue(self):
+        """The seconds until the plan's requeue time, or None."""
         return self.plan.requeue and (self.plan.requeue - NOW).total_seconds()
 
     @property
     def rewritten(self):
-        """The tasks that were written again, each as it was and as it is."""
+        """The updated tasks, as pairs of the old and the new version."""
         pairs = ((self._before.get(task.id), task) for task in self.view.tasks)
         return [(old, new) for old, new in pairs if old is not None and old.version != new.version]
 

@@ -1,4 +1,4 @@
-"""Times as seconds from now, which is the time of every plan."""
+"""Converts between times and seconds from `NOW`, the default time of a plan."""
 
 from __future__ import annotations
 

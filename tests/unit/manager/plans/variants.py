@@ -27,7 +27,7 @@ def constrained(*constraints: str) -> pb.TaskSpec:
 
 
 def held_back(service: pb.Service, stable: pb.TaskSpec | None = None) -> pb.Service:
-    """A copy whose update is paused at its canaries. `stable` is what the revision before differed in."""
+    """Returns a copy whose update is paused at its canaries. `stable` sets fields of the stable spec."""
     before = merged(pb.Task(spec=stable), **OUTDATED)
     gate = pb.RolloutGate(spec_version=service.spec_version, stage=pb.ROLLOUT_STAGE_CANARY, stable=before)
     return merged(service, gate=gate, update_status={"state": pb.UPDATE_STATE_PAUSED})

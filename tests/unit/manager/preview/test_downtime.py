@@ -32,14 +32,14 @@ def warnings_of(service, *, image="image:2", starting=0):
         ({"replicas": 2, "update_config": pb.UpdateConfig(parallelism=2)}, "--update-parallelism 1"),
     ],
 )
-def test_an_update_that_stops_all_tasks_first_warns_with_the_cure(fields, cure):
+def test_an_update_that_stops_all_tasks_first_warns_and_names_a_fix(fields, cure):
     (warning,) = warnings_of(routed(**fields))
 
     assert warning.startswith("the update of web interrupts https://shop.test: ")
     assert cure in warning
 
 
-def test_start_first_is_no_cure_for_a_task_with_a_pinned_volume():
+def test_start_first_is_not_advised_for_a_task_with_a_pinned_volume():
     service = routed(replicas=1, update_config=START_FIRST)
     service.spec.task_template.container_spec.mounts.add(
         type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"

@@ -1,4 +1,4 @@
-"""What a change would lose, and above all what it would not.
+"""Which changes warn of data loss, and which must not.
 
 `tests/sim/stories/data/test_losses.py` runs the commands.
 """
@@ -78,7 +78,7 @@ def of_drain(service, *others, **state):
         (with_mounts("code", FOLDER), {"names": ["data"], "folders": [{"name": "data"}]}),
     ],
 )
-def test_a_drain_raises_no_alarm_for_what_is_no_data(service, state):
+def test_a_drain_does_not_warn_of_mounts_that_hold_no_data(service, state):
     assert of_drain(service, **state) == []
 
 
@@ -127,7 +127,7 @@ def test_a_project_s_files_may_take_the_place_of_a_volume_that_is_known_to_be_em
     assert bool(loss_warnings(make_store(a_cluster(), config, *objects).view, specs=[spec])) == is_lost
 
 
-def test_services_of_a_project_share_a_volume_without_an_alarm_unless_they_are_the_same_program():
+def test_project_services_that_share_a_volume_cause_a_warning_only_if_they_run_the_same_program():
     web, migrate, twin = (
         with_mounts(name, VOLUME, single_writer=True) for name in ("web", "migrate", "twin")
     )
@@ -141,7 +141,7 @@ def test_services_of_a_project_share_a_volume_without_an_alarm_unless_they_are_t
     )
 
 
-def test_dropping_the_constraint_that_holds_a_path_is_said():
+def test_dropping_the_constraint_that_keeps_a_service_at_its_bind_mount_warns():
     db = with_mounts("db", path("/srv/db"), constraints=["node.hostname==one"])
     view = make_store(a_cluster(), *objects_of(db)).view
 
@@ -163,7 +163,7 @@ def test_the_trial_copies_only_the_tasks_that_can_decide_where_the_changed_ones_
     assert (copied(db), copied(web)) == (1, 0)
 
 
-def test_of_a_large_service_some_slots_are_tried_and_one_on_every_node(monkeypatch):
+def test_the_sampled_slots_of_a_large_service_include_one_on_every_node(monkeypatch):
     monkeypatch.setattr(outcome, "SLOTS_MAX", 3)
     web = with_mounts("web", VOLUME, replicas=10)
     nodes = [a_node("one", id="one"), a_node("two", id="two", availability=pb.NODE_AVAILABILITY_PAUSE)]
@@ -186,7 +186,7 @@ def test_a_volume_that_an_earlier_release_has_claimed_is_known_by_its_name_in_a_
     assert 'write "name: shop"' in warning
 
 
-async def test_with_managers_that_cannot_tell_the_client_finds_the_losses_itself():
+async def test_the_client_computes_the_losses_if_the_managers_are_too_old():
     control = make_fixture(a_cluster(), *objects_of(with_mounts("db", VOLUME), names=["data"])).control
 
     async def too_old(request):
@@ -199,7 +199,7 @@ async def test_with_managers_that_cannot_tell_the_client_finds_the_losses_itself
     assert (loss.kind, loss.service) == (pb.LOSS_KIND_LEFT_BEHIND, "db")
 
 
-def test_a_rollback_that_only_undoes_a_scaling_names_the_way_to_the_earlier_version():
+def test_a_rollback_that_only_undoes_a_scaling_suggests_rollback_to_a_revision():
     web = a_service("web", 4)
     web.previous_spec.CopyFrom(a_service("web", 2).spec)
 
@@ -230,7 +230,9 @@ def test_a_rollback_that_undoes_a_rollback_says_so():
         ("data", "other", [pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source="new", target="/data")], True),
     ],
 )
-def test_a_new_service_is_no_renamed_one_only_for_its_image(old_source, command, mounts, is_renamed):
+def test_the_same_image_alone_does_not_make_a_new_service_a_renamed_one(
+    old_source, command, mounts, is_renamed
+):
     web, new = with_mounts("web", VOLUME), with_mounts("new", *mounts)
     old = with_mounts("old", pb.Mount(type=pb.MOUNT_TYPE_VOLUME, source=old_source, target="/data"))
     for service, word in ((web, "serve"), (old, "resize"), (new, command)):

@@ -182,7 +182,7 @@ def test_a_task_follows_its_claims_and_else_the_data_in_its_folders(service, obj
     assert (found.awaited, [key.name for key in found.keys], found.is_new) == (data.split()[1], keys, False)
 
 
-def test_a_new_volume_is_made_beside_the_claimed_one():
+def test_a_new_volume_is_bound_to_the_node_of_the_tasks_claimed_volume():
     found = binding(TWO, host("n1"), claim("data", "n1"))
 
     assert (found.node_id, found.awaited, found.is_new) == ("n1", "data", True)
@@ -227,7 +227,7 @@ def test_an_unbound_task_prefers_the_node_of_a_released_claim_or_of_other_users(
         (using(folder(), replicas=2), {}, ("", "")),
     ],
 )
-def test_a_task_follows_what_the_same_pass_has_just_placed(service, fields, expected):
+def test_a_binding_takes_placements_of_the_same_pass_into_account(service, fields, expected):
     first = pinned(volume(), folder(), name="first")
     bindings = Bindings(cluster_store(host("n1"), first, service).view)
     bindings.plan(bindings.of(a_waiting_task(first)), "n1")
@@ -323,5 +323,5 @@ LOST = claim("data", "z" * 25, hostname="n1")
         ),
     ],
 )
-def test_a_task_whose_node_is_not_in_the_swarm_is_told_what_is_left(service, objects, absence):
+def test_a_binding_explains_the_options_if_its_node_is_not_in_the_swarm(service, objects, absence):
     assert binding(service, *objects).absence == absence

@@ -56,7 +56,7 @@ def test_a_slots_next_task_goes_where_its_volume_is() -> None:
     ],
     ids=["anonymous volume", "socket of the node"],
 )
-def test_a_task_without_a_volume_to_go_back_to_goes_where_most_room_is(service: pb.Service) -> None:
+def test_a_task_without_data_to_return_to_goes_to_the_emptiest_node(service: pb.Service) -> None:
     with Cluster(a_node("a"), a_node("b"), service) as cluster:
         cluster.run(1)
         before = homes(cluster)
@@ -73,7 +73,7 @@ def test_a_task_without_a_volume_to_go_back_to_goes_where_most_room_is(service: 
     [a_database(sticky=False), a_database(pb.Mount(type=pb.MOUNT_TYPE_BIND, source="/srv", target="/data"))],
     ids=["unpinned volume", "path of the node"],
 )
-def test_a_task_goes_back_to_its_data_unasked_while_that_node_can_take_it(service: pb.Service) -> None:
+def test_a_task_returns_to_its_data_by_default_if_that_node_can_take_it(service: pb.Service) -> None:
     with Cluster(a_node("a"), a_node("b"), service) as cluster:
         cluster.run(1)
         before = homes(cluster)
@@ -85,7 +85,7 @@ def test_a_task_goes_back_to_its_data_unasked_while_that_node_can_take_it(servic
         assert homes(cluster) == before
 
 
-def test_it_goes_elsewhere_if_its_node_stays_away_for_five_minutes_and_stays_there() -> None:
+def test_a_task_moves_for_good_once_its_home_node_is_unavailable_for_five_minutes() -> None:
     nodes = [a_node("a"), a_node("b")]
     with Cluster(*nodes, a_database()) as cluster:
         cluster.run(1)
@@ -109,7 +109,7 @@ def test_it_goes_elsewhere_if_its_node_stays_away_for_five_minutes_and_stays_the
         assert homes(cluster) == {1: elsewhere}
 
 
-def test_it_outlasts_a_reboot_of_its_node() -> None:
+def test_a_task_stays_on_its_home_node_across_a_reboot() -> None:
     with Cluster(a_node("a"), a_node("b"), a_database()) as cluster:
         cluster.run(1)
         before = homes(cluster)
@@ -124,7 +124,7 @@ def test_it_outlasts_a_reboot_of_its_node() -> None:
         assert not cluster.running("db")[0].left_volumes_on
 
 
-def test_a_full_node_is_no_home() -> None:
+def test_a_task_moves_elsewhere_if_its_home_node_is_full() -> None:
     with Cluster(a_node("a", memory=GIB), a_node("b", memory=GIB), a_database()) as cluster:
         cluster.run(1)
         home = homes(cluster)[1]
@@ -142,7 +142,7 @@ def test_a_full_node_is_no_home() -> None:
         assert homes(cluster)[1] != home
 
 
-def test_it_waits_for_the_room_that_the_task_before_it_leaves() -> None:
+def test_a_task_waits_for_its_predecessor_to_free_room_on_the_home_node() -> None:
     service = a_database()
     service.spec.task_template.resources.reservations.memory_bytes = GIB
     with Cluster(a_node("a", memory=GIB), a_node("b", memory=GIB), service) as cluster:

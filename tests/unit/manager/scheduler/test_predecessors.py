@@ -41,7 +41,9 @@ with_any_id = pytest.mark.parametrize("task_id", ["aaa", "zzz"])
         ({}, PREPARED | {"takes_place_of": "deleted"}, None),
     ],
 )
-def test_a_prepared_task_follows_the_one_that_still_uses_a_node_for_its_slot(task_id, old, new, expected):
+def test_a_prepared_tasks_predecessor_is_the_task_of_its_slot_that_still_occupies_a_node(
+    task_id, old, new, expected
+):
     task = a_task(PLAIN, id=task_id, **{"state": pb.TASK_STATE_PENDING, **new})
 
     found = predecessor_of(cluster_store(running(PLAIN, "n1", id="old", **old), task).view, task)

@@ -155,7 +155,7 @@ def test_a_task_that_does_not_come_to_run_elsewhere_stays_where_it_is() -> None:
         assert cluster.service().rebalance_result.has_failed
 
 
-def test_a_cluster_may_be_rebalanced_by_itself() -> None:
+def test_automatic_rebalancing_spreads_replicas_without_a_request() -> None:
     with lopsided() as cluster:
         turn_on(cluster)
         cluster.run(600)
@@ -223,7 +223,7 @@ def test_a_preference_does_not_keep_single_replicas_from_an_empty_node_of_their_
         assert loads(cluster) == [2, 2, 2]
 
 
-def test_the_setting_moves_no_single_replica() -> None:
+def test_automatic_rebalancing_moves_no_service_with_a_single_replica() -> None:
     with crowded(*small(4)) as cluster:
         turn_on(cluster)
         cluster.run(200)

@@ -16,10 +16,10 @@ from tests.unit.manager.plans.rebalance_state import (
     PAUSE,
     RebalanceState,
     aged,
+    automatic_moves,
     move_successor,
     others,
     spread_over,
-    spreading,
 )
 from tests.unit.manager.plans.times import at
 from tests.unit.manager.plans.variants import merged
@@ -52,7 +52,7 @@ BY_ZONE = {"placement": {"preferences": [{"spread": {"spread_descriptor": "node.
     ],
 )
 def test_the_last_replica_of_a_node_moves_to_one_that_has_at_least_two_fewer(hosts, acts):
-    assert spreading(hosts, *nodes("ab")) == acts
+    assert automatic_moves(hosts, *nodes("ab")) == acts
 
 
 @pytest.mark.parametrize(("busy", "act"), [("ac", "move web.2 to d"), ("bd", "move web.4 to c")])
@@ -71,8 +71,8 @@ def test_other_tasks_decide_between_nodes_with_as_many_replicas(busy, act):
         ("aaabc", "a", "bcd", ["move web.3 to d"]),
     ],
 )
-def test_zones_count_before_nodes(hosts, x, y, acts):
-    assert spreading(hosts, *nodes(x, "x"), *nodes(y, "y"), template=BY_ZONE) == acts
+def test_zones_are_balanced_before_nodes(hosts, x, y, acts):
+    assert automatic_moves(hosts, *nodes(x, "x"), *nodes(y, "y"), template=BY_ZONE) == acts
 
 
 @pytest.mark.parametrize(
@@ -120,11 +120,11 @@ def test_replicas_are_not_spread_away_from_their_data_unless_pinning_is_off(temp
     assert RebalanceState(*nodes("ab"), *spread_over("web", "aa", template), *claims).acts() == [act]
 
 
-def test_beside_a_replica_with_an_anonymous_volume_only_a_request_moves_one_without():
+def test_with_an_anonymous_volume_on_one_replica_the_other_moves_only_on_request():
     web = spread_over("web", "aa")
     web[2].status.container_status.unnamed_volumes.add(name="abc", target="/data")
 
-    assert spreading("aa", *nodes("ab"), web[2]) == []
+    assert automatic_moves("aa", *nodes("ab"), web[2]) == []
     assert RebalanceState(*nodes("ab"), *web).acts() == ["move web.1 to b"]
 
 
@@ -145,7 +145,7 @@ def test_nodes_are_evened_out_from_the_fullest_to_the_emptiest(busy, act):
     assert RebalanceState(*state).acts() == [act]
 
 
-def test_a_service_with_several_replicas_evens_out_the_nodes_first_and_then_names_decide():
+def test_services_with_several_replicas_move_first_and_names_break_ties():
     state = [*nodes("abc"), *spread_over("db", "a"), *spread_over("api", "a")]
 
     assert RebalanceState(*state, *others("b")).acts() == ["move api.1 to c"]
@@ -217,7 +217,7 @@ FOLDER = mounting("site", read_only=True, labels={FOLDER_LABEL: "site"})
         (None, {"moves_from": "gone", "created_at": at(-60)}, [], "it has just been moved"),
     ],
 )
-def test_what_keeps_a_task_from_evening_out_the_nodes(template, task, objects, reason):
+def test_a_task_that_cannot_move_stays_and_the_result_names_the_reason(template, task, objects, reason):
     web, only = spread_over("web", "a", template)
     state = [*nodes("ab"), web, merged(only, **task), *others("a"), *objects]
 
@@ -227,7 +227,7 @@ def test_what_keeps_a_task_from_evening_out_the_nodes(template, task, objects, r
 
 
 @pytest.mark.parametrize(("template", "stops_first"), [(None, ""), (NAMED_BY_SLOT, "web.1")])
-def test_a_successor_is_prepared_in_the_slot_and_waits_if_the_hostname_names_that(template, stops_first):
+def test_a_move_prepares_a_successor_and_stops_first_if_the_hostname_has_the_slot(template, stops_first):
     (task,) = RebalanceState(*nodes("abc"), *spread_over("web", "ab", template), *others("a")).written()
 
     assert (task.slot, task.moves_from, task.moves_to) == (1, "web.1", "c")
@@ -235,7 +235,7 @@ def test_a_successor_is_prepared_in_the_slot_and_waits_if_the_hostname_names_tha
 
 
 @pytest.mark.parametrize("home", [[], [node("a", availability=PAUSE)]], ids=["removed", "paused"])
-def test_no_reason_is_given_for_a_task_whose_node_takes_no_part(home):
+def test_no_reason_is_given_for_a_task_on_a_removed_or_paused_node(home):
     assert RebalanceState(*home, node("b"), *spread_over("web", "a"), *others("aa")).acts() == ["end web"]
 
 

@@ -14,11 +14,11 @@ from tests.unit.manager.plans.rebalance_state import (
     IN_UPDATE,
     IS_PREPARING,
     IS_UNPLACED,
-    UNSEEN,
+    UNREVIEWED,
     RebalanceState,
+    automatic_moves,
     move_successor,
     spread_over,
-    spreading,
 )
 from tests.unit.manager.plans.variants import merged
 
@@ -50,7 +50,7 @@ def test_a_request_fails_if_a_successor_of_it_ends_or_does_not_run_within_two_mi
     assert RebalanceState(*nodes("ab"), *web, move_successor(web[0], 2, "b", age, **fields)).acts() == acts
 
 
-def test_a_failure_does_not_say_that_a_task_stays_which_is_gone():
+def test_a_failure_message_does_not_mention_an_old_task_that_is_gone():
     web, first, _ = spread_over("web", "aa")
 
     acts = RebalanceState(*nodes("ab"), web, first, move_successor(web, 2, "b", 121, **IS_PREPARING)).acts()
@@ -72,9 +72,10 @@ def test_a_successor_that_fails_after_it_has_taken_over_does_not_fail_the_reques
 @pytest.mark.parametrize(
     ("age", "acts"), [(299.999, []), (300, ["move web.2 to b"]), (301, ["move web.2 to b"])]
 )
-def test_the_setting_tries_again_five_minutes_after_a_move_that_failed(age, acts):
+def test_automatic_rebalancing_retries_five_minutes_after_a_failed_move(age, acts):
     assert (
-        spreading("aa", *nodes("ab"), move_successor(a_service(id="web"), 2, "b", age, **HAS_FAILED)) == acts
+        automatic_moves("aa", *nodes("ab"), move_successor(a_service(id="web"), 2, "b", age, **HAS_FAILED))
+        == acts
     )
 
 
@@ -87,7 +88,7 @@ WEB, FIRST_TASK, SECOND_TASK = spread_over("web", "aa")
         merged(SECOND_TASK, status={"state": pb.TASK_STATE_FAILED}),
         merged(SECOND_TASK, desired_state=pb.TASK_STATE_SHUTDOWN),
         merged(WEB, **IN_UPDATE),
-        merged(WEB, **UNSEEN),
+        merged(WEB, **UNREVIEWED),
         merged(WEB, **CANARY_GATE),
         merged(SECOND_TASK, id="another"),
         merged(SECOND_TASK, id="yet another"),

@@ -8,7 +8,7 @@ from swarmlet.api import pb
 from swarmlet.manager.scheduler.balance import is_arriving
 from swarmlet.manager.scheduler.rebalance import KEY, Rebalancer
 from tests.builders import GIB, a_cluster, a_global_service, a_job, a_network, a_service, a_task
-from tests.unit.manager.plans.controllers import woken
+from tests.unit.manager.plans.controllers import keys_after_change
 from tests.unit.manager.plans.nodes import node, nodes
 from tests.unit.manager.plans.rebalance_state import (
     AUTOMATIC,
@@ -18,7 +18,7 @@ from tests.unit.manager.plans.rebalance_state import (
     IS_PREPARING,
     IS_UNPLACED,
     PAUSE,
-    UNSEEN,
+    UNREVIEWED,
     RebalanceState,
     aged,
     move_successor,
@@ -52,10 +52,10 @@ def moves_under_way(count, age=60):
     ],
 )
 def test_requests_moves_new_room_and_the_setting_wake_the_rebalancer(old, new, wakes):
-    assert woken(Rebalancer(), old, new) == ([KEY] if wakes else [])
+    assert keys_after_change(Rebalancer(), old, new) == ([KEY] if wakes else [])
 
 
-def test_only_with_the_setting_is_the_cluster_looked_through_every_minute():
+def test_only_automatic_rebalancing_replans_every_minute():
     assert RebalanceState(a_cluster(), *nodes("ab"), *others("aa")).outcome() == ([], None)
     assert RebalanceState(AUTOMATIC, *nodes("ab"), *others("ab")).outcome() == ([], 60)
 
@@ -93,7 +93,7 @@ def test_all_requests_end_together_when_no_move_helps():
         ({"state": pb.TASK_STATE_STARTING, "desired": pb.TASK_STATE_SHUTDOWN}, False),
     ],
 )
-def test_a_successor_arrives_until_it_runs_ends_or_is_stopped(fields, arrives):
+def test_a_successor_counts_as_arriving_until_it_runs_ends_or_is_stopped(fields, arrives):
     assert is_arriving(move_successor(a_service(), 1, "b", **fields)) == arrives
 
 
@@ -129,7 +129,7 @@ def test_services_that_need_no_move_or_cannot_move_yet_do_not_hold_up_the_next()
     state = [
         *nodes("ab"),
         *spread_over("db", "ab"),
-        merged(unseen, **UNSEEN),
+        merged(unseen, **UNREVIEWED),
         *tasks,
         *spread_over("web", "aa"),
     ]
@@ -156,7 +156,7 @@ def test_three_moves_are_under_way_at_most_apart_from_overdue_ones(count, age, m
         ("gone", IS_UNPLACED, 1, True),
     ],
 )
-def test_a_successor_takes_its_room_once_also_before_it_is_placed(to, where, room, moves):
+def test_a_successors_reservation_counts_once_even_before_it_is_placed(to, where, room, moves):
     template = {"resources": {"reservations": {"memory_bytes": GIB}}}
     api = spread_over("api", "a", template, asked=None)
     state = [node("a"), node("b", memory=room * GIB), *api, move_successor(api[0], 1, to, **where)]
@@ -185,7 +185,7 @@ def test_a_moved_task_counts_where_it_is_placed_or_else_where_it_is_to_go(on, ta
         ({"spec": {"mode": {"replicated": {"replicas": 3}}}}, "all its replicas run"),
     ],
 )
-def test_a_request_says_once_what_it_waits_for_and_is_looked_at_every_five_seconds(fields, awaited):
+def test_a_waiting_request_stores_its_reason_once_and_is_replanned_every_five_seconds(fields, awaited):
     web, *tasks = spread_over("web", "aa")
 
     first = RebalanceState(*nodes("ab"), merged(web, **fields), *tasks)

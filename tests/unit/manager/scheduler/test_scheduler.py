@@ -1,4 +1,4 @@
-"""Where tasks go, and what they are told when they can go nowhere."""
+"""Which node the scheduler assigns a task to, and the task's error if no node fits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarmlet.placement.node_set import NodeInfo, NodeSet
 from swarmlet.store.store import Store
 from tests.builders import GIB, NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.harness import Cluster, now_or_never
-from tests.unit.manager.scheduling import a_waiting_task, placing, schedule
+from tests.unit.manager.scheduling import a_waiting_task, placement_edits, schedule
 
 
 def placed(store: Store, service: pb.Service) -> dict[str, int]:
@@ -153,7 +153,7 @@ def test_the_reason_is_written_once() -> None:
     service = a_service()
     store = schedule(service, a_waiting_task(service))
 
-    assert placing(Scheduler(), store) == []
+    assert placement_edits(Scheduler(), store) == []
 
 
 def test_reservations_are_kept_within_what_a_node_has() -> None:
@@ -213,7 +213,7 @@ def test_generic_resources_are_counted_by_kind() -> None:
     assert the_error(store, service) == "no suitable node (insufficient resources on 1 node: 2 gpu)"
 
 
-def test_a_reservation_of_none_needs_none() -> None:
+def test_a_task_that_reserves_zero_gpus_runs_on_any_node_and_gets_none() -> None:
     service = a_service(task_template=reserving_gpus(0))
     without, having = a_node(), with_gpus("one")
     store = schedule(without, having, service, a_waiting_task(service, 1), a_waiting_task(service, 2))
@@ -222,7 +222,7 @@ def test_a_reservation_of_none_needs_none() -> None:
     assert gpus_of(store, service) == [[], []]
 
 
-def test_every_task_is_given_other_ones_of_the_nodes_named_resources() -> None:
+def test_tasks_on_one_node_get_distinct_named_resources() -> None:
     service, node = a_service(task_template=reserving_gpus(2)), with_gpus("a", "b", "c", "d", "e", "f")
     ended = a_task(service, 1, pb.TASK_STATE_COMPLETE, pb.TASK_STATE_SHUTDOWN, node.id)
     running = a_task(service, 2, node_id=node.id)
@@ -234,7 +234,7 @@ def test_every_task_is_given_other_ones_of_the_nodes_named_resources() -> None:
     assert gpus_of(store, service) == [["a"], ["b"], ["a", "c"], ["d", "e"]]
 
 
-def test_a_task_is_given_an_amount_of_what_its_node_has_no_names_for() -> None:
+def test_discrete_resources_are_assigned_by_amount_until_they_run_out() -> None:
     service, node = a_service(task_template=reserving_gpus(2)), a_node()
     gpus = pb.DiscreteGenericResource(kind="gpu", value=5)
     node.description.resources.generic_resources.add(discrete=gpus)
@@ -362,7 +362,7 @@ def test_tasks_are_spread_over_the_values_of_a_label() -> None:
     assert {counts[n.id] for n in east} == {1}
 
 
-def test_several_preferences_divide_one_after_the_other() -> None:
+def test_tasks_are_spread_over_nested_preferences() -> None:
     nodes = {
         (zone, rack): a_node(zone + rack, labels={"zone": zone})
         for zone in ("east", "west")
@@ -393,12 +393,12 @@ def test_a_node_on_which_a_service_keeps_failing_is_avoided_for_a_while() -> Non
     others = [a_task(service, i, node_id=good.id) for i in range(10, 13)]
     store = make_store(service, bad, good, *failed, *others, a_waiting_task(service, 20))
 
-    now_or_never(store.batch(placing(Scheduler(), store)))
+    now_or_never(store.batch(placement_edits(Scheduler(), store)))
     assert placed(store, service)[good.id] == 4
 
     store = make_store(service, bad, good, *failed, *others, a_waiting_task(service, 20))
     later = NOW + timedelta(minutes=6)
-    now_or_never(store.batch(placing(Scheduler(), store, later)))
+    now_or_never(store.batch(placement_edits(Scheduler(), store, later)))
     assert placed(store, service)[good.id] == 3
 
 
@@ -416,8 +416,8 @@ def test_a_plan_that_was_not_committed_books_nothing() -> None:
     store = make_store(a_node(memory=8 * GIB), service, a_waiting_task(service))
     scheduler = Scheduler()
 
-    placing(scheduler, store)
-    now_or_never(store.batch(placing(scheduler, store)))
+    placement_edits(scheduler, store)
+    now_or_never(store.batch(placement_edits(scheduler, store)))
 
     assert sum(placed(store, service).values()) == 1
 
@@ -425,7 +425,7 @@ def test_a_plan_that_was_not_committed_books_nothing() -> None:
 def test_a_node_that_changed_meanwhile_is_not_given_the_task() -> None:
     node, service = a_node(), a_service()
     store = make_store(node, service, a_waiting_task(service))
-    edits = placing(Scheduler(), store)
+    edits = placement_edits(Scheduler(), store)
 
     def drain(tx: Any) -> None:
         changed = pb.Node()
@@ -439,7 +439,7 @@ def test_a_node_that_changed_meanwhile_is_not_given_the_task() -> None:
     assert placed(store, service) == {}
 
 
-def test_accounts_are_kept_and_follow_the_tasks_of_their_nodes() -> None:
+def test_node_accounts_are_reused_and_updated_when_a_task_stops() -> None:
     nodes, service = [a_node("a"), a_node("b")], a_service()
     task = a_task(service, node_id=nodes[0].id)
     store = make_store(*nodes, service, task)

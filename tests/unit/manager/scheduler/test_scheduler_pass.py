@@ -13,7 +13,7 @@ from tests.unit.manager.plans.nodes import DOWN, DRAINED, host
 from tests.unit.manager.plans.parameters import in_both_orders
 from tests.unit.manager.plans.placement import PREPARED, STOPPED, cluster_store, ended, pinned, running, using
 from tests.unit.manager.plans.volumes import claim, folder, moving_claim, path, volume
-from tests.unit.manager.scheduling import a_waiting_task, placing
+from tests.unit.manager.scheduling import a_waiting_task, placement_edits
 
 PLAIN, DB, APART = using(), pinned(volume()), pinned(volume(), max_replicas=1, replicas=2)
 # These need all the memory of a node.
@@ -28,7 +28,7 @@ def after_pass(*objects, seconds=1, level=7):
     """The tasks that waited, after a pass that runs `seconds` after they were made."""
     store = cluster_store(*objects, level=level)
     waiting = store.view.tasks.find("state", pb.TASK_STATE_PENDING)
-    edits = placing(Scheduler(), store, NOW + timedelta(seconds=seconds))
+    edits = placement_edits(Scheduler(), store, NOW + timedelta(seconds=seconds))
     now_or_never(store.batch(edits))
     tasks = [store.view.tasks.get(task.id) for task in waiting]
     # A second edit for a task would have booked room that no task gets.
@@ -271,7 +271,9 @@ def test_a_sticky_task_waits_only_for_a_node_that_is_away(service, objects):
         ([running(STICKY, "n3", **STOPPED), ended(STICKY, "n2"), running(OTHER, "n2")], "n4"),
     ],
 )
-def test_a_task_waits_for_room_beside_its_data_only_if_its_own_slot_is_making_it(task_id, tasks, expected):
+def test_a_task_waits_for_room_on_its_data_node_only_if_its_own_slot_is_freeing_some(
+    task_id, tasks, expected
+):
     assert outcomes(host("n2"), host("n4"), *tasks, a_waiting_task(STICKY, id=task_id)) == [expected]
 
 
@@ -288,7 +290,9 @@ def test_a_task_waits_for_room_beside_its_data_only_if_its_own_slot_is_making_it
         (using(volume()), {}, [host("n1")], ("n1", "old")),
     ],
 )
-def test_a_prepared_task_takes_its_predecessors_place_if_it_has_no_other(service, fields, objects, expected):
+def test_a_prepared_task_takes_its_predecessors_place_if_it_fits_nowhere_else(
+    service, fields, objects, expected
+):
     (task,) = after_pass(
         *objects, running(service, "n1", id="old"), a_waiting_task(service, **PREPARED, **fields)
     )
@@ -404,16 +408,16 @@ def test_an_outdated_reason_is_replaced(status):
 @pytest.mark.parametrize("level", [6, 7])
 def test_a_reason_with_a_cause_is_written_once(level):
     store = cluster_store(claim("data", "n1"), a_waiting_task(DB), level=level)
-    edits = placing(Scheduler(), store)
+    edits = placement_edits(Scheduler(), store)
 
     assert [now_or_never(store.batch(edits)) for _ in range(2)] == [1, 0]
-    assert placing(Scheduler(), store) == []
+    assert placement_edits(Scheduler(), store) == []
 
 
 def changes_despite(change, *objects):
     """How many changes a pass commits if `change` comes between its plan and its edits."""
     store = cluster_store(*objects)
-    edits = placing(Scheduler(), store, NOW + timedelta(seconds=1))
+    edits = placement_edits(Scheduler(), store, NOW + timedelta(seconds=1))
     assert edits
     now_or_never(store.update(change))
     return now_or_never(store.batch(edits))
@@ -460,7 +464,7 @@ def test_a_task_is_not_assigned_against_a_claim_that_was_made_since_the_plan(pin
 def test_an_assignment_claims_each_volume_for_the_node_and_the_service(claims):
     store = cluster_store(host("n1", "data"), *claims, a_waiting_task(pinned(volume(), volume("logs"))))
 
-    now_or_never(store.batch(placing(Scheduler(), store, NOW + timedelta(seconds=1))))
+    now_or_never(store.batch(placement_edits(Scheduler(), store, NOW + timedelta(seconds=1))))
 
     assert {
         each.spec.name: (each.spec.node_id, each.has_data, [use.service for use in each.uses])

@@ -57,7 +57,7 @@ def start_in_turn(cluster, *services):
         (*[{"source": "{{.Service.Name}}"}] * 2, False),
     ],
 )
-def test_only_a_second_server_waits(first, second, waits):
+def test_a_service_waits_only_if_it_is_a_second_server_on_the_same_data(first, second, waits):
     with Cluster(a_node()) as cluster:
         start_in_turn(cluster, service("db", **first), service("new", **second))
 
@@ -65,7 +65,7 @@ def test_only_a_second_server_waits(first, second, waits):
 
 
 @pytest.mark.parametrize(("options", "expected"), [(None, ["db", "new"]), (NFS, ["db"])])
-def test_on_another_node_it_waits_only_for_data_on_a_file_server(options, expected):
+def test_a_second_server_on_another_node_waits_only_for_data_on_a_file_server(options, expected):
     with Cluster(a_node("db"), a_node("new")) as cluster:
         start_in_turn(cluster, *(service(name, on=name, volume_options=options) for name in ("db", "new")))
 
@@ -118,7 +118,7 @@ def test_the_first_server_keeps_its_volume_through_a_crash_an_update_and_a_drain
         assert cluster.images("db") == ["postgres:18"]
 
 
-def test_it_starts_only_when_the_removed_server_has_ended():
+def test_a_second_server_starts_only_when_the_removed_first_one_has_ended():
     with Cluster(a_node()) as cluster:
         start_in_turn(cluster, service("db", "stubborn"), service("new", "stubborn"))
 

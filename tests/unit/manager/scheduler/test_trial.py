@@ -75,7 +75,7 @@ async def test_a_service_that_shrinks_makes_room(db):
 
 
 @pytest.mark.parametrize(("gib", "expected"), [(4, []), (5, [(1, NO_ROOM)])])
-async def test_an_updated_task_may_have_the_room_of_the_one_before(gib, expected):
+async def test_an_updated_task_may_reuse_its_predecessors_reservation(gib, expected):
     assert await without_node([sized("db", 1, gib)], *with_tasks(sized("db", 1, 3), 1)) == {"db": expected}
 
 
@@ -147,14 +147,14 @@ async def test_a_global_service_that_no_node_would_run_says_why():
     }
 
 
-async def test_a_global_service_that_keeps_its_task_on_a_paused_node_lacks_nothing():
+async def test_a_global_task_that_stays_on_a_paused_node_is_not_reported_as_unplaced():
     agent = a_global_service()
     paused = a_node(id="a", availability=pb.NODE_AVAILABILITY_PAUSE)
 
     assert await without_node([agent], agent, a_task(agent, 0, node_id="a"), node=paused) == {"agent": []}
 
 
-async def test_a_service_with_more_than_ten_thousand_new_tasks_gets_no_answer():
+async def test_a_service_with_more_than_ten_thousand_new_tasks_is_left_out_of_the_trial():
     assert await without_node([sized("huge", 10_001, 0), sized("web", 1, 0)]) == {"web": []}
 
 
@@ -214,7 +214,7 @@ def test_a_task_ends_once_its_successor_has_a_node():
     assert ended.status.state == pb.TASK_STATE_SHUTDOWN
 
 
-def test_the_plans_for_the_keys_and_for_those_that_they_name_are_carried_out_once_each():
+def test_reconcile_applies_the_plan_of_each_given_or_follow_up_key_once():
     plans = {
         "first": ReconcilePlan(
             [lambda tx: tx.create(a_node(id="new"))], others=["first", "second", "second"]
@@ -232,7 +232,7 @@ def test_the_plans_for_the_keys_and_for_those_that_they_name_are_carried_out_onc
     assert plans == {}
 
 
-def test_other_work_gets_a_turn_after_more_than_two_milliseconds(monkeypatch):
+def test_a_trial_yields_to_the_event_loop_after_two_milliseconds(monkeypatch):
     times = [0.0]
     monkeypatch.setattr("asyncio.get_running_loop", lambda: SimpleNamespace(time=lambda: times[-1]))
     steps = map(times.append, [0.001, 0.002, 0.0021, 0.004, 0.0042, 5.0, 5.001])

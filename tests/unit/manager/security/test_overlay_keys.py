@@ -39,7 +39,7 @@ def clocks(cluster: Cluster) -> tuple[int, list[int]]:
     return found.primary, [key.clock for key in found.keys]
 
 
-def test_there_are_no_keys_without_an_encrypted_network_and_some_with_the_first() -> None:
+def test_keys_are_created_only_with_the_first_encrypted_network() -> None:
     with Cluster(a_network("plain")) as cluster:
         cluster.run(HOUR)
         assert not keys(cluster).keys
@@ -52,7 +52,7 @@ def test_there_are_no_keys_without_an_encrypted_network_and_some_with_the_first(
         assert len({key.secret for key in keys(cluster).keys}) == 2
 
 
-def test_the_next_key_becomes_the_one_that_is_sent_with_twice_a_day(cluster: Cluster) -> None:
+def test_the_sending_key_is_rotated_every_twelve_hours(cluster: Cluster) -> None:
     first = {key.clock: key.secret for key in keys(cluster).keys}
 
     cluster.run(11.9 * HOUR)
@@ -100,7 +100,7 @@ def test_a_key_that_has_been_used_a_lot_is_changed_at_once_and_only_once(cluster
     assert clocks(cluster) == (2, [1, 2, 3])
 
 
-def test_a_change_waits_for_nodes_that_do_not_read_the_next_key_yet_but_not_for_ever(
+def test_a_rotation_waits_up_to_a_day_for_nodes_that_lack_the_next_key(
     cluster: Cluster,
 ) -> None:
     for name in ("here", "behind", "elsewhere"):
@@ -121,7 +121,7 @@ def test_a_change_waits_for_nodes_that_do_not_read_the_next_key_yet_but_not_for_
     assert clocks(cluster) == (4, [3, 4, 5])
 
 
-def test_another_leader_changes_nothing_early_whatever_his_clock_says(cluster: Cluster) -> None:
+def test_a_new_leader_whose_clock_is_behind_does_not_rotate_early(cluster: Cluster) -> None:
     cluster.now -= timedelta(days=30)
     cluster.change_leader()
     cluster.settle()
@@ -166,7 +166,7 @@ def test_keys_stay_and_do_not_change_while_no_network_is_encrypted(cluster: Clus
     ],
     ids=["kernel", "processes"],
 )
-def test_a_task_on_an_encrypted_network_waits_for_a_node_that_can(
+def test_a_task_on_an_encrypted_network_waits_for_a_node_that_supports_encryption(
     engine: pb.EngineDescription, reason: str
 ) -> None:
     able, unable = a_node("able"), a_node("unable")

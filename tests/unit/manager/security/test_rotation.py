@@ -80,7 +80,7 @@ async def test_the_new_root_signs_once_every_node_trusts_it() -> None:
         lambda: silent("n2"),
     ],
 )
-async def test_one_node_that_does_not_trust_the_new_root_holds_everything_up(
+async def test_the_new_root_does_not_sign_while_one_node_does_not_trust_it(
     laggard: Callable[[], pb.Node],
 ) -> None:
     swarm = await rotating(READY, laggard())
@@ -90,7 +90,7 @@ async def test_one_node_that_does_not_trust_the_new_root_holds_everything_up(
     assert not swarm.cluster.root_ca.rotation.signs
 
 
-async def test_the_old_root_goes_once_every_certificate_is_by_the_new_one() -> None:
+async def test_the_old_root_is_dropped_once_the_new_root_has_signed_every_certificate() -> None:
     swarm = await rotating(CERTIFIED, node("n2", BOTH, NEW), signs=True)
 
     await swarm.plan()
@@ -110,7 +110,9 @@ async def test_the_old_root_goes_once_every_certificate_is_by_the_new_one() -> N
         lambda: silent("n1"),
     ],
 )
-async def test_one_certificate_by_another_root_keeps_the_old_one(laggard: Callable[[], pb.Node]) -> None:
+async def test_the_old_root_stays_while_one_certificate_is_not_signed_by_the_new_root(
+    laggard: Callable[[], pb.Node],
+) -> None:
     swarm = await rotating(laggard(), node("n2", BOTH, NEW), signs=True)
 
     await swarm.plan()
@@ -129,7 +131,7 @@ async def test_a_node_that_joins_between_plan_and_commit_is_waited_for() -> None
     assert swarm.cluster.root_rotation_in_progress
 
 
-async def test_a_node_that_held_it_up_does_so_no_longer_when_it_is_removed() -> None:
+async def test_removing_the_node_that_blocks_a_rotation_completes_the_rotation() -> None:
     dead = silent("n2")
     swarm = await rotating(CERTIFIED, dead, signs=True)
     await swarm.plan()

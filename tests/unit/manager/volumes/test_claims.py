@@ -16,7 +16,7 @@ from tests.unit.manager.volumes.pinned_services import (
     node,
     places,
     start,
-    why,
+    wait_error,
 )
 
 
@@ -45,7 +45,7 @@ def test_task_waits_for_its_node_however_long(cluster, away, word):
     cluster.change_leader()
     cluster.run(3 * 24 * 3600)
 
-    assert why(cluster) == f"waits for {home}, which has its volume data (the node is {word})"
+    assert wait_error(cluster) == f"waits for {home}, which has its volume data (the node is {word})"
     cluster.set_node(node(cluster, home), state=pb.NODE_STATE_READY, availability=pb.NODE_AVAILABILITY_ACTIVE)
     cluster.run(5)
     assert places(cluster) == [home]
@@ -58,7 +58,7 @@ def test_task_waits_while_its_node_is_full(cluster):
 
     start(cluster, service)
 
-    assert why(cluster) == (
+    assert wait_error(cluster) == (
         "waits for small, which has its volume data (insufficient resources on that node: 2GiB of memory)"
     )
 
@@ -80,7 +80,7 @@ def test_service_may_ignore_claims(cluster):
     assert sorted(places(cluster, "cache")) == ["a", "b", "c"]
 
 
-def test_all_that_share_a_volume_meet_on_one_node(cluster):
+def test_services_that_share_a_volume_run_on_one_node(cluster):
     start(cluster, a_user(replicas=3), a_user("backup", "data", "dumps"), a_user("upload", "dumps"))
 
     running = [*places(cluster), *places(cluster, "backup"), *places(cluster, "upload")]
@@ -112,7 +112,7 @@ def test_new_replica_does_not_take_the_volume_of_another(cluster):
     cluster.update_service("db", replicas=4)
     cluster.run(5)
 
-    assert why(cluster) == "no suitable node (each has the volume of another replica)"
+    assert wait_error(cluster) == "no suitable node (each has the volume of another replica)"
 
 
 @pytest.mark.parametrize("holder", "abc")
@@ -131,7 +131,7 @@ def test_user_chooses_between_two_copies(cluster):
     has(cluster, "c", "data")
     start(cluster, a_user())
     assert (
-        why(cluster)
+        wait_error(cluster)
         == 'its volume data is on a and c: choose its node with "swarmlet volume claim data NODE"'
     )
 
@@ -141,12 +141,12 @@ def test_user_chooses_between_two_copies(cluster):
     assert places(cluster) == ["c"]
 
 
-def test_node_of_an_older_version_may_have_the_volume(cluster):
+def test_task_waits_if_an_older_node_without_an_inventory_may_have_its_volume(cluster):
     change(cluster, node(cluster, "b"), lambda n: n.description.ClearField("volumes"))
 
     start(cluster, a_user())
 
-    assert why(cluster).startswith("its volume data may be on b, ")
+    assert wait_error(cluster).startswith("its volume data may be on b, ")
 
 
 def test_volumes_on_different_nodes_keep_a_task_waiting(cluster):
@@ -155,7 +155,7 @@ def test_volumes_on_different_nodes_keep_a_task_waiting(cluster):
 
     start(cluster, a_user("db", "data", "logs"))
 
-    assert "its volume data is on a, but its volume logs is on b" in why(cluster)
+    assert "its volume data is on a, but its volume logs is on b" in wait_error(cluster)
 
 
 def test_pinning_the_swarm_claims_the_volumes_of_running_tasks_without_replacing_them(cluster):
@@ -205,7 +205,7 @@ def test_task_does_not_start_on_a_superseded_copy(cluster, is_claimed):
 
     start(cluster, a_user())
 
-    assert why(cluster).startswith("its volume data on a was superseded by the copy on b: ")
+    assert wait_error(cluster).startswith("its volume data on a was superseded by the copy on b: ")
 
 
 def test_unclaimed_volume_is_claimed_where_it_is_not_superseded(cluster):
@@ -233,7 +233,9 @@ def test_released_volume_is_not_replaced_by_another_copy_even_when_its_node_is_r
 
     start(cluster, a_user())
 
-    assert why(cluster).startswith("its volume data was released, and the copy on a may be older: choose")
+    assert wait_error(cluster).startswith(
+        "its volume data was released, and the copy on a may be older: choose"
+    )
 
 
 def test_claim_follows_a_host_that_joins_again_with_the_data(cluster):
@@ -241,7 +243,7 @@ def test_claim_follows_a_host_that_joins_again_with_the_data(cluster):
     start(cluster, a_user())
     cluster.remove_node(node(cluster, "a"))
     cluster.run(60)
-    assert why(cluster) == (
+    assert wait_error(cluster) == (
         "waits for a, which has its volume data "
         '(the node was removed; "swarmlet volume release data" starts without the data)'
     )
@@ -262,7 +264,7 @@ def test_task_names_the_volume_that_is_still_on_a_removed_node(cluster, restored
     change(cluster, claim, lambda changed: changed.spec.MergeFrom(there))
     cluster.run(60)
 
-    assert why(cluster).startswith(f"waits for a, which has its volume {lost} (the node was removed")
+    assert wait_error(cluster).startswith(f"waits for a, which has its volume {lost} (the node was removed")
 
 
 @pytest.mark.parametrize("replica", [1, 2])
@@ -276,7 +278,7 @@ def test_task_of_a_replaced_host_names_the_command_that_releases_its_replica(clu
     cluster.add(a_host(host))
     cluster.run(5)
 
-    assert why(cluster).endswith(
+    assert wait_error(cluster).endswith(
         f"(the node was removed, and the new {host} lacks the volume; "
         f'"swarmlet volume release --replica {replica} data" starts without the data)'
     )
@@ -342,7 +344,7 @@ def test_pinned_slot_waits_for_its_unnamed_volume_also_after_its_service_was_rem
 
     start(cluster, a_plain_service(True))
 
-    assert why(cluster).startswith(f"waits for {home}, which has its volume ffff")
+    assert wait_error(cluster).startswith(f"waits for {home}, which has its volume ffff")
     cluster.set_node(node(cluster, home), availability=pb.NODE_AVAILABILITY_ACTIVE)
     cluster.run(5)
     assert (places(cluster), inherited(cluster)) == ([home], [("f" * 64, "/db")])
@@ -384,7 +386,7 @@ def test_claim_for_a_host_that_is_still_to_join_keeps_an_unpinned_task_waiting(c
     expected = pb.Node(id=expected_node_id("d"), description=pb.NodeDescription(hostname="d"))
     cluster.commit(lambda tx: write_claim(tx, VolumeKey("data"), expected, has_data=True))
     start(cluster, a_user(pin=None))
-    assert why(cluster) == "waits for d, which has its volume data (it has not joined yet)"
+    assert wait_error(cluster) == "waits for d, which has its volume data (it has not joined yet)"
 
     cluster.add(a_host("d", "data"))
     cluster.run(5)

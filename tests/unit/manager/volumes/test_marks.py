@@ -116,7 +116,7 @@ async def test_copy_of_a_lost_node_is_marked_when_the_host_returns(swarm, return
     await swarm.until(lambda: swarm.marked() == [returns_as] and not swarm.claim.pending_marks)
 
 
-async def test_release_names_the_other_copy(swarm):
+async def test_releasing_a_volume_warns_of_its_superseded_copy(swarm):
     await swarm.claim_for("b", force=True)
 
     released = await swarm.fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data"))

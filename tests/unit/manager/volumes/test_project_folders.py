@@ -15,7 +15,7 @@ from tests.unit.manager.volumes.pinned_services import (
     node,
     places,
     start,
-    why,
+    wait_error,
 )
 
 DRAIN = {"availability": pb.NODE_AVAILABILITY_DRAIN}
@@ -76,7 +76,7 @@ def test_service_that_wrote_waits_for_its_node(cluster, pin):
     cluster.set_node(node(cluster, home), state=pb.NODE_STATE_DOWN)
     cluster.run(600)
 
-    assert why(cluster, "web") == f"waits for {home}, which has its volume app (the node is down)"
+    assert wait_error(cluster, "web") == f"waits for {home}, which has its volume app (the node is down)"
     assert not is_unwritten(cluster.view, "app")
 
 
@@ -154,7 +154,7 @@ def test_nodes_of_level_5_get_no_task_with_a_single_file_of_a_volume(cluster):
 
     start(cluster, service)
 
-    assert "Swarmlet is too old on 3 nodes: writable files of a project" in why(cluster, "web")
+    assert "Swarmlet is too old on 3 nodes: writable files of a project" in wait_error(cluster, "web")
 
 
 def test_older_nodes_get_no_task_with_a_folder(cluster):
@@ -162,7 +162,7 @@ def test_older_nodes_get_no_task_with_a_folder(cluster):
 
     start(cluster, a_sharer(on="a"))
 
-    assert "Swarmlet is too old on 1 node: project folders" in why(cluster, "web")
+    assert "Swarmlet is too old on 1 node: project folders" in wait_error(cluster, "web")
 
 
 def test_a_node_that_cannot_keep_folders_gets_no_task_with_one(cluster):
@@ -170,4 +170,4 @@ def test_a_node_that_cannot_keep_folders_gets_no_task_with_one(cluster):
 
     start(cluster, a_sharer(on="a"))
 
-    assert "no writable folders on 1 node: they need a Docker Engine" in why(cluster, "web")
+    assert "no writable folders on 1 node: they need a Docker Engine" in wait_error(cluster, "web")

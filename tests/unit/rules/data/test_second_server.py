@@ -34,7 +34,7 @@ def a_request(line):
         ("sh", False),
     ],
 )
-def test_a_command_beside_its_own_service(line, is_server):
+def test_the_command_line_decides_whether_a_one_off_task_is_a_second_server(line, is_server):
     spec = a_spec("app", "app:1", "app web")
 
     assert starts_second_server(a_request(line), spec, spec) == is_server
@@ -44,5 +44,5 @@ def test_a_command_beside_its_own_service(line, is_server):
     ("image", "args", "is_server"),
     [("db:2@sha256:1", "", True), ("db:1", "dump", False), ("backup:1", "", False), ("x", "mongod", True)],
 )
-def test_another_service_on_the_same_data(image, args, is_server):
+def test_image_and_arguments_decide_whether_another_service_is_a_second_server(image, args, is_server):
     assert starts_second_server(a_request(""), a_spec("tool", image, args), a_spec("db", "db:1")) == is_server

@@ -62,7 +62,7 @@ def the_node() -> pb.Node:
         ("node.colour!=red", False),
     ],
 )
-def test_a_node_satisfies_a_constraint_or_not(expression: str, matches: bool) -> None:
+def test_a_constraint_is_matched_against_the_nodes_attributes(expression: str, matches: bool) -> None:
     assert node_matches([expression], the_node()) is matches
 
 
@@ -95,7 +95,7 @@ def test_a_node_without_an_address_is_in_no_network() -> None:
         ("node.role===x", "value '=x' is invalid"),
     ],
 )
-def test_what_is_no_constraint_is_refused_in_dockers_words(expression: str, message: str) -> None:
+def test_an_invalid_constraint_is_refused_with_dockers_message(expression: str, message: str) -> None:
     with pytest.raises(InvalidArgument) as error:
         parse_constraints([expression])
 

@@ -20,7 +20,7 @@ def shown(callers):
     return [(entry.port, entry.is_outdated, entry.is_refused) for entry in callers]
 
 
-def test_a_revision_forgets_no_call_but_its_refusals_end():
+def test_a_later_report_keeps_a_revisions_calls_but_clears_their_refusals():
     callers = after([], FRONT, 80, 81, refused=[81])
     assert shown(callers) == [(80, False, False), (81, False, True)]
 

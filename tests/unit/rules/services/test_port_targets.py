@@ -48,7 +48,7 @@ def test_a_port_leads_to_the_target_that_the_task_has(
         (["mode=host,published=80,target=80", "1:1"], ["2:1", "mode=host,published=80,target=80"], True),
     ],
 )
-def test_a_task_stays_while_it_has_the_targets_and_its_hosts_ports_are_the_same(
+def test_a_task_is_kept_if_it_has_all_target_ports_and_unchanged_host_ports(
     own: list[str], wanted: list[str], stays: bool
 ) -> None:
     assert serves(pb.EndpointSpec(ports=ports(*own)), pb.EndpointSpec(ports=ports(*wanted))) == stays

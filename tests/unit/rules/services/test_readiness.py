@@ -98,7 +98,7 @@ def test_the_ports_that_all_replicas_share_are_learned_with_their_use():
 
 
 @pytest.mark.parametrize("replicas", [[replica()], [replica(5432, called=[5432]), replica()]])
-def test_nothing_is_learned_of_workers_and_of_standbys(replicas):
+def test_no_ports_are_learned_unless_every_replica_listens(replicas):
     assert learned(*replicas) == pb.KnownPorts()
 
 
@@ -234,7 +234,7 @@ def test_calls_that_nodes_of_the_last_release_saw_count_only_while_no_caller_is_
     assert expected(known, digest=EARLIER, callers=[caller(80)]).unused == [9010]
 
 
-def test_a_release_gets_no_probe_if_that_was_fatal_to_itself_or_to_a_good_revision():
+def test_the_probe_is_skipped_if_it_was_fatal_to_this_revision_or_to_a_good_one():
     known, own = learned(replica(80)), revision_digest(a_service().spec)
 
     assert expected(known, fatal_probe_digest=own).skips_probe

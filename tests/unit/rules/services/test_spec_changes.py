@@ -56,7 +56,7 @@ CARRIED = {
 
 
 @pytest.mark.parametrize("setting", CARRIED)
-def test_an_earlier_revision_gets_the_change_but_nothing_of_the_release(setting):
+def test_a_changed_setting_is_carried_over_to_an_earlier_revision_without_the_new_image(setting):
     earlier, before, after, expected = ({setting: value} for value in CARRIED[setting])
 
     assert carry_over(spec(**before), spec(**after), spec("app:1", **earlier)) == spec("app:1", **expected)

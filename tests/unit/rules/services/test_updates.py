@@ -106,7 +106,7 @@ def test_a_release_behind_a_gate_is_unfinished_even_without_a_status(origin):
     assert service.previous_spec == last_good_spec(service) == V1
 
 
-def test_the_previous_spec_is_dockers_until_an_update_starts():
+def test_the_previous_spec_is_the_last_submitted_one_until_an_update_starts():
     service = after(created(), V2, V3)
 
     assert (service.previous_spec, after(service, Started()).previous_spec) == (V2, V1)
@@ -136,7 +136,9 @@ def test_an_update_that_no_change_has_caused_never_returns_to_the_release_that_w
 @pytest.mark.parametrize("origin", [deepcopy, from_older_leader])
 @pytest.mark.parametrize("events", [[], [FAILED], [Held("held")]])
 @pytest.mark.parametrize("change", [{"replicas": 5}, {"labels": {"a": "b"}}, {"placement": HERE}])
-def test_other_changes_keep_the_state_and_reach_the_good_revision(origin, events, change):
+def test_a_change_that_is_no_release_keeps_the_update_status_and_reaches_the_good_revision(
+    origin, events, change
+):
     before = origin(after(updating(), *events))
 
     service = after(before, spec(replicas=4), spec(**change), now=LATER)
@@ -148,7 +150,7 @@ def test_other_changes_keep_the_state_and_reach_the_good_revision(origin, events
     assert updates.stays_paused(before, spec(**change)) is (FAILED in events)
 
 
-def test_other_changes_clear_the_status_of_a_finished_update():
+def test_a_change_that_is_no_release_clears_the_status_of_a_finished_update():
     done = after(updating(), Completed(is_verified=True))
 
     service = after(done, spec(replicas=5))

@@ -15,7 +15,7 @@ from swarmlet.rules.tasks.closed_ports import describe_closed
         (["[::]:8080"], "[::]:8080; it must listen on 0.0.0.0"),
     ],
 )
-def test_it_says_where_the_task_listens_and_when_the_address_is_the_fault(listening, text):
+def test_the_message_names_the_listening_ports_and_any_wrong_listen_address(listening, text):
     closed = pb.ClosedPorts(ports=[8080], listening=listening)
 
     assert describe_closed(closed) == f"nothing accepts connections on port 8080 (the task listens on {text})"

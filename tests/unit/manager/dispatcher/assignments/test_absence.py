@@ -1,4 +1,4 @@
-"""How the tasks of a node that is Down stand in the endpoint table."""
+"""The endpoints of tasks whose node is Down."""
 
 import pytest
 
@@ -40,7 +40,7 @@ def endpoints(*, desired, may_return=False, data_on=None, state=RUNNING, reason=
         ({"desired": RUNNING, "reason": "its engine does not answer"}, KEEPS),
     ],
 )
-def test_packets_still_reach_it_but_a_node_that_knows_no_absence_sends_it_no_requests(task, absence):
+def test_an_absent_task_keeps_its_addresses_and_appears_as_starting_to_older_nodes(task, absence):
     (endpoint,) = endpoints(**task)
 
     assert (endpoint.absence, endpoint.state, endpoint.has_begun) == (
@@ -51,5 +51,5 @@ def test_packets_still_reach_it_but_a_node_that_knows_no_absence_sends_it_no_req
     assert endpoint.networks
 
 
-def test_a_task_with_data_that_has_been_given_up_is_cut_off_from_its_clients():
+def test_an_abandoned_task_with_data_has_no_endpoint():
     assert not endpoints(desired=SHUTDOWN, data_on="away")

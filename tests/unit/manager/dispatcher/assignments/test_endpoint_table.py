@@ -1,4 +1,4 @@
-"""What nodes are told of the endpoint table: made once for all of them, and no more than what is new."""
+"""The endpoint table is built once for all nodes, and sent to them as deltas."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Reader:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", range(10))
-async def test_news_come_to_the_same_as_the_whole_table(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_applying_the_deltas_yields_the_whole_table(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint_table, "CHANGES_MAX", 4)
     monkeypatch.setattr(broadcast_log, "CHANGES_MAX", 12)
     rng = random.Random(seed)
@@ -127,7 +127,7 @@ def _publish_or_not(transaction: Transaction, service_id: str) -> None:
             )
 
 
-async def test_an_agent_is_sent_what_is_new_in_an_entry_and_one_of_the_first_release_the_entry() -> None:
+async def test_agents_get_deltas_and_those_of_the_first_release_get_whole_entries() -> None:
     node, other = a_node("a"), a_node("b")
     service = a_published_service()
     tasks = [a_serving_task(service, node.id, slot=slot) for slot in (1, 2, 3)]
@@ -151,7 +151,7 @@ async def test_an_agent_is_sent_what_is_new_in_an_entry_and_one_of_the_first_rel
         await old.close()
 
 
-async def test_nothing_is_made_for_an_agent_that_has_gone() -> None:
+async def test_no_assignments_are_sent_to_a_closed_session() -> None:
     node = a_node()
     store = make_store(node)
 

@@ -1,4 +1,4 @@
-"""What nodes are told of networks, of the services on them and of each other."""
+"""The networks, service endpoints and node addresses in each node's assignments."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def _change(store: Store, found: T, change: Callable[[T], object]) -> None
     await store.update(edit)
 
 
-async def test_a_node_is_told_of_a_network_and_the_services_there_while_it_has_a_task_on_it() -> None:
+async def test_a_node_gets_a_network_and_its_services_only_while_it_has_a_task_on_it() -> None:
     near, far = a_node("near"), a_node("far")
     front = an_overlay()
     web, db = a_service_on(front), a_service_on(front, name="db")
@@ -74,7 +74,7 @@ async def test_a_node_is_told_of_a_network_and_the_services_there_while_it_has_a
 
 
 @pytest.mark.parametrize("template", ["{{.Nope}}", "{{.Task.Slot}}" + " " * 2000])
-def test_a_hostname_that_the_leader_does_not_work_out_is_no_name(template: str) -> None:
+def test_an_endpoint_has_no_hostname_if_the_leader_cannot_expand_the_template(template: str) -> None:
     node, front = a_node("h"), an_overlay()
     web = a_service_on(front)
     web.spec.task_template.container_spec.hostname = template
@@ -104,7 +104,7 @@ def test_other_nodes_learn_the_hostname_that_a_container_really_has(template, re
     assert endpoint_facts(task) != before
 
 
-async def test_an_entry_says_how_service_and_tasks_are_found_on_each_network() -> None:
+async def test_an_entry_has_the_addresses_and_aliases_of_the_service_and_its_tasks() -> None:
     node = a_node("h")
     front = an_overlay()
     web = a_service_on(front)
@@ -145,7 +145,7 @@ async def test_an_entry_has_the_services_address_of_each_family() -> None:
         await agent.close()
 
 
-async def test_a_task_is_reachable_before_it_takes_connections_and_until_it_has_ended() -> None:
+async def test_an_endpoint_goes_from_starting_to_active_to_draining_with_its_task() -> None:
     node = a_node()
     front = an_overlay()
     web = a_service_on(front)
@@ -187,7 +187,7 @@ async def test_tasks_of_a_removed_service_drain_until_they_have_ended() -> None:
         await agent.close()
 
 
-async def test_a_shutdown_waits_for_the_nodes_on_the_tasks_networks_alone() -> None:
+async def test_a_shutdown_waits_only_for_nodes_on_the_tasks_networks() -> None:
     own, near, far = a_node("own"), a_node("near"), a_node("far")
     front, back = an_overlay(), an_overlay("back")
     web, other = a_service_on(front), a_service_on(back, name="other")
@@ -216,7 +216,7 @@ async def test_a_shutdown_waits_for_the_nodes_on_the_tasks_networks_alone() -> N
             await agent.close()
 
 
-async def test_a_node_that_has_not_confirmed_what_concerned_it_is_waited_for_also_after_later_news() -> None:
+async def test_confirming_an_older_version_releases_only_the_shutdowns_of_that_version() -> None:
     own, near = a_node("own"), a_node("near")
     front = an_overlay()
     web = a_service_on(front)
@@ -244,7 +244,7 @@ async def test_a_node_that_has_not_confirmed_what_concerned_it_is_waited_for_als
         await slow.close()
 
 
-async def test_of_services_that_change_at_once_every_shutdown_waits() -> None:
+async def test_simultaneous_shutdowns_in_several_services_all_wait_for_confirmation() -> None:
     own, near = a_node("own"), a_node("near")
     front = an_overlay()
     services = [a_service_on(front, name=name) for name in ("web", "db", "cache")]
@@ -281,7 +281,7 @@ async def test_of_services_that_change_at_once_every_shutdown_waits() -> None:
         await slow.close()
 
 
-async def test_nodes_with_the_networks_in_their_kernel_know_each_other_and_the_ingress_network() -> None:
+async def test_only_docker_nodes_get_the_node_addresses_and_the_ingress_network() -> None:
     one, two, process = a_node("one"), a_node("two"), a_node("process")
     ingress = an_overlay("ingress", ingress=True)
     two.ingress.network.id = ingress.id
@@ -309,7 +309,7 @@ async def test_nodes_with_the_networks_in_their_kernel_know_each_other_and_the_i
             await agent.close()
 
 
-async def test_an_address_that_is_given_makes_no_news_of_its_network() -> None:
+async def test_allocating_an_address_does_not_resend_the_network() -> None:
     node = a_node()
     front = an_overlay()
     web = a_service_on(front)
@@ -328,7 +328,7 @@ async def test_an_address_that_is_given_makes_no_news_of_its_network() -> None:
         await agent.close()
 
 
-async def test_published_services_are_told_to_every_node_with_their_ingress_address() -> None:
+async def test_published_services_are_sent_to_every_node_with_their_ingress_address() -> None:
     here, there = a_node("here"), a_node("there")
     ingress = an_overlay("ingress", ingress=True)
     web = a_published_service()
@@ -348,7 +348,7 @@ async def test_published_services_are_told_to_every_node_with_their_ingress_addr
         await agent.close()
 
 
-async def test_a_session_that_fails_as_its_node_leaves_a_network_is_forgotten_there(
+async def test_a_session_that_fails_while_leaving_a_network_is_removed_from_its_index(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node, front = a_node(), an_overlay()

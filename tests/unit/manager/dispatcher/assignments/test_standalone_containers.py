@@ -1,4 +1,4 @@
-"""What nodes are told of attachable networks, and of the containers on them that no task made."""
+"""Attachable networks and their standalone containers in the nodes' assignments."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def say_guests(agent: FakeAgent, network: pb.Network, *standalone_containers: pb
     agent.say(pb.AgentMessage(description=description))
 
 
-async def test_every_node_knows_attachable_networks_with_its_own_share() -> None:
+async def test_every_node_gets_attachable_networks_with_its_own_address_block() -> None:
     front, back = an_attachable(), an_overlay("back")
     one, two = a_host("one", front, "10.0.1.224/28"), a_host("two", front, "10.0.1.208/28")
     store = make_store(one, two, a_node("process"), front, back)
@@ -58,7 +58,7 @@ async def test_every_node_knows_attachable_networks_with_its_own_share() -> None
             await agent.close()
 
 
-async def test_a_guest_is_told_to_the_nodes_on_its_network_and_its_node_of_the_services_there() -> None:
+async def test_a_container_is_announced_on_its_network_and_its_node_gets_the_services_there() -> None:
     front = an_attachable()
     one, two, three = (a_host(f"h{i}", front, f"10.0.1.{256 - 16 * i}/28") for i in (2, 1, 3))
     web = a_service_on(front)
@@ -91,7 +91,7 @@ async def test_a_guest_is_told_to_the_nodes_on_its_network_and_its_node_of_the_s
             await agent.close()
 
 
-async def test_a_guest_has_the_ipv6_address_that_goes_with_its_nodes_share_and_no_other() -> None:
+async def test_a_containers_ipv6_address_is_announced_only_if_it_matches_its_nodes_block() -> None:
     front = an_attachable()
     front.ipam_options.configs.add(subnet="fd00:1::/64")
     one, two = (a_host(f"h{i}", front, f"10.0.1.{256 - 16 * i}/28") for i in (2, 1))
@@ -117,7 +117,7 @@ async def test_a_guest_has_the_ipv6_address_that_goes_with_its_nodes_share_and_n
             await agent.close()
 
 
-async def test_guests_are_absent_while_their_node_is_down_and_leave_the_table_with_it() -> None:
+async def test_containers_are_absent_while_their_node_is_down_and_removed_with_the_node() -> None:
     front = an_attachable()
     one, two, three = (a_host(f"h{i}", front, f"10.0.1.{256 - 16 * i}/28") for i in (2, 1, 3))
     web = a_service_on(front)
@@ -148,7 +148,7 @@ async def test_guests_are_absent_while_their_node_is_down_and_leave_the_table_wi
         await agent.close()
 
 
-async def test_of_guests_with_one_address_one_is_told() -> None:
+async def test_only_one_of_several_containers_with_the_same_address_is_announced() -> None:
     front = an_attachable()
     one, two = a_host("one", front, "10.0.1.224/28"), a_host("two", front, "10.0.1.208/28")
     web = a_service_on(front)
@@ -165,7 +165,7 @@ async def test_of_guests_with_one_address_one_is_told() -> None:
             await agent.close()
 
 
-async def test_nobody_is_told_of_guests_with_addresses_that_are_not_their_nodes() -> None:
+async def test_containers_with_addresses_outside_their_nodes_block_are_not_announced() -> None:
     front, back = an_attachable(), an_overlay("back")
     one, two = a_host("one", front, "10.0.1.224/28"), a_host("two", front, "10.0.1.208/28")
     web = a_service_on(front)

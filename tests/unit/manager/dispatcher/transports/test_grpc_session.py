@@ -37,7 +37,7 @@ def _state(store: Store, task: pb.Task) -> pb.TaskState.ValueType:
     return found.status.state
 
 
-async def test_a_task_runs_says_something_and_stops(tmp_path: Path) -> None:
+async def test_a_task_runs_delivers_its_logs_and_stops_over_grpc(tmp_path: Path) -> None:
     service = a_service()
     task = a_task(service, state=pb.TASK_STATE_ASSIGNED, node_id=NODE.id)
     store = make_store(NODE, service, task)
@@ -64,7 +64,7 @@ async def test_a_task_runs_says_something_and_stops(tmp_path: Path) -> None:
         await stored(store, lambda: _state(store, task) == pb.TASK_STATE_SHUTDOWN)
 
 
-async def test_a_node_reports_its_networks_to_who_asks(tmp_path: Path) -> None:
+async def test_a_node_sends_its_network_report_on_request(tmp_path: Path) -> None:
     store = make_store(NODE)
 
     async with AsyncExitStack() as stack:
@@ -105,7 +105,7 @@ async def test_an_agent_finds_the_leader_through_a_follower(tmp_path: Path) -> N
         await stored(store, lambda: bool(store.view.nodes.find("hostname", "worker")) and _is_ready(store))
 
 
-async def test_an_unknown_node_is_told_so(tmp_path: Path) -> None:
+async def test_the_agent_of_an_unknown_node_fails_with_not_found(tmp_path: Path) -> None:
     store = make_store(pb.Node(id="another"))
 
     async with AsyncExitStack() as stack:
@@ -154,7 +154,7 @@ def _is_ready(store: Store) -> bool:
         ("unix:/run/x.sock", ""),
     ],
 )
-def test_the_callers_host_is_read_from_grpcs_name(peer: str, host: str) -> None:
+def test_the_callers_host_is_parsed_from_the_grpc_peer_string(peer: str, host: str) -> None:
     assert adapter.host_of(peer) == host
 
 
@@ -182,7 +182,7 @@ class _DeafDispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         raise NotImplementedError
 
 
-async def test_a_stream_that_is_cancelled_under_a_writer_is_an_error_for_him() -> None:
+async def test_a_blocked_writer_gets_unavailable_when_its_stream_is_cancelled() -> None:
     server = grpc.aio.server()
     dispatcher_pb2_grpc.add_DispatcherServicer_to_server(_DeafDispatcher(), server)
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"

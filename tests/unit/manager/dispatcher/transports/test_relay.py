@@ -43,7 +43,7 @@ from tests.unit.manager.dispatcher.session_ports import (
     NODE,
     a_link,
     an_agent,
-    answer_to,
+    response_to,
     serving,
 )
 
@@ -84,7 +84,7 @@ class Leadership:
 
 @asynccontextmanager
 async def relaying(
-    store: Store, leadership: Leadership, *, nodes_min: int = 1, let_in: list[str] | None = None
+    store: Store, leadership: Leadership, *, nodes_min: int = 1, admitted: list[str] | None = None
 ) -> AsyncIterator[str]:
     """The port of a manager that does not lead."""
     async with leading(store, managers=()) as former:
@@ -98,7 +98,7 @@ async def relaying(
         address="",
         nodes_min=nodes_min,
     )
-    async with serving(former, leader_address=LEADER_ADDRESS, let_in=let_in, relay=relay) as address:
+    async with serving(former, leader_address=LEADER_ADDRESS, admitted=admitted, relay=relay) as address:
         relay.address = address
         try:
             yield address
@@ -132,16 +132,16 @@ async def test_a_task_runs_and_drains_at_another_manager_than_the_leader(tmp_pat
         assert node is not None and node.status.addr == "127.0.0.1"
 
 
-async def test_an_agent_goes_on_at_its_manager_when_another_one_leads(tmp_path: Path) -> None:
+async def test_an_agent_keeps_its_relay_connection_when_the_leader_changes(tmp_path: Path) -> None:
     store = make_store(NODE)
-    let_in: list[str] = []
+    admitted: list[str] = []
     former = leading(store, managers=())
     dispatcher = await former.__aenter__()
 
     async with serving(dispatcher) as first, leading(store, managers=()) as next_dispatcher:
         leadership = Leadership(first)
         async with (
-            relaying(store, leadership, let_in=let_in) as address,
+            relaying(store, leadership, admitted=admitted) as address,
             an_agent(a_link(address), tmp_path),
             serving(next_dispatcher) as second,
             asyncio.timeout(TIMEOUT_SECONDS),
@@ -151,18 +151,18 @@ async def test_an_agent_goes_on_at_its_manager_when_another_one_leads(tmp_path: 
             await former.__aexit__(None, None, None)
             await next_dispatcher.sessions.connected(NODE.id, is_patient=True)
 
-    assert let_in == [NODE.id]
+    assert admitted == [NODE.id]
 
 
-async def test_an_agent_whose_manager_becomes_the_leader_goes_on_there(tmp_path: Path) -> None:
+async def test_an_agent_keeps_its_connection_when_its_relay_becomes_the_leader(tmp_path: Path) -> None:
     store = make_store(NODE)
-    let_in: list[str] = []
+    admitted: list[str] = []
     former = leading(store, managers=())
     dispatcher = await former.__aenter__()
     async with serving(dispatcher) as leader:
         leadership = Leadership(leader)
         async with (
-            relaying(store, leadership, let_in=let_in) as address,
+            relaying(store, leadership, admitted=admitted) as address,
             an_agent(a_link(address), tmp_path),
             asyncio.timeout(TIMEOUT_SECONDS),
         ):
@@ -175,7 +175,7 @@ async def test_an_agent_whose_manager_becomes_the_leader_goes_on_there(tmp_path:
             beginning.cancel()
             await asyncio.gather(beginning, return_exceptions=True)
 
-    assert let_in == [NODE.id]
+    assert admitted == [NODE.id]
 
 
 async def test_the_leader_sends_an_agent_to_another_manager(tmp_path: Path) -> None:
@@ -196,7 +196,7 @@ async def test_the_leader_sends_an_agent_to_another_manager(tmp_path: Path) -> N
             await dispatcher.sessions.connected(NODE.id, is_patient=True)
 
 
-async def test_sessions_are_relayed_on_in_a_swarm_that_becomes_small() -> None:
+async def test_sessions_are_still_relayed_after_the_swarm_shrinks_below_the_threshold() -> None:
     other = a_node("other", id="w2")
     store = make_store(NODE, other)
     hello = pb.AgentMessage(hello=pb.Hello())
@@ -205,13 +205,13 @@ async def test_sessions_are_relayed_on_in_a_swarm_that_becomes_small() -> None:
         serving(dispatcher) as leader,
         relaying(store, Leadership(leader), nodes_min=2) as address,
     ):
-        assert (await answer_to(a_link(address), hello)).HasField("session")
+        assert (await response_to(a_link(address), hello)).HasField("session")
         await store.update(lambda transaction: transaction.delete(pb.Node, other.id))
 
-        assert (await answer_to(a_link(address), hello)).HasField("session")
+        assert (await response_to(a_link(address), hello)).HasField("session")
 
 
-async def test_a_session_that_was_given_up_before_it_began_ends_no_other() -> None:
+async def test_a_session_that_was_abandoned_while_opening_does_not_close_a_newer_one() -> None:
     store = make_store(NODE)
     is_asked, is_sure = asyncio.Event(), asyncio.Event()
 
@@ -242,7 +242,7 @@ async def test_a_session_that_was_given_up_before_it_began_ends_no_other() -> No
             assert dispatcher.sessions.get(NODE.id) is present
 
 
-async def test_a_lost_link_leaves_the_event_loop_to_others_while_its_sessions_end() -> None:
+async def test_a_lost_link_yields_to_the_event_loop_while_it_closes_its_sessions() -> None:
     link = relay_module._Link("m1", "10.0.0.2:2377")
     link.connection_made(_Wire())
     sink = Mock(MessageSink)
@@ -258,7 +258,7 @@ async def test_a_lost_link_leaves_the_event_loop_to_others_while_its_sessions_en
     assert all(isinstance(session.error, NotLeader) for session in sessions)
 
 
-async def test_a_new_link_leaves_the_event_loop_to_others_while_sessions_begin(
+async def test_a_new_link_yields_to_the_event_loop_while_it_opens_sessions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(time_slicer, "SHARED_SECONDS", 0.0)
@@ -297,7 +297,7 @@ async def test_no_session_begins_on_a_link_that_was_lost() -> None:
     assert refused.value.leader_address == "10.0.0.2:2377"
 
 
-async def test_the_leader_knows_whether_an_agent_reads_however_often_that_changes() -> None:
+async def test_the_leader_tracks_an_agents_backpressure_across_batched_changes() -> None:
     async with leading(make_store(NODE), managers=()) as dispatcher:
         manager = Peer("m2", pb.NODE_ROLE_MANAGER, "c1")
         link = relayed_module._Link(manager, RelayedSessions(dispatcher, address=""))
@@ -313,7 +313,7 @@ async def test_the_leader_knows_whether_an_agent_reads_however_often_that_change
 
 
 @pytest.mark.parametrize("side", ["the leader", "the other manager"])
-def test_a_manager_that_stood_still_does_not_think_that_the_other_is_gone(side: str) -> None:
+def test_a_manager_does_not_close_the_link_because_of_its_own_stall(side: str) -> None:
     async def stand_still() -> list[bool]:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
@@ -338,7 +338,7 @@ def test_a_manager_that_stood_still_does_not_think_that_the_other_is_gone(side: 
 
 
 @pytest.mark.integration
-async def test_neither_nodes_nor_the_leader_seem_silent_while_it_has_much_to_compute() -> None:
+async def test_a_busy_leader_still_answers_relayed_heartbeats_and_keeps_nodes_ready() -> None:
     store = make_store(NODE)
     first = pb.AgentMessage(hello=pb.Hello()).SerializeToString()
     beat = framed(pb.RelayReport(heartbeats=[1], is_heartbeat=True).SerializeToString())
@@ -390,7 +390,7 @@ async def test_a_relayed_agent_is_told_that_its_node_was_removed() -> None:
         relaying(store, Leadership(leader), nodes_min=0) as address,
     ):
         with pytest.raises(NotFound):
-            await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+            await response_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
 
 async def test_a_link_that_is_not_accepted_is_tried_again(
@@ -426,7 +426,7 @@ async def test_a_link_that_is_not_accepted_is_tried_again(
         pytest.param(b"\x1a\xff", id="no message"),
     ],
 )
-async def test_an_agent_that_says_nonsense_ends_only_its_own_session(said: bytes) -> None:
+async def test_a_malformed_message_ends_only_its_senders_session(said: bytes) -> None:
     other = a_node("other", id="w2")
     store = make_store(NODE, other)
     async with (
@@ -456,7 +456,7 @@ async def test_logs_and_answers_go_to_the_leader() -> None:
         serving(dispatcher) as leader,
         relaying(store, Leadership(leader)) as address,
     ):
-        response = await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+        response = await response_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
     assert response.session.leader_address == LEADER_ADDRESS
     assert response.session.node.id == NODE.id
@@ -472,7 +472,7 @@ async def test_agents_are_sent_to_the_leader_where_nothing_is_relayed(case: str)
             relaying(store, Leadership(leader), nodes_min=1 if is_old else 2) as address,
         ):
             with pytest.raises(NotLeader) as refused:
-                await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+                await response_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
     assert refused.value.leader_address == (leader if is_old else LEADER_ADDRESS)
 
@@ -545,7 +545,7 @@ def carry(sender: Any, receiver: Any) -> int:
     return len(data)
 
 
-async def test_a_large_message_crosses_the_link_once_for_as_long_as_both_ends_remember_it() -> None:
+async def test_a_large_message_crosses_the_link_only_once_while_it_is_cached() -> None:
     tails = [bytes([number]) * relayed_module.TAIL_BYTES_KEPT_MIN for number in range(TAILS_KEPT + 1)]
     sent = [*tails, *reversed(tails[1:]), tails[0], tails[2], tails[1]]
     sink, has_crossed = Mock(MessageSink, is_full=False), []
@@ -560,7 +560,7 @@ async def test_a_large_message_crosses_the_link_once_for_as_long_as_both_ends_re
     assert has_crossed == [True] * len(tails) + [False] * TAILS_KEPT + [True, False, True]
 
 
-async def test_nothing_is_sent_while_an_agent_or_its_manager_does_not_read_and_all_of_it_afterwards() -> None:
+async def test_sending_pauses_under_backpressure_from_agent_or_relay_and_then_resumes() -> None:
     sink, session = Mock(MessageSink, is_full=True), Mock()
 
     async with linked() as (at_leader, at_relay):

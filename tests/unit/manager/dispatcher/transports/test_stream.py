@@ -24,7 +24,7 @@ from tests.simulated import SimulatedRuntime
 from tests.unit.ca.bootstrapped import CLUSTER
 from tests.unit.ca.builders import CLUSTER_ID
 from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, leading, stored
-from tests.unit.manager.dispatcher.session_ports import NODE, a_link, an_agent, answer_to, serving
+from tests.unit.manager.dispatcher.session_ports import NODE, a_link, an_agent, response_to, serving
 from tests.unit.manager.dispatcher.wire import serving as serving_grpc
 
 
@@ -57,19 +57,19 @@ async def test_a_manager_of_the_first_release_gets_its_session_by_grpc(
                 await stored(store, lambda: bool(dispatcher.sessions))
 
 
-async def test_a_node_that_is_not_ready_says_so_only_now_and_then() -> None:
-    let_in: list[str] = []
+async def test_reports_that_a_node_is_not_ready_are_rate_limited() -> None:
+    admitted: list[str] = []
 
     async with (
         leading(make_store(NODE), managers=()) as dispatcher,
-        serving(dispatcher, let_in=let_in) as address,
+        serving(dispatcher, admitted=admitted) as address,
     ):
         readiness = Readiness(SimulatedRuntime("h"), a_link(address))
         readiness.reason = "permission denied"
         await readiness.report_reason()
         await readiness.report_reason()
 
-    assert let_in == [NODE.id]
+    assert admitted == [NODE.id]
 
 
 async def test_an_agent_learns_where_the_leader_is() -> None:
@@ -78,7 +78,7 @@ async def test_an_agent_learns_where_the_leader_is() -> None:
 
     async with serving(former, leader_address="10.0.0.2:2377") as address:
         with pytest.raises(NotLeader) as refused:
-            await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+            await response_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
     assert refused.value.leader_address == "10.0.0.2:2377"
 
@@ -94,7 +94,7 @@ async def test_an_agent_is_told_why_it_gets_no_session(said: pb.AgentMessage, er
     store = make_store(pb.Node(id="another"))
     async with leading(store, managers=()) as dispatcher, serving(dispatcher) as address:
         with pytest.raises(error):
-            await answer_to(a_link(address), said)
+            await response_to(a_link(address), said)
 
 
 async def test_a_caller_without_the_certificate_of_the_swarm_gets_no_session() -> None:
@@ -110,17 +110,20 @@ async def test_a_caller_without_the_certificate_of_the_swarm_gets_no_session() -
             prefers_stream=True,
         )
         with pytest.raises(Unavailable):
-            await answer_to(link, pb.AgentMessage(hello=pb.Hello()))
+            await response_to(link, pb.AgentMessage(hello=pb.Hello()))
 
         assert not dispatcher.sessions
 
 
 async def test_a_connection_outlives_the_leadership_of_its_manager(tmp_path: Path) -> None:
-    let_in: list[str] = []
+    admitted: list[str] = []
     leadership = leading(make_store(NODE), managers=())
     dispatcher = await leadership.__aenter__()
 
-    async with serving(dispatcher, let_in=let_in) as address, an_agent(a_link(address), tmp_path) as agent:
+    async with (
+        serving(dispatcher, admitted=admitted) as address,
+        an_agent(a_link(address), tmp_path) as agent,
+    ):
         async with asyncio.timeout(TIMEOUT_SECONDS):
             await dispatcher.sessions.connected(NODE.id, is_patient=True)
             await leadership.__aexit__(None, None, None)
@@ -128,7 +131,7 @@ async def test_a_connection_outlives_the_leadership_of_its_manager(tmp_path: Pat
             leading_again = asyncio.create_task(dispatcher.run())
             await dispatcher.sessions.connected(NODE.id, is_patient=True)
 
-        assert let_in == [NODE.id]
+        assert admitted == [NODE.id]
         await agent.stop()
         leading_again.cancel()
         await asyncio.gather(leading_again, return_exceptions=True)
@@ -167,7 +170,7 @@ async def test_a_call_after_a_long_pause_is_made_with_the_certificate_that_the_n
 
 async def test_the_end_of_a_connection_ends_its_session() -> None:
     async with leading(make_store(NODE), managers=()) as dispatcher, serving(dispatcher) as address:
-        await answer_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
+        await response_to(a_link(address), pb.AgentMessage(hello=pb.Hello()))
 
         async with asyncio.timeout(TIMEOUT_SECONDS):
             await dispatcher.sessions.disconnected(NODE.id)
