@@ -187,7 +187,7 @@ async def test_a_controller_is_named_and_the_status_of_a_task_is_not_recorded():
     assert [event.action for event in await history(fixture)][-2:] == ["update", "die"]
 
 
-async def test_controllers_that_share_a_turn_of_the_event_loop_keep_their_names():
+async def test_concurrent_batches_are_each_attributed_to_their_own_controller():
     fixture = a_fixture()
     fixture.store.time_slicer = TimeSlicer()
 
@@ -203,7 +203,7 @@ async def test_controllers_that_share_a_turn_of_the_event_loop_keep_their_names(
     ]
 
 
-async def test_the_switches_of_a_request_say_what_was_asked_for():
+async def test_the_flags_of_a_request_are_recorded_as_options():
     fixture = a_fixture(a_service("web"))
     version = fixture.store.applied_index
 
@@ -292,7 +292,7 @@ async def test_a_reader_is_woken_by_a_record_without_a_change():
         assert [event.action for event in (await asyncio.wait_for(waiting, 30)).events] == ["exec"]
 
 
-async def test_nothing_is_recorded_while_older_managers_could_not_keep_it():
+async def test_nothing_is_recorded_below_the_audit_feature_level():
     fixture = a_fixture(level=2)
 
     await as_ann(fixture).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
@@ -331,7 +331,7 @@ async def test_a_forwarded_write_and_command_keep_their_author():
     ]
 
 
-async def test_a_login_by_token_is_told_from_one_by_link():
+async def test_the_author_kind_distinguishes_token_logins_from_link_logins():
     fixture, access = a_fixture(), pb.AccessToken(name="bob", digest=b"d" * 32)
     await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=access))
 
@@ -365,7 +365,7 @@ async def test_certificates_are_recorded_without_their_keys():
     assert all(b"BEGIN" not in event.SerializeToString() for event in events)
 
 
-def test_what_is_recorded_is_denied_to_viewers():
+def test_every_audited_operation_is_denied_to_viewers():
     viewer = PermittedControl(a_fixture().control, pb.AccessToken(name="bob"))
     changes = [operation for operation in OPERATIONS if operation.is_change]
 

@@ -19,7 +19,7 @@ def elsewhere(state):
     return a_node("beta", id="far", state=state, status=pb.NodeStatus(addr="10.0.0.9"))
 
 
-def test_the_users_labels_come_back_and_the_old_entry_goes():
+def test_a_rejoined_host_is_shown_commands_to_restore_its_labels_and_remove_its_old_node():
     old = a_node("beta", id="old", labels={"disk": "fast $ssd", "swarmlet.replaced": "worker"})
 
     assert commands_after_joining(old, elsewhere(DOWN)) == [
@@ -28,10 +28,10 @@ def test_the_users_labels_come_back_and_the_old_entry_goes():
     ]
 
 
-def test_a_namesake_at_another_address_is_named_only_if_it_is_down():
+def test_a_node_of_the_same_name_at_another_address_is_mentioned_only_if_down():
     assert commands_after_joining(elsewhere(pb.NODE_STATE_READY)) == []
     assert commands_after_joining(elsewhere(DOWN)) == [["node", "rm", "far"]]
 
 
-def test_the_name_does_not_mean_an_old_entry_that_is_not_down_yet():
+def test_a_shared_hostname_resolves_to_no_node_until_the_old_one_is_down():
     assert present_node([a_node("beta"), a_node("beta", state=pb.NODE_STATE_UNKNOWN)]) is None

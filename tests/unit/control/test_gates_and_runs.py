@@ -23,12 +23,12 @@ def placed(fixture, service, node_id=""):
 
 
 @pytest.mark.parametrize("fields", [{"canary": {"tasks": 1}}, {"pre_start": MIGRATE}])
-async def test_gates_wait_for_their_feature_level(fields):
+async def test_canary_and_pre_start_are_refused_below_their_feature_level(fields):
     with pytest.raises(FailedPrecondition, match="needs feature level 3"):
         await created(fixture_with(level=2), a_spec(**fields))
 
 
-async def test_one_off_tasks_wait_for_their_feature_level_and_an_agent_that_knows_them():
+async def test_one_off_tasks_need_their_feature_level_in_the_cluster_and_on_the_node():
     web = a_service("web")
     fixture = fixture_with(web, level=2)
     old = a_node("old")
@@ -51,7 +51,7 @@ async def test_one_off_tasks_wait_for_their_feature_level_and_an_agent_that_know
         ({"pre_start": MIGRATE, "mode": {"global_job": {}}}, "jobs have no rollouts"),
     ],
 )
-async def test_gates_that_cannot_be_carried_out_are_refused(fields, reason):
+async def test_invalid_canary_and_pre_start_settings_are_refused(fields, reason):
     with pytest.raises(InvalidArgument, match=reason):
         await created(fixture_with(level=DEPLOYMENTS_LEVEL), a_spec(**fields))
 
@@ -89,7 +89,7 @@ def test_a_one_off_task_goes_to_the_running_task_or_else_to_the_volume():
         placed(fixture_with(database, a_host("c", "data")), database)
 
 
-def test_a_one_off_task_of_a_pinned_volume_is_left_to_the_claim():
+def test_a_one_off_task_with_a_pinned_volume_gets_a_constraint_instead_of_a_node():
     database = a_database(pin_volumes=True)
 
     task = placed(fixture_with(database), database, "b")

@@ -30,7 +30,7 @@ async def a_command() -> AsyncIterator[pb.ExecRequest]:
     ],
     ids=["logs", "diagnosis", "command", "stats", "disk usage", "prune"],
 )
-async def test_no_node_is_asked_before_it_is_sure_who_leads(
+async def test_no_node_is_queried_before_the_leadership_is_confirmed(
     ask: Callable[[ControlFixture], AsyncGenerator[object, None]],
 ) -> None:
     web = a_service("web", id="w")

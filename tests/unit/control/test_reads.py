@@ -108,7 +108,7 @@ async def test_the_leader_makes_sure_that_it_leads_before_every_read() -> None:
     assert front.consensus.barriers == 8
 
 
-async def test_a_follower_reads_its_own_state_once_that_is_as_new_as_the_leader_says() -> None:
+async def test_a_follower_reads_locally_after_applying_the_leaders_read_index() -> None:
     front = full("two")
     on_two(front, 7)
 
@@ -133,7 +133,7 @@ async def test_a_followers_read_waits_for_what_it_has_not_applied_yet() -> None:
     assert applying.waits == [7]
 
 
-async def test_a_watch_begins_with_a_state_that_is_new() -> None:
+async def test_a_watch_waits_for_the_read_index_before_its_snapshot() -> None:
     front = full("two")
     on_two(front, 7)
     applying = Applying(front)
@@ -147,7 +147,7 @@ async def test_a_watch_begins_with_a_state_that_is_new() -> None:
         assert not (await first).events
 
 
-async def test_the_leader_answers_with_what_it_has_applied_when_it_is_sure_to_lead() -> None:
+async def test_the_read_index_is_the_leaders_applied_index_after_a_barrier() -> None:
     front = a_front(leader="two")
     leader = a_leader(front)
 
@@ -163,7 +163,7 @@ async def test_the_leader_answers_with_what_it_has_applied_when_it_is_sure_to_le
 @pytest.mark.parametrize(
     "error", [NotLeader("three:2377"), Unavailable("does not answer"), UnknownOutcome("no answer")]
 )
-async def test_a_read_is_tried_again_until_a_leader_is_sure(error: SwarmletError) -> None:
+async def test_a_read_is_retried_until_a_leader_returns_a_read_index(error: SwarmletError) -> None:
     front = full("two")
     on_two(front, error, error, 9)
 
@@ -171,7 +171,7 @@ async def test_a_read_is_tried_again_until_a_leader_is_sure(error: SwarmletError
     assert front.consensus.applied_waits == [9]
 
 
-async def test_a_leader_lost_in_the_middle_of_a_read_is_left_for_the_next() -> None:
+async def test_a_read_is_retried_on_the_next_leader_if_the_leader_is_lost() -> None:
     front = full("two")
     reported = on_two(front, hang)
     front.others["three"] = Memory(Told(12))
@@ -185,7 +185,9 @@ async def test_a_leader_lost_in_the_middle_of_a_read_is_left_for_the_next() -> N
     assert front.consensus.applied_waits == [12]
 
 
-async def test_a_leader_that_is_cut_off_answers_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_partitioned_leader_fails_reads_with_the_no_leader_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.1)
     front = full("one")
 
@@ -201,7 +203,7 @@ async def test_a_leader_that_is_cut_off_answers_nothing(monkeypatch: pytest.Monk
     assert caught.value.message == NO_LEADER
 
 
-async def test_a_manager_that_does_not_catch_up_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_read_fails_on_a_manager_that_does_not_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
     front = full("two")
     on_two(front, 7)
@@ -214,7 +216,7 @@ async def test_a_manager_that_does_not_catch_up_says_so(monkeypatch: pytest.Monk
 # ---- stale on request
 
 
-async def test_a_stale_read_asks_nobody() -> None:
+async def test_a_stale_read_needs_no_leader() -> None:
     front = full(None)
 
     assert await ids(front, STALE) == ["w"]
@@ -230,7 +232,7 @@ async def test_a_stale_watch_begins_at_once() -> None:
         assert len((await anext(responses)).events) == 1
 
 
-async def test_a_stale_list_shows_managers_as_this_one_reaches_them() -> None:
+async def test_a_stale_node_list_shows_the_local_view_of_manager_reachability() -> None:
     front = a_front(
         a_node("alpha", id="one"), a_node("beta", id="two"), a_node("gamma", id="three"), leader=None
     )
@@ -262,7 +264,7 @@ LOST_TEXT = (
 )
 
 
-async def test_a_majority_long_gone_is_said_at_once_with_who_and_since_when_and_what_to_do() -> None:
+async def test_a_long_lost_quorum_fails_calls_at_once_with_managers_durations_and_advice() -> None:
     front = without_majority(35)
 
     with pytest.raises(QuorumLost) as read:
@@ -275,7 +277,7 @@ async def test_a_majority_long_gone_is_said_at_once_with_who_and_since_when_and_
 
 
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.name)
-async def test_every_method_says_that_a_majority_is_gone(operation: Operation[Any, Any]) -> None:
+async def test_every_method_reports_a_lost_quorum(operation: Operation[Any, Any]) -> None:
     request = one_request() if operation.handling is Handling.DUPLEX else operation.request()
     response = operation.of(without_majority(35).door)(request)
 
@@ -289,7 +291,7 @@ async def one_request() -> AsyncGenerator[pb.ExecRequest, None]:
     yield pb.ExecRequest()
 
 
-async def test_a_majority_just_gone_is_waited_for() -> None:
+async def test_a_read_waits_for_a_quorum_that_was_just_lost() -> None:
     front = without_majority(2)
     reading = asyncio.create_task(ids(front))
     await asyncio.sleep(0.05)
@@ -301,7 +303,7 @@ async def test_a_majority_just_gone_is_waited_for() -> None:
     assert await reading == []
 
 
-async def test_a_majority_just_gone_is_waited_for_no_longer_than_the_caller_waits() -> None:
+async def test_the_wait_for_a_quorum_ends_at_the_callers_timeout() -> None:
     front = without_majority(2)
 
     with pytest.raises(QuorumLost, match="2 of 3 managers are unreachable"):
@@ -316,7 +318,7 @@ async def test_a_manager_that_knows_no_managers_yet_waits_for_a_leader_and_says_
         await ids(front, CallOptions(timeout_seconds=0.05))
 
 
-async def test_a_write_whose_outcome_is_unknown_says_that_first() -> None:
+async def test_a_write_during_quorum_loss_reports_its_unknown_outcome_first() -> None:
     front = without_majority(35)
     front.consensus.elect("two")
 
@@ -333,7 +335,7 @@ async def test_a_write_whose_outcome_is_unknown_says_that_first() -> None:
     assert caught.value.message == f"{OUTCOME_UNKNOWN} {LOST_TEXT}"
 
 
-async def test_one_missing_manager_of_three_is_no_disaster() -> None:
+async def test_one_missing_manager_of_three_is_not_reported_as_a_lost_quorum() -> None:
     front = a_front(leader=None)
     front.consensus.lost = {"three": 200}
 
@@ -347,7 +349,7 @@ async def test_one_missing_manager_of_three_is_no_disaster() -> None:
     assert "force-new-cluster" not in caught.value.message
 
 
-async def test_managers_that_wait_for_lost_entries_do_not_promise_a_leader() -> None:
+async def test_the_no_leader_error_names_missing_entries_and_advises_no_retry() -> None:
     front = a_front(leader=None)
     front.consensus.lost = {"three": 200}
     front.consensus.leaderless_seconds, front.consensus.missing_entries = 200, 7
@@ -368,7 +370,7 @@ async def test_managers_that_wait_for_lost_entries_do_not_promise_a_leader() -> 
         (pb.RaftConditions(), "They keep trying"),
     ],
 )
-async def test_a_majority_without_a_leader_is_told_the_cause_and_not_to_force_anything(
+async def test_a_leaderless_majority_reports_the_cause_and_advises_no_new_cluster(
     conditions: pb.RaftConditions, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     front = a_front(leader=None)
@@ -385,7 +387,7 @@ async def test_a_majority_without_a_leader_is_told_the_cause_and_not_to_force_an
 # ---- over gRPC
 
 
-async def test_the_wire_carries_stale_and_marks_a_lost_majority() -> None:
+async def test_grpc_carries_the_stale_flag_and_the_lost_majority_trailer() -> None:
     front = without_majority(35)
     async with serving(front.door) as address, grpc.aio.insecure_channel(address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
@@ -402,7 +404,7 @@ async def test_the_wire_carries_stale_and_marks_a_lost_majority() -> None:
 
 
 @pytest.mark.integration
-async def test_a_caller_who_waits_briefly_is_told_why_before_his_time_is_over() -> None:
+async def test_a_short_grpc_deadline_gets_the_quorum_error_before_it_expires() -> None:
     front = without_majority(2)
     async with serving(front.door) as address, grpc.aio.insecure_channel(address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)

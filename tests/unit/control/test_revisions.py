@@ -60,7 +60,7 @@ async def test_scaling_a_job_makes_no_revision():
     assert await summaries(fixture) == {1: "created"}
 
 
-async def test_the_last_ten_are_kept_each_with_what_it_changed():
+async def test_the_last_ten_revisions_are_kept_with_their_summaries():
     fixture = a_fixture()
     service = await created(fixture, a_spec())
     for tag in range(2, 15):
@@ -71,7 +71,7 @@ async def test_the_last_ten_are_kept_each_with_what_it_changed():
         await go_back(fixture, service, 4)
 
 
-async def test_going_back_is_a_rollback_that_keeps_the_replicas_and_makes_a_revision():
+async def test_a_rollback_to_a_revision_keeps_the_replicas_and_makes_a_revision():
     fixture = a_fixture()
     service = await created(fixture, a_spec())
     for tag in (2, 3):
@@ -88,7 +88,7 @@ async def test_going_back_is_a_rollback_that_keeps_the_replicas_and_makes_a_revi
 
 
 @pytest.mark.parametrize(("image", "expected"), [("one.test/web:2", b"new"), ("two.test/web:2", b"old")])
-async def test_going_back_uses_the_newest_credentials_for_the_registry(image, expected):
+async def test_a_rollback_uses_the_newest_credentials_for_the_registry(image, expected):
     fixture = a_fixture()
     spec = a_spec(image="one.test/web:1")
     spec.task_template.container_spec.pull_auth = b"old"
@@ -103,7 +103,7 @@ async def test_going_back_uses_the_newest_credentials_for_the_registry(image, ex
 
 
 @pytest.mark.parametrize("gone", [a_secret("key"), a_config("conf"), a_network("front")], ids=type)
-async def test_a_revision_is_refused_with_the_name_of_what_is_gone(gone):
+async def test_a_rollback_to_a_revision_that_needs_a_removed_object_is_refused(gone):
     fixture = a_fixture(gone)
     spec = a_spec()
     container, file = spec.task_template.container_spec, {"name": "file", "uid": "0", "gid": "0"}
@@ -142,7 +142,7 @@ async def test_rotating_a_secret_makes_a_revision_of_its_services():
         await go_back(fixture, service, 1)
 
 
-async def test_a_service_from_before_the_history_has_its_two_specs_and_keeps_them_when_scaled():
+async def test_a_service_that_predates_the_history_has_two_revisions_that_survive_scaling():
     old = a_service("web")
     old.previous_spec.CopyFrom(with_image(old, "nginx:0"))
     old.spec.CopyFrom(with_image(old, "nginx:1"))
@@ -162,7 +162,7 @@ async def test_a_service_from_before_the_history_has_its_two_specs_and_keeps_the
     assert [entry.author for entry in await entries(fixture)] == ["", "", "controller:swarm"]
 
 
-async def test_revisions_go_with_their_service():
+async def test_revisions_are_deleted_with_their_service():
     fixture = a_fixture()
     services = await asyncio.gather(*(created(fixture, a_spec(name)) for name in ("web", "api")))
 

@@ -114,7 +114,7 @@ async def test_a_second_rotation_starts_over_from_the_root_that_is_trusted() -> 
     assert crossed.public_key() == split_certificates(root_ca.rotation.certificate_pem)[0].public_key()
 
 
-async def test_asking_for_the_present_root_takes_a_rotation_back() -> None:
+async def test_rotating_to_the_current_root_cancels_the_rotation() -> None:
     fixture = await a_swarm()
     await update(fixture, force_rotate=1)
     present = stored(fixture).root_ca
@@ -149,7 +149,7 @@ async def test_a_root_that_cannot_be_used_changes_nothing(certificate: str, key:
     assert stored(fixture) == before
 
 
-async def test_a_root_that_nodes_could_not_tell_from_the_present_one_is_refused() -> None:
+async def test_a_root_that_reuses_the_key_identifier_of_another_is_refused() -> None:
     fixture = await a_swarm()
     await update(fixture, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
     other = ecdsa()
@@ -160,7 +160,7 @@ async def test_a_root_that_nodes_could_not_tell_from_the_present_one_is_refused(
         await update(fixture, signing_ca_cert=confusing.decode(), signing_ca_key=pem_of(other).decode())
 
 
-async def test_old_snapshots_cannot_be_asked_for() -> None:
+async def test_the_keep_old_snapshots_setting_is_refused() -> None:
     fixture = await a_swarm()
     shown = (await fixture.control.get_cluster(pb.GetClusterRequest())).cluster
     shown.spec.raft.keep_old_snapshots = 2
@@ -171,7 +171,7 @@ async def test_old_snapshots_cannot_be_asked_for() -> None:
         )
 
 
-async def test_joiners_during_a_rotation_get_both_roots_and_a_certificate_of_who_signs() -> None:
+async def test_joiners_during_a_rotation_get_both_roots_and_a_certificate_of_the_signing_root() -> None:
     fixture = await a_swarm()
     await update(fixture, force_rotate=1)
     authority = CertificateAuthority(

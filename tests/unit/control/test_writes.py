@@ -17,7 +17,7 @@ def refuse(_transaction: Transaction) -> None:
 
 
 @pytest.mark.parametrize("error", [NotLeader("two:2377"), Unavailable("later"), UnknownOutcome("perhaps")])
-async def test_what_agreement_says_is_passed_on_without_asking_again(error: SwarmletError) -> None:
+async def test_a_consensus_error_is_raised_without_a_retry(error: SwarmletError) -> None:
     class Failing:
         proposals = 0
 
@@ -34,7 +34,7 @@ async def test_what_agreement_says_is_passed_on_without_asking_again(error: Swar
     assert (proposer.proposals, fixture.consensus.barriers) == (1, 0)
 
 
-async def test_a_refusal_stands_when_the_state_was_the_newest() -> None:
+async def test_a_refusal_is_confirmed_by_one_barrier() -> None:
     fixture = make_fixture()
 
     with pytest.raises(NotFound, match="not there"):
@@ -44,7 +44,9 @@ async def test_a_refusal_stands_when_the_state_was_the_newest() -> None:
 
 
 @pytest.mark.parametrize("change", [refuse, lambda t: None], ids=["refused", "changes nothing"])
-async def test_a_manager_that_no_longer_leads_decides_nothing(change: Callable[[Transaction], None]) -> None:
+async def test_a_deposed_leader_raises_not_leader_for_refused_and_empty_writes(
+    change: Callable[[Transaction], None],
+) -> None:
     fixture = make_fixture()
 
     async def barrier() -> None:
@@ -56,7 +58,7 @@ async def test_a_manager_that_no_longer_leads_decides_nothing(change: Callable[[
         await fixture.control._commit("once", change)
 
 
-async def test_the_index_of_a_write_is_where_it_was_done() -> None:
+async def test_a_repeated_write_returns_its_first_index_and_an_empty_one_the_applied_index() -> None:
     fixture = make_fixture()
 
     first = await fixture.control._commit("first", lambda t: t.create(pb.Config(id="a")))
@@ -66,7 +68,7 @@ async def test_the_index_of_a_write_is_where_it_was_done() -> None:
     assert await fixture.control._commit("nothing", lambda t: None) == fixture.store.applied_index
 
 
-async def test_what_changed_nothing_is_asked_again_of_the_newest_state() -> None:
+async def test_an_empty_write_is_evaluated_again_after_a_barrier() -> None:
     fixture = make_fixture()
 
     async def barrier() -> None:

@@ -122,7 +122,7 @@ def play(tmp_path):
 
 
 @pytest.mark.parametrize(("has_snapshot", "size"), [(False, 0), (True, 55)])
-def test_the_protocol_decides_by_the_size_of_the_snapshot_on_disk(play, has_snapshot, size):
+def test_the_due_check_gets_the_size_of_the_snapshot_on_disk(play, has_snapshot, size):
     assert play(Rig.round, has_snapshot=has_snapshot).told == {"kept_bytes": [size]}
 
 
@@ -159,7 +159,7 @@ def test_a_snapshot_replaces_only_an_older_one(play, has_snapshot, indexes, kept
 
 @pytest.mark.parametrize("work", ["snapshot", "rewrite"])
 @pytest.mark.parametrize(("seconds", "attempts"), [(9.99, 1), (10.01, 2)])
-def test_work_that_the_disk_refused_is_tried_again_after_ten_seconds(
+def test_a_failed_snapshot_or_rewrite_is_retried_after_ten_seconds(
     play, monkeypatch, work, seconds, attempts
 ):
     async def story(rig):
@@ -292,7 +292,7 @@ def test_a_snapshot_that_is_not_the_one_announced_is_refused(play):
     play(story)
 
 
-def test_a_whole_snapshot_that_a_newer_one_overtook_is_not_installed(play):
+def test_a_complete_but_superseded_snapshot_is_not_installed(play):
     async def story(rig):
         async def answer_late(call):
             result = call()

@@ -47,7 +47,7 @@ def test_a_gap_between_terms_is_no_stall(terms):
     assert record_gaps(Conditions(), "peer", [2.0] * 3, terms) == 0.0
 
 
-def test_the_worst_link_counts():
+def test_the_reported_stall_is_that_of_the_worst_link():
     conditions = Conditions()
     record_gaps(conditions, "worse", [3.5] * 3)
 
@@ -55,7 +55,7 @@ def test_the_worst_link_counts():
     assert conditions.report(11.0).stall_seconds == 3.0
 
 
-def test_stalls_count_for_a_minute_and_are_counted_again_once_a_second():
+def test_stalls_expire_after_a_minute_and_are_recomputed_once_a_second():
     conditions = Conditions()
     record_gaps(conditions, "peer", [2.0] * 3)
 

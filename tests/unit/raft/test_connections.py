@@ -104,7 +104,7 @@ class Caller:
     ],
     ids=["unreachable", "least jitter", "own error", "defect", "not let in", "silent", "let in once"],
 )
-def test_calls_are_repeated_ever_more_slowly_until_one_is_let_in(answers, jitter, times):
+def test_connecting_is_retried_with_backoff_until_the_peer_accepts(answers, jitter, times):
     with capture_logs() as logs:
         caller = run_virtually(lambda: Caller(*answers, jitter=jitter).call(times[-1] + 0.01))
 
@@ -130,7 +130,7 @@ def not_verified(code):
     ],
     ids=["not yet valid", "expired", "not let in", "another swarm's", "gone since", "let in since"],
 )
-def test_the_node_is_told_of_a_peer_that_answers_in_vain(answers, cause):
+def test_the_node_is_notified_why_a_reachable_peer_fails_the_handshake(answers, cause):
     caller = run_virtually(lambda: Caller(*answers).call(1.0))
 
     assert (caller.refusal and caller.refusal.cause) == cause
@@ -140,7 +140,7 @@ def test_the_node_is_told_of_a_peer_that_answers_in_vain(answers, cause):
     ("answer", "is_aborted"),
     [([b"\x01"], False), ([b"\x00"], True), ([b"\x02"], True), ([b"\x01", b"\x01"], True)],
 )
-def test_a_peer_answers_with_one_byte_and_nothing_else(answer, is_aborted):
+def test_any_reply_but_the_single_accept_byte_aborts_the_connection(answer, is_aborted):
     async def story():
         caller = await Caller(answer).call()
 
@@ -153,7 +153,7 @@ def test_a_peer_answers_with_one_byte_and_nothing_else(answer, is_aborted):
 @pytest.mark.parametrize(
     ("error", "event"), [(None, "disconnected"), (OSError(), "disconnected"), (TimeoutError(), "timed out")]
 )
-def test_the_node_is_told_whether_a_connection_ended_by_a_timeout(error, event):
+def test_the_node_is_notified_whether_a_connection_ended_by_a_timeout(error, event):
     async def story():
         caller = await Caller([b"\x01"]).call(60)
 
@@ -187,7 +187,7 @@ def test_a_connection_lasts_while_its_peer_has_the_same_address(peers, aborted):
     run_virtually(story)
 
 
-def test_messages_go_in_the_released_format_to_the_peers_that_let_the_caller_in():
+def test_messages_are_sent_in_the_released_format_only_to_peers_that_accepted():
     async def story():
         caller = await Caller([b"\x01"], [b"\x01"], []).call(b="b:5", c="c:5", silent="d:5")
 
@@ -247,7 +247,7 @@ def test_closing_ends_every_connection_that_has_not_ended_by_itself():
     assert [(end.written, end.is_aborted) for end in ends] == [(b"\x01", False), *[(b"\x01", True)] * 2]
 
 
-async def test_reading_pauses_once_each_time_that_there_is_no_room():
+async def test_reading_pauses_once_each_time_that_the_inbox_is_full():
     room = None
     end = End(PeerStreams(lambda *_: room).accept("a"))
     end.protocol.data_received(TERM_7)

@@ -123,7 +123,7 @@ def test_a_long_backlog_is_applied_without_a_pause(follower):
     assert len(follower.machine.operations) == 600
 
 
-def test_a_changed_spec_applies_to_the_settings_of_the_start(leader):
+def test_a_new_raft_config_scales_the_initial_settings_not_the_current_ones(leader):
     leader.node.configure(pb.RaftConfig(heartbeat_tick=4))
     leader.node.configure(pb.RaftConfig(heartbeat_tick=2))
 
@@ -193,7 +193,7 @@ def test_an_election_that_became_due_during_a_sync_begins_at_its_end(follower):
     assert len(follower.take("request_vote")) == 1
 
 
-def test_messages_from_the_end_of_a_sync_do_not_wait_for_the_next_one(follower):
+def test_messages_produced_at_the_end_of_a_sync_are_sent_before_the_next_sync(follower):
     follower.sync_seconds = 2.0
     follower.hear_leader("n1", NOOP)
     follower.hear("n3", term=7, request_vote=pb.RequestVote(last_log_index=9, last_log_term=6))
@@ -288,7 +288,7 @@ def test_a_write_and_a_read_wait_for_no_timer(leader):
     assert leader.call(leader.node.barrier()).result() is None
 
 
-def test_a_write_is_given_up_after_ten_seconds_and_may_still_be_applied(leader):
+def test_a_write_times_out_after_ten_seconds_and_may_still_be_applied(leader):
     leader.answers = {"n1": confirms_no_entry}
     write = leader.call(leader.node.propose(b"6"))
 
@@ -301,7 +301,7 @@ def test_a_write_is_given_up_after_ten_seconds_and_may_still_be_applied(leader):
 
 
 @pytest.mark.parametrize(("election_tick", "seconds"), [(10, 10.0), (100, 15.0)])
-def test_a_read_is_given_up_after_ten_seconds_or_a_longer_election_timeout(leader, election_tick, seconds):
+def test_a_read_times_out_after_ten_seconds_or_a_longer_election_timeout(leader, election_tick, seconds):
     leader.node.configure(pb.RaftConfig(election_tick=election_tick))
     leader.answers = {"n1": confirms_nothing}
 
@@ -321,7 +321,7 @@ def test_a_read_is_answered_by_the_confirmation_of_a_later_round(leader):
     assert read.result() is None
 
 
-def test_ten_thousand_writes_may_wait(leader):
+def test_a_write_is_refused_when_ten_thousand_are_queued(leader):
     writes = [leader.node.propose(b"") for _ in range(10_001)]
 
     for write in writes[:-1]:
@@ -332,7 +332,7 @@ def test_ten_thousand_writes_may_wait(leader):
     leader.running.cancel()
 
 
-def test_a_follower_tells_its_callers_when_their_entries_are_applied(follower):
+def test_wait_applied_returns_once_the_follower_has_applied_the_index(follower):
     cancelled, fifth, sixth, seventh = (follower.call(follower.node.wait_applied(i)) for i in (5, 5, 6, 7))
     cancelled.cancel()
 
@@ -373,11 +373,11 @@ def test_writes_wait_during_a_handover_and_are_then_sent_to_the_successor(leader
 
 
 @pytest.mark.parametrize("target", ["n2", "n9"])
-def test_a_handover_to_itself_or_to_a_stranger_is_refused_at_once(leader, target):
+def test_a_handover_to_itself_or_to_a_non_member_is_refused_at_once(leader, target):
     assert leader.call(leader.node.transfer_leadership(target)).result() is False
 
 
-def test_a_leadership_that_is_lost_before_the_target_has_caught_up_was_not_handed_over(leader):
+def test_a_handover_fails_if_the_leadership_is_lost_before_the_target_catches_up(leader):
     del leader.answers["n3"]
     leader.call(leader.node.propose(b"6"))
     handover = leader.call(leader.node.transfer_leadership("n3"))
@@ -388,7 +388,7 @@ def test_a_leadership_that_is_lost_before_the_target_has_caught_up_was_not_hande
 
 
 @pytest.mark.parametrize(("sync_seconds", "seconds"), [(0.0, 1.5), (2.5, 9.0), (4.0, 11.5)])
-def test_a_handover_gets_a_timeout_and_three_syncs_of_the_target(leader, sync_seconds, seconds):
+def test_a_handover_expires_after_an_election_timeout_plus_three_target_syncs(leader, sync_seconds, seconds):
     leader.hear("n3", sync=pb.SyncNotice(number=1, seconds=sync_seconds))
 
     handover = leader.call(leader.node.transfer_leadership("n3"))
@@ -401,7 +401,7 @@ def test_a_handover_gets_a_timeout_and_three_syncs_of_the_target(leader, sync_se
 # ---- what a node knows of the others
 
 
-def test_a_leader_names_itself_and_those_that_answer(leader):
+def test_a_leader_reports_itself_as_leader_and_responding_members_as_reachable(leader):
     del leader.answers["n3"]
 
     leader.wait(2.0)
@@ -510,7 +510,7 @@ def test_a_node_that_stops_answers_all_callers(leader):
 
 
 @pytest.mark.parametrize(("leaders", "count"), [([], 1), (["n1"], 3)])
-def test_the_end_is_a_change_of_the_leadership_only_if_there_was_a_leader(follower, leaders, count):
+def test_stopping_is_a_change_of_the_leadership_only_if_there_was_a_leader(follower, leaders, count):
     for name in leaders:
         follower.hear_leader(name)
 
@@ -520,7 +520,7 @@ def test_the_end_is_a_change_of_the_leadership_only_if_there_was_a_leader(follow
     assert follower.call(follower.node.leadership(0)).result() == count
 
 
-def test_a_node_that_stops_during_a_sync_finishes_it_in_silence(follower):
+def test_a_node_that_stops_during_a_sync_finishes_it_and_sends_nothing(follower):
     follower.sync_seconds = 1.0
     follower.hear_leader("n1", NOOP)
 
@@ -546,7 +546,7 @@ def test_a_defect_stops_the_node_at_any_point_of_a_sync(follower, commands, sync
         follower.running.result()
 
 
-def test_a_node_says_that_it_stops_because_of_its_disk(follower):
+def test_a_disk_error_stops_the_node_with_the_cause(follower):
     follower.files.journal.sync = mock.Mock(side_effect=OSError(errno.ENOSPC, "No space left"))
 
     follower.hear_leader("n1", NOOP)

@@ -16,7 +16,7 @@ def tick(bob, seconds=0.25):
     return [each for each in bob.take_sent() if not each.message.HasField("sync")]
 
 
-def test_all_peers_are_told_of_a_sync_in_a_reply_of_no_term():
+def test_a_sync_notice_goes_to_all_peers_in_an_append_reply_without_a_term():
     bob = DrivenCore()
 
     bob.tick_during_sync(7, 0.25)
@@ -84,7 +84,7 @@ def test_a_manager_in_a_later_term_confirms_no_round_of_its_former_leader():
     assert tick(DrivenCore().follow().stand()) == []
 
 
-def test_a_new_manager_has_no_leader_to_answer():
+def test_a_manager_without_a_log_sends_no_append_reply_during_a_sync():
     assert tick(DrivenCore(members="")) == []
 
 
@@ -153,7 +153,7 @@ def test_a_leader_that_has_lost_its_majority_names_no_successor():
         (60.0, (306, 306), 15.0, None),
     ],
 )
-def test_a_leader_makes_way_if_a_majority_has_much_faster_disks(seconds, confirmed, sync_of_cat, successor):
+def test_a_leader_hands_over_if_a_majority_has_much_faster_disks(seconds, confirmed, sync_of_cat, successor):
     bob = DrivenCore().win()
     bob.hear_confirmation("ann", 304)
     bob.run()
@@ -173,7 +173,7 @@ def test_a_leader_makes_way_if_a_majority_has_much_faster_disks(seconds, confirm
 @pytest.mark.parametrize(
     ("answering", "state"), [("ann cat", LEADER), ("ann cat dan", FOLLOWER), ("ann cat dan eve", FOLLOWER)]
 )
-def test_a_leader_makes_way_only_if_a_majority_answers_without_it(answering, state):
+def test_a_leader_hands_over_only_if_a_majority_answers_without_it(answering, state):
     bob = DrivenCore(FIVE).lead()
     bob.time += 1.25
     for peer in answering.split():

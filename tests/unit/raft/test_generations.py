@@ -89,7 +89,7 @@ def test_an_old_leader_is_not_followed_before_the_new_group_has_its_own(reborn: 
     assert reborn.players["a"].log() == [b"before"]
 
 
-def test_an_old_manager_is_told_that_it_is_none_any_more(reborn: Group) -> None:
+def test_managers_of_the_old_generation_learn_that_they_are_superseded(reborn: Group) -> None:
     deepen(reborn)
     lead_alone(reborn)
 
@@ -114,7 +114,7 @@ def test_an_old_candidate_gets_no_vote_and_raises_no_term(reborn: Group) -> None
     assert (reborn.core("a").state, reborn.core("a").term) == (LEADER, term)
 
 
-def test_a_new_manager_that_is_still_reading_the_old_log_is_a_full_learner(reborn: Group) -> None:
+def test_a_new_manager_can_join_the_new_generation_and_gets_the_old_entries(reborn: Group) -> None:
     lead_alone(reborn)
 
     reborn.core("a").add_learner(pb.RaftMember(node_id="d", address="d"))
@@ -155,7 +155,7 @@ def test_a_restarted_manager_remembers_its_generation_also_from_a_snapshot(rebor
     assert reborn.core("a").generation == header.generation == 1
 
 
-def test_an_old_manager_ends_when_it_is_told_of_a_newer_group_and_of_no_other(reborn: Group) -> None:
+def test_a_manager_is_superseded_only_by_a_higher_generation(reborn: Group) -> None:
     generation = reborn.core("b").generation
 
     reborn.core("b").observe_generation(generation)

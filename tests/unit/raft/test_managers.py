@@ -18,7 +18,7 @@ from swarmlet.raft import membership
 from tests.unit.raft.managers import SETTINGS, eventually, managers
 
 
-async def test_three_managers_agree(tmp_path: Path) -> None:
+async def test_three_managers_apply_the_same_writes(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
 
@@ -47,7 +47,7 @@ async def test_a_manager_joins_whose_snapshot_needs_many_parts(tmp_path: Path) -
 
 
 @pytest.mark.integration
-async def test_the_cluster_goes_on_when_the_leader_is_gone_and_takes_it_back(tmp_path: Path) -> None:
+async def test_writes_continue_after_the_leader_stops_and_it_catches_up_on_restart(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         first = await group.leader()
         await first.node.propose(b"before")
@@ -76,7 +76,7 @@ async def test_a_manager_that_is_not_reachable_does_not_hold_up_the_others(tmp_p
 
 
 @pytest.mark.integration
-async def test_a_demoted_manager_is_told_and_can_come_back(tmp_path: Path) -> None:
+async def test_a_demoted_manager_is_notified_and_can_rejoin(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
         gone = next(m for m in group.running.values() if m is not leader)
@@ -117,7 +117,9 @@ async def test_a_member_that_lags_comes_back_under_a_new_address(tmp_path: Path)
 
 @pytest.mark.integration
 @pytest.mark.parametrize("staying", ["leader", "follower"])
-async def test_all_but_one_that_move_at_once_find_each_other(tmp_path: Path, staying: str) -> None:
+async def test_the_group_recovers_when_all_managers_but_one_change_address(
+    tmp_path: Path, staying: str
+) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
         await leader.node.propose(b"before")
@@ -143,7 +145,7 @@ async def test_all_but_one_that_move_at_once_find_each_other(tmp_path: Path, sta
 
 
 @pytest.mark.integration
-async def test_nobody_is_removed_whom_the_majority_needs(tmp_path: Path) -> None:
+async def test_a_removal_that_would_lose_the_quorum_is_refused(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
         lost, needed = (name for name in group.running if name != leader.name)
@@ -160,7 +162,7 @@ async def test_nobody_is_removed_whom_the_majority_needs(tmp_path: Path) -> None
 
 
 @pytest.mark.integration
-async def test_a_joiner_that_cannot_be_reached_is_given_up_and_never_counts(
+async def test_an_unreachable_joiner_is_abandoned_and_never_becomes_a_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with managers(tmp_path, "a", "b") as group:
@@ -182,7 +184,7 @@ async def test_a_joiner_that_cannot_be_reached_is_given_up_and_never_counts(
         await eventually(lambda: other.machine.operations == [b"meanwhile"])
 
 
-async def test_many_changes_that_are_asked_for_at_once_are_made_one_by_one(tmp_path: Path) -> None:
+async def test_concurrent_membership_changes_and_writes_all_succeed(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
         joiners = [await group.start(name) for name in ("d", "e", "f", "g")]
@@ -232,7 +234,7 @@ async def test_the_lead_can_be_handed_over_under_load(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-async def test_the_lead_is_not_handed_to_somebody_who_cannot_take_it(tmp_path: Path) -> None:
+async def test_a_handover_to_a_stopped_or_unknown_manager_fails(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
         target = next(name for name in group.running if name != leader.name)
@@ -274,7 +276,7 @@ async def test_the_wire_carries_no_pickle_and_the_disk_nothing_readable(
     assert [found for data in wire for found in pickles_in(data)] == []
 
 
-def test_a_pickle_would_be_found() -> None:
+def test_the_pickle_detector_finds_a_pickle_among_other_bytes() -> None:
     assert pickles_in(b"noise" + pysyncobj.pickle.dumps({"type": "append_entries"}) + b"noise")
 
 

@@ -33,7 +33,7 @@ def operations(node: RaftNode) -> list[bytes]:
     return cast(ListMachine, node._machine).operations
 
 
-async def test_a_manager_alone_commits_and_finds_everything_again(tmp_path: Path) -> None:
+async def test_a_single_manager_commits_and_keeps_its_writes_across_a_restart(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     async with running(node):
         assert await node.propose(b"1") == 1
@@ -45,7 +45,7 @@ async def test_a_manager_alone_commits_and_finds_everything_again(tmp_path: Path
         assert await again.propose(b"2") == 2
 
 
-async def test_a_manager_alone_leads_without_waiting_for_a_leader(tmp_path: Path) -> None:
+async def test_a_single_manager_leads_without_waiting_for_the_election_timeout(tmp_path: Path) -> None:
     patient = RaftSettings(election_seconds_min=3600.0, election_seconds_max=7200.0)
     node = new_node(tmp_path / "raft", settings=patient)
 
@@ -66,7 +66,7 @@ def hanging_disk() -> Iterator[None]:
 
 
 @pytest.mark.integration
-async def test_a_manager_of_several_does_not_lead_while_its_disk_hangs(tmp_path: Path) -> None:
+async def test_a_leader_with_peers_steps_down_while_its_disk_hangs(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     async with running(node):
         # The other one answers, until the disk hangs.
@@ -86,7 +86,7 @@ async def test_a_manager_of_several_does_not_lead_while_its_disk_hangs(tmp_path:
 
 
 @pytest.mark.integration
-async def test_a_manager_alone_waits_for_its_disk(tmp_path: Path) -> None:
+async def test_a_single_manager_keeps_leading_while_its_disk_hangs(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     async with running(node):
         with hanging_disk():
@@ -96,7 +96,7 @@ async def test_a_manager_alone_waits_for_its_disk(tmp_path: Path) -> None:
         assert await write == 1
 
 
-async def test_a_manager_that_does_not_keep_up_asks_others_to_wait(tmp_path: Path) -> None:
+async def test_a_full_inbox_applies_backpressure_until_the_sync_ends(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     async with running(node):
         with hanging_disk():
@@ -281,7 +281,7 @@ async def test_a_snapshot_that_cannot_be_taken_is_tried_again_but_not_at_once(
         await eventually(lambda: node.core._snapshot_index > 1)
 
 
-async def test_the_leaders_snapshot_and_ones_own_are_never_mixed(tmp_path: Path) -> None:
+async def test_snapshots_are_stored_one_at_a_time_and_the_newest_wins(tmp_path: Path) -> None:
     """One's own is still being put in its place, slowly, when a newer one comes from the leader."""
     node = new_node(tmp_path / "raft")
     file = node._files.snapshot_file
@@ -424,7 +424,7 @@ async def test_a_defect_in_the_protocol_stops_the_manager_loudly(tmp_path: Path)
         assert not node.is_leader
 
 
-async def test_a_manager_that_never_took_part_leaves_no_threads(tmp_path: Path) -> None:
+async def test_closing_a_node_that_never_ran_leaves_no_threads(tmp_path: Path) -> None:
     before = {*threading.enumerate()}
     node = new_node(tmp_path / "raft")
 
@@ -433,7 +433,7 @@ async def test_a_manager_that_never_took_part_leaves_no_threads(tmp_path: Path) 
     assert not [t for t in threading.enumerate() if t not in before and t.name.startswith("raft")]
 
 
-async def test_who_waits_for_another_leader_for_a_while_only_is_forgotten(tmp_path: Path) -> None:
+async def test_cancelled_leadership_waiters_are_removed(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft")
     async with running(node):
         seen = await node.leadership(0)

@@ -28,7 +28,7 @@ def test_a_peer_that_never_answered_is_unreachable_since_the_beginning() -> None
     assert a_contact("b").unreachable({"b", "c"}, 5.0) == {"c": 5.0}
 
 
-def test_a_broken_connection_counts_from_its_end() -> None:
+def test_a_peer_is_unreachable_since_its_connection_broke() -> None:
     contact = a_contact("b", "c")
 
     contact.disconnected("c", 10.0)
@@ -45,7 +45,7 @@ def test_a_peer_that_is_back_is_reachable() -> None:
     assert contact.unreachable({"b", "c"}, 100.0) == {}
 
 
-def test_followers_may_be_silent_to_each_other_while_somebody_leads() -> None:
+def test_a_connected_but_silent_peer_is_reachable_while_there_is_a_leader() -> None:
     contact = a_contact("b", "c")
 
     contact.record_contact("b", 99.0)
@@ -53,7 +53,7 @@ def test_followers_may_be_silent_to_each_other_while_somebody_leads() -> None:
     assert contact.unreachable({"b", "c"}, 100.0) == {}
 
 
-def test_without_a_leader_who_does_not_answer_is_unreachable_however_connected() -> None:
+def test_without_a_leader_a_connected_but_silent_peer_is_unreachable() -> None:
     contact = a_contact("b", "c")
     contact.leader_is(None, 10.0)
 
@@ -63,7 +63,7 @@ def test_without_a_leader_who_does_not_answer_is_unreachable_however_connected()
     assert contact.unreachable({"b", "c"}, 15.0) == {"b": 5.0}
 
 
-def test_a_connection_that_breaks_late_does_not_make_the_silence_shorter() -> None:
+def test_a_late_disconnect_does_not_reset_the_unreachable_time() -> None:
     contact = a_contact("b", "c")
     contact.leader_is(None, 10.0)
     contact.record_contact("c", 29.0)
@@ -73,7 +73,7 @@ def test_a_connection_that_breaks_late_does_not_make_the_silence_shorter() -> No
     assert contact.unreachable({"b", "c"}, 30.0) == {"b": 20.0}
 
 
-async def test_every_manager_sees_who_is_gone_and_who_is_back(tmp_path: Path) -> None:
+async def test_every_manager_sees_which_peers_stop_and_restart(tmp_path: Path) -> None:
     async with managers(tmp_path, "a", "b", "c") as group:
         leader = await group.leader()
         first, last = (m for m in group.running.values() if m is not leader)
@@ -116,9 +116,7 @@ def leaderless_since(seconds: float) -> Reachability:
     ("named_at", "now", "leader"),
     [(11.5, 12.0, ""), (11.625, 12.0, "b"), (20.0, 22.875, "b"), (20.0, 23.0, "")],
 )
-def test_a_named_leader_counts_from_half_the_silence_after_the_loss_and_for_one_silence(
-    named_at, now, leader
-):
+def test_a_peers_report_of_a_leader_is_ignored_if_too_early_or_too_old(named_at, now, leader):
     contact = leaderless_since(10.0)
 
     contact.record_leader_of("c", "b", named_at)
@@ -172,7 +170,7 @@ def test_a_peer_that_is_heard_after_its_connection_broke_gets_time_to_reconnect(
     assert contact.unreachable({"c"}, now) == expected
 
 
-def test_time_counts_only_from_the_first_round_on():
+def test_unreachable_time_counts_only_from_the_first_round_on():
     contact = Reachability(silence_seconds=2.0)
     assert contact.unreachable({"b"}, 5.0) == {"b": 0.0}
 

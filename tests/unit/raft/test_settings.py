@@ -49,6 +49,6 @@ def test_ticks_multiply_the_times_that_a_manager_began_with():
     assert settings.tuned(pb.RaftConfig(heartbeat_tick=3)) == RaftSettings(0.75, 2.25, 4.5)
 
 
-def test_settings_that_several_parts_share_cannot_be_changed():
+def test_settings_are_immutable():
     with pytest.raises(AttributeError):
         RaftSettings().heartbeat_seconds = 1.0

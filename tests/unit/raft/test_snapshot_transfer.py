@@ -154,7 +154,7 @@ def sent(state: bytes) -> bytes:
     return b"".join(encoded(COVERED, [state]))
 
 
-async def test_a_snapshot_is_taken_up_in_steps_between_which_others_have_their_turn(tmp_path: Path) -> None:
+async def test_a_snapshot_is_restored_in_steps_that_yield_to_the_event_loop(tmp_path: Path) -> None:
     state = random.Random(1).randbytes(3 << 20)
     async with rigged(tmp_path) as rig:
 
@@ -251,7 +251,7 @@ async def test_a_manager_that_stops_closes_no_file_that_a_thread_still_writes(
         assert rig.names() == ["journal", "watermark"]
 
 
-async def test_one_that_another_overtakes_is_thrown_away(tmp_path: Path) -> None:
+async def test_an_unfinished_snapshot_is_discarded_when_another_arrives(tmp_path: Path) -> None:
     async with rigged(tmp_path) as rig:
         await rig.receive(sent(b"first" * 50_000), last=False)
 

@@ -95,7 +95,7 @@ async def test_messages_arrive_in_order_and_once() -> None:
 
 
 @pytest.mark.integration
-async def test_nothing_is_read_while_too_much_waits() -> None:
+async def test_reading_pauses_while_the_receivers_inbox_is_full() -> None:
     a, b = Events(), Events()
     async with relayed() as relay, listening(b, relay), calling(a) as transport:
         transport.set_peers({"b": relay.address})
@@ -164,7 +164,7 @@ async def test_a_peer_that_speaks_another_protocol_loses_the_connection() -> Non
         server.close()
 
 
-async def test_what_was_sent_without_a_connection_is_lost() -> None:
+async def test_a_message_sent_without_a_connection_is_lost() -> None:
     a, b = Events(), Events()
     async with relayed() as relay, calling(a) as transport:
         relay.target = "127.0.0.1:1"
@@ -179,7 +179,7 @@ async def test_what_was_sent_without_a_connection_is_lost() -> None:
             assert b.terms == [2]
 
 
-async def test_nothing_survives_a_reconnect() -> None:
+async def test_messages_for_a_broken_connection_are_not_resent_after_a_reconnect() -> None:
     a, b = Events(), Events()
     async with relayed() as relay, listening(b, relay), calling(a) as transport:
         transport.set_peers({"b": relay.address})
@@ -202,7 +202,7 @@ async def test_nothing_survives_a_reconnect() -> None:
         assert [k for k, _ in a.seen] == ["connected", "disconnected", "connected"]
 
 
-def test_what_is_left_of_a_connection_is_dropped_once_the_peer_has_made_a_new_one() -> None:
+def test_data_on_an_old_connection_is_dropped_once_the_peer_reconnects() -> None:
     b = Events()
     streams = PeerStreams(b.on_message)
     first, first_end = _accepted(streams)
@@ -262,7 +262,7 @@ def test_messages_are_the_same_however_the_bytes_come_in(size: int) -> None:
     assert not end.is_aborted
 
 
-def test_a_frame_that_is_too_large_ends_the_stream_before_it_is_there() -> None:
+def test_an_oversized_frame_aborts_the_stream_at_its_header() -> None:
     b = Events()
     stream, end = _accepted(PeerStreams(b.on_message))
 
@@ -274,7 +274,7 @@ def test_a_frame_that_is_too_large_ends_the_stream_before_it_is_there() -> None:
     assert b.terms == [1]
 
 
-def test_what_is_no_message_ends_the_stream() -> None:
+def test_an_undecodable_frame_ends_the_stream() -> None:
     b = Events()
     stream, end = _accepted(PeerStreams(b.on_message))
 
@@ -284,7 +284,7 @@ def test_what_is_no_message_ends_the_stream() -> None:
     assert b.terms == [1]
 
 
-def test_streams_of_removed_peers_end_at_once_and_others_go_on() -> None:
+def test_streams_of_removed_peers_end_at_once_and_others_continue() -> None:
     b = Events()
     streams = PeerStreams(b.on_message)
     removed, removed_end = _accepted(streams, "a")
@@ -299,7 +299,7 @@ def test_streams_of_removed_peers_end_at_once_and_others_go_on() -> None:
     assert b.terms == [2]
 
 
-async def test_a_peer_that_does_not_read_is_given_up_and_little_is_kept_for_it(
+async def test_a_peer_that_does_not_read_is_disconnected_at_the_queue_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(transport_module, "QUEUE_BYTES_MAX", 1 << 20)
@@ -364,7 +364,7 @@ def test_nothing_is_written_to_a_connection_that_has_just_ended() -> None:
         runner.run(send_to_the_end())
 
 
-async def test_nothing_follows_a_message_that_was_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_sends_nothing_after_a_dropped_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport_module, "QUEUE_BYTES_MAX", 1000)
     a, b = Events(), Events()
     async with relayed() as relay, listening(b, relay), calling(a) as transport:
@@ -379,7 +379,7 @@ async def test_nothing_follows_a_message_that_was_dropped(monkeypatch: pytest.Mo
         assert 3 not in b.terms
 
 
-async def test_a_link_outlives_an_error_that_nobody_foresaw() -> None:
+async def test_connecting_is_retried_after_an_unexpected_exception() -> None:
     attempts = 0
     real = connector("a")
 

@@ -35,7 +35,7 @@ async def test_what_a_call_raises_is_raised_to_the_caller_and_the_next_call_runs
     await worker.stop()
 
 
-async def test_a_call_that_nobody_waits_for_any_more_is_finished_before_the_end() -> None:
+async def test_stop_waits_for_a_call_whose_caller_was_cancelled() -> None:
     worker = Worker("test")
     go_on, done = threading.Event(), threading.Event()
 
@@ -54,7 +54,7 @@ async def test_a_call_that_nobody_waits_for_any_more_is_finished_before_the_end(
     assert done.is_set()
 
 
-async def test_a_call_that_was_begun_reports_how_it_ended() -> None:
+async def test_begin_passes_the_calls_error_or_none_to_its_callback() -> None:
     worker = Worker("test")
     errors: list[BaseException | None] = []
 
@@ -65,7 +65,7 @@ async def test_a_call_that_was_begun_reports_how_it_ended() -> None:
     assert [type(error) for error in errors] == [type(None), SystemExit]
 
 
-async def test_a_disk_that_hangs_does_not_keep_the_process_from_ending() -> None:
+async def test_the_worker_is_a_daemon_thread() -> None:
     worker = Worker("test")
 
     thread = await worker.run(threading.current_thread)

@@ -68,7 +68,7 @@ async def test_a_unit_is_never_split() -> None:
     assert sizes_of(proposer) == [nearly, nearly + 5, CHANGES_MAX + 5, 1]
 
 
-async def test_a_unit_that_no_longer_holds_is_left_out_whole() -> None:
+async def test_a_unit_that_fails_is_left_out_whole() -> None:
     store = make_store(service := a_service("web"))
     proposer = local(store)
 
@@ -93,7 +93,7 @@ async def test_a_unit_that_no_longer_holds_is_left_out_whole() -> None:
     assert len(store.view.tasks) == 3
 
 
-async def test_two_units_that_want_one_name_do_not_lose_the_others() -> None:
+async def test_a_name_conflict_drops_only_the_conflicting_unit() -> None:
     store = make_store()
     local(store)
 
@@ -132,7 +132,7 @@ async def test_units_see_what_units_before_them_did_to_an_object() -> None:
     assert sizes_of(proposer) == [1]
 
 
-async def test_nothing_to_do_is_not_proposed() -> None:
+async def test_a_batch_without_changes_is_not_proposed() -> None:
     store = make_store()
     proposer = local(store)
 
@@ -142,7 +142,7 @@ async def test_nothing_to_do_is_not_proposed() -> None:
     assert proposer.log == []
 
 
-async def test_what_agreement_raises_is_passed_on() -> None:
+async def test_a_consensus_error_is_raised_to_the_caller() -> None:
     class Gone:
         async def propose(self, data: bytes) -> object:
             raise Unavailable("no majority")
@@ -188,7 +188,7 @@ async def test_batches_and_updates_that_race_lose_nothing(seed: int) -> None:
         max_size=12,
     )
 )
-def test_all_units_that_hold_are_committed_in_order_within_the_limits(
+def test_all_valid_units_are_committed_in_order_within_the_limits(
     shapes: list[tuple[int, int, bool]],
 ) -> None:
     store = make_store()

@@ -52,18 +52,18 @@ def a_task(created, updated, index):
         (AHEAD_AND_BACK, (105, 110, 25), 105),
     ],
 )
-def test_a_time_is_moved_by_the_steps_after_it(steps, task, created):
+def test_a_stored_time_is_shifted_by_later_clock_steps(steps, task, created):
     assert steps_of(*steps).task(a_task(*task)).created_at.seconds == at(created).timestamp()
 
 
-def test_a_task_of_a_trial_is_not_moved():
+def test_a_task_without_an_update_time_is_not_shifted():
     task = a_task(595, 0, 1)
     task.ClearField("updated_at")
 
     assert steps_of((10, 0, 600)).task(task) is task
 
 
-def test_a_service_stays_stopped_for_as_long_as_its_backup_may_take():
+def test_a_backups_stopped_until_time_is_shifted_by_a_clock_step():
     service = pb.Service(version=pb.Version(index=5))
     service.updated_at.FromDatetime(at(-5))
     service.backup_status.started_at.FromDatetime(at(-5))

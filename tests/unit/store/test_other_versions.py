@@ -32,7 +32,7 @@ async def test_a_field_of_a_later_version_survives_changes_and_snapshots() -> No
     assert service.SerializeToString().endswith(b"later")
 
 
-def test_a_snapshot_of_a_later_state_is_refused_and_changes_nothing() -> None:
+def test_a_snapshot_of_a_higher_feature_level_is_refused_and_changes_nothing() -> None:
     later = make_store(a_cluster("later", feature_level=3), feature_level=3)
     store = make_store(a_cluster("present"), feature_level=2)
 

@@ -44,7 +44,7 @@ async def test_concurrent_updates_of_one_object_are_all_kept(seed: int) -> None:
     assert stored(store, service).spec.mode.replicated.replicas == 30
 
 
-async def test_who_creates_a_name_second_is_told_so() -> None:
+async def test_of_concurrent_creates_of_one_name_all_but_one_raise_already_exists() -> None:
     store = make_store()
     store.attach(InterleavingProposer(store, random.Random(1)))
 
@@ -62,7 +62,7 @@ class InUse(Exception):
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_nobody_removes_what_somebody_takes_into_use_at_the_same_moment(seed: int) -> None:
+async def test_a_removal_and_a_concurrent_new_reference_never_both_succeed(seed: int) -> None:
     rng = random.Random(seed)
     network, secret, config = a_network(), a_secret(), a_config()
     store = make_store(network, secret, config, service := a_service("late"))
@@ -116,7 +116,7 @@ async def test_no_task_is_given_to_a_node_that_was_removed_meanwhile() -> None:
     assert "no longer exists" in str(refused)
 
 
-async def test_who_is_never_fast_enough_gives_up_with_a_conflict() -> None:
+async def test_an_update_that_always_loses_the_race_raises_conflict_at_the_retry_limit() -> None:
     store = make_store(service := a_service())
     local = LocalProposer(store)
 
@@ -188,7 +188,7 @@ async def test_the_oldest_operations_are_forgotten(monkeypatch: pytest.MonkeyPat
     assert [store.operation_index(name) for name in ("a", "b", "c")] == [None, 2, 3]
 
 
-def test_entries_without_an_operation_id_are_told_apart() -> None:
+def test_entries_without_an_operation_id_are_not_deduplicated() -> None:
     store = make_store()
     for name in ("one", "two"):
         entry = pb.Transaction()

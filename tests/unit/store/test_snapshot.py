@@ -51,7 +51,7 @@ def all_objects(store: Store) -> list[pb.StoreObject]:
     return [wrap(value) for table in store.view.all_tables() for value in table]
 
 
-def test_a_restored_store_holds_the_same() -> None:
+def test_a_restored_store_holds_the_same_objects_and_indexes() -> None:
     store = a_full_store()
     other = an_empty_store()
 
@@ -75,7 +75,7 @@ def test_an_empty_store_has_an_empty_snapshot() -> None:
     assert store.applied_index == 9
 
 
-async def test_a_snapshot_is_of_the_moment_it_was_taken() -> None:
+async def test_a_snapshot_excludes_later_changes() -> None:
     store = make_store(kept := a_service("kept"))
     parts = store.snapshot()
     await store.update(lambda tx: tx.delete(pb.Service, kept.id), operation_id="later")
@@ -105,7 +105,7 @@ async def test_the_same_log_gives_the_same_bytes() -> None:
 @pytest.mark.parametrize(
     "data", [b"\xff\xff\xff", pb.StoreSnapshot(objects=[pb.StoreObject()]).SerializeToString()]
 )
-def test_what_is_no_snapshot_is_refused_and_changes_nothing(data: bytes) -> None:
+def test_a_malformed_snapshot_is_refused_and_changes_nothing(data: bytes) -> None:
     store = a_full_store()
     before = b"".join(store.snapshot())
 
@@ -119,7 +119,7 @@ def test_what_is_no_snapshot_is_refused_and_changes_nothing(data: bytes) -> None
 @pytest.mark.integration
 @settings(max_examples=40, deadline=None)
 @given(st.integers(1, 2000))
-def test_it_does_not_matter_how_the_bytes_are_split(size: int) -> None:
+def test_a_restore_gives_the_same_state_for_any_chunk_size(size: int) -> None:
     store, other = a_full_store(), an_empty_store()
     data = b"".join(store.snapshot())
     restoring = other.begin_restore(7)
@@ -146,7 +146,7 @@ def test_a_snapshot_that_ends_within_an_object_changes_nothing() -> None:
     assert other.applied_index == 1
 
 
-def test_letting_go_of_what_was_replaced_takes_nothing_from_what_is_there() -> None:
+def test_freeing_the_replaced_state_leaves_the_restored_one_intact() -> None:
     store, other = a_full_store(), a_full_store()
     restoring = other.begin_restore(7)
     restoring.feed(b"".join(store.snapshot()))
@@ -169,6 +169,6 @@ def test_a_large_state_is_encoded_in_small_parts() -> None:
 
 
 @pytest.mark.parametrize("data", [b"\x0a" + b"\xff" * 12, b"\x0a\xff\xff\xff\xff\x7f", b"\x12\x02\xff\xff"])
-def test_lengths_that_cannot_be_are_refused_at_once(data: bytes) -> None:
+def test_invalid_length_prefixes_are_refused_at_once(data: bytes) -> None:
     with pytest.raises(ValueError, match="not a snapshot"):
         an_empty_store().begin_restore(1).feed(data)

@@ -29,7 +29,7 @@ def test_services_are_found_by_what_they_use() -> None:
     assert view.services.find("network", "unknown") == []
 
 
-async def test_tasks_stay_in_their_order_when_something_else_changes() -> None:
+async def test_updating_a_task_keeps_its_position_in_the_table_and_the_service_index() -> None:
     service = a_service(replicas=3)
     tasks = [a_task(service, slot, pb.TASK_STATE_STARTING) for slot in (1, 2, 3)]
     store = make_store(service, *tasks)
@@ -81,12 +81,12 @@ def test_nodes_are_found_by_hostname_and_by_the_beginning_of_their_id() -> None:
     assert [node.id for node in view.nodes.by_id_prefix("ab")] == [one.id, other.id]
 
 
-def test_kinds_have_their_words() -> None:
+def test_kind_of_returns_the_lowercase_type_name() -> None:
     assert kind_of(a_service()) == "service"
     assert kind_of(a_secret()) == "secret"
 
 
-def test_a_key_of_a_followed_index_has_another_revision_after_every_change_under_it() -> None:
+def test_an_index_keys_revision_changes_whenever_its_objects_change() -> None:
     service = a_service()
     first, second, elsewhere = (a_task(service, i, node_id=node) for i, node in enumerate(("n1", "n1", "n2")))
     tasks = make_store(service).view.tasks

@@ -10,7 +10,7 @@ import pytest
 from swarmlet.store.time_slicer import SHARED_SECONDS, TimeSlicer
 
 
-async def test_whoever_asked_first_is_first_and_others_run_in_between(
+async def test_callbacks_run_in_order_and_yield_to_the_event_loop_between_slices(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = 0.0
@@ -34,7 +34,7 @@ async def test_whoever_asked_first_is_first_and_others_run_in_between(
     assert sorted(set(done_by_turn)) == [0, 2, 4, 6]
 
 
-async def test_what_a_piece_asks_for_shares_the_turns_with_all_others(
+async def test_callbacks_scheduled_by_a_callback_are_time_sliced_too(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = 0.0
@@ -60,7 +60,7 @@ async def test_what_a_piece_asks_for_shares_the_turns_with_all_others(
     assert done_by_turn == [1, 2, 3, 4]
 
 
-async def test_what_a_piece_raises_reaches_who_asked_for_it_alone() -> None:
+async def test_a_callbacks_exception_reaches_only_its_own_caller() -> None:
     slicer = TimeSlicer()
 
     def fail() -> int:
@@ -71,7 +71,7 @@ async def test_what_a_piece_raises_reaches_who_asked_for_it_alone() -> None:
     assert [str(result) for result in results] == ["of this piece", "2"]
 
 
-async def test_a_piece_that_fails_holds_up_no_other() -> None:
+async def test_a_failing_callback_does_not_block_later_ones() -> None:
     slicer = TimeSlicer()
 
     def fail() -> None:
@@ -82,7 +82,7 @@ async def test_a_piece_that_fails_holds_up_no_other() -> None:
         assert await slicer.run(lambda: 2) == 2
 
 
-async def test_nothing_is_computed_for_who_has_gone() -> None:
+async def test_the_callback_of_a_cancelled_caller_is_skipped() -> None:
     slicer = TimeSlicer()
     done: list[int] = []
     gone, there = (asyncio.create_task(slicer.run(partial(done.append, i))) for i in range(2))

@@ -58,7 +58,7 @@ async def test_updated_object_keeps_its_creation_time() -> None:
     assert store.view.services.by_name("shop") is found
 
 
-async def test_a_change_on_which_the_state_machine_failed_is_not_called_done() -> None:
+async def test_an_update_raises_if_the_state_machine_failed_to_apply_it() -> None:
     class Failing:
         async def propose(self, _: bytes) -> object:
             """As raft returns what a defect in `apply` raised."""
@@ -73,7 +73,7 @@ async def test_a_change_on_which_the_state_machine_failed_is_not_called_done() -
     assert store.transactions == 0
 
 
-async def test_a_change_of_nothing_is_not_proposed() -> None:
+async def test_an_empty_transaction_is_not_proposed() -> None:
     store = make_store()
 
     await store.update(lambda tx: tx.view.clusters.get("none"))
@@ -106,7 +106,7 @@ async def test_objects_held_by_a_reader_are_not_changed_in_place() -> None:
     assert stored(store, service) is not before
 
 
-async def test_a_caller_may_reuse_what_it_gave() -> None:
+async def test_create_stores_a_copy_of_the_callers_object() -> None:
     store = make_store()
     service = a_service("web")
 
@@ -141,7 +141,7 @@ async def test_names_are_unique_per_kind_only() -> None:
     assert store.view.networks.by_name("front") is not None
 
 
-async def test_what_is_not_there_is_neither_updated_nor_deleted() -> None:
+async def test_updating_or_deleting_a_missing_object_raises_not_found() -> None:
     store = make_store()
 
     with pytest.raises(NotFound, match=r"service .* not found"):
@@ -150,7 +150,7 @@ async def test_what_is_not_there_is_neither_updated_nor_deleted() -> None:
         await store.update(lambda tx: tx.delete(pb.Node, "missing"))
 
 
-async def test_an_object_without_id_is_a_defect_of_the_caller() -> None:
+async def test_creating_an_object_without_an_id_raises_value_error() -> None:
     store = make_store()
 
     with pytest.raises(ValueError, match="a node without an id"):
@@ -177,14 +177,14 @@ async def test_a_change_that_is_too_large_is_refused_before_it_is_proposed() -> 
     assert store.applied_index == 0
 
 
-async def test_a_store_without_agreement_cannot_write() -> None:
+async def test_a_store_without_a_proposer_cannot_write() -> None:
     store = Store(now=lambda: NOW, rng=random.Random(0))
 
     with pytest.raises(RuntimeError, match="no proposer"):
         await store.update(lambda tx: tx.create(a_service()))
 
 
-async def test_what_agreement_raises_is_passed_on() -> None:
+async def test_a_consensus_error_is_raised_to_the_caller() -> None:
     class Gone:
         async def propose(self, data: bytes) -> object:
             raise Unavailable("no majority")
@@ -215,7 +215,7 @@ async def test_a_transaction_sees_its_own_changes() -> None:
     assert [s.spec.name if s else None for s in seen] == ["new", "renamed", None]
 
 
-async def test_changes_of_one_object_become_one() -> None:
+async def test_several_changes_of_one_object_are_merged_into_one() -> None:
     store = make_store(service := a_service("one"))
     new = a_service("x")
     brief = a_service("brief")
@@ -267,7 +267,7 @@ async def test_an_object_deleted_and_created_again_is_replaced() -> None:
     assert stored(store, service).spec.name == "two"
 
 
-async def test_a_name_passes_on_within_a_transaction() -> None:
+async def test_a_freed_name_can_be_reused_in_the_same_transaction() -> None:
     store = make_store(old := a_service("web"), other := a_service("other"))
     new = a_service("web")
 

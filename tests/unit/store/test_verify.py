@@ -145,7 +145,7 @@ def test_an_address_is_free_again_when_its_task_has_ended(tables: Tables) -> Non
     assert list(violations(tables, 1)) == []
 
 
-def test_ports_that_are_not_the_same_or_not_the_clusters_may_have_one_number(tables: Tables) -> None:
+def test_equal_ports_of_different_protocols_or_in_host_mode_are_no_violation(tables: Tables) -> None:
     tables.services.put(_publishing("tcp", 53))
     tables.services.put(_publishing("udp", 53, pb.PORT_PROTOCOL_UDP))
     tables.services.put(_publishing("host", 80, mode=pb.PUBLISH_MODE_HOST))
@@ -154,7 +154,7 @@ def test_ports_that_are_not_the_same_or_not_the_clusters_may_have_one_number(tab
     assert list(violations(tables, 1)) == []
 
 
-def test_a_slot_may_have_its_next_task_already_and_any_number_that_stop(tables: Tables) -> None:
+def test_two_active_tasks_and_any_stopping_ones_in_a_slot_are_no_violation(tables: Tables) -> None:
     (node,), (service,) = tables.nodes, tables.services
     tables.tasks.put(a_task(service, node_id=node.id))
     for _ in range(3):
@@ -163,7 +163,7 @@ def test_a_slot_may_have_its_next_task_already_and_any_number_that_stop(tables: 
     assert list(violations(tables, 1)) == []
 
 
-def test_references_to_what_was_removed_are_loose_ends(tables: Tables) -> None:
+def test_references_to_removed_objects_are_dangling_but_no_violation(tables: Tables) -> None:
     (node,), (service,) = tables.nodes, tables.services
     tables.nodes.remove(node.id)
     tables.services.remove(service.id)

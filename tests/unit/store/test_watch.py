@@ -40,7 +40,7 @@ async def test_watcher_sees_what_comes_after_its_view_and_nothing_before() -> No
     assert [c.index for c in changes] == [2, 2, 3]
 
 
-async def test_changes_carry_what_was_and_what_is() -> None:
+async def test_changes_carry_the_old_and_the_new_object() -> None:
     store = make_store(service := a_service("old"))
     old = stored(store, service)
 
@@ -103,7 +103,7 @@ async def test_a_refused_transaction_is_not_seen() -> None:
     assert names(changes) == ["after"]
 
 
-async def test_slow_watcher_is_told_once_and_goes_on_from_there(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_watcher_overflows_once_and_then_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "QUEUE_CHANGES_MAX", 3)
     store = make_store()
 
@@ -124,7 +124,7 @@ async def test_slow_watcher_is_told_once_and_goes_on_from_there(monkeypatch: pyt
     assert seen == ["a", "b", "c", "d", "e", "f"]
 
 
-async def test_a_queue_at_its_bound_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_queue_at_its_bound_does_not_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "QUEUE_CHANGES_MAX", 3)
     store = make_store()
 
@@ -134,7 +134,7 @@ async def test_a_queue_at_its_bound_is_not_lost(monkeypatch: pytest.MonkeyPatch)
         assert names(await watcher.next()) == ["a", "b", "c"]
 
 
-async def test_restoring_a_snapshot_tells_every_watcher_to_start_over() -> None:
+async def test_restoring_a_snapshot_raises_overflow_in_every_watcher() -> None:
     store = make_store(a_node())
     data = b"".join(store.snapshot())
 
@@ -148,7 +148,7 @@ async def test_restoring_a_snapshot_tells_every_watcher_to_start_over() -> None:
     assert len(store.view.services) == 0
 
 
-async def test_a_filter_that_fails_costs_only_its_own_watcher() -> None:
+async def test_a_filter_that_fails_overflows_only_its_own_watcher() -> None:
     store = make_store()
 
     def broken(change: ObjectChange) -> bool:
@@ -162,7 +162,7 @@ async def test_a_filter_that_fails_costs_only_its_own_watcher() -> None:
             await bad.next()
 
 
-async def test_a_watcher_that_left_is_told_nothing_more() -> None:
+async def test_a_closed_watcher_gets_no_more_changes() -> None:
     store = make_store()
     seen: list[ObjectChange] = []
 

@@ -13,7 +13,7 @@ LINES = [f"line {number}" for number in range(20)]
 @pytest.mark.parametrize(
     "after", [LINES, [], ["first", *LINES], LINES[:-1], [*LINES[:3], "new", *LINES[4:15], *LINES[16:]]]
 )
-def test_it_is_what_diff_prints(after):
+def test_the_output_equals_a_unified_diff(after):
     expected = [*difflib.unified_diff(LINES, after, n=2, lineterm="")][2:]
 
     assert difference("\n".join(LINES), "\n".join(after)) == expected
@@ -31,7 +31,7 @@ def test_a_few_changes_are_found_among_lines_that_repeat():
     assert [line for line in lines if line[0] in "+-"] == [f"+new {number}" for number in range(20)]
 
 
-def test_texts_that_take_too_long_to_compare_get_a_longer_difference_that_is_still_true():
+def test_texts_too_costly_to_compare_still_get_a_correct_diff():
     chance = random.Random(1)
     before, after = ([f"#{chance.randrange(150)}" for _ in range(100_000)] for _ in range(2))
 

@@ -16,7 +16,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(enginesettings, "PID_FILE", tmp_path / "docker.pid")
 
 
-def test_the_file_comes_before_the_unit(tmp_path):
+def test_daemon_json_takes_precedence_over_the_systemd_unit(tmp_path):
     config = {"dns": ["192.0.2.1", "nonsense", 7], "proxies": {"https-proxy": "http://file:3128"}}
     (tmp_path / "daemon.json").write_text(json.dumps(config))
     unit = '[Service]\nEnvironment="HTTPS_PROXY=http://unit" "HTTP_PROXY=http://a%%40b@unit" no_proxy=.test\n'
@@ -28,7 +28,7 @@ def test_the_file_comes_before_the_unit(tmp_path):
     assert settings.proxies() == {"https": "http://file:3128", "http": "http://a%40b@unit", "no": ".test"}
 
 
-def test_flags_and_environment_of_the_process_count(tmp_path):
+def test_settings_are_read_from_the_flags_and_environment_of_dockerd(tmp_path):
     (tmp_path / "other.json").write_text('{"insecure-registries": ["r.test"]}')
     flags = ["--dns", "192.0.2.1", "--dns=192.0.2.2", f"--config-file={tmp_path / 'other.json'}"]
     flags += ["--cgroup-parent", "limited.slice"]

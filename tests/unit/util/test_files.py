@@ -30,7 +30,7 @@ def test_a_file_that_cannot_be_replaced_stays_as_it_is(
     assert [p.name for p in tmp_path.iterdir()] == ["file"]
 
 
-def test_a_file_is_on_disk_before_its_name_and_its_name_before_the_return(
+def test_replacing_syncs_the_file_then_renames_it_then_syncs_the_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps: list[str] = []

@@ -21,7 +21,7 @@ from swarmlet.util.retry_after import parse_retry_after
         ("Sun, 31 Nov 1994 08:49:37 GMT", None),
     ],
 )
-def test_a_number_or_a_date_is_read_and_nothing_else(text, seconds):
+def test_only_seconds_or_an_http_date_are_parsed(text, seconds):
     assert parse_retry_after(text) == seconds
 
 

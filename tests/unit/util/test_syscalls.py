@@ -33,7 +33,7 @@ def test_processes_are_signalled_and_awaited_without_pythons_wrappers():
     subprocess.run([sys.executable, "-c", WITHOUT_OPTIONAL_CALLS], check=True, timeout=60)
 
 
-def test_children_do_not_inherit_a_file_in_memory():
+def test_a_memfd_is_not_inheritable():
     with os.fdopen(syscalls.memfd_create("key"), "wb") as file:
         assert not os.get_inheritable(file.fileno())
 

@@ -12,7 +12,7 @@ from swarmlet.util.task_set import TaskSet, cancel, first_of, run_to_completion
 TIMEOUT_SECONDS = 30.0
 
 
-async def test_cancelled_work_has_ended_before_the_caller_goes_on() -> None:
+async def test_run_to_completion_delays_cancellation_until_the_awaitable_ends() -> None:
     begun, go_on, done = threading.Event(), threading.Event(), threading.Event()
 
     def work() -> None:
@@ -33,7 +33,7 @@ async def test_cancelled_work_has_ended_before_the_caller_goes_on() -> None:
     assert done.is_set()
 
 
-async def test_the_result_and_the_error_are_those_of_the_work() -> None:
+async def test_run_to_completion_returns_the_result_or_raises_the_error() -> None:
     def fails() -> None:
         raise OSError(28, "disk full")
 
@@ -42,7 +42,7 @@ async def test_the_result_and_the_error_are_those_of_the_work() -> None:
         await run_to_completion(asyncio.to_thread(fails))
 
 
-async def test_cancelled_work_has_ended_whatever_it_does_about_it() -> None:
+async def test_cancel_waits_for_tasks_and_suppresses_their_errors() -> None:
     ended: list[str] = []
 
     async def work(name: str) -> None:
@@ -64,7 +64,7 @@ async def test_cancelled_work_has_ended_whatever_it_does_about_it() -> None:
     assert not background.tasks
 
 
-async def test_the_first_to_end_ends_the_others() -> None:
+async def test_first_of_cancels_the_other_coroutines_when_one_ends() -> None:
     cancelled = asyncio.Event()
 
     async def wait_for_ever() -> None:

@@ -26,7 +26,7 @@ TEXT = "name: café\nport: 80\n"
         TEXT.replace("\n", "\r\n").encode("utf-16"),
     ],
 )
-def test_the_text_is_the_same_however_it_was_saved(data: bytes) -> None:
+def test_all_encodings_and_line_ends_decode_to_the_same_text(data: bytes) -> None:
     assert decode(data, "a.yml") == TEXT
 
 
@@ -37,7 +37,7 @@ def test_the_text_is_the_same_however_it_was_saved(data: bytes) -> None:
         (codecs.BOM_UTF16_LE + b"a", "a.yml:1: invalid UTF-16: save the file as UTF-8"),
     ],
 )
-def test_what_cannot_be_read_is_said_with_its_line(data: bytes, message: str) -> None:
+def test_invalid_bytes_are_reported_with_their_line_number(data: bytes, message: str) -> None:
     with pytest.raises(ValueError, match="invalid") as raised:
         decode(data, "a.yml")
 

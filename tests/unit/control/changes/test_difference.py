@@ -31,7 +31,7 @@ def test_settings_are_named_as_inspect_shows_them(old, new, lines) -> None:
     assert of_containers(old, new) == lines
 
 
-def test_routes_are_known_by_their_names() -> None:
+def test_routes_are_compared_by_host_and_path_not_by_position() -> None:
     api, root = pb.Route(host="b.test", path="/api", target_port=80), pb.Route(host="b.test", target_port=80)
 
     found = differences(pb.EndpointSpec(routes=[api]), pb.EndpointSpec(routes=[root, api]))

@@ -36,7 +36,9 @@ async def diagnosed(fixture: ControlFixture, reference: str = "") -> list[pb.Dia
         ("web", Scope(("net-front", "net-ingress"), "service-web")),
     ],
 )
-def test_a_network_or_a_service_names_overlays(reference: str, scope: Scope) -> None:
+def test_a_network_or_service_reference_resolves_to_its_overlay_networks(
+    reference: str, scope: Scope
+) -> None:
     assert scope_of(make_store(FRONT, INGRESS, LOCAL, WEB).view, reference) == scope
 
 
@@ -49,7 +51,7 @@ def test_a_network_or_a_service_names_overlays(reference: str, scope: Scope) -> 
         ("net-", InvalidArgument, "ambiguous"),
     ],
 )
-async def test_what_is_on_no_overlay_is_refused_with_the_reason(
+async def test_a_reference_without_an_overlay_network_is_refused_with_the_reason(
     reference: str, error: type[Exception], text: str
 ) -> None:
     fixture = make_fixture(FRONT, INGRESS, LOCAL, a_service("alone"))
@@ -59,7 +61,7 @@ async def test_what_is_on_no_overlay_is_refused_with_the_reason(
     assert fixture.reports.asked == []
 
 
-async def test_reports_come_first_and_then_what_they_mean() -> None:
+async def test_node_reports_are_streamed_before_the_findings() -> None:
     task = a_task(WEB, node_id="one")
     task.networks_attachments.add(network=FRONT, addresses=["10.0.0.3/24"])
     nodes = a_node("alpha", id="one"), a_node("beta", id="two")
@@ -81,7 +83,7 @@ async def test_reports_come_first_and_then_what_they_mean() -> None:
     assert list(last.diagnosis.node_ids) == ["one"]
 
 
-async def test_facts_know_tasks_nodes_own_addresses_and_containers_that_no_task_made() -> None:
+async def test_facts_hold_the_addresses_of_tasks_ingress_and_standalone_containers() -> None:
     running = a_task(WEB, node_id="one")
     running.networks_attachments.add(network=FRONT, addresses=["10.0.0.3/24"])
     ended = a_task(WEB, node_id="one", state=pb.TASK_STATE_FAILED)

@@ -140,14 +140,14 @@ def test_a_container_that_drops_tcp_from_its_own_node_too_is_no_sign_of_a_broken
     assert swarm.said() == []
 
 
-def test_nothing_is_found_where_all_is_well(swarm: Swarm) -> None:
+def test_a_healthy_swarm_has_no_findings(swarm: Swarm) -> None:
     assert swarm.said() == []
 
 
 # ---- nodes
 
 
-def test_a_node_that_is_down_is_said_and_does_not_hide_the_others(swarm: Swarm) -> None:
+def test_a_node_that_is_down_is_reported_and_does_not_hide_the_others(swarm: Swarm) -> None:
     swarm.nodes["two"].status.state = pb.NODE_STATE_DOWN
     swarm.reports["two"] = pb.NodeNetworkReport(node_id="two", error="it has no session with the leader")
     for node in ("one", "three"):
@@ -160,7 +160,7 @@ def test_a_node_that_is_down_is_said_and_does_not_hide_the_others(swarm: Swarm) 
     assert down.startswith("down two * the node is Down")
 
 
-def test_a_daemon_that_cannot_be_asked_is_told_from_a_node_that_is_down(swarm: Swarm) -> None:
+def test_an_unresponsive_daemon_is_not_reported_as_a_down_node(swarm: Swarm) -> None:
     swarm.reports["two"] = pb.NodeNetworkReport(node_id="two", error="it did not answer within 20 s")
 
     (output,) = swarm.said()
@@ -194,9 +194,7 @@ def test_a_node_without_overlays_is_a_note_with_the_reason(swarm: Swarm) -> None
     ("seconds", "said"),
     [(-8, "8 s behind the leader's"), (30, "30 s ahead of the leader's"), (-1.5, ""), (1.5, "")],
 )
-def test_a_clock_that_differs_is_said_when_it_differs_by_much(
-    swarm: Swarm, seconds: float, said: str
-) -> None:
+def test_only_a_large_clock_offset_is_reported(swarm: Swarm, seconds: float, said: str) -> None:
     of = swarm.reports["two"]
     for at, moment in ((of.report.began, 0.1), (of.report.ended, 2.0)):
         at.FromDatetime(NOW + timedelta(seconds=moment + seconds))
@@ -218,7 +216,7 @@ def test_a_slow_answer_is_not_taken_for_a_wrong_clock(swarm: Swarm) -> None:
 # ---- the kernel
 
 
-def test_what_was_wrong_in_a_kernel_is_said_with_where_and_that_it_was_repaired(swarm: Swarm) -> None:
+def test_a_kernel_fault_is_reported_with_its_node_and_network_as_repaired(swarm: Swarm) -> None:
     text = "no FDB entry for 02:42:0a:00:00:03 to 192.0.2.1"
     swarm.report("two").faults.add(network_id=FRONT, kind="fdb", text=text)
 
@@ -227,7 +225,7 @@ def test_what_was_wrong_in_a_kernel_is_said_with_where_and_that_it_was_repaired(
     assert found.advice.startswith("it was repaired")
 
 
-def test_what_was_wrong_in_a_container_names_its_task(swarm: Swarm) -> None:
+def test_a_fault_in_a_container_names_its_task(swarm: Swarm) -> None:
     swarm.report("two").faults.add(network_id=FRONT, kind="service", text="lost: 1", address=TASK_AT["two"])
 
     assert swarm.said() == [f"service two {FRONT} in web.2: lost: 1"]
@@ -240,7 +238,7 @@ def test_many_faults_of_a_kind_are_one_finding(swarm: Swarm) -> None:
     assert swarm.said() == [f"fdb two {FRONT} entry 0, entry 1, entry 2 and 6 more"]
 
 
-def test_a_container_that_had_lost_its_interface_is_said(swarm: Swarm) -> None:
+def test_a_container_that_had_lost_its_interface_is_reported(swarm: Swarm) -> None:
     swarm.report("two").faults.add(
         network_id=FRONT, kind="attachment", text="the interface is gone", address=TASK_AT["two"]
     )
@@ -248,7 +246,7 @@ def test_a_container_that_had_lost_its_interface_is_said(swarm: Swarm) -> None:
     assert swarm.said() == [f"attachment two {FRONT} in web.2: the interface is gone"]
 
 
-def test_an_interface_that_goes_with_its_task_is_no_fault(swarm: Swarm) -> None:
+def test_a_missing_interface_of_a_task_that_has_just_stopped_is_no_fault(swarm: Swarm) -> None:
     swarm.report("two").faults.add(
         network_id=FRONT, kind="attachment", text="the interface is gone", address=TASK_AT["two"]
     )
@@ -259,20 +257,20 @@ def test_an_interface_that_goes_with_its_task_is_no_fault(swarm: Swarm) -> None:
     assert swarm.said() == []
 
 
-def test_a_running_task_that_its_node_knows_nothing_of_is_said(swarm: Swarm) -> None:
+def test_a_running_task_missing_from_its_nodes_report_is_reported_as_unattached(swarm: Swarm) -> None:
     del swarm.report("two").networks[0]
 
     assert swarm.said() == [f"unattached two {FRONT} not attached to the network: web.2"]
 
 
-def test_a_task_with_addresses_of_both_families_is_known_by_one(swarm: Swarm) -> None:
+def test_a_dual_stack_task_counts_as_attached_if_one_address_is_reported(swarm: Swarm) -> None:
     both = {NetworkIP(FRONT, "fd00::3"): swarm.after.residents[NetworkIP(FRONT, TASK_AT["one"])]}
     swarm.before = swarm.after = replace(swarm.after, residents={**swarm.after.residents, **both})
 
     assert swarm.said() == []
 
 
-def test_a_task_that_has_just_begun_to_run_need_not_be_known_yet(swarm: Swarm) -> None:
+def test_a_task_that_has_just_started_is_not_reported_as_unattached(swarm: Swarm) -> None:
     del swarm.report("two").networks[0]
     swarm.before = swarm.mend_residents(
         lambda address, r: replace(r, is_running=False) if address.ip == TASK_AT["two"] else r
@@ -281,7 +279,7 @@ def test_a_task_that_has_just_begun_to_run_need_not_be_known_yet(swarm: Swarm) -
     assert swarm.said() == []
 
 
-def test_what_the_kernel_refuses_is_said(swarm: Swarm) -> None:
+def test_a_nodes_kernel_error_becomes_a_finding(swarm: Swarm) -> None:
     swarm.report("one").errors.append("VNI 4097 on UDP port 4789 is in use on this host")
 
     assert swarm.said() == ["refused one * VNI 4097 on UDP port 4789 is in use on this host"]
@@ -290,7 +288,7 @@ def test_what_the_kernel_refuses_is_said(swarm: Swarm) -> None:
 # ---- paths
 
 
-def test_a_path_on_which_only_the_overlay_is_lost_is_a_firewall(swarm: Swarm) -> None:
+def test_loss_of_only_overlay_packets_is_reported_as_a_blocked_udp_port(swarm: Swarm) -> None:
     swarm.cut("one", "two")
 
     (found,) = swarm.findings()
@@ -299,7 +297,7 @@ def test_a_path_on_which_only_the_overlay_is_lost_is_a_firewall(swarm: Swarm) ->
     assert "allow UDP port 4789 in both directions" in found.advice and "VMware" in found.advice
 
 
-def test_a_node_that_reaches_no_other_is_the_one_to_look_at(swarm: Swarm) -> None:
+def test_a_node_that_reaches_no_other_is_blamed_in_a_single_finding(swarm: Swarm) -> None:
     swarm.cut("one", "two")
     swarm.cut("two", "three")
 
@@ -308,7 +306,7 @@ def test_a_node_that_reaches_no_other_is_the_one_to_look_at(swarm: Swarm) -> Non
     assert "every other node tried (one (192.0.2.1), three (192.0.2.3))" in found.text
 
 
-def test_a_port_that_is_closed_everywhere_is_said_once(swarm: Swarm) -> None:
+def test_a_port_that_is_closed_everywhere_is_reported_once(swarm: Swarm) -> None:
     for one, other in permutations(NODES, 2):
         swarm.cut(one, other)
 
@@ -317,7 +315,7 @@ def test_a_port_that_is_closed_everywhere_is_said_once(swarm: Swarm) -> None:
     assert "between all nodes" in found.text
 
 
-def test_nodes_that_do_not_reach_each_other_in_any_way_are_not_told_of_a_port(swarm: Swarm) -> None:
+def test_a_full_partition_is_reported_as_unreachable_and_not_as_a_blocked_port(swarm: Swarm) -> None:
     swarm.cut("one", "two")
     for node, other in permutations(("one", "two")):
         for probe in swarm.report(node).nodes:
@@ -338,7 +336,7 @@ def test_a_node_that_is_not_reached_at_its_advertised_address_is_named(swarm: Sw
     assert found.node_id == "two" and "--advertise-addr" in found.advice
 
 
-def test_a_path_on_which_only_encrypted_packets_are_lost_is_told_from_one_that_loses_all(
+def test_loss_of_only_encrypted_packets_is_reported_as_blocked_esp(
     swarm: Swarm,
 ) -> None:
     front = a_network("front", id=FRONT, driver_configuration=pb.Driver(options={"encrypted": ""}))
@@ -361,7 +359,7 @@ def test_a_node_that_cannot_encrypt_is_a_note_when_a_network_needs_it(swarm: Swa
     assert swarm.said() == ["no-encryption two * the kernel has no ESP"]
 
 
-def test_a_container_that_nobody_reaches_is_said_once(swarm: Swarm) -> None:
+def test_a_container_that_nobody_reaches_is_reported_once(swarm: Swarm) -> None:
     for node in ("one", "three"):
         for probe in (*swarm.probes(node, "two"), *swarm.probes("two", node)):
             probe.answered &= probe.network_id != FRONT
@@ -372,7 +370,7 @@ def test_a_container_that_nobody_reaches_is_said_once(swarm: Swarm) -> None:
     )
 
 
-def test_a_container_that_some_do_not_reach_is_said_with_whom(swarm: Swarm) -> None:
+def test_a_partly_reachable_container_is_reported_with_the_source_that_failed(swarm: Swarm) -> None:
     (probe,) = (probe for probe in swarm.probes("one", "two") if probe.network_id == FRONT)
     probe.answered, probe.error = False, "Network is unreachable"
 
@@ -382,7 +380,7 @@ def test_a_container_that_some_do_not_reach_is_said_with_whom(swarm: Swarm) -> N
     ]
 
 
-def test_who_came_or_went_meanwhile_need_not_have_answered(swarm: Swarm) -> None:
+def test_unanswered_probes_to_tasks_that_ended_during_the_diagnosis_are_ignored(swarm: Swarm) -> None:
     for node in ("one", "three"):
         for probe in swarm.probes(node, "two"):
             probe.answered = False
@@ -406,7 +404,7 @@ def test_a_path_that_loses_large_packets_is_blamed_on_the_narrower_interface(swa
     assert "com.docker.network.driver.mtu=1296" in found.advice
 
 
-def test_a_path_that_is_narrow_in_its_middle_is_blamed_on_what_is_there(swarm: Swarm) -> None:
+def test_loss_of_large_packets_between_sound_interfaces_is_blamed_on_the_path_mtu(swarm: Swarm) -> None:
     for probe in (*swarm.probes("one", "two"), *swarm.probes("two", "one")):
         probe.bytes_answered = 1386
 
@@ -419,21 +417,21 @@ def test_a_path_that_is_narrow_in_its_middle_is_blamed_on_what_is_there(swarm: S
 # ---- names
 
 
-def test_a_name_that_leads_to_an_address_that_nobody_has_is_stale(swarm: Swarm) -> None:
+def test_a_dns_name_that_resolves_to_an_unassigned_address_is_reported_as_stale(swarm: Swarm) -> None:
     swarm.report("three").names[1].addresses.append("10.0.0.99")
 
     (output,) = swarm.said()
     assert output.startswith(f"stale-name three {FRONT} in web.3 the name tasks.web resolves to 10.0.0.99")
 
 
-def test_a_name_may_still_lead_to_a_task_that_has_just_gone(swarm: Swarm) -> None:
+def test_a_dns_record_of_a_task_that_has_just_ended_is_not_reported(swarm: Swarm) -> None:
     swarm.after = swarm.mend_residents(lambda address, r: r if address.ip != TASK_AT["two"] else None)
     del swarm.report("two").networks[:]
 
     assert [output for output in swarm.said() if "name" in output] == []
 
 
-def test_a_container_that_no_task_made_may_share_a_services_name(swarm: Swarm) -> None:
+def test_a_standalone_container_may_share_a_services_name(swarm: Swarm) -> None:
     standalone = AddressOwner("container shop", "two", names=frozenset({"shop", "web"}))
     residents = {**swarm.after.residents, NetworkIP(FRONT, "10.0.0.88"): standalone}
     swarm.before = swarm.after = replace(swarm.after, residents=residents)
@@ -442,7 +440,7 @@ def test_a_container_that_no_task_made_may_share_a_services_name(swarm: Swarm) -
     assert swarm.said() == []
 
 
-def test_an_alias_may_lead_to_the_service_that_shares_it(swarm: Swarm) -> None:
+def test_a_name_that_also_resolves_to_a_service_with_that_alias_is_no_fault(swarm: Swarm) -> None:
     other = NamedService("blue", frozenset({"web"}), frozenset({"10.0.0.77"}))
     swarm.before = swarm.after = replace(swarm.after, services={**swarm.after.services, "blue": other})
     swarm.report("one").names[0].addresses.append("10.0.0.77")
@@ -450,13 +448,13 @@ def test_an_alias_may_lead_to_the_service_that_shares_it(swarm: Swarm) -> None:
     assert swarm.said() == []
 
 
-def test_a_name_of_a_service_that_nobody_knows_is_said(swarm: Swarm) -> None:
+def test_a_service_name_that_does_not_resolve_is_reported(swarm: Swarm) -> None:
     del swarm.report("one").names[0].addresses[:]
 
     assert swarm.said() == [f"unknown-name one {FRONT} in web.1 the name web does not resolve"]
 
 
-def test_a_name_of_a_service_that_was_removed_meanwhile_is_not(swarm: Swarm) -> None:
+def test_dns_faults_of_a_service_removed_during_the_diagnosis_are_ignored(swarm: Swarm) -> None:
     del swarm.report("one").names[0].addresses[:]
     swarm.report("two").names[0].addresses[:] = ["10.9.9.9"]
     swarm.after = replace(swarm.after, services={})
@@ -464,7 +462,7 @@ def test_a_name_of_a_service_that_was_removed_meanwhile_is_not(swarm: Swarm) -> 
     assert swarm.said() == []
 
 
-def test_a_resolver_that_does_not_answer_is_said_once_per_container(swarm: Swarm) -> None:
+def test_a_resolver_that_does_not_answer_is_reported_once_per_container(swarm: Swarm) -> None:
     for name in swarm.report("one").names:
         name.error = "no answer"
 
@@ -485,7 +483,7 @@ def test_notes_come_after_problems(swarm: Swarm) -> None:
     ]
 
 
-def test_no_report_can_make_more_than_so_many_findings_or_longer_ones(swarm: Swarm) -> None:
+def test_the_number_and_size_of_findings_are_bounded(swarm: Swarm) -> None:
     swarm.report("two").errors.extend("x" * 5_000 for _ in range(2 * FINDINGS_MAX))
 
     found = swarm.findings()
@@ -494,7 +492,7 @@ def test_no_report_can_make_more_than_so_many_findings_or_longer_ones(swarm: Swa
     assert sum(each.ByteSize() for each in found) < 3 << 20
 
 
-def test_no_report_stops_the_diagnosis(swarm: Swarm) -> None:
+def test_a_corrupted_report_does_not_crash_the_diagnosis(swarm: Swarm) -> None:
     rng = random.Random(7)
     swarm.report("one").faults.add(network_id=FRONT, kind="fdb", text="x", address="10.0.0.3")
     honest = swarm.report("one").SerializeToString()
@@ -506,7 +504,7 @@ def test_no_report_stops_the_diagnosis(swarm: Swarm) -> None:
         find_faults(swarm.before, swarm.after, [FRONT], [hostile, swarm.reports["two"]])
 
 
-def test_a_subnet_that_a_host_uses_too_is_named_for_that_host(swarm: Swarm) -> None:
+def test_a_subnet_that_overlaps_a_hosts_own_is_reported_for_that_host(swarm: Swarm) -> None:
     swarm.after.networks[FRONT].ipam_options.configs.add(subnet="10.0.0.0/24")
     swarm.nodes["one"].description.engine.subnets.append("10.0.0.128/25")
     swarm.nodes["two"].description.engine.subnets.append("10.0.1.0/24")

@@ -46,7 +46,7 @@ def elsewhere(probe: pb.PortProbe) -> None:
         (refused_by_tasks, [("", "where not every task listens on port 80/tcp")]),
     ],
 )
-def test_a_port_is_told_where_it_does_not_answer(
+def test_a_fault_of_a_published_port_is_attributed_to_its_node_or_to_the_service(
     hurt: Callable[[pb.PortProbe], None], found: list[tuple[str, str]]
 ) -> None:
     service = a_service("web")
@@ -68,7 +68,7 @@ def test_a_port_is_told_where_it_does_not_answer(
     assert not list(port_findings({}, published, reports))
 
 
-def test_what_a_cut_path_does_to_ports_is_told_once() -> None:
+def test_port_failures_caused_by_a_partition_are_merged_into_one_note() -> None:
     text = "published port 80/tcp of web does not answer: "
     lost = [
         pb.NetworkFinding(kind="unpublished-port", node_id=node, text=f"{text}{reason}")
@@ -84,7 +84,7 @@ def test_what_a_cut_path_does_to_ports_is_told_once() -> None:
     assert reported.text.startswith("published ports do not reach all tasks, on 2 nodes")
 
 
-def test_a_service_without_tasks_has_nobody_who_could_answer() -> None:
+def test_the_ports_of_a_service_without_tasks_are_not_checked() -> None:
     service = a_service("web")
     service.endpoint.ports.append(PORT)
 

@@ -48,7 +48,7 @@ async def test_the_token_decides_the_role(role: pb.NodeRole.ValueType) -> None:
     assert (node.description.hostname, node.status.addr) == ("beta", "10.0.0.2")
 
 
-async def test_a_version_that_could_not_follow_the_managers_joins_as_a_worker_only() -> None:
+async def test_a_node_below_the_clusters_feature_level_joins_as_a_worker_only() -> None:
     office = await an_office()
     tokens = office.cluster.join_tokens
 
@@ -149,7 +149,7 @@ async def test_a_follower_sends_joiners_to_the_leader() -> None:
     assert caught.value.leader_address == "two:2377"
 
 
-async def test_before_the_cluster_is_known_nobody_joins() -> None:
+async def test_joining_is_unavailable_until_the_cluster_object_exists() -> None:
     office = ControlFixture(make_store(), pb.Cluster())
 
     with pytest.raises(Unavailable):
@@ -190,7 +190,7 @@ async def test_a_demoted_manager_is_certified_as_one_until_it_has_no_vote(
     assert response.role == subject_of(leaf(response.certificate_pem))[1] == pb.NODE_ROLE_WORKER
 
 
-async def test_a_certificate_is_newer_than_the_change_that_gave_the_node_its_role() -> None:
+async def test_a_certificate_carries_the_version_index_of_its_nodes_role() -> None:
     office = await an_office()
     request = office.request(office.cluster.join_tokens.manager)
 
@@ -238,7 +238,7 @@ async def test_a_follower_renews_nothing() -> None:
         await office.authority.renew(office.peer("one"), new_key_and_csr()[1])
 
 
-async def test_joins_of_one_key_at_the_same_time_make_one_node() -> None:
+async def test_concurrent_joins_with_the_same_key_make_one_node() -> None:
     office = await an_office()
     local = LocalProposer(office.store)
 

@@ -59,7 +59,7 @@ def test_a_host_replaces_the_node_of_its_name_or_else_the_next(hostnames, replac
     assert [bool(host.spec.labels) for host in hosts] == ["db" in each for each in replaced.split()]
 
 
-def test_constraints_name_the_new_hosts_and_the_user_is_told():
+def test_node_constraints_are_rewritten_to_the_new_hosts_with_a_note():
     service = a_service()
     constraints = ["node.hostname == DB", "node.id!=id-m1", "node.labels.disk==ssd"]
     service.spec.task_template.placement.constraints[:] = constraints
@@ -78,7 +78,7 @@ def test_the_repository_and_credentials_of_the_command_replace_those_in_the_back
     assert view.secrets.by_name("backup").spec.data == b"new"
 
 
-def test_an_unpinned_volume_is_claimed_for_its_lost_node_and_follows_no_namesake():
+def test_an_unpinned_volume_is_claimed_for_its_lost_node_not_for_a_new_host_of_that_name():
     database = a_database()
 
     view = recovered(database, a_task(database, node_id="id-db"), hostnames=["db"])

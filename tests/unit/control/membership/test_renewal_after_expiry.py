@@ -119,7 +119,7 @@ async def test_a_node_renews_if_the_swarm_was_off_at_its_expiry(swarm: Swarm, wo
 
 
 @story
-async def test_a_step_of_the_clock_counts_as_time_off(swarm: Swarm, worker: Identity) -> None:
+async def test_a_node_renews_if_a_clock_step_skipped_its_expiry(swarm: Swarm, worker: Identity) -> None:
     leading = asyncio.create_task(swarm.run(2 * MINUTE))
     await asyncio.sleep(30)
     swarm.skipped += 100 * DAY
@@ -129,7 +129,9 @@ async def test_a_step_of_the_clock_counts_as_time_off(swarm: Swarm, worker: Iden
 
 
 @story
-async def test_nobody_renews_before_the_leader_has_decided(swarm: Swarm, worker: Identity) -> None:
+async def test_renewal_is_unavailable_until_the_leader_has_recorded_the_expiries(
+    swarm: Swarm, worker: Identity
+) -> None:
     swarm.skipped += 400 * DAY
 
     with pytest.raises(Unavailable):
@@ -172,9 +174,7 @@ async def test_the_grace_period_is_running_time_of_all_leaders(swarm: Swarm, wor
 
 
 @story
-async def test_a_node_gains_nothing_by_reporting_an_expiry_in_the_past(
-    swarm: Swarm, worker: Identity
-) -> None:
+async def test_reporting_a_past_expiry_earns_no_grace_period(swarm: Swarm, worker: Identity) -> None:
     leading = asyncio.create_task(swarm.run(2 * MINUTE))
     await asyncio.sleep(30)
     await swarm.report(replace(worker, not_after=NOW - DAY))
@@ -226,7 +226,7 @@ async def test_an_earlier_key_of_the_node_is_refused(swarm: Swarm, worker: Ident
 
 
 @story
-async def test_a_certificate_that_the_node_could_not_report_any_more_counts(
+async def test_a_newer_certificate_that_the_node_never_reported_can_be_renewed(
     swarm: Swarm, worker: Identity
 ) -> None:
     await swarm.run(20 * MINUTE)
@@ -250,7 +250,7 @@ async def test_another_swarms_node_is_refused(swarm: Swarm, worker: Identity) ->
 
 
 @story
-async def test_a_worker_cannot_vouch_for_a_certificate(swarm: Swarm, worker: Identity) -> None:
+async def test_a_certificate_signed_by_a_worker_is_refused(swarm: Swarm, worker: Identity) -> None:
     manager = split_certificates((await swarm.join(swarm.tokens.manager)).certificate_pem)[0]
     own = split_certificates(worker.certificate_pem)[0]
     key = serialization.load_pem_private_key(worker.key_pem, None)
@@ -261,7 +261,9 @@ async def test_a_worker_cannot_vouch_for_a_certificate(swarm: Swarm, worker: Ide
 
 
 @story
-async def test_a_token_brings_a_node_back_as_it_was(swarm: Swarm, worker: Identity) -> None:
+async def test_a_join_token_renews_an_expired_node_with_its_id_role_and_labels(
+    swarm: Swarm, worker: Identity
+) -> None:
     await swarm.edit(worker, lambda node: node.spec.labels.update(disk="ssd"))
     await swarm.run(3 * HOUR)
     await swarm.assert_refused(worker, "invalid join token", swarm.tokens.worker[:-4] + "aaaa")
@@ -273,7 +275,7 @@ async def test_a_token_brings_a_node_back_as_it_was(swarm: Swarm, worker: Identi
 
 
 @story
-async def test_a_workers_token_brings_no_manager_back(swarm: Swarm, worker: Identity) -> None:
+async def test_an_expired_manager_cannot_renew_with_the_worker_token(swarm: Swarm, worker: Identity) -> None:
     await swarm.run(3 * HOUR)
     await swarm.edit(worker, lambda node: setattr(node.spec, "role", MANAGER))
 
@@ -318,7 +320,7 @@ async def test_a_demoted_manager_returns_as_a_worker(swarm: Swarm, _: Identity) 
 
 
 @story
-async def test_the_age_of_a_backup_is_no_time_off(swarm: Swarm, worker: Identity) -> None:
+async def test_restoring_an_old_backup_grants_no_grace_period(swarm: Swarm, worker: Identity) -> None:
     swarm.skipped += 400 * DAY
     restored = single_manager_transaction(
         swarm.store.view, node_id="new", address="a:1", hostname="h", now=swarm.now(), rng=random.Random(5)
@@ -332,7 +334,9 @@ async def test_the_age_of_a_backup_is_no_time_off(swarm: Swarm, worker: Identity
 
 
 @story
-async def test_what_an_older_leader_has_marked_counts_if_that_ran_for_long(swarm: Swarm, _: Identity) -> None:
+async def test_a_node_that_an_older_leader_marked_expired_renews_only_if_marked_just_now(
+    swarm: Swarm, _: Identity
+) -> None:
     lost, long_ago, just_now = [await swarm.join() for _ in range(3)]
     for identity, down_after in ((lost, HOUR), (long_ago, DAY), (just_now, 400 * DAY)):
         status = pb.NodeStatus(state=pb.NODE_STATE_DOWN, message=CERTIFICATE_EXPIRED)
@@ -347,7 +351,9 @@ async def test_what_an_older_leader_has_marked_counts_if_that_ran_for_long(swarm
 
 
 @story
-async def test_certificates_begin_with_the_root_unless_the_node_is_older(swarm: Swarm, _: Identity) -> None:
+async def test_validity_starts_with_the_roots_except_for_nodes_of_older_releases(
+    swarm: Swarm, _: Identity
+) -> None:
     swarm.skipped += 400 * DAY
 
     new, old = await swarm.join(), await swarm.join(feature_level=7)
@@ -358,7 +364,7 @@ async def test_certificates_begin_with_the_root_unless_the_node_is_older(swarm: 
 
 
 @story
-async def test_nothing_is_signed_before_the_root_begins(swarm: Swarm, worker: Identity) -> None:
+async def test_nothing_is_signed_before_the_root_is_valid(swarm: Swarm, worker: Identity) -> None:
     swarm.skipped -= 2 * DAY
 
     with pytest.raises(FailedPrecondition, match="set that clock"):

@@ -62,7 +62,7 @@ class Swarm:
         return await call
 
 
-async def test_the_client_is_connected_to_a_task_whose_output_no_log_gets():
+async def test_a_run_streams_to_the_client_and_has_logging_turned_off():
     swarm = Swarm(a_database())
     streams = {"tty": True, "stdin": True, "size": {"rows": 24}}
 
@@ -79,7 +79,7 @@ async def test_the_client_is_connected_to_a_task_whose_output_no_log_gets():
     assert swarm.agents.inputs == [pb.ExecInput(stdin=b"typed")]
 
 
-async def test_only_the_data_is_read_only_on_request():
+async def test_read_only_data_applies_to_volumes_but_not_to_tmpfs():
     service = a_database()
     service.spec.task_template.container_spec.mounts.add(type=pb.MOUNT_TYPE_TMPFS, target="/tmp")
     swarm = Swarm(service)
@@ -118,7 +118,7 @@ async def test_the_task_goes_to_the_named_node_or_to_that_of_the_named_replica(r
         ({"accepts_second_writer": True}, False),
     ],
 )
-async def test_a_second_run_of_the_services_program_beside_the_first_gets_a_warning(request_, is_warned):
+async def test_running_the_default_command_on_the_data_of_a_live_replica_gets_a_warning(request_, is_warned):
     service = a_database()
 
     outputs = await Swarm(service, a_task(service, node_id="a")).run(**request_)
@@ -128,7 +128,7 @@ async def test_a_second_run_of_the_services_program_beside_the_first_gets_a_warn
     )
 
 
-async def test_a_spec_of_the_callers_own_is_completed_and_keeps_the_services_login():
+async def test_a_supplied_spec_gets_its_networks_resolved_and_the_services_registry_login():
     service, network = a_service("db"), a_network("back", scope="swarm")
     service.spec.task_template.container_spec.pull_auth = b"login"
     deployed, undeployed = Swarm(service, network), Swarm(network)
@@ -205,7 +205,7 @@ def test_a_task_that_will_not_start_ends_the_call_as_soon_as_that_is_certain(fie
 
 
 @pytest.mark.parametrize(("error", "code"), [("executable file not found", 127), ("permission denied", 126)])
-async def test_a_command_that_cannot_be_run_ends_as_in_a_shell(error, code):
+async def test_a_command_that_cannot_be_run_exits_with_126_or_127(error, code):
     swarm = Swarm(a_service("db"))
     call = await swarm.begin()
 
@@ -230,7 +230,7 @@ async def test_the_number_of_runs_at_once_is_limited(monkeypatch):
     await cancel(first)
 
 
-def test_the_leader_removes_the_runs_that_it_does_not_serve():
+def test_the_leader_removes_run_tasks_without_a_connected_client():
     service = a_service("db")
     replica, step = a_task(service), a_task(service, one_off=pb.ONE_OFF_PRE_START)
     inherited, late = (a_task(service, one_off=pb.ONE_OFF_RUN) for _ in range(2))

@@ -29,7 +29,7 @@ class RefusingNode:
         (None, FailedPrecondition),
     ],
 )
-async def test_only_a_missing_volume_is_not_found(facts, expected):
+async def test_a_nodes_refusal_becomes_not_found_only_if_the_volume_is_missing(facts, expected):
     store, node = fixture_with().store, RefusingNode(facts)
 
     for call in (

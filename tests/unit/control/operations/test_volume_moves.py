@@ -75,7 +75,7 @@ async def test_a_request_that_can_move_nothing_is_refused(request_, reason):
         await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
 
 
-async def test_a_move_is_refused_if_its_target_was_drained_while_the_nodes_were_asked():
+async def test_a_move_is_refused_if_its_target_was_drained_while_the_nodes_were_queried():
     fixture = fixture_with(*in_use(a_database()))
 
     def drain(transaction):
@@ -134,7 +134,7 @@ async def test_the_target_needs_room_for_all_volumes_together():
         await propose(fixture, Nodes())
 
 
-async def test_an_unpinned_volume_that_cannot_come_along_is_named_before_anything_begins():
+async def test_a_move_first_warns_of_an_unpinned_volume_that_would_stay_behind():
     fixture = fixture_with(*with_two_volumes())
 
     response = await propose(fixture, Nodes())
@@ -143,7 +143,7 @@ async def test_an_unpinned_volume_that_cannot_come_along_is_named_before_anythin
     assert "db will not find the data of its volume logs on b" in response.warnings[0]
 
 
-async def test_a_target_that_is_full_of_other_tasks_is_named_before_anything_begins():
+async def test_a_move_first_warns_if_the_target_lacks_resources_for_the_task():
     database, other = a_database(), a_service("other")
     for service in (database, other):
         service.spec.task_template.resources.reservations.memory_bytes = 5 * GIB
@@ -154,7 +154,7 @@ async def test_a_target_that_is_full_of_other_tasks_is_named_before_anything_beg
     assert response.is_proposal and "insufficient resources" in response.warnings[0]
 
 
-async def test_an_older_client_moves_one_volume_as_it_can_follow_only_that():
+async def test_a_request_of_an_older_client_moves_only_the_named_volume():
     fixture = fixture_with(*with_two_volumes())
 
     await move(fixture, Nodes(b=pb.VolumeFacts(free_bytes=9 * GIB)))

@@ -70,7 +70,7 @@ async def test_the_join_tokens_of_a_new_cluster_give_the_two_roles() -> None:
     assert tokens.role_for(cluster.join_tokens.manager, cluster.join_tokens) == pb.NODE_ROLE_MANAGER
 
 
-async def test_the_first_node_is_a_manager_that_has_not_been_heard_of() -> None:
+async def test_the_first_node_is_a_manager_in_state_unknown() -> None:
     store = make_store()
 
     await initialise(store, availability=pb.NODE_AVAILABILITY_DRAIN)
@@ -85,7 +85,7 @@ async def test_the_first_node_is_a_manager_that_has_not_been_heard_of() -> None:
     assert node.manager_status.addr == "10.0.0.1:2377"
 
 
-async def test_what_the_operator_chose_is_taken() -> None:
+async def test_init_options_set_certificate_expiry_task_history_and_heartbeat() -> None:
     cluster = await initialise(
         make_store(), cert_expiry_ns=HOUR_NS, task_history_limit=0, dispatcher_heartbeat_ns=7
     )
@@ -167,7 +167,7 @@ async def test_an_init_with_impossible_options_is_refused(options: dict[str, int
 # ---- reads
 
 
-async def test_the_keys_of_the_root_never_leave() -> None:
+async def test_get_cluster_omits_the_root_ca_keys() -> None:
     fixture = await a_swarm()
     stored = fixture.store.view.cluster()
     assert stored is not None
@@ -184,7 +184,7 @@ async def test_the_keys_of_the_root_never_leave() -> None:
     assert shown.join_tokens == stored.join_tokens
 
 
-async def test_the_keys_of_encrypted_networks_never_leave() -> None:
+async def test_get_cluster_omits_the_keys_of_encrypted_networks() -> None:
     fixture = await a_swarm()
     stored = fixture.store.view.cluster()
     assert stored is not None
@@ -222,7 +222,7 @@ async def test_the_spec_is_changed_and_the_root_kept() -> None:
     assert stored.root_ca.private_key_pem
 
 
-async def test_a_token_is_rotated_alone_and_the_old_one_means_nothing() -> None:
+async def test_rotating_the_worker_token_invalidates_the_old_one_and_changes_nothing_else() -> None:
     fixture = await a_swarm()
     before = await got(fixture)
 
@@ -237,7 +237,7 @@ async def test_a_token_is_rotated_alone_and_the_old_one_means_nothing() -> None:
     assert after.spec == before.spec
 
 
-async def test_a_token_does_not_follow_from_the_generator_of_the_ids() -> None:
+async def test_join_tokens_do_not_come_from_the_seeded_id_generator() -> None:
     rotated = set()
     for _ in range(2):
         fixture = await a_swarm()
@@ -322,7 +322,7 @@ async def test_autolock_has_a_key_from_when_it_is_turned_on_until_it_is_turned_o
     assert second not in ("", first)
 
 
-async def test_the_unlock_key_is_rotated_alone() -> None:
+async def test_rotating_the_unlock_key_keeps_the_spec_and_the_join_tokens() -> None:
     fixture = await a_swarm()
     await set_autolock(fixture, True)
     before, key = await got(fixture), await unlock_key(fixture)
@@ -343,7 +343,7 @@ async def test_there_is_no_key_to_rotate_without_autolock() -> None:
     assert await unlock_key(fixture) == ""
 
 
-async def test_the_unlock_key_is_in_no_other_answer() -> None:
+async def test_get_and_update_cluster_omit_the_unlock_key() -> None:
     fixture = make_fixture()
     await initialise(fixture.store, auto_lock=True)
     stored = fixture.store.view.cluster()
@@ -357,7 +357,7 @@ async def test_the_unlock_key_is_in_no_other_answer() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "SWMKEY-1-", "SWMKEY-1-AAAA", "SWMKEY-1-\N{SNOWMAN}", "A" * 43])
-def test_what_is_no_unlock_key_is_refused_in_dockers_words(text: str) -> None:
+def test_a_malformed_unlock_key_is_refused_with_dockers_message(text: str) -> None:
     with pytest.raises(InvalidArgument, match=r"^swarm could not be unlocked: invalid key provided$"):
         unlockkey.from_text(text)
 
@@ -378,7 +378,7 @@ async def changed(fixture, settings=None, **fields):
     return fixture.store.view.cluster()
 
 
-async def test_only_another_url_for_notifications_forgets_what_was_reported():
+async def test_the_notification_error_is_cleared_only_when_the_url_changes():
     fixture = a_current_swarm(notifications={"url": "https://chat.test/a", "error": "refused"})
 
     assert (await changed(fixture, notify_url="https://chat.test/a")).notifications.error
@@ -405,7 +405,7 @@ async def test_a_url_that_cannot_be_posted_to_is_refused(url):
         await changed(a_current_swarm(), notify_url=url)
 
 
-async def test_new_settings_of_backups_are_tried_at_once():
+async def test_new_backup_settings_queue_a_backup_at_once():
     fixture = a_current_swarm(a_secret("backup", CREDENTIALS))
     assert not (await changed(fixture)).backups.state.HasField("queued_at")
 
@@ -466,7 +466,7 @@ async def test_after_a_recovery_tasks_are_released_before_schedules_resume():
     ("level", "is_refused"),
     [(ROUTES_LEVEL - 1, False), (ROUTE_TRAFFIC_LEVEL - 1, True), (ROUTE_TRAFFIC_LEVEL, False)],
 )
-async def test_paths_are_kept_only_if_every_node_that_can_run_a_router_knows_how(level, is_refused):
+async def test_keep_paths_is_refused_while_a_node_that_can_run_a_router_is_too_old(level, is_refused):
     node = a_node("edge", description={"feature_level": level, "engine": {"runtime": "docker"}})
 
     with pytest.raises(FailedPrecondition, match="newer Swarmlet on edge") if is_refused else nullcontext():

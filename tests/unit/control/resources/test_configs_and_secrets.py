@@ -30,7 +30,7 @@ def stored(fixture: ControlFixture, kind: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_what_was_created_is_stored_with_its_data_and_labels(kind: str) -> None:
+async def test_a_created_object_is_stored_with_its_data_and_labels(kind: str) -> None:
     fixture = make_fixture()
 
     response = await send_request(fixture, "create", kind, spec=spec(kind, labels={"tier": "front"}))
@@ -66,7 +66,7 @@ async def test_a_taken_name_is_refused(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["a", "a.b", "A_b-c.9", "x" * 64, "0"])
-async def test_names_that_docker_takes_are_taken(kind: str, name: str) -> None:
+async def test_names_that_docker_allows_are_accepted(kind: str, name: str) -> None:
     fixture = make_fixture()
 
     await send_request(fixture, "create", kind, spec=spec(kind, name))
@@ -76,7 +76,7 @@ async def test_names_that_docker_takes_are_taken(kind: str, name: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["-a", "a-", ".a", "a.", "a b", "a/b", "é", "x" * 65, "a\n"])
-async def test_other_names_are_refused(kind: str, name: str) -> None:
+async def test_invalid_names_are_refused(kind: str, name: str) -> None:
     fixture = make_fixture()
 
     with pytest.raises(InvalidArgument, match="invalid name, only 64"):
@@ -92,7 +92,7 @@ async def test_a_name_must_be_given(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_the_largest_data_is_taken(kind: str) -> None:
+async def test_data_of_the_maximum_size_is_accepted(kind: str) -> None:
     fixture = make_fixture()
 
     await send_request(fixture, "create", kind, spec=spec(kind, data=bytes(BYTES_END[kind] - 1)))
@@ -118,7 +118,7 @@ async def test_a_secret_of_a_driver_is_refused() -> None:
         )
 
 
-async def test_no_answer_holds_the_data_of_a_secret() -> None:
+async def test_no_response_holds_the_data_of_a_secret() -> None:
     secret = a_secret("key", b"hidden")
     fixture = make_fixture(secret)
 
@@ -131,7 +131,9 @@ async def test_no_answer_holds_the_data_of_a_secret() -> None:
 
 
 @pytest.mark.parametrize(("data", "is_same"), [(b"hidden", True), (b"hidde", False), (b"", False)])
-async def test_a_secret_is_compared_with_what_is_thought_to_be_in_it(data: bytes, is_same: bool) -> None:
+async def test_get_secret_reports_whether_supplied_data_equals_the_stored_data(
+    data: bytes, is_same: bool
+) -> None:
     fixture = make_fixture(a_secret("key", b"hidden"))
 
     assert (await send_request(fixture, "get", "secret", reference="key", data=data)).has_same_data is is_same
@@ -164,7 +166,7 @@ async def test_lists_are_narrowed_by_id_name_and_label() -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_what_is_removed_is_gone(kind: str) -> None:
+async def test_a_removed_object_is_deleted_and_a_second_removal_is_not_found(kind: str) -> None:
     fixture = make_fixture()
     await send_request(fixture, "create", kind, spec=spec(kind))
 
@@ -176,7 +178,7 @@ async def test_what_is_removed_is_gone(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_what_services_use_is_not_removed(kind: str) -> None:
+async def test_an_object_in_use_by_services_cannot_be_removed(kind: str) -> None:
     held = a_config("held") if kind == "config" else a_secret("held")
     services = [a_service(name) for name in ("web", "api")]
     for service in services:
@@ -229,7 +231,7 @@ def held_of(kind: str, **fields: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_other_data_is_a_new_object_of_that_name_which_all_users_get(kind: str) -> None:
+async def test_new_data_creates_a_new_version_and_updates_all_services_that_use_it(kind: str) -> None:
     held, beside = held_of(kind, labels={"a": "1"}), a_config("beside")
     fixture = make_fixture(
         held, beside, using(kind, "web", held), using(kind, "api", held), a_service("other")
@@ -248,7 +250,7 @@ async def test_other_data_is_a_new_object_of_that_name_which_all_users_get(kind:
     assert {s.version.index for s in changed} == {response.index}
 
 
-async def test_a_job_gets_other_data_and_is_not_run_again_for_it() -> None:
+async def test_a_job_gets_a_rotated_secret_without_running_again() -> None:
     held = held_of("secret")
     job = a_job("job")
     job.spec.MergeFrom(pb.ServiceSpec(task_template=using("secret", "web", held).spec.task_template))
@@ -280,7 +282,7 @@ async def test_a_rollback_goes_back_to_the_old_data_and_the_next_update_forward_
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_rollback_takes_back_new_data_with_the_image_that_followed_at_once(kind: str) -> None:
+async def test_one_rollback_reverts_new_data_and_the_image_update_right_after_it(kind: str) -> None:
     """`stack deploy` changes both, and the old image may not understand the new data."""
     held = held_of(kind)
     web = using(kind, "web", held)
@@ -295,7 +297,7 @@ async def test_a_rollback_takes_back_new_data_with_the_image_that_followed_at_on
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_earlier_versions_are_not_listed_and_answer_to_their_id_alone(kind: str) -> None:
+async def test_earlier_versions_are_not_listed_and_are_found_only_by_id(kind: str) -> None:
     held = held_of(kind)
     fixture = make_fixture(held, using(kind, "web", held))
 
@@ -310,7 +312,7 @@ async def test_earlier_versions_are_not_listed_and_answer_to_their_id_alone(kind
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_other_labels_change_the_object_and_no_service(kind: str) -> None:
+async def test_updating_labels_keeps_the_object_id_and_changes_no_service(kind: str) -> None:
     held = held_of(kind, labels={"a": "1", "b": "2"})
     fixture = make_fixture(held, using(kind, "web", held))
     before = fixture.store.view.services.by_name("web")
@@ -350,7 +352,7 @@ async def test_an_update_that_is_repeated_makes_one_version(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_an_update_of_what_somebody_else_has_changed_is_refused(kind: str) -> None:
+async def test_an_update_from_an_outdated_version_is_refused(kind: str) -> None:
     held = held_of(kind)
     fixture = make_fixture(held)
     version = stored(fixture, kind)[0].version.index
@@ -369,7 +371,7 @@ async def test_an_update_of_what_somebody_else_has_changed_is_refused(kind: str)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_the_largest_data_is_replaced_by_the_largest(kind: str) -> None:
+async def test_an_update_accepts_data_up_to_the_size_limit(kind: str) -> None:
     held = held_of(kind)
     held.spec.data = bytes(BYTES_END[kind] - 1)
     fixture = make_fixture(held, using(kind, "web", held))
@@ -382,7 +384,7 @@ async def test_the_largest_data_is_replaced_by_the_largest(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_removal_takes_the_earlier_versions_with_it_and_spares_what_is_used(kind: str) -> None:
+async def test_a_removal_deletes_all_versions_and_is_refused_while_any_is_in_use(kind: str) -> None:
     held = held_of(kind)
     fixture = make_fixture(held, using(kind, "web", held))
     await update(fixture, kind, data=b"new")

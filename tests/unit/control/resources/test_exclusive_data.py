@@ -45,7 +45,7 @@ def a_fixture(*objects):
     return fixture_with(node, *objects, level=FEATURE_LEVEL)
 
 
-async def test_a_second_replica_is_refused_until_it_is_intended(database):
+async def test_a_second_replica_is_refused_unless_single_writer_is_false(database):
     fixture = a_fixture()
     service = await created(fixture, database.spec)
     spec = scaled(service, 2)
@@ -68,7 +68,7 @@ async def test_one_replica_per_node_separates_only_local_data(database, storage)
             await scaling
 
 
-async def test_replicas_may_have_a_directory_each(database):
+async def test_scaling_is_allowed_if_each_replica_has_its_own_directory(database):
     (mount,) = database.spec.task_template.container_spec.mounts
     mount.source += "-{{.Task.Slot}}"
     if options := mount.volume_options.driver_config.options:

@@ -74,7 +74,7 @@ async def test_a_scheduled_job_waits_for_its_time_unless_forced() -> None:
     assert iteration(await updated(fixture, run, without)) == 1
 
 
-async def test_a_changed_schedule_makes_the_time_of_the_next_run_unknown() -> None:
+async def test_a_changed_schedule_clears_the_time_of_the_next_run() -> None:
     job = a_job(schedule=NIGHTLY)
     job.job_status.next_run.FromDatetime(NOW)
     fixture = make_fixture(job)
@@ -127,11 +127,11 @@ async def test_a_service_does_not_become_a_job() -> None:
         ),
     ],
 )
-async def test_what_makes_no_job_is_refused(fields: dict[str, object], text: str) -> None:
+async def test_invalid_job_counts_and_schedules_are_refused(fields: dict[str, object], text: str) -> None:
     assert await refusal(a_job_spec(**fields)) == text
 
 
-async def test_runs_of_a_global_job_cannot_go_on_beside_each_other() -> None:
+async def test_a_global_job_cannot_allow_concurrent_runs() -> None:
     spec = a_spec("job")
     spec.mode.global_job.schedule.cron = "0 3 * * *"
     spec.mode.global_job.schedule.concurrency = pb.SCHEDULE_CONCURRENCY_ALLOW
@@ -163,7 +163,7 @@ async def test_the_status_counts_the_newest_run() -> None:
 
 
 @pytest.mark.parametrize("schedule", [None, NIGHTLY])
-async def test_dockers_clients_find_the_iteration_of_a_job_from_its_creation(
+async def test_a_new_job_has_an_explicit_iteration_of_zero(
     schedule: pb.Schedule | None,
 ) -> None:
     job = await created(make_fixture(), a_job_spec(schedule=schedule))

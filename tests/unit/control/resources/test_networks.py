@@ -78,7 +78,7 @@ async def test_an_encrypted_network_shows_the_option_as_it_was_given(value: str)
         ("", {"ingress": True}, "ingress network cannot be encrypted"),
     ],
 )
-async def test_encryption_that_would_not_be_what_it_seems_is_refused(
+async def test_the_encrypted_option_is_refused_with_a_false_value_or_on_ingress(
     value: str, fields: dict[str, object], error: str
 ) -> None:
     fixture = make_fixture()
@@ -107,7 +107,7 @@ async def test_a_taken_name_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "-a", "a.b", "a b", "x" * 64])
-async def test_names_that_no_host_could_have_are_refused(name: str) -> None:
+async def test_names_that_are_not_dns_labels_are_refused(name: str) -> None:
     with pytest.raises(InvalidArgument):
         await create(make_fixture(), a_network_spec(name))
 
@@ -119,13 +119,13 @@ async def test_names_of_predefined_networks_are_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("driver", ["bridge", "macvlan", "ipvlan", "overlay"])
-async def test_drivers_of_task_networks_are_taken(driver: str) -> None:
+async def test_supported_network_drivers_are_accepted(driver: str) -> None:
     network = await create(make_fixture(), a_network_spec(driver_configuration=pb.Driver(name=driver)))
 
     assert network.spec.driver_configuration.name == driver
 
 
-async def test_other_drivers_are_refused() -> None:
+async def test_unknown_drivers_and_a_second_host_network_are_refused() -> None:
     fixture = make_fixture()
 
     with pytest.raises(InvalidArgument, match='plugin "weave" not found'):
@@ -178,12 +178,14 @@ async def test_malformed_address_plans_are_refused(
         ),
     ],
 )
-async def test_what_does_not_go_with_ipv6_is_refused(fields: dict[str, object], text: str) -> None:
+async def test_ipv6_is_refused_on_ingress_or_with_too_small_an_mtu(
+    fields: dict[str, object], text: str
+) -> None:
     with pytest.raises(InvalidArgument, match=text):
         await create(make_fixture(), a_network_spec(ipv6_enabled=True, **fields))  # type: ignore[arg-type]
 
 
-async def test_addresses_are_kept_in_one_spelling() -> None:
+async def test_ipv6_addresses_are_stored_in_canonical_form() -> None:
     spec = a_network_spec(ipv6_enabled=True)
     spec.ipam_options.configs.add(
         subnet="FD00:0:0:1:0::/64", ip_range="fd00:0:0:1::F/112", gateway="fd00:0:0:1::0A"
@@ -207,7 +209,7 @@ async def test_subnets_that_overlap_are_refused(subnets: tuple[str, ...]) -> Non
         await create(make_fixture(held), a_network_spec("front", *subnets))
 
 
-async def test_subnets_of_node_local_networks_are_the_nodes_business() -> None:
+async def test_a_node_local_network_may_overlap_the_subnet_of_an_overlay() -> None:
     fixture = make_fixture(
         a_network("held", ipam_options=pb.IPAMOptions(configs=[pb.IPAMConfig(subnet="10.7.3.0/24")]))
     )
@@ -226,7 +228,7 @@ async def test_an_mtu_that_is_no_number_is_refused(mtu: str) -> None:
         await create(make_fixture(), spec)
 
 
-async def test_a_vxlan_id_is_one_networks() -> None:
+async def test_a_vxlan_id_that_another_network_uses_is_refused() -> None:
     options = {"com.docker.network.driver.overlay.vxlanid_list": "5000"}
     driver = pb.Driver(name="overlay", options=options)
     fixture = make_fixture()
@@ -238,7 +240,7 @@ async def test_a_vxlan_id_is_one_networks() -> None:
             await create(fixture, a_network_spec("two", driver_configuration=driver))
 
 
-async def test_there_is_one_ingress_network() -> None:
+async def test_a_second_ingress_network_is_refused() -> None:
     fixture = make_fixture(a_network("ingress", ingress=True))
 
     with pytest.raises(AlreadyExists, match=r"^ingress network \(\w{25}\) is already present$"):
@@ -285,7 +287,7 @@ async def test_lists_are_narrowed_by_dockers_filters() -> None:
         await names(fixture, colour="red")
 
 
-async def test_a_network_in_use_stays() -> None:
+async def test_a_network_in_use_cannot_be_removed() -> None:
     network = a_network("front")
     service = a_service(
         "web", task_template=pb.TaskSpec(networks=[pb.NetworkAttachmentConfig(target=network.id)])
@@ -296,7 +298,7 @@ async def test_a_network_in_use_stays() -> None:
         await remove(fixture, "front")
 
 
-async def test_a_network_stays_until_the_last_task_on_it_has_ended() -> None:
+async def test_a_network_cannot_be_removed_until_the_last_task_on_it_has_ended() -> None:
     network = a_network("front")
     attachment = pb.NetworkAttachment(network=network, addresses=["10.0.0.2/24"])
     running = a_task(a_service("gone"), name="gone.1", networks_attachments=[attachment])
@@ -310,7 +312,7 @@ async def test_a_network_stays_until_the_last_task_on_it_has_ended() -> None:
     assert not len(fixture.store.view.networks)
 
 
-async def test_predefined_networks_stay() -> None:
+async def test_predefined_networks_cannot_be_removed() -> None:
     fixture = make_fixture(a_network("host", labels={PREDEFINED_LABEL: "true"}))
 
     with pytest.raises(PermissionDenied, match=r"^host is a pre-defined network and cannot be removed$"):
@@ -337,7 +339,7 @@ async def test_the_ingress_network_stays_while_a_port_is_published_and_its_remov
     await fixture.control.create_service(pb.CreateServiceRequest(spec=a_spec(endpoint_spec=published)))
 
 
-async def test_a_service_names_each_network_once() -> None:
+async def test_attaching_a_service_to_the_same_network_twice_is_refused() -> None:
     network = a_network("front")
     attachments = [pb.NetworkAttachmentConfig(target=target) for target in ("front", network.id)]
     fixture = make_fixture(network)
@@ -347,7 +349,7 @@ async def test_a_service_names_each_network_once() -> None:
         await fixture.control.create_service(pb.CreateServiceRequest(spec=spec))
 
 
-async def test_what_every_task_would_carry_is_bounded() -> None:
+async def test_network_spec_size_and_networks_per_service_are_limited() -> None:
     labels = {"text": "x" * (16 << 10)}
     with pytest.raises(InvalidArgument, match="larger than 16384 bytes"):
         await create(make_fixture(), a_network_spec(labels=labels))
@@ -359,7 +361,7 @@ async def test_what_every_task_would_carry_is_bounded() -> None:
         await make_fixture(*many).control.create_service(pb.CreateServiceRequest(spec=spec))
 
 
-async def test_a_network_stays_while_a_container_is_on_it_that_no_task_made() -> None:
+async def test_a_network_with_a_standalone_container_cannot_be_removed() -> None:
     network = a_network("front")
     node = a_node("host7")
     node.description.guests.add(network_id=network.id, endpoint_id="e1", name="probe")
@@ -394,7 +396,9 @@ async def test_a_network_that_cannot_use_a_configuration_network_is_refused(leve
         (3, (), "create it with an IPv4 --subnet", 0),
     ],
 )
-async def test_tasks_do_not_get_one_address_on_a_lan_in_silence(node_level, subnets, warning, needed_level):
+async def test_a_macvlan_network_warns_if_tasks_could_get_duplicate_addresses(
+    node_level, subnets, warning, needed_level
+):
     node = a_node()
     node.description.feature_level, node.description.engine.runtime = node_level, networks.ATTACHED_RUNTIME
     fixture = make_fixture(node)

@@ -110,7 +110,7 @@ async def statuses(fixture: ControlFixture) -> dict[str, tuple[bool, int]]:
     }
 
 
-async def test_the_leader_tells_which_managers_it_reaches() -> None:
+async def test_the_leader_reports_which_managers_it_reaches() -> None:
     fixture = three_managers()
     fixture.consensus.reached = {"one", "two"}
 
@@ -121,7 +121,7 @@ async def test_the_leader_tells_which_managers_it_reaches() -> None:
     }
 
 
-async def test_a_follower_goes_by_the_nodes_state() -> None:
+async def test_a_follower_derives_manager_reachability_from_the_node_state() -> None:
     names = ["one", "two", "three"]
     nodes = list(map(a_manager, names))
     nodes[2].status.state = pb.NODE_STATE_DOWN
@@ -163,7 +163,7 @@ async def test_a_node_update_from_an_old_version_is_refused() -> None:
         await fixture.control.update_node(pb.UpdateNodeRequest(node_id="two", version=99))
 
 
-async def test_a_node_may_report_between_reading_and_updating_it() -> None:
+async def test_a_changed_node_description_does_not_make_a_spec_update_conflict() -> None:
     fixture = make_fixture(a_manager("one"), a_node("two", id="two"))
     read = fixture.store.view.nodes.get("two")
     assert read is not None
@@ -195,7 +195,7 @@ async def test_a_node_update_that_changes_nothing_writes_nothing() -> None:
 @pytest.mark.parametrize(
     ("field", "text"), [("role", "invalid Role: 9"), ("availability", "invalid Availability: 9")]
 )
-async def test_numbers_that_mean_nothing_are_refused(field: str, text: str) -> None:
+async def test_an_unknown_role_or_availability_is_refused(field: str, text: str) -> None:
     fixture = make_fixture(a_node("two", id="two"))
 
     with pytest.raises(InvalidArgument, match=text):
@@ -235,7 +235,7 @@ async def test_a_manager_that_is_lost_can_be_demoted() -> None:
         (5, "4 managers are left, which tolerate the failure of 1, as 3 would"),
     ],
 )
-async def test_a_demotion_says_what_a_loss_then_means(managers: int, warning: str) -> None:
+async def test_a_demotion_warns_of_the_remaining_fault_tolerance(managers: int, warning: str) -> None:
     names = [f"m{number}" for number in range(managers)]
     fixture = make_fixture(*map(a_manager, names), consensus=FakeConsensus("m1", names))
     version = (await fixture.control.get_node(pb.GetNodeRequest(reference="m0"))).node.version.index
@@ -248,7 +248,7 @@ async def test_a_demotion_says_what_a_loss_then_means(managers: int, warning: st
     assert bool(response.warnings) == bool(warning)
 
 
-async def test_a_forced_demotion_says_what_it_waits_for() -> None:
+async def test_a_forced_demotion_warns_of_the_unreachable_managers() -> None:
     fixture = three_managers()
     fixture.consensus.reached = {"one", "two"}
     spec = pb.NodeSpec(role=WORKER)
@@ -263,7 +263,7 @@ async def test_a_forced_demotion_says_what_it_waits_for() -> None:
     assert warning.startswith("of the 2 other managers only 1 can be reached (not three)")
 
 
-async def test_a_node_whose_version_could_not_follow_the_managers_is_not_promoted() -> None:
+async def test_a_node_below_the_clusters_feature_level_is_not_promoted() -> None:
     old = a_node("old", id="old")
     unheard = pb.Node(id="unheard")
     fixture = make_fixture(a_cluster(feature_level=1), a_manager("one"), old, unheard)
@@ -274,7 +274,7 @@ async def test_a_node_whose_version_could_not_follow_the_managers_is_not_promote
     assert (await updated(fixture, "unheard", role=MANAGER)).spec.role == MANAGER
 
 
-async def test_managers_on_their_way_in_or_out_are_not_counted_on() -> None:
+async def test_the_last_manager_check_counts_no_pending_promotion_or_demotion() -> None:
     names = ["one", "two", "three"]
     fixture = make_fixture(*map(a_manager, [*names, "promoted"]), consensus=FakeConsensus("one", names))
     await updated(fixture, "two", role=WORKER)

@@ -24,7 +24,7 @@ from tests.unit.control.fakes import (
 )
 
 
-async def test_an_update_keeps_the_previous_spec_and_counts() -> None:
+async def test_an_update_keeps_the_previous_spec_and_increments_the_spec_version() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec(image="nginx:1"))
 
@@ -37,7 +37,7 @@ async def test_an_update_keeps_the_previous_spec_and_counts() -> None:
 
 
 @pytest.mark.parametrize(("has_task", "previous"), [(True, "nginx:1"), (False, "nginx:2")])
-async def test_scaling_keeps_an_update_that_the_orchestrator_has_not_begun_yet(has_task, previous) -> None:
+async def test_scaling_keeps_the_previous_spec_of_an_update_that_has_not_started(has_task, previous) -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec(image="nginx:1"))
     if has_task:
@@ -90,7 +90,7 @@ async def test_of_two_writers_from_the_same_version_one_is_refused() -> None:
     assert stored.spec_version.index == 2
 
 
-async def test_what_the_leader_notes_on_a_service_does_not_refuse_whoever_read_it_before() -> None:
+async def test_a_status_change_by_the_leader_does_not_make_a_spec_update_conflict() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec())
     await note_progress(fixture, web.id)
@@ -128,7 +128,7 @@ async def test_an_update_that_is_repeated_is_done_once() -> None:
     assert second == first
 
 
-async def test_an_update_that_was_done_is_never_refused_because_the_service_was_removed_since() -> None:
+async def test_a_repeated_update_succeeds_even_after_the_service_was_removed() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec())
     request = pb.UpdateServiceRequest(
@@ -148,7 +148,7 @@ async def test_an_update_that_was_done_is_never_refused_because_the_service_was_
     assert first.service.id == second.service.id == web.id
 
 
-async def test_name_and_mode_stay() -> None:
+async def test_changing_the_name_or_the_mode_is_refused() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec())
     as_global = a_spec()
@@ -185,7 +185,7 @@ async def test_an_update_of_an_unknown_service_is_refused() -> None:
         await make_fixture().control.update_service(pb.UpdateServiceRequest(service_id="web", spec=a_spec()))
 
 
-async def test_the_update_status_tells_of_the_newest_change_alone() -> None:
+async def test_scaling_clears_the_status_of_a_completed_update() -> None:
     web = a_service("web")
     web.update_status.state = pb.UPDATE_STATE_COMPLETED
     fixture = make_fixture(web)
@@ -229,7 +229,7 @@ async def test_an_update_that_changes_nothing_writes_nothing() -> None:
     assert fixture.store.applied_index == before == response.index
 
 
-async def test_a_rollback_swaps_the_specs_and_counts_on() -> None:
+async def test_a_rollback_swaps_the_specs_and_increments_the_spec_version() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec(image="nginx:1"))
     await updated(fixture, web, with_image(web, "nginx:2"))
@@ -244,7 +244,7 @@ async def test_a_rollback_swaps_the_specs_and_counts_on() -> None:
     assert after.update_status.started_at.ToDatetime() == NOW.replace(tzinfo=None)
 
 
-async def test_the_way_back_does_not_lead_to_an_update_that_failed() -> None:
+async def test_a_rollback_skips_a_failed_update() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec(image="good"))
     web = await updated(fixture, web, with_image(web, "bad:1"))
@@ -259,7 +259,7 @@ async def test_the_way_back_does_not_lead_to_an_update_that_failed() -> None:
     assert back.previous_spec.task_template.container_spec.image == "bad:2"
 
 
-async def test_scaling_during_an_update_leaves_the_way_back_to_what_ran_before() -> None:
+async def test_scaling_during_an_update_keeps_the_rollback_image_with_the_new_replica_count() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec(image="good"))
     web = await updated(fixture, web, with_image(web, "bad"))
@@ -271,7 +271,7 @@ async def test_scaling_during_an_update_leaves_the_way_back_to_what_ran_before()
     assert after.previous_spec.mode.replicated.replicas == 5
 
 
-async def test_the_way_back_keeps_the_replicas_that_only_the_update_changed() -> None:
+async def test_editing_a_running_update_keeps_the_replica_count_of_the_rollback_spec() -> None:
     fixture = make_fixture()
     web = await created(fixture, a_spec(image="good"))
     before = web.spec.mode.replicated.replicas
@@ -313,7 +313,7 @@ async def test_asking_to_rebalance_changes_nothing_else() -> None:
     assert (after.spec, after.spec_version) == (web.spec, web.spec_version)
 
 
-async def test_a_service_that_scales_by_itself_is_not_scaled_by_hand() -> None:
+async def test_manual_scaling_is_refused_while_autoscaling_is_on() -> None:
     fixture = make_fixture()
     spec = a_spec()
     spec.mode.replicated.replicas = 2
@@ -356,7 +356,7 @@ async def test_registry_credentials_are_kept_but_never_shown() -> None:
     assert stored.previous_spec.task_template.container_spec.pull_auth == b"hunter2"
 
 
-async def test_sending_back_what_was_read_is_no_change() -> None:
+async def test_an_update_with_the_redacted_spec_of_a_read_changes_nothing() -> None:
     fixture = make_fixture()
     spec = a_spec()
     spec.task_template.container_spec.pull_auth = b"hunter2"
@@ -399,7 +399,7 @@ async def test_a_rollback_to_a_network_that_is_gone_is_refused() -> None:
         await updated(fixture, web, web.spec, rollback="previous")
 
 
-async def test_an_update_in_dockers_older_network_field_is_one_of_the_template() -> None:
+async def test_an_update_moves_the_deprecated_networks_field_into_the_task_template() -> None:
     front, back = a_network("front"), a_network("back")
     fixture = make_fixture(front, back)
     web = await created(fixture, a_spec(networks=[pb.NetworkAttachmentConfig(target="front")]))
@@ -409,7 +409,7 @@ async def test_an_update_in_dockers_older_network_field_is_one_of_the_template()
     assert [n.target for n in after.spec.task_template.networks] == [back.id]
 
 
-async def test_an_update_of_a_version_that_never_was_is_out_of_sequence() -> None:
+async def test_an_update_from_a_future_version_is_out_of_sequence() -> None:
     fixture = make_fixture(a_service("web"))
 
     with pytest.raises(Conflict, match=r"^update out of sequence$"):

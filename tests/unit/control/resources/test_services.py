@@ -35,7 +35,7 @@ from tests.unit.control.fakes import a_spec, created, drop_one, make_fixture, wi
 # ---- create
 
 
-async def test_nodes_whose_engines_ignore_an_option_are_told_to_the_user() -> None:
+async def test_an_option_that_old_engines_ignore_gets_a_warning_that_names_the_nodes() -> None:
     nodes = [a_node(hostname) for hostname in ("old", "older", "new", "programs")]
     for node, version in zip(nodes, ("24.0.7", "20.10.24", "26.1.5+dfsg1", "0.1.0"), strict=True):
         node.description.engine.engine_version = version
@@ -80,7 +80,7 @@ async def test_a_tmpfs_option_that_no_engine_takes_is_refused() -> None:
         await make_fixture().control.create_service(pb.CreateServiceRequest(spec=spec))
 
 
-async def test_a_constraint_that_no_label_can_satisfy_is_told_to_the_user() -> None:
+async def test_a_constraint_with_an_unknown_key_gets_a_warning() -> None:
     spec = a_spec()
     spec.task_template.placement.constraints.extend(["node.label.disk==ssd", "node.labels.disk==ssd"])
     spec.task_template.placement.constraints.append("node.ip==10.0.0.0/8")
@@ -209,7 +209,7 @@ async def test_a_port_that_another_service_has_is_refused() -> None:
         await created(fixture, with_port("api", 8080))
 
 
-async def test_a_host_port_keeps_the_same_ingress_port_out() -> None:
+async def test_an_ingress_port_is_refused_if_a_service_uses_it_as_a_host_port() -> None:
     fixture = make_fixture()
     web = await created(fixture, with_port("web", 8080, pb.PUBLISH_MODE_HOST))
 
@@ -231,7 +231,7 @@ async def test_services_may_share_a_host_port() -> None:
     assert len(fixture.store.view.services) == 2
 
 
-async def test_a_port_that_the_cluster_chose_counts_as_taken() -> None:
+async def test_a_dynamically_assigned_port_cannot_be_published_by_another_service() -> None:
     web = a_service("web")
     web.spec.endpoint_spec.ports.add(target_port=80)
     web.endpoint.ports.add(target_port=80, published_port=30000)
@@ -419,7 +419,7 @@ async def test_an_unknown_service_filter_is_refused(key: str, value: str, text: 
         await make_fixture().control.list_services(request)
 
 
-async def test_the_status_counts_tasks_that_run_and_should() -> None:
+async def test_the_status_counts_running_and_desired_tasks() -> None:
     web = a_service("web", replicas=3)
     agent = a_global_service("agent")
     nodes = [a_node("a"), a_node("b")]

@@ -77,7 +77,7 @@ async def test_second_replica_gets_one_warning_also_in_a_dry_run(fixture):
     assert await previewed(fixture, scaled(response.service, 3)) == []
 
 
-async def test_single_writer_is_not_scaled_rolled_back_or_run_into_a_second_writer(fixture):
+async def test_scale_rollback_and_run_are_refused_if_they_would_add_a_second_writer(fixture):
     service = await updated(fixture, await created(fixture, a_spec(SEVERAL[0])), a_spec(single_writer=True))
     before = deepcopy(fixture.store.view.all_objects())
 
@@ -123,12 +123,12 @@ async def test_a_second_service_on_a_databases_volume_gets_a_warning_without_any
     assert "and other would both write to volume data" in warning
 
 
-async def test_single_writer_waits_for_its_feature_level():
+async def test_single_writer_is_refused_below_its_feature_level():
     with pytest.raises(FailedPrecondition, match="needs feature level 4"):
         await created(fixture_with(level=3), a_spec(single_writer=True))
 
 
-async def test_services_that_may_not_meet_at_their_volume_are_named_also_in_a_dry_run(fixture):
+async def test_sharing_a_local_volume_across_nodes_gets_a_warning_also_in_a_dry_run(fixture):
     web, worker = (a_spec(name=name, pin_volumes=None, read_only=name == "web") for name in ("web", "worker"))
     announced = await previewed(fixture, worker, web)
     await created(fixture, worker)
@@ -142,7 +142,7 @@ async def test_services_that_may_not_meet_at_their_volume_are_named_also_in_a_dr
 @pytest.mark.parametrize(
     "settings", [{}, {"pin_volumes": None, "constraints": ["node.hostname==a"]}], ids=str
 )
-async def test_services_that_meet_at_their_volume_get_no_warning(fixture, settings):
+async def test_services_that_share_a_volume_on_one_node_get_no_warning(fixture, settings):
     await created(fixture, a_spec(**settings))
 
     assert await warnings_of(fixture, a_spec(name="web", **settings)) == []

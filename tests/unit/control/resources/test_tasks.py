@@ -71,7 +71,7 @@ async def test_an_unknown_task_filter_is_refused(key: str, value: str, text: str
 
 
 @pytest.mark.parametrize(("key", "text"), [("service", "service x not found"), ("node", "node x not found")])
-async def test_a_filter_that_names_nothing_is_an_error(key: str, text: str) -> None:
+async def test_filtering_by_an_unknown_service_or_node_raises_not_found(key: str, text: str) -> None:
     request = pb.ListTasksRequest(filters=[pb.Filter(key=key, values=["x"])])
 
     with pytest.raises(NotFound, match=f"^{text}$"):
@@ -114,7 +114,7 @@ async def test_a_tasks_registry_credentials_are_not_shown() -> None:
     assert stored.spec.container_spec.pull_auth == b"hunter2"
 
 
-async def test_a_long_list_is_one_consistent_state(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_long_list_is_unaffected_by_a_concurrent_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(part, "OBJECTS_AT_A_TIME", 2)
     fixture = a_busy_fixture()
     listing = fixture.control.list_tasks(pb.ListTasksRequest())

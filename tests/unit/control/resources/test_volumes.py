@@ -27,7 +27,7 @@ async def listed(fixture):
     return [(v.name, v.hostname, v.exists, v.HasField("claim"), list(v.services)) for v in volumes]
 
 
-async def test_unpinned_volume_gets_one_warning_with_the_cure():
+async def test_unpinned_volume_gets_one_warning_that_names_the_flags_to_use():
     fixture = fixture_with()
 
     (warning,) = (await create(fixture, a_database())).warnings
@@ -48,11 +48,11 @@ async def test_unpinned_volume_gets_one_warning_with_the_cure():
         {"read_only": True},
     ],
 )
-async def test_volume_that_is_taken_care_of_gets_no_warning(settings):
+async def test_volume_with_a_pin_setting_a_node_constraint_or_a_read_only_mount_gets_no_warning(settings):
     assert (await create(fixture_with(), a_database(**settings))).warnings == []
 
 
-async def test_nothing_is_pinned_while_a_manager_could_not_store_claims():
+async def test_pins_and_claims_are_refused_below_their_feature_level():
     fixture = fixture_with(level=1)
     cluster = fixture.store.view.cluster()
     update = pb.UpdateClusterRequest(version=cluster.version.index, spec=cluster.spec)
@@ -67,7 +67,7 @@ async def test_nothing_is_pinned_while_a_manager_could_not_store_claims():
             await call
 
 
-async def test_claim_does_not_lead_away_from_the_data_unless_forced():
+async def test_claim_for_a_node_without_the_data_is_refused_unless_forced():
     fixture = fixture_with()
 
     with pytest.raises(FailedPrecondition, match="not on b, but on a"):
@@ -84,7 +84,7 @@ async def test_claim_does_not_lead_away_from_the_data_unless_forced():
     "state",
     [{"status": {"state": pb.NODE_STATE_DOWN}}, {"spec": {"availability": pb.NODE_AVAILABILITY_DRAIN}}],
 )
-async def test_claim_does_not_stop_a_service_for_a_node_that_cannot_run_it(state):
+async def test_claim_for_a_down_or_drained_node_is_refused_while_the_service_runs(state):
     service, away = a_database(pin_volumes=True), a_host("c", "data")
     away.MergeFrom(pb.Node(**state))
 
@@ -93,7 +93,7 @@ async def test_claim_does_not_stop_a_service_for_a_node_that_cannot_run_it(state
     assert (await claim(fixture_with(away, service), "c", force=True)).warnings == []
 
 
-async def test_claim_of_another_copy_says_that_the_backups_are_not_of_it():
+async def test_claim_of_another_copy_warns_that_the_backups_hold_the_old_copy():
     service = a_database(pin_volumes=True)
     service.spec.backup.SetInParent()
     fixture = fixture_with(service)
@@ -186,7 +186,7 @@ async def test_claim_for_a_host_that_is_still_to_join_replaces_only_another_such
         await claim(fixture, "", "other", expected_hostname="a")
 
 
-async def test_volume_of_several_replicas_is_released_only_with_the_replica():
+async def test_releasing_a_per_replica_volume_requires_the_replica_number():
     fixture = fixture_with()
     await claim(fixture, "a", replica=1)
     await claim(fixture, "b", replica=2, force=True)

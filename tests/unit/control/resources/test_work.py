@@ -71,7 +71,7 @@ class Swarm:
         proposer.propose = later
 
 
-async def test_a_write_is_refused_even_if_the_takeover_is_only_in_the_log():
+async def test_a_write_is_refused_if_its_command_is_superseded_by_an_entry_not_yet_applied():
     swarm = Swarm()
     older, newer = await swarm.begin(), await swarm.start(kind="stack rm")
     swarm.pipeline()
@@ -85,7 +85,7 @@ async def test_a_write_is_refused_even_if_the_takeover_is_only_in_the_log():
     await swarm.create("without-token")
 
 
-async def test_the_command_that_started_later_wins_whichever_begins_first():
+async def test_the_command_that_started_later_wins_whichever_registers_first():
     swarm = Swarm()
     first, second, third = [await swarm.start() for _ in range(3)]
     await swarm.control.begin_work(second)
@@ -103,7 +103,7 @@ async def test_a_record_from_a_clock_that_was_ahead_blocks_nobody():
     assert await swarm.begin()
 
 
-async def test_of_two_commands_that_ask_at_once_one_gets_the_turn():
+async def test_only_one_of_two_concurrent_commands_gets_the_restart_lease():
     swarm = Swarm()
     first, second = await swarm.reboot("one"), await swarm.reboot("two")
     swarm.pipeline()
@@ -113,7 +113,7 @@ async def test_of_two_commands_that_ask_at_once_one_gets_the_turn():
     assert obstacles == ["", 'it is the turn of one, for "node reboot" by user:ann']
 
 
-async def test_the_turn_of_an_interrupted_command_ends_by_itself():
+async def test_the_restart_lease_of_an_interrupted_command_expires():
     swarm = Swarm()
     first, second = await swarm.reboot("one"), await swarm.reboot("two")
     await swarm.update(first, turn="one")
@@ -125,7 +125,7 @@ async def test_the_turn_of_an_interrupted_command_ends_by_itself():
     assert swarm.advice() == ["swarmlet node reboot"]
 
 
-async def test_a_command_with_other_arguments_takes_over_the_nodes_of_one_that_is_gone():
+async def test_a_command_with_overlapping_nodes_supersedes_one_whose_lease_has_expired():
     swarm = Swarm()
     sleeper = await swarm.reboot("one")
     swarm.wait(LEASE_SECONDS)
@@ -139,7 +139,7 @@ async def test_a_command_with_other_arguments_takes_over_the_nodes_of_one_that_i
 
 
 @pytest.mark.parametrize(("is_partial", "end"), [(True, FINISHED), (False, FAILED)])
-async def test_a_half_deployment_stays_listed_after_a_partial_or_refused_command(is_partial, end):
+async def test_an_interrupted_deploy_stays_listed_after_a_partial_or_failed_command(is_partial, end):
     swarm = Swarm()
     await swarm.update(await swarm.begin(), state=INTERRUPTED)
 
@@ -150,7 +150,7 @@ async def test_a_half_deployment_stays_listed_after_a_partial_or_refused_command
     assert swarm.advice() == []
 
 
-async def test_a_failure_is_listed_only_after_a_change():
+async def test_a_failed_command_is_listed_only_if_it_changed_something():
     swarm = Swarm()
     await swarm.update(await swarm.begin(), state=FAILED)
     assert swarm.advice() == []
@@ -161,7 +161,7 @@ async def test_a_failure_is_listed_only_after_a_change():
     assert swarm.advice() == ["swarmlet stack deploy"]
 
 
-async def test_only_work_on_stacks_is_listed_for_more_than_a_day():
+async def test_only_unfinished_stack_commands_are_listed_for_more_than_a_day():
     swarm = Swarm()
     await swarm.begin(), await swarm.begin("host new", "node add")
     assert swarm.advice() == []
@@ -172,7 +172,7 @@ async def test_only_work_on_stacks_is_listed_for_more_than_a_day():
     assert swarm.advice() == ["swarmlet stack deploy"]
 
 
-def test_the_labels_that_an_older_client_has_left_are_listed():
+def test_an_upgrade_label_left_by_an_older_client_is_listed_as_unfinished():
     swarm = Swarm(a_node("old", id="old", labels={"swarmlet.upgrade": "active"}))
 
     swarm.wait(UNRECORDED_SECONDS + 1)
@@ -194,7 +194,7 @@ async def test_records_are_bounded_and_finished_ones_make_room_first(monkeypatch
         await swarm.begin("x" * records.SPEC_BYTES_MAX)
 
 
-async def test_older_managers_get_no_record():
+async def test_command_records_are_refused_below_their_feature_level():
     with pytest.raises(FailedPrecondition, match="feature level 8"):
         await Swarm(level=WORK_LEVEL - 1).begin()
 
@@ -213,7 +213,7 @@ async def test_records_are_in_snapshots_and_not_in_the_audit_log():
     ("state", "ways_back"),
     [(pb.WORK_STATE_FAILED, ["swarmlet compose -p shop rollback"]), (pb.WORK_STATE_INTERRUPTED, [])],
 )
-async def test_a_failed_deployment_is_not_only_told_to_run_again(state, ways_back):
+async def test_rollback_is_advised_after_a_failed_deploy_but_not_an_interrupted_one(state, ways_back):
     swarm = Swarm()
     work_id = await swarm.begin(kind="compose up")
     await swarm.create("web", work_id)

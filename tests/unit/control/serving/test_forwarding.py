@@ -77,7 +77,7 @@ async def test_the_leader_does_its_own_writes() -> None:
     assert names(front.own) == ["web"]
 
 
-async def test_a_follower_has_the_leader_write_and_waits_until_it_can_read_it() -> None:
+async def test_a_follower_forwards_a_write_and_waits_until_it_has_applied_it() -> None:
     front = a_front()
     leader = a_leader(front)
 
@@ -117,7 +117,7 @@ async def test_every_write_is_forwarded() -> None:
 
 
 @pytest.mark.parametrize("error", [NotFound("none"), Conflict("update out of sequence")])
-async def test_a_leaders_refusal_is_not_repeated(error: SwarmletError) -> None:
+async def test_a_leaders_refusal_is_not_retried(error: SwarmletError) -> None:
     front = a_front()
     leader = a_leader(front)
     script = Scripted(leader, failing(error))
@@ -196,7 +196,7 @@ async def test_a_write_of_which_only_the_answer_was_lost_is_done_once() -> None:
     assert service.version.index == response.index
 
 
-async def test_a_leader_that_hangs_is_left_when_another_one_is_elected() -> None:
+async def test_a_write_to_a_hanging_leader_is_retried_on_the_next_leader() -> None:
     front = a_front()
     front.others["two"] = Memory(Scripted(a_leader(front), hang))
     successor = a_leader(front, "three")
@@ -213,7 +213,7 @@ async def test_a_leader_that_hangs_is_left_when_another_one_is_elected() -> None
 # ---- when it does not come to an end
 
 
-async def test_no_leader_in_time_is_said_in_dockers_words(
+async def test_a_write_without_a_leader_times_out_with_dockers_message(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
@@ -225,7 +225,9 @@ async def test_no_leader_in_time_is_said_in_dockers_words(
     assert caught.value.message == NO_LEADER
 
 
-async def test_an_unknown_outcome_is_not_called_undone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unknown_outcome_is_still_reported_as_unknown_at_the_deadline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
     front = a_front()
     leader = a_leader(front)
@@ -243,7 +245,7 @@ async def test_an_unknown_outcome_is_not_called_undone(monkeypatch: pytest.Monke
 
 
 @pytest.mark.integration
-async def test_nobody_is_asked_in_the_last_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_retry_starts_just_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.5)
     monkeypatch.setattr(forward_module, "PAUSE_SECONDS", 1.0)
     front = a_front()
@@ -258,7 +260,9 @@ async def test_nobody_is_asked_in_the_last_moment(monkeypatch: pytest.MonkeyPatc
     assert len(script.operations) == 2
 
 
-async def test_an_own_write_that_does_not_end_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_write_that_hangs_on_the_leader_has_an_unknown_outcome(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
     front = a_front(leader="one")
 
@@ -272,7 +276,7 @@ async def test_an_own_write_that_does_not_end_has_an_unknown_outcome(monkeypatch
         await front.create()
 
 
-async def test_a_write_that_is_done_is_answered_even_where_it_is_not_visible_yet() -> None:
+async def test_a_forwarded_write_returns_even_if_the_follower_never_applies_it() -> None:
     front = a_front()
     a_leader(front)
 
@@ -327,7 +331,9 @@ async def test_an_answer_lost_on_the_wire_does_not_make_a_second_service() -> No
     assert len(script.operations) == 2
 
 
-async def test_a_dead_leader_nobody_replaced_is_no_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_write_to_a_dead_leader_fails_with_the_no_leader_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.3)
     front = a_front()
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
@@ -370,7 +376,7 @@ async def test_logs_wait_for_a_leader() -> None:
     assert await reading == [b"first", b"second"]
 
 
-async def test_logs_without_a_leader_say_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_logs_without_a_leader_fail_with_the_no_leader_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
 
     with pytest.raises(Unavailable) as caught:
@@ -379,7 +385,7 @@ async def test_logs_without_a_leader_say_so(monkeypatch: pytest.MonkeyPatch) -> 
     assert caught.value.message == NO_LEADER
 
 
-async def test_logs_that_have_begun_are_not_begun_again() -> None:
+async def test_a_log_stream_that_breaks_midway_fails_and_is_not_restarted() -> None:
     front = a_front()
 
     class Breaking(NotManagerControl):
@@ -403,7 +409,7 @@ async def test_logs_of_something_unknown_are_refused_at_once() -> None:
 # ---- commands in tasks
 
 
-async def test_a_follower_passes_a_command_on_and_what_is_said_to_it() -> None:
+async def test_a_follower_relays_the_input_and_output_of_an_exec() -> None:
     front = a_front()
     web = a_service("web")
     leader = make_fixture(

@@ -171,7 +171,7 @@ async def test_an_error_arrives_as_it_was_raised(error: SwarmletError) -> None:
     assert not isinstance(unary.value, ConnectionLost)
 
 
-async def test_an_error_arrives_although_more_was_about_to_be_sent() -> None:
+async def test_an_error_arrives_while_the_client_is_still_streaming_requests() -> None:
     async def requests() -> AsyncIterator[pb.ExecRequest]:
         while True:
             yield pb.ExecRequest(reference="web")
@@ -185,7 +185,7 @@ async def test_an_error_arrives_although_more_was_about_to_be_sent() -> None:
 
 
 @pytest.mark.parametrize("address", ["two:2377", ""])
-async def test_a_follower_says_who_leads(address: str) -> None:
+async def test_a_not_leader_error_carries_the_leaders_address(address: str) -> None:
     async with connected(Failing(NotLeader(address))) as stub:
         with pytest.raises(NotLeader) as caught:
             await call(stub.GetCluster, pb.GetClusterRequest())
@@ -193,7 +193,7 @@ async def test_a_follower_says_who_leads(address: str) -> None:
     assert caught.value.leader_address == address
 
 
-async def test_a_defect_is_logged_and_not_shown() -> None:
+async def test_an_unexpected_exception_is_logged_and_sent_as_an_internal_error() -> None:
     with capture_logs() as logs:
         async with connected(Failing(RuntimeError("secret detail"))) as stub:
             with pytest.raises(SwarmletError) as caught:
@@ -204,7 +204,7 @@ async def test_a_defect_is_logged_and_not_shown() -> None:
     assert "secret detail" in str(logs[0]["exc_info"])
 
 
-async def test_nobody_listening_is_unavailable_and_certainly_not_done() -> None:
+async def test_a_refused_connection_raises_unavailable_and_not_connection_lost() -> None:
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
         with pytest.raises(Unavailable) as caught:
             await call(control_pb2_grpc.ControlStub(channel).GetCluster, pb.GetClusterRequest())
@@ -225,7 +225,7 @@ class Hanging(NotManagerControl):
         raise AssertionError("waited for ever, and no longer")
 
 
-async def test_a_connection_that_breaks_during_a_call_leaves_it_open_whether_it_was_done() -> None:
+async def test_a_connection_that_breaks_during_a_call_raises_connection_lost() -> None:
     control = Hanging()
 
     async with serving(control) as address, grpc.aio.insecure_channel(address) as channel:
@@ -253,7 +253,7 @@ async def test_no_answer_in_time_is_an_unknown_outcome() -> None:
         (MANAGER_NOT_READY, Unavailable, "This node is not a swarm manager. Manager is being prepared or"),
     ],
 )
-async def test_who_is_no_manager_says_why_to_everything(
+async def test_a_non_manager_refuses_every_operation_with_the_reason(
     reason: str, error: type[SwarmletError], words: str
 ) -> None:
     absent = NotManagerControl(reason)

@@ -29,7 +29,7 @@ def alone(members, refusing, cause=pb.REFUSAL_CAUSE_EXPIRED):
     ("members", "refusing", "is_advised"),
     [("abc", "bc", False), ("abc", "b", False), ("abc", "", True), ("abcde", "b", True)],
 )
-def test_forcing_is_advised_only_if_too_few_answer(members, refusing, is_advised):
+def test_force_new_cluster_is_advised_only_if_no_majority_responds(members, refusing, is_advised):
     raft = alone(members, refusing)
 
     error = no_leader(raft, Tables(), is_uncertain=False)
@@ -47,7 +47,7 @@ def test_forcing_is_advised_only_if_too_few_answer(members, refusing, is_advised
         (pb.REFUSAL_CAUSE_BY_PEER, "b answers, but refuses a"),
     ],
 )
-def test_the_error_has_the_cause_and_the_clock(cause, words):
+def test_the_error_names_the_cause_of_a_peers_refusal_and_the_local_time(cause, words):
     said = no_leader(alone("abc", "b", cause), Tables(), is_uncertain=False).message
 
     assert words in said and "the clock of a shows 1970-01-01 00:01 UTC" in said
@@ -73,7 +73,7 @@ def test_the_error_says_how_many_managers_have_to_come_back_and_where_to_force_i
 
 
 @pytest.mark.parametrize(("seconds", "advice"), [(1, "5s"), (4, "8s")])
-def test_a_longer_election_timeout_is_advised_as_long_as_there_is_one(seconds, advice):
+def test_a_longer_election_timeout_is_advised_up_to_the_maximum(seconds, advice):
     longest = ELECTION_TICKS_MAX * TICK_NS / 1e9
 
     assert election_timeout_advice(seconds).endswith(f'--election-timeout {advice}"')
@@ -81,5 +81,5 @@ def test_a_longer_election_timeout_is_advised_as_long_as_there_is_one(seconds, a
     assert election_timeout_advice(longest) == ""
 
 
-def test_a_clock_that_is_measured_a_second_short_is_described_by_the_round_number():
+def test_a_clock_offset_is_rounded_to_the_nearest_minute():
     assert [describe_offset(each) for each in (299, -299)] == ["5 min ahead of", "5 min behind"]

@@ -33,7 +33,7 @@ def copied(value: Any) -> Any:
     return copy
 
 
-async def test_services_and_nodes_tell_what_changed() -> None:
+async def test_service_and_node_events_carry_the_old_and_new_values() -> None:
     fixture = make_fixture(a_node("one", id="n"))
     web = copied(await created(fixture, a_spec("web")))
     web.spec.mode.replicated.replicas = 5
@@ -56,7 +56,7 @@ async def test_services_and_nodes_tell_what_changed() -> None:
     ]
 
 
-async def test_a_task_is_its_container() -> None:
+async def test_task_state_changes_become_container_events() -> None:
     web = a_service("web", id="w")
     fixture = make_fixture(web, a_task(web, id="t", node_id="n", state=pb.TASK_STATE_ASSIGNED))
     for state in (pb.TASK_STATE_READY, pb.TASK_STATE_RUNNING, pb.TASK_STATE_FAILED):
@@ -107,7 +107,7 @@ async def test_filters_choose_by_type_action_name_and_label() -> None:
         await chosen(pod="x")
 
 
-async def test_a_reader_hears_what_happens_from_now_on_and_reads_on_elsewhere() -> None:
+async def test_a_stream_starts_with_new_events_and_can_resume_after_an_index() -> None:
     fixture = make_fixture()
     await created(fixture, a_spec("before"))
 
@@ -125,7 +125,7 @@ async def test_a_reader_hears_what_happens_from_now_on_and_reads_on_elsewhere() 
     assert names == ["first", "second"]
 
 
-async def test_whoever_was_away_too_long_is_told_that_events_are_missing(
+async def test_resuming_after_events_were_dropped_yields_a_warning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(events_module, "CHANGES_KEPT", 2)

@@ -63,14 +63,14 @@ async def test_a_command_goes_to_a_running_task(reference: str, task_id: str, no
         ("", InvalidArgument, "the first request names a task or a service"),
     ],
 )
-async def test_a_command_without_a_place_to_run_is_refused(
+async def test_a_command_without_a_running_task_is_refused(
     reference: str, error: type[Exception], text: str
 ) -> None:
     with pytest.raises(error, match=text):
         await anext(a_fixture().control.exec(requests(reference)))
 
 
-async def test_a_command_with_power_over_its_host_is_the_clusters_to_allow() -> None:
+async def test_a_privileged_exec_is_refused_unless_the_cluster_allows_it() -> None:
     fixture = a_fixture()
 
     async def privileged() -> AsyncIterator[pb.ExecRequest]:
@@ -81,7 +81,7 @@ async def test_a_command_with_power_over_its_host_is_the_clusters_to_allow() -> 
     assert fixture.agents.asked == []
 
 
-async def test_a_command_on_a_node_that_is_away_says_which() -> None:
+async def test_an_exec_on_an_unreachable_node_fails_with_the_nodes_name() -> None:
     fixture = a_fixture()
     del fixture.agents.answers["n2"]
 
@@ -106,7 +106,7 @@ async def test_a_command_ends_when_its_manager_does_not_lead_any_more() -> None:
         await anext(fixture.control.exec(requests("web")))
 
 
-async def test_stats_come_from_every_node_with_a_warning_for_one_that_is_away() -> None:
+async def test_stats_come_from_every_node_with_a_warning_for_one_that_is_unreachable() -> None:
     fixture = a_fixture()
     stats = pb.NodeStats(node_id="n1", tasks=[pb.TaskStats(task_id="second")])
     fixture.agents.answers = {"n1": [pb.AgentAnswer(stats=stats)]}
@@ -120,7 +120,7 @@ async def test_stats_come_from_every_node_with_a_warning_for_one_that_is_away() 
     assert fixture.agents.asked[0][1].stats == pb.StatsCall(service_ids=["w"], task_ids=["third"])
 
 
-async def test_a_node_that_refuses_to_measure_is_not_asked_again_at_once(
+async def test_a_node_that_fails_to_send_stats_is_not_queried_again_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fixture = a_fixture()
@@ -136,7 +136,7 @@ async def test_a_node_that_refuses_to_measure_is_not_asked_again_at_once(
 
 
 @pytest.mark.integration
-async def test_stats_show_a_node_that_comes_later() -> None:
+async def test_followed_stats_include_a_node_that_joins_later() -> None:
     fixture = a_fixture()
     fixture.agents.answers = {name: [pb.AgentAnswer(stats=pb.NodeStats())] for name in ("n1", "n2", "n3")}
     fixture.agents.stays_open = True
@@ -149,7 +149,7 @@ async def test_stats_show_a_node_that_comes_later() -> None:
         assert (early, (await anext(responses)).stats.node_id) == ({"n1", "n2"}, "n3")
 
 
-async def test_disk_usage_and_pruning_tell_of_every_node() -> None:
+async def test_disk_usage_and_pruning_return_a_result_or_an_error_for_every_node() -> None:
     fixture = a_fixture()
     fixture.agents.answers = {"n1": [pb.AgentAnswer(disk_usage=pb.NodeDiskUsage(node_id="n1"))]}
     usage = [response async for response in fixture.control.disk_usage(pb.DiskUsageRequest())]

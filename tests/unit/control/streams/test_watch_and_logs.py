@@ -29,7 +29,7 @@ def seen(response: pb.WatchResponse) -> list[tuple[int, str]]:
 # ---- watch
 
 
-async def test_a_watch_begins_with_everything_and_goes_on_with_changes() -> None:
+async def test_a_watch_starts_with_a_snapshot_and_continues_with_changes() -> None:
     web = a_service("web", id="w")
     fixture = make_fixture(web)
 
@@ -45,7 +45,7 @@ async def test_a_watch_begins_with_everything_and_goes_on_with_changes() -> None
     assert seen(second) == [(pb.CHANGE_KIND_CREATE, api.id), (pb.CHANGE_KIND_DELETE, "w")]
 
 
-async def test_a_watch_of_nothing_says_so_at_once() -> None:
+async def test_a_watch_of_an_empty_store_sends_an_empty_snapshot_at_once() -> None:
     async with aclosing(make_fixture().control.watch(pb.WatchRequest())) as responses:
         first = await anext(responses)
 
@@ -80,7 +80,7 @@ async def test_an_unknown_kind_is_refused() -> None:
         await anext(make_fixture().control.watch(pb.WatchRequest(kinds=["pod"])))
 
 
-async def test_secrets_do_not_leave_by_the_watch() -> None:
+async def test_a_watch_redacts_keys_credentials_and_secret_data() -> None:
     cluster = a_cluster(root_ca=pb.RootCA(private_key_pem=b"root-key"))
     web = a_service("web")
     web.spec.task_template.container_spec.pull_auth = b"hunter2"
@@ -176,7 +176,7 @@ STEPS = st.lists(
 @pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(before=st.integers(0, 4), steps=STEPS, bytes_max=st.sampled_from([1, 1_000_000]))
-def test_who_follows_the_watch_has_the_stores_state_whatever_happens_when(
+def test_applying_the_watch_events_always_reproduces_the_stores_state(
     before: int, steps: list[tuple[str, int]], bytes_max: int
 ) -> None:
     async def follow() -> None:
@@ -242,7 +242,7 @@ async def test_the_logs_of_a_service_or_a_task_are_collected() -> None:
     assert tasks == [LogSubject(task_ids=["t1abc"])] * 4
 
 
-async def test_a_global_services_logs_are_named_by_node() -> None:
+async def test_logs_of_a_global_task_are_selected_by_node_id_or_hostname() -> None:
     agent = a_global_service("agent")
     node = a_node("one.example.com")
     fixture = make_fixture(agent, node, a_task(agent, id="t1", slot=0, node_id=node.id))
@@ -253,17 +253,17 @@ async def test_a_global_services_logs_are_named_by_node() -> None:
     assert fixture.logs.asked == [LogSubject(task_ids=["t1"])] * 2
 
 
-async def test_logs_of_nothing_known_are_refused() -> None:
+async def test_logs_of_an_unknown_task_or_service_are_refused() -> None:
     with pytest.raises(NotFound, match=r"^no such task or service: web$"):
         await lines(make_fixture(), "web")
 
 
-async def test_logs_without_a_stream_are_refused() -> None:
+async def test_logs_without_stdout_or_stderr_are_refused() -> None:
     with pytest.raises(InvalidArgument, match=r"^Bad parameters: you must choose at least one stream$"):
         await lines(make_fixture(a_service("web")), "web", pb.LogOptions())
 
 
-async def test_logs_are_the_leaders() -> None:
+async def test_a_follower_refuses_to_collect_logs() -> None:
     fixture = make_fixture(a_service("web"))
     fixture.consensus.elect("another")
 
@@ -271,7 +271,7 @@ async def test_logs_are_the_leaders() -> None:
         await lines(fixture, "web")
 
 
-async def test_a_reader_of_logs_who_leaves_ends_the_collecting() -> None:
+async def test_closing_a_log_stream_closes_its_source() -> None:
     fixture = make_fixture(a_service("web"))
 
     request = pb.ServiceLogsRequest(reference="web", options=BOTH)

@@ -60,16 +60,14 @@ def imported(*constraints, **options):
         (imported(), from_file("node.id!=dockerid"), "node.id!=dockerid by node.hostname!=a"),
     ],
 )
-def test_a_file_that_would_lose_the_data_is_refused_with_its_edit_and_the_way_around(
-    current, requested, edit
-):
+def test_a_file_that_would_lose_the_data_is_refused_with_a_fix_and_an_override(current, requested, edit):
     with pytest.raises(FailedPrecondition, match=f"--label-rm {IMPORT_GUARD_LABEL} shop_db") as refusal:
         check_import_guard(current, requested)
 
     assert edit in refusal.value.message
 
 
-def test_there_is_no_way_around_a_host_that_has_not_moved_yet():
+def test_the_refusal_offers_no_override_while_the_datas_host_is_not_migrated():
     with pytest.raises(FailedPrecondition, match=r"db: first move a, which has its data$"):
         check_import_guard(imported(WAITS_FOR + "a"), from_file())
 
@@ -79,7 +77,7 @@ def test_there_is_no_way_around_a_host_that_has_not_moved_yet():
     [from_file(ON_A), from_file(source="", pin_volumes=False), imported(source="", pin_volumes=None)],
     ids=["corrected", "data does not matter", "service update"],
 )
-def test_a_spec_that_keeps_the_data_or_knows_better_passes(requested):
+def test_a_spec_that_keeps_the_data_or_opts_out_explicitly_passes(requested):
     check_import_guard(imported(ON_A, ON_SSD, "node.hostname!=b"), requested)
 
 

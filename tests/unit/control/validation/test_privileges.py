@@ -40,11 +40,13 @@ async def allow(fixture: ControlFixture, *words: str) -> None:
         (pb.Privileges(no_new_privileges=True, seccomp=pb.SeccompOptions(mode="default")), []),
     ],
 )
-def test_only_what_gives_power_needs_to_be_allowed(privileges: pb.Privileges, needed: list[str]) -> None:
+def test_only_privileges_that_weaken_isolation_need_to_be_allowed(
+    privileges: pb.Privileges, needed: list[str]
+) -> None:
     assert requested_privileges(privileges) == needed
 
 
-async def test_a_refusal_says_how_to_allow_it_and_keeps_what_is_allowed() -> None:
+async def test_a_refusal_suggests_an_allow_command_that_keeps_the_current_privileges() -> None:
     fixture = make_fixture(a_cluster())
     await allow(fixture, "devices")
     request = pb.CreateServiceRequest(spec=a_powerful_spec(privileged=True))
@@ -58,7 +60,7 @@ async def test_a_refusal_says_how_to_allow_it_and_keeps_what_is_allowed() -> Non
     await fixture.control.create_service(request)
 
 
-async def test_a_service_is_not_changed_to_more_than_is_allowed() -> None:
+async def test_a_rollback_to_a_withdrawn_privilege_is_refused() -> None:
     fixture = make_fixture(a_cluster())
     await allow(fixture, "privileged")
     made = await fixture.control.create_service(
@@ -80,7 +82,7 @@ async def test_a_privilege_that_does_not_exist_cannot_be_allowed() -> None:
         await allow(make_fixture(a_cluster()), "root")
 
 
-async def test_a_new_version_of_a_secret_starts_no_tasks_with_privileges_that_were_withdrawn() -> None:
+async def test_rotating_a_secret_is_refused_if_its_service_has_a_withdrawn_privilege() -> None:
     secret = a_secret("key")
     fixture = make_fixture(a_cluster(), secret)
     await allow(fixture, "privileged")

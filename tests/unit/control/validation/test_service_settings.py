@@ -30,7 +30,7 @@ REFUSED = [({"ContainerSpec": container}, reason) for container, reason in REFUS
 
 
 @pytest.mark.parametrize(("template", "reason"), REFUSED)
-async def test_a_setting_is_refused_only_where_it_is_new(template, reason) -> None:
+async def test_an_invalid_setting_is_refused_unless_the_service_already_has_it(template, reason) -> None:
     plain, old, spec = a_service("plain"), a_service("old"), a_spec()
     for each in (old.spec, spec):
         each.task_template.MergeFrom(from_docker(pb.TaskSpec, template))

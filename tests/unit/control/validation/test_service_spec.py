@@ -57,7 +57,7 @@ def test_zero_replicas_that_were_asked_for_stay_zero() -> None:
     assert spec.mode.replicated.replicas == 0
 
 
-def test_networks_in_dockers_older_place_move_to_the_template() -> None:
+def test_the_deprecated_networks_field_moves_to_the_task_template() -> None:
     spec = a_spec(networks=[pb.NetworkAttachmentConfig(target="front")])
 
     fill_defaults(spec)
@@ -67,7 +67,7 @@ def test_networks_in_dockers_older_place_move_to_the_template() -> None:
 
 
 @pytest.mark.parametrize("name", ["web", "a", "Web-1", "a__b", "x" * 63])
-def test_a_dns_label_is_a_name(name: str) -> None:
+def test_a_dns_label_is_a_valid_service_name(name: str) -> None:
     spec = a_valid_spec()
     spec.name = name
 
@@ -88,7 +88,7 @@ def test_a_dns_label_is_a_name(name: str) -> None:
         ("x" * 64, "name must be 63 characters or fewer"),
     ],
 )
-def test_other_names_are_refused(name: str, text: str) -> None:
+def test_names_that_are_not_dns_labels_are_refused(name: str, text: str) -> None:
     assert refusal(lambda spec: setattr(spec, "name", name)) == text
 
 
@@ -126,11 +126,11 @@ def test_an_image_reference_is_accepted(image: str) -> None:
         "nginx\n",
     ],
 )
-def test_what_cannot_be_an_image_is_not_a_reference(image: str) -> None:
+def test_a_malformed_image_reference_is_refused(image: str) -> None:
     assert not is_image_reference(image)
 
 
-def test_a_missing_image_and_a_wrong_one_are_told_apart() -> None:
+def test_a_missing_and_a_malformed_image_get_different_errors() -> None:
     missing = refusal(lambda spec: container(spec).ClearField("image"))
     wrong = refusal(lambda spec: setattr(container(spec), "image", "NGINX:1"))
 
@@ -247,7 +247,7 @@ def test_an_impossible_setting_is_refused(change: Callable[[pb.ServiceSpec], obj
         ),
     ],
 )
-def test_a_mount_must_make_sense(mount: pb.Mount, text: str) -> None:
+def test_a_mount_with_an_invalid_source_or_target_is_refused(mount: pb.Mount, text: str) -> None:
     assert refusal(lambda spec: container(spec).mounts.append(mount)) == text
 
 
@@ -303,7 +303,7 @@ def a_port(target: int = 80, published: int = 8080, **fields: object) -> pb.Port
         ),
     ],
 )
-def test_ports_have_a_range_and_one_use(ports: list[pb.PortConfig], text: str) -> None:
+def test_invalid_or_duplicate_ports_are_refused(ports: list[pb.PortConfig], text: str) -> None:
     assert refusal(lambda spec: spec.endpoint_spec.ports.extend(ports)) == text
 
 
@@ -344,7 +344,7 @@ def test_a_port_of_the_host_may_be_published_on_several_addresses(
             validate_service_spec(spec, CHECKS)
 
 
-def test_ports_may_name_their_address_and_keep_the_clients() -> None:
+def test_ports_may_have_a_host_ip_and_preserve_the_client_address() -> None:
     spec = a_valid_spec()
     spec.endpoint_spec.ports.append(a_port(host_ip="192.0.2.1", source=pb.PORT_SOURCE_PRESERVE))
     spec.endpoint_spec.ports.append(
@@ -390,7 +390,7 @@ def a_secret_reference(
         ),
     ],
 )
-def test_a_secret_reference_is_whole_and_has_its_own_file(
+def test_malformed_or_conflicting_secret_references_are_refused(
     references: list[pb.SecretReference], text: str
 ) -> None:
     assert refusal(lambda spec: container(spec).secrets.extend(references)) == text
@@ -447,7 +447,7 @@ def test_a_config_for_the_runtime_needs_no_file() -> None:
         ),
     ],
 )
-def test_what_only_windows_has_is_refused(change: Callable[[pb.ContainerSpec], object], text: str) -> None:
+def test_windows_only_settings_are_refused(change: Callable[[pb.ContainerSpec], object], text: str) -> None:
     assert refusal(lambda spec: change(container(spec))) == text
 
 
@@ -509,7 +509,7 @@ def test_a_tasks_durations_may_be_zero_and_no_less(part: str, field: str, flag: 
     )
 
 
-def test_templates_that_would_take_the_leader_too_long_together_are_left_to_the_tasks() -> None:
+def test_templates_above_the_total_size_limit_are_not_validated() -> None:
     half, spec = "x" * (TEMPLATES_CHECKED_MAX // 2), a_valid_spec()
     wrong = "A={{.Nothing}}" + half
     container(spec).env.append(wrong)

@@ -71,7 +71,7 @@ async def warnings_of_creating(fixture, service):
 
 
 @pytest.mark.parametrize(("given", "reason"), UNRUNNABLE)
-async def test_a_setting_is_refused_where_it_is_new(given, reason):
+async def test_an_unrunnable_setting_is_refused_on_create_and_when_an_update_adds_it(given, reason):
     plain = a_service("plain")
     fixture = fixture_with(plain)
 
@@ -82,7 +82,7 @@ async def test_a_setting_is_refused_where_it_is_new(given, reason):
 
 
 @pytest.mark.parametrize("given", RUNNABLE)
-async def test_similar_settings_that_work_are_accepted_without_a_word(given):
+async def test_similar_settings_that_work_are_accepted_without_a_warning(given):
     assert await warnings_of_creating(fixture_with(), service_with(given)) == []
 
 
@@ -90,7 +90,9 @@ async def test_similar_settings_that_work_are_accepted_without_a_word(given):
     ("replicas", "runtimes", "count"),
     [(0, ["docker"], 1), (1, ["docker", "process"], 1), (1, ["process"], 0)],
 )
-async def test_what_an_earlier_release_has_served_only_gets_a_warning(replicas, runtimes, count):
+async def test_an_unrunnable_setting_is_accepted_with_zero_replicas_or_a_process_node(
+    replicas, runtimes, count
+):
     service = service_with(settings("host", "front"), replicas=replicas)
 
     warnings = await warnings_of_creating(fixture_with(runtimes=runtimes), service)
@@ -100,7 +102,7 @@ async def test_what_an_earlier_release_has_served_only_gets_a_warning(replicas, 
     ] * count
 
 
-async def test_a_service_that_has_it_already_can_be_scaled_mended_and_rolled_back():
+async def test_a_stored_unrunnable_service_can_be_scaled_fixed_and_rolled_back():
     old = service_with(settings("host", "front"))
     fixture = fixture_with(old)
 
@@ -123,7 +125,7 @@ async def test_an_update_names_the_nodes_that_are_too_old_for_its_stop_settings(
     assert "on old is too old" in warning and warning.endswith("a grace period of 10s")
 
 
-async def test_every_front_end_is_told_of_network_options_without_effect():
+async def test_network_options_without_effect_get_a_warning():
     spec = pb.NetworkSpec(name="back", driver_configuration=pb.Driver(name="overlay", options={"a": "b"}))
 
     response = await fixture_with().control.create_network(pb.CreateNetworkRequest(spec=spec))

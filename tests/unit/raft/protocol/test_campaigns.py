@@ -40,7 +40,7 @@ def test_a_single_member_leads_in_its_first_round():
     assert (bob.state, bob.term) == (LEADER, 704)
 
 
-def test_a_contact_is_asked_for_a_pre_vote_but_not_for_a_vote():
+def test_a_peer_that_is_no_member_is_asked_for_a_pre_vote_but_not_for_a_vote():
     bob = DrivenCore()
     bob.hear_leader("zoe", sender_address="zoe:1")
 
@@ -62,7 +62,7 @@ def test_a_contact_is_asked_for_a_pre_vote_but_not_for_a_vote():
         ("ann bob cat dan", "ann", 704, False),
     ],
 )
-def test_it_takes_the_votes_of_a_majority_of_the_members_for_this_term(members, voters, term, wins, pre_vote):
+def test_winning_needs_a_majority_of_the_members_votes_in_this_term(members, voters, term, wins, pre_vote):
     bob = DrivenCore(members)
     before, after = (FOLLOWER, CANDIDATE) if pre_vote else (CANDIDATE, LEADER)
     (bob.campaign if pre_vote else bob.stand)()
@@ -110,7 +110,7 @@ def test_votes_count_for_nothing_once_a_leader_was_heard(ask, pre_vote):
     assert (bob.state, bob.leader_id) == (FOLLOWER, "ann")
 
 
-def test_a_late_vote_still_elects_a_candidate_that_has_asked_again_and_further_ones_change_nothing():
+def test_a_late_vote_elects_a_candidate_during_its_next_pre_vote_and_only_once():
     bob = DrivenCore().stand()
     bob.campaign()
 
@@ -128,7 +128,7 @@ def test_a_candidate_without_votes_tries_the_next_term():
 
 
 @pytest.mark.parametrize(("rival", "state"), [("ann", FOLLOWER), ("cat", CANDIDATE)])
-def test_of_two_that_ask_at_the_same_time_the_smaller_id_goes_on(rival, state):
+def test_of_two_simultaneous_pre_vote_campaigns_the_smaller_id_continues(rival, state):
     bob = DrivenCore()
     bob.campaign()
 
@@ -158,7 +158,7 @@ def warnings_of_a_campaign(bob):
     return logs
 
 
-def test_the_log_names_a_silent_leader_once():
+def test_a_leader_that_misses_heartbeats_is_logged_once():
     bob = DrivenCore().follow("ann")
 
     [warning] = warnings_of_a_campaign(bob)
@@ -177,7 +177,7 @@ def test_the_log_names_a_silent_leader_once():
     ],
     ids=["nothing", "follows", "yields", "stands"],
 )
-def test_the_log_tells_of_missing_entries_once_in_each_wait(meanwhile, warns_again):
+def test_missing_entries_are_logged_once_per_wait_for_a_leader(meanwhile, warns_again):
     bob = DrivenCore()
     bob.hear_leader(commit=310)
     assert warnings_of_a_campaign(bob)[-1]["commit_index"] == 310
@@ -192,7 +192,7 @@ def test_the_log_tells_of_missing_entries_once_in_each_wait(meanwhile, warns_aga
     ("leader", "is_connected", "address"),
     [("ann", True, "ann:1"), ("ann", False, "new:1"), ("zoe", True, "new:1"), ("zoe", False, "new:1")],
 )
-def test_a_leader_that_a_voter_names_is_called_there_unless_it_is_in_touch(leader, is_connected, address):
+def test_a_leader_address_from_a_voter_is_used_except_for_a_connected_member(leader, is_connected, address):
     bob = DrivenCore()
     (bob.peer_connected if is_connected else bob.peer_disconnected)(leader)
 
@@ -212,7 +212,7 @@ def test_a_leader_that_a_voter_names_is_called_there_unless_it_is_in_touch(leade
         ("dan", {}, 0.25, 0, 1.0),
     ],
 )
-def test_only_a_leader_that_hangs_up_brings_the_campaign_forward(peer, options, time, luck, deadline):
+def test_only_a_connection_closed_by_the_leader_shortens_the_timeout(peer, options, time, luck, deadline):
     bob = DrivenCore(FIVE).follow("cat")
     bob.time, bob.luck = time, luck
 
@@ -222,7 +222,7 @@ def test_only_a_leader_that_hangs_up_brings_the_campaign_forward(peer, options, 
     assert not bob.is_connected(peer)
 
 
-def test_a_leader_that_hung_up_prevents_no_election():
+def test_a_pre_vote_is_granted_once_the_leader_has_closed_its_connection():
     bob = DrivenCore().follow("ann")
 
     bob.peer_disconnected("ann")
@@ -243,7 +243,9 @@ def test_a_leader_that_hung_up_prevents_no_election():
         (0.0, lambda bob: bob.hear("cat", 704, request_vote=vote_request(transfer=True)), []),
     ],
 )
-def test_a_replaced_leader_is_reported_as_silent_unless_it_hung_up_or_handed_over(silence, event, reported):
+def test_a_replaced_leader_is_reported_as_silent_unless_it_disconnected_or_handed_over(
+    silence, event, reported
+):
     bob = DrivenCore().follow("ann")
     bob.time += silence
 
@@ -277,7 +279,7 @@ def test_gaps_between_heartbeats_lengthen_the_timeout():
     ("sender", "term", "asked"),
     [("cat", 703, "ann cat dan eve"), ("cat", 702, ""), ("cat", 704, ""), ("ann", 703, ""), ("dan", 703, "")],
 )
-def test_only_the_present_leader_can_have_a_follower_stand_at_once(sender, term, asked):
+def test_only_the_current_leaders_timeout_now_starts_an_election(sender, term, asked):
     bob = DrivenCore(FIVE).follow("cat")
 
     assert bob.hear(sender, term, timeout_now=TIMEOUT_NOW) == requests(asked, transfer=True)
@@ -307,7 +309,7 @@ def test_the_leadership_goes_only_to_a_member_with_the_whole_log(target, is_aske
     assert bob.take_sent() == ([(target, request, True)] if is_asked else [])
 
 
-def test_a_former_leader_has_nothing_to_hand_over():
+def test_a_former_leader_cannot_transfer_the_leadership():
     assert not DrivenCore().lead().step_down().transfer_leadership("ann")
 
 
@@ -338,7 +340,7 @@ def test_a_leader_with_a_long_replay_hands_over_to_a_follower_without_one(entrie
     assert is_asked_to_take_over(replaying(entries), "ann", applied_there) == hands_over
 
 
-def test_a_replaying_leader_asks_one_follower_once_that_has_the_whole_log():
+def test_a_replaying_leader_sends_one_timeout_now_to_a_follower_with_the_whole_log():
     bob = replaying(600)
 
     assert not is_asked_to_take_over(bob, "ann", 900, lacking=1)

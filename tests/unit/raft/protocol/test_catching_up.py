@@ -91,7 +91,7 @@ def test_a_part_names_the_snapshot_that_it_was_read_from():
         (400, 300, 1.5, True),
     ],
 )
-def test_a_part_is_read_when_the_follower_moves_or_the_last_is_overdue(
+def test_a_part_is_read_when_the_followers_offset_changes_or_its_ack_is_overdue(
     next_offset, last_index, seconds, reads
 ):
     bob, transfer = sending()
@@ -107,7 +107,7 @@ def test_a_part_is_read_when_the_follower_moves_or_the_last_is_overdue(
 
 
 @pytest.mark.parametrize("next_offset", [0, 800])
-def test_a_part_that_the_follower_no_longer_needs_is_replaced_by_the_one_that_it_does(next_offset):
+def test_a_read_part_is_dropped_if_the_follower_now_needs_another_offset(next_offset):
     bob, transfer = sending()
     finish_read(bob, transfer, 0)
     hear_position(bob, 400)
@@ -180,7 +180,7 @@ def receiving():
 
 
 @pytest.mark.parametrize("last_index", [302, 303])
-def test_a_snapshot_of_what_is_committed_here_is_confirmed_unread(last_index):
+def test_a_snapshot_of_already_committed_entries_is_confirmed_without_being_written(last_index):
     bob = DrivenCore()
 
     [sent] = hear_part(bob, last_index=last_index, last_term=last_index + 400)
@@ -210,7 +210,7 @@ def test_a_snapshot_shows_how_many_committed_entries_are_missing():
         ({"offset": 400, "sender": "ann", "term": 704}, [0]),
     ],
 )
-def test_only_the_next_part_of_the_same_snapshot_is_written_and_others_are_told_the_position(fields, told):
+def test_only_the_next_part_is_written_and_any_other_gets_the_expected_offset(fields, told):
     bob, _ = receiving()
 
     assert positions(hear_part(bob, **fields)) == told
@@ -228,7 +228,7 @@ def test_no_part_is_written_during_another_write_or_after_the_last():
     assert bob.writes == []
 
 
-def test_a_snapshot_that_was_replaced_neither_answers_nor_ends_its_successor():
+def test_a_superseded_snapshot_sends_no_reply_and_does_not_abort_the_newer_transfer():
     bob, replaced = receiving()
     hear_part(bob, offset=400)
     hear_part(bob, last_index=500)
@@ -329,7 +329,7 @@ def test_only_entries_after_an_installed_snapshot_count_towards_the_next(snapsho
     assert bob.snapshot_is_due(0) == is_due
 
 
-def test_callers_whose_entries_a_snapshot_covers_are_told_that_the_outcome_is_unknown():
+def test_proposals_that_an_installed_snapshot_covers_get_an_unknown_outcome():
     bob = DrivenCore().lead()
     told = bob.propose(WRITE, WRITE, WRITE)
 

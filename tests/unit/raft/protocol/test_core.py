@@ -38,7 +38,7 @@ def member(name: str, address: str = "") -> pb.RaftMember:
     return pb.RaftMember(node_id=name, address=address or name)
 
 
-def test_managers_far_apart_may_wait_long_for_each_other() -> None:
+def test_a_leader_is_elected_with_long_timeouts() -> None:
     settings = RaftSettings(heartbeat_seconds=1.0, election_seconds_min=5.0, election_seconds_max=10.0)
     with scripted("abc", settings=settings) as group:
         group.elect("a", "bc")
@@ -49,7 +49,7 @@ def test_managers_far_apart_may_wait_long_for_each_other() -> None:
 # ---- joining and leaving
 
 
-def test_a_learner_is_brought_up_to_date_and_does_not_count(joining: Group) -> None:
+def test_a_learner_is_brought_up_to_date_and_does_not_count_towards_a_commit(joining: Group) -> None:
     joining.core("a").add_learner(member("d"))
     joining.talk("ad")
 
@@ -74,7 +74,7 @@ def test_what_a_learner_confirmed_is_forgotten_with_the_leadership(joining: Grou
     assert not joining.core("a").learner_is_current("d")
 
 
-def test_a_learner_counts_from_nothing_when_the_leader_changed_in_between(joining: Group) -> None:
+def test_a_learners_confirmations_from_an_earlier_term_commit_nothing(joining: Group) -> None:
     """What `d` confirmed to a's first term says nothing about the log that a has later."""
     joining.core("a").add_learner(member("d"))
     for number in range(20):
@@ -139,7 +139,7 @@ def test_a_vote_reaches_a_candidate_that_the_voter_does_not_know_yet(joining: Gr
     assert joining.core("c").peers["d"] == "d"
 
 
-def test_a_manager_that_asks_for_votes_after_its_removal_is_told_of_it(group: Group) -> None:
+def test_a_manager_that_asks_for_votes_after_its_removal_is_notified(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
     group.change("a", REMOVE, "c")
@@ -154,7 +154,7 @@ def test_a_manager_that_asks_for_votes_after_its_removal_is_told_of_it(group: Gr
     assert group.core("c").was_removed
 
 
-def test_a_removed_manager_is_told_of_it_also_in_a_term_that_it_began_alone(group: Group) -> None:
+def test_a_removed_manager_is_notified_even_if_its_term_is_above_the_leaders(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
     group.change("a", REMOVE, "c")
@@ -194,7 +194,7 @@ def test_a_removed_manager_finds_a_leader_that_it_has_never_heard_of(joining: Gr
     assert joining.core("c").was_removed
 
 
-def test_a_removal_that_is_not_committed_is_told_to_nobody(group: Group) -> None:
+def test_a_manager_is_not_notified_of_an_uncommitted_removal(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
     group.change("a", REMOVE, "c")
@@ -233,7 +233,7 @@ def test_a_manager_that_comes_back_is_not_stopped_by_its_earlier_removal_in_the_
     assert not group.core("c").was_removed
 
 
-def test_a_late_answer_to_its_former_life_does_not_stop_a_manager_that_was_let_in_again(group: Group) -> None:
+def test_a_late_removal_notice_is_ignored_by_a_manager_that_rejoined(group: Group) -> None:
     lose_and_replace(group, "c")
     group.core("a").add_learner(member("c"))
     group.talk("abc")
@@ -246,7 +246,7 @@ def test_a_late_answer_to_its_former_life_does_not_stop_a_manager_that_was_let_i
     assert not group.core("c").was_removed
 
 
-def test_the_word_of_a_former_leader_removes_nobody(group: Group) -> None:
+def test_a_removal_notice_from_a_former_leader_is_ignored(group: Group) -> None:
     group.elect("a", "bc")
     group.talk("abc")
     group.elect("b", "c")
@@ -293,7 +293,7 @@ def test_a_membership_change_is_undone_with_its_entry(group: Group) -> None:
     assert set(group.core("a").members) == set("abc")
 
 
-def test_nobody_without_a_vote_leads(joining: Group) -> None:
+def test_a_non_member_cannot_become_leader(joining: Group) -> None:
     joining.core("d")._start_election(transfer=True)
 
     assert joining.core("d").state != LEADER
@@ -349,7 +349,7 @@ def test_membership_changes_of_a_tail_that_a_snapshot_replaced_are_gone(group: G
     assert set(group.core("c").members) == set("abc")
 
 
-def test_a_snapshot_on_its_way_survives_the_next_one(group: Group) -> None:
+def test_a_snapshot_transfer_continues_when_the_leader_takes_a_newer_snapshot(group: Group) -> None:
     bring_far_behind(group)
     leader_core = group.core("a")
     leader_core.peer_connected("c")
@@ -383,7 +383,7 @@ def test_a_part_of_a_snapshot_repeated_or_out_of_place_is_ignored() -> None:
         assert group.players["c"].machine.operations == group.players["a"].machine.operations
 
 
-def test_a_part_that_came_to_nothing_is_sent_again(group: Group) -> None:
+def test_a_snapshot_part_that_the_follower_dropped_is_sent_again(group: Group) -> None:
     bring_far_behind(group)
     group.lose()
     group.core("a").peer_connected("c")
@@ -405,7 +405,7 @@ def test_a_part_that_came_to_nothing_is_sent_again(group: Group) -> None:
     assert players["c"].machine.operations == players["a"].machine.operations
 
 
-def test_an_older_snapshot_that_is_taken_up_does_not_break_off_a_newer_one(group: Group) -> None:
+def test_installing_an_older_snapshot_does_not_abort_the_transfer_of_a_newer_one(group: Group) -> None:
     bring_far_behind(group)
     core = group.core("c")
     newer = pb.SnapshotChunk(last_index=100, last_term=core.term, data=b"part")
@@ -421,7 +421,7 @@ def test_an_older_snapshot_that_is_taken_up_does_not_break_off_a_newer_one(group
 # ---- replication
 
 
-def test_what_is_in_flight_to_a_silent_follower_is_bounded(
+def test_bytes_in_flight_to_an_unresponsive_follower_are_bounded(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader, "APPEND_BYTES_MAX", 1000)
@@ -531,7 +531,7 @@ def test_a_caller_is_told_that_the_outcome_is_unknown_when_the_leadership_is_los
     assert reported.outcome.value == "unknown"
 
 
-def test_a_failing_entry_is_answered_with_its_exception_and_stops_nobody(group: Group) -> None:
+def test_a_failing_entry_returns_its_exception_and_later_entries_are_applied(group: Group) -> None:
     group.elect("a", "bc")
     boom = group.propose("a", b"boom")
     reported = group.propose("a", b"1")

@@ -40,7 +40,7 @@ def test_entries_are_added_and_the_log_is_cut_only_where_it_conflicts(message, t
     assert list(bob.log_terms().values()) == [700, *terms]
 
 
-def test_a_late_copy_of_entries_drops_none_behind_them():
+def test_a_delayed_duplicate_append_does_not_truncate_later_entries():
     bob = DrivenCore(terms=(701, 702, 703, 703), commit=300)
 
     bob.hear("ann", append_entries=append(300, 700, 701, 702, 703))
@@ -103,7 +103,7 @@ def test_a_new_manager_asks_for_all_but_the_first_entry():
     ("prev_index", "members"),
     [(303, "ann bob cat"), (304, "ann bob cat dan"), (305, "ann bob cat dan"), (306, "ann bob cat dan eve")],
 )
-def test_changes_of_the_members_go_with_the_entries_that_are_cut(prev_index, members):
+def test_truncating_the_log_reverts_its_membership_changes(prev_index, members):
     bob = DrivenCore()
     entries = (703, change("ADD", "dan")), 703, (703, change("ADD", "eve")), 703
     bob.hear("ann", append_entries=append(303, 703, *entries))
@@ -116,7 +116,7 @@ def test_changes_of_the_members_go_with_the_entries_that_are_cut(prev_index, mem
 @pytest.mark.parametrize(
     "content", [{"append_entries": append(302, 702, 702)}, {"snapshot_chunk": {"last_index": 400}}]
 )
-def test_a_former_leader_is_only_told_the_term(content):
+def test_a_message_of_a_former_leader_is_rejected_with_the_current_term(content):
     bob = DrivenCore(commit=301)
 
     reply = bob.answer("ann", 702, **content)

@@ -41,7 +41,7 @@ def test_one_manager_and_even_numbers_of_them_get_a_warning(managers, warning):
     assert fault_tolerance_warning(managers).partition(":")[0] == warning
 
 
-def test_a_new_manager_gets_its_vote_as_soon_as_it_has_caught_up(leader):
+def test_a_new_manager_becomes_a_voter_as_soon_as_it_has_caught_up(leader):
     leader.answers["n4"] = confirms_no_entry
     adding = leader.call(leader.node.add_member(member("n4")))
     leader.node.on_connected("n4")
@@ -60,7 +60,7 @@ def test_a_new_manager_gets_its_vote_as_soon_as_it_has_caught_up(leader):
     ("connects", "seconds", "reason"),
     [(False, 10, "cannot reach the new manager at there"), (True, 45, "brought up to date within 45 s")],
 )
-def test_a_new_manager_is_given_up_sooner_if_it_was_never_reached(leader, connects, seconds, reason):
+def test_a_new_manager_is_abandoned_sooner_if_it_was_never_reached(leader, connects, seconds, reason):
     adding = leader.call(leader.node.add_member(member("n4", "there")))
     if connects:
         leader.node.on_connected("n4")
@@ -76,7 +76,7 @@ def test_a_new_manager_is_given_up_sooner_if_it_was_never_reached(leader, connec
     assert [peers.get("n4") for peers in leader.peer_changes] == [None, "there", None]
 
 
-def test_a_manager_that_loses_the_lead_stops_waiting_for_a_new_one(leader):
+def test_adding_a_member_fails_when_the_leadership_is_lost(leader):
     adding = leader.call(leader.node.add_member(member("n4")))
 
     leader.hear_leader("n1", term=3)
@@ -96,7 +96,7 @@ def test_a_member_gets_a_new_address_also_while_another_one_is_down(leader, addr
 
 
 @pytest.mark.parametrize(("gone", "left"), [("n1", "n3"), ("n3", "n1")])
-def test_a_silent_manager_is_removed_once_and_forgotten(leader, gone, left):
+def test_removing_an_unresponsive_manager_is_idempotent_and_drops_its_peer(leader, gone, left):
     del leader.answers[gone]
     leader.wait(2.0)
 

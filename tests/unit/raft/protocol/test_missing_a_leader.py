@@ -27,7 +27,7 @@ def let_pass(group: Group, seconds: float, names: str) -> None:
         group.talk(names, rounds=1)
 
 
-def test_followers_elect_another_before_the_timeout_when_the_leader_hung_up(group: Group) -> None:
+def test_followers_elect_another_before_the_timeout_when_the_leader_crashes(group: Group) -> None:
     group.crash("a")
 
     let_pass(group, group.settings.election_seconds_min - group.settings.heartbeat_seconds, "bc")
@@ -35,7 +35,7 @@ def test_followers_elect_another_before_the_timeout_when_the_leader_hung_up(grou
     assert LEADER in (group.core("b").state, group.core("c").state)
 
 
-def test_a_leader_that_hung_up_on_one_follower_keeps_the_lead(group: Group) -> None:
+def test_a_leader_that_disconnects_from_one_follower_keeps_the_lead(group: Group) -> None:
     term = group.core("a").term
     group.core("b").peer_disconnected("a")
 
@@ -48,7 +48,7 @@ def test_a_leader_that_hung_up_on_one_follower_keeps_the_lead(group: Group) -> N
     assert {group.core(name).term for name in "abc"} == {term}
 
 
-def test_a_leader_that_calls_again_soon_keeps_the_lead(group: Group) -> None:
+def test_a_leader_that_reconnects_soon_keeps_the_lead(group: Group) -> None:
     term = group.core("a").term
     for name in "bc":
         group.core(name).peer_disconnected("a")
@@ -59,7 +59,7 @@ def test_a_leader_that_calls_again_soon_keeps_the_lead(group: Group) -> None:
     assert group.core("a").term == term
 
 
-def test_a_leader_that_is_only_silent_is_given_the_whole_timeout(group: Group) -> None:
+def test_missed_heartbeats_start_no_election_before_the_full_timeout(group: Group) -> None:
     term = group.core("a").term
 
     let_pass(group, group.settings.election_seconds_min - 0.15, "bc")
@@ -67,7 +67,7 @@ def test_a_leader_that_is_only_silent_is_given_the_whole_timeout(group: Group) -
     assert group.core("b").term == group.core("c").term == term
 
 
-def test_a_removed_manager_finds_out_from_managers_that_its_log_does_not_know() -> None:
+def test_a_manager_learns_of_its_removal_through_reported_manager_addresses() -> None:
     with scripted("abc", members="ab") as group:
         group.elect("a", "b")
         group.talk("ab")

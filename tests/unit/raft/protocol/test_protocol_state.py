@@ -65,7 +65,7 @@ def candidacy(last_index):
 
 
 @pytest.mark.parametrize("version", ["0.3.16", "0.3.18"])
-def test_another_version_of_the_library_is_refused(monkeypatch, version):
+def test_another_version_of_pysyncobj_is_refused(monkeypatch, version):
     monkeypatch.setattr("pysyncobj.version.VERSION", version)
 
     with pytest.raises(ImportError, match=f"PySyncObj {version} found"):
@@ -90,7 +90,7 @@ def test_a_manager_alone_leads_at_once():
 @pytest.mark.parametrize(
     ("term", "commit", "expected"), [(7, 301, (7, 301, 0)), (1, 1, (3, 300, 0)), (3, 309, (3, 302, 7))]
 )
-def test_a_restarted_manager_goes_on_from_its_snapshot_and_its_log(term, commit, expected):
+def test_a_restarted_manager_resumes_from_its_snapshot_and_its_log(term, commit, expected):
     disk = replace(compacted(adding("n4"), NOOP, generation=2), term=term, commit=commit, vote="n3")
 
     with built(disk) as n2:
@@ -147,7 +147,7 @@ def test_a_log_with_a_gap_before_it_is_refused(first, snapshot):
         fit_log_to_snapshot(journal, snapshot)
 
 
-def test_commands_are_told_apart_by_their_first_256_bytes():
+def test_a_checksum_covers_only_the_first_256_bytes_of_a_command():
     assert checksum(bytes(255) + b"a") != checksum(bytes(255) + b"b")
     assert checksum(bytes(256) + b"a") == checksum(bytes(256) + b"b")
 
@@ -187,7 +187,7 @@ def test_a_member_is_answered_at_the_address_that_it_states(stated, used):
         assert n2.core.peers["n1"] == used
 
 
-def test_only_the_last_eight_strangers_are_kept_as_peers():
+def test_only_the_last_eight_non_members_are_kept_as_peers():
     with started() as n2:
         for name in [*"abcdefghi", "n1"]:
             n2.hear(name, request_vote=candidacy(0), sender_address=name)
@@ -196,7 +196,7 @@ def test_only_the_last_eight_strangers_are_kept_as_peers():
 
 
 @pytest.mark.parametrize(("address", "stated"), [("", "n2"), ("moved", "moved")])
-def test_a_manager_states_its_present_address(address, stated):
+def test_messages_carry_the_senders_current_address(address, stated):
     with started(address=address) as n2:
         n2.wait(1.5)
 
@@ -209,7 +209,7 @@ def test_a_manager_states_its_present_address(address, stated):
 @pytest.mark.parametrize(
     ("sender", "generation", "leader"), [("n9", 1, None), ("n9", 2, "n9"), ("n9", 3, "n9"), ("n1", 1, "n1")]
 )
-def test_only_strangers_of_an_older_group_are_ignored(sender, generation, leader):
+def test_only_non_members_of_an_older_generation_are_ignored(sender, generation, leader):
     with started(compacted(generation=2)) as n2:
         n2.hear_leader(sender, generation=generation)
 
@@ -302,7 +302,7 @@ def test_a_manager_that_is_elected_again_within_a_heartbeat_serves_at_once():
         assert (n2.node.is_leader, n2.node.term) == (True, 4)
 
 
-def test_a_manager_that_has_asked_for_no_votes_ignores_the_news_of_its_removal():
+def test_a_manager_that_has_asked_for_no_votes_ignores_a_removal_notice():
     with started() as n2:
         n2.hear("n1", removed=pb.Removed())
         n2.hear("n1", term=2, request_vote=candidacy(0))
@@ -312,7 +312,7 @@ def test_a_manager_that_has_asked_for_no_votes_ignores_the_news_of_its_removal()
 
 
 @pytest.mark.parametrize(("last_index", "seconds"), [(4, 1.5), (3, 0.875)], ids=["granted", "refused"])
-def test_the_wait_for_a_leader_begins_anew_when_a_vote_is_on_disk(last_index, seconds):
+def test_the_election_timer_restarts_when_a_vote_is_on_disk(last_index, seconds):
     with started() as n2:
         n2.wait(0.5)
         n2.sync_seconds = 0.125
@@ -433,7 +433,7 @@ def test_a_snapshot_has_the_members_of_its_last_entry(commands, uncommitted, las
         assert core.members == newest
 
 
-def test_a_snapshot_that_a_newer_one_has_overtaken_changes_nothing():
+def test_finishing_a_superseded_snapshot_changes_nothing():
     with built(compacted(*[NOOP] * 1_001)) as n2:
         replayed(n2.core).finish_snapshot(1_301)
 

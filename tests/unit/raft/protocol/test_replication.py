@@ -58,7 +58,7 @@ def test_a_leader_makes_any_change_of_the_members_but_its_own_removal(bob, actio
     assert (told.outcome, bob.last_index) == (outcome, 304 if outcome else 305)
 
 
-def test_a_change_of_the_members_holds_up_the_next_one_until_it_is_committed_but_no_write(bob):
+def test_an_uncommitted_membership_change_blocks_the_next_one_but_no_write(bob):
     told = bob.propose(change("REMOVE", "cat"), change("ADD", "dan"), WRITE)
     assert [each.outcome for each in told] == [None, Outcome.REFUSED, None]
 
@@ -69,7 +69,7 @@ def test_a_change_of_the_members_holds_up_the_next_one_until_it_is_committed_but
     assert list(bob.members) == ["ann", "bob", "dan"]
 
 
-def test_entries_leave_at_once_and_before_the_leaders_own_sync(bob):
+def test_entries_are_sent_at_once_and_before_the_leaders_own_sync(bob):
     bob.propose(WRITE)
     bob.run()
     bob.propose(DATA + b"1", DATA + b"2")
@@ -176,9 +176,7 @@ def test_a_reply_moves_a_followers_progress_and_only_a_rejection_moves_it_back(
 
 
 @pytest.mark.parametrize(("confirmed", "expected"), [(305, [(305, 2)]), (306, [(306, 1)]), (307, [])])
-def test_a_follower_that_has_more_than_was_thought_is_sent_only_the_rest_and_at_once(
-    bob, confirmed, expected
-):
+def test_a_confirmation_at_once_sends_the_entries_after_the_confirmed_index(bob, confirmed, expected):
     bob.propose(bytes(16 * MIB), WRITE, WRITE)
     bob.run()
 
@@ -243,7 +241,7 @@ def test_a_former_leader_counts_no_confirmation(bob):
 
 
 @pytest.mark.parametrize(("seconds", "is_told"), [(0.0009, False), (0.0011, True)])
-def test_a_commit_is_told_within_5_ms_although_others_follow(bob, seconds, is_told):
+def test_a_commit_is_announced_within_5_ms_even_if_more_commits_follow(bob, seconds, is_told):
     bob.propose(WRITE, WRITE)
     bob.hear_confirmation("ann", 305)
     bob.run()
@@ -266,7 +264,7 @@ def test_a_leader_steps_down_after_the_longest_timeout_without_a_majority(bob, t
     assert bob.deadline() > bob.time
 
 
-def test_one_follower_of_two_keeps_a_leader_and_its_gaps_lengthen_the_timeout(bob):
+def test_one_slow_follower_of_two_sustains_the_leader_and_lengthens_its_timeout(bob):
     for _ in range(3):
         bob.run(after_seconds=0.4)
         bob.hear_confirmation("ann", 304)
@@ -391,7 +389,7 @@ def test_a_learner_is_current_once_it_has_confirmed_all_but_200_entries(start, c
     ],
     ids=["added again", "dropped", "dropped as a member"],
 )
-def test_a_learners_progress_is_kept_unless_it_is_given_up(bob, event, is_kept):
+def test_a_learners_progress_is_kept_unless_the_learner_is_dropped(bob, event, is_kept):
     bob.add_learner(member("dan"))
     bob.hear_confirmation("dan", 304)
 

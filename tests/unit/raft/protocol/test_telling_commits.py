@@ -36,7 +36,7 @@ def commit_one(group: Group) -> int:
     return group.core("a").commit_index
 
 
-def test_a_commit_waits_a_moment_for_entries_to_travel_with(group: Group) -> None:
+def test_the_commit_index_is_sent_with_the_next_entries(group: Group) -> None:
     index = commit_one(group)
     group.players["a"].round()
 
@@ -46,7 +46,7 @@ def test_a_commit_waits_a_moment_for_entries_to_travel_with(group: Group) -> Non
     assert told(group) == [index]
 
 
-def test_a_commit_is_told_by_itself_when_nothing_follows(group: Group) -> None:
+def test_the_commit_index_is_sent_alone_after_a_delay_if_no_entries_follow(group: Group) -> None:
     index = commit_one(group)
     leader = group.core("a")
     assert leader.deadline() <= leader.now() + COMMIT_NOTIFY_SECONDS, "the driver wakes for it"

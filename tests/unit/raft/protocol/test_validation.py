@@ -33,7 +33,7 @@ def change(**fields):
         ({"sender_address": LONGEST + "x"}, "its address is too long"),
     ],
 )
-def test_any_message_has_a_near_term_and_a_short_address(fields, error):
+def test_a_term_too_far_ahead_or_an_overlong_sender_address_is_refused(fields, error):
     assert error_of(timeout_now={}, **fields) == error
 
 
@@ -62,7 +62,7 @@ def test_a_follower_cannot_ask_for_the_first_entry(reset, next_index, is_refused
         ({"offset": 4_294_967_294, "data": b"123"}, TOO_LARGE),
     ],
 )
-def test_a_snapshot_is_announced_with_a_possible_end_and_has_at_most_4_gibibytes(chunk, error):
+def test_a_chunk_with_an_impossible_index_or_term_or_beyond_4_gibibytes_is_refused(chunk, error):
     assert error_of(snapshot_chunk=chunk) == error
 
 
@@ -76,7 +76,7 @@ def test_a_snapshot_is_announced_with_a_possible_end_and_has_at_most_4_gibibytes
         ({"address": LONGEST + "x"}, False),
     ],
 )
-def test_a_voter_names_no_leader_or_one_with_short_names(leader, is_valid):
+def test_a_vote_reply_with_an_overlong_leader_id_or_address_is_refused(leader, is_valid):
     error = error_of(vote_reply={"leader": leader})
 
     assert error == (None if is_valid else "the leader that it names is invalid")
@@ -97,7 +97,7 @@ def test_a_voter_names_no_leader_or_one_with_short_names(leader, is_valid):
         ((999, 1), [(1000, 1006)], "its last entry has term 1006, the message 1005"),
     ],
 )
-def test_entries_follow_each_other_in_index_and_term(previous, entries, error):
+def test_entries_with_inconsistent_indexes_or_terms_are_refused(previous, entries, error):
     append = {
         "prev_index": previous[0],
         "prev_term": previous[1],
@@ -122,7 +122,7 @@ def test_entries_follow_each_other_in_index_and_term(previous, entries, error):
         (change(member={"address": "a:1"}), False),
     ],
 )
-def test_an_entry_has_a_command_that_can_be_read_after_a_restart(command, is_valid):
+def test_an_entry_with_an_empty_or_malformed_command_is_refused(command, is_valid):
     error = error_of(append_entries={"entries": [{"index": 1, "command": command}]})
 
     assert error == (None if is_valid else "entry 1 has an invalid command")
@@ -140,7 +140,7 @@ def test_an_entry_has_a_command_that_can_be_read_after_a_restart(command, is_val
         ((42, 7), [GOOD, {"address": "b:1"}], 0, "its list of members is invalid"),
     ],
 )
-def test_a_snapshot_ends_where_it_was_announced_and_names_its_members(end, members, generation, error):
+def test_a_snapshot_with_a_wrong_end_generation_or_member_list_is_refused(end, members, generation, error):
     snapshot = Snapshot(*end, [pb.RaftMember(**member) for member in members], generation)
 
     assert snapshot_error(snapshot, 42, 7) == error

@@ -50,7 +50,7 @@ def test_a_candidate_or_a_leader_does_not_yield_to_a_rival_without_a_later_term(
     ("last_index", "last_term", "granted"),
     [(303, 703, True), (304, 703, True), (302, 704, True), (302, 703, False), (400, 702, False)],
 )
-def test_only_a_log_that_is_as_new_as_its_own_gets_a_vote(last_index, last_term, granted, pre_vote):
+def test_only_a_candidate_with_an_up_to_date_log_gets_a_vote(last_index, last_term, granted, pre_vote):
     bob = DrivenCore(commit=301)
 
     assert is_granted(bob, "cat", 705, vote_request(last_index, last_term, pre_vote=pre_vote)) == granted
@@ -123,7 +123,7 @@ def test_only_a_vote_that_is_given_postpones_the_voters_own_campaign(last_index,
     assert bob.deadline() == deadline
 
 
-def test_the_wait_for_the_outcome_begins_when_the_vote_is_on_disk():
+def test_the_election_timer_restarts_when_the_vote_is_on_disk():
     bob = DrivenCore()
     bob.hear("cat", 704, request_vote=vote_request())
 
@@ -166,18 +166,18 @@ def is_told_of_removal(bob, name):
 @pytest.mark.parametrize(
     ("role", "is_told"), [(DrivenCore.follow, False), (DrivenCore.win, False), (DrivenCore.lead, True)]
 )
-def test_only_an_established_leader_tells_a_stranger_that_it_is_no_member(role, is_told):
+def test_only_an_established_leader_sends_a_removal_notice_to_a_non_member(role, is_told):
     assert is_told_of_removal(role(DrivenCore()), "zoe") == is_told
 
 
-def test_a_learner_is_not_told_that_it_is_no_member():
+def test_a_learner_gets_no_removal_notice():
     bob = DrivenCore().lead()
     bob.add_learner(member("dan"))
 
     assert not is_told_of_removal(bob, "dan")
 
 
-def test_a_removal_is_told_from_the_moment_that_it_is_committed():
+def test_a_removal_notice_is_sent_only_once_the_removal_is_committed():
     bob = DrivenCore().lead()
     bob.propose(change("REMOVE", "cat"))
     assert not is_told_of_removal(bob, "cat")
@@ -199,7 +199,9 @@ def test_a_removal_is_told_from_the_moment_that_it_is_committed():
         (1, 501, True, True),
     ],
 )
-def test_a_removal_is_believed_unless_the_log_is_newer(ask, term, generation, is_removed, is_superseded):
+def test_a_removal_notice_is_accepted_unless_the_own_log_is_newer(
+    ask, term, generation, is_removed, is_superseded
+):
     bob = DrivenCore(generation=500)
     ask(bob)
 
@@ -216,7 +218,7 @@ def test_a_removal_is_believed_unless_the_log_is_newer(ask, term, generation, is
     ],
     ids=["follows", "leads"],
 )
-def test_a_removal_is_not_believed_by_a_manager_that_asks_for_no_votes_any_more(stop_asking):
+def test_a_removal_notice_is_ignored_once_the_campaign_has_ended(stop_asking):
     bob = DrivenCore().stand()
     bob.campaign()
     stop_asking(bob)
@@ -234,7 +236,7 @@ OF_THE_OLD_GROUP = [
 
 
 @pytest.mark.parametrize("content", OF_THE_OLD_GROUP)
-def test_only_the_leader_answers_a_manager_of_the_group_before(content):
+def test_only_the_leader_answers_a_manager_of_an_older_generation(content):
     follower, leader = DrivenCore(generation=1).follow(), DrivenCore(generation=1).lead()
 
     assert follower.hear("zoe", 900, **content) == []
@@ -242,5 +244,5 @@ def test_only_the_leader_answers_a_manager_of_the_group_before(content):
     assert (follower.term, leader.term, leader.peers["zoe"]) == (703, 704, "zoe:1")
 
 
-def test_two_leaders_do_not_tell_each_other_of_their_removal_for_ever():
+def test_a_leader_does_not_reply_to_a_removal_notice():
     assert DrivenCore(generation=1).lead().hear("zoe", removed=REMOVED) == []

@@ -77,7 +77,7 @@ def test_files_are_empty_without_an_entry_and_a_snapshot(tmp_path, files, is_emp
     assert files_in(tmp_path).is_empty == is_empty
 
 
-def test_opening_removes_what_a_crash_left_aside(tmp_path):
+def test_opening_removes_leftover_temporary_files(tmp_path):
     put(tmp_path, **{"journal": EMPTY, "journal.1.tmp": b"", "snapshot.2.tmp": b""})
 
     files_in(tmp_path)
@@ -93,7 +93,7 @@ def test_a_log_that_has_diverged_is_not_opened_again(tmp_path):
     assert names_in(tmp_path) == ["diverged"]
 
 
-def test_no_group_is_founded_on_the_files_of_another(tmp_path):
+def test_founding_a_group_is_refused_in_a_directory_with_raft_state(tmp_path):
     put(tmp_path, journal=UP_TO_7)
 
     with pytest.raises(AssertionError, match="holds the state of a manager"):
@@ -172,7 +172,7 @@ def test_salvage_makes_a_missing_directory_for_its_owner_alone(tmp_path):
 # ---- replay
 
 
-def test_replay_gives_the_state_machine_its_own_commands_and_no_others(tmp_path):
+def test_replay_applies_only_data_entries_to_the_state_machine(tmp_path):
     commands = [membership("a", 3), b"\x00one", b"\x01", b"", b"\x03new", membership("b"), b"\x00two"]
     put(tmp_path, journal=journal_file(*(entry(index, 4, each) for index, each in enumerate(commands, 1))))
     applied = []
@@ -183,7 +183,7 @@ def test_replay_gives_the_state_machine_its_own_commands_and_no_others(tmp_path)
     assert replayed == Replayed(7, 4, 3, {"a": "x:1", "b": "x:1"})
 
 
-def test_replay_of_no_entries_ends_at_the_entry_that_every_log_begins_with(tmp_path):
+def test_replay_of_an_empty_log_ends_at_index_one(tmp_path):
     assert replay(files_in(tmp_path).journal, None, None) == Replayed(1, 0, 0, {})
 
 
@@ -198,7 +198,7 @@ def test_replay_stops_at_an_entry_that_only_a_newer_version_can_apply(tmp_path):
 
 
 @pytest.mark.parametrize(("voted_in", "last_term"), [(7, 4), (4, 7)])
-def test_a_group_is_made_anew_in_the_next_term_and_generation(tmp_path, voted_in, last_term):
+def test_resetting_the_members_starts_the_next_term_and_generation(tmp_path, voted_in, last_term):
     put(tmp_path, journal=journal_file(record(3, u64(voted_in) + b"b") + entry(5, last_term)))
 
     with closing(Journal(tmp_path / "journal", KEYS)) as journal:

@@ -133,7 +133,7 @@ def test_hundreds_of_frames_are_read(path):
         assert indexes(journal) == [1]
 
 
-def test_a_rewritten_journal_has_term_entries_commit_index_an_empty_frame_and_what_came_since(path, journal):
+def test_a_rewritten_journal_has_term_entries_commit_index_an_empty_frame_and_later_entries(path, journal):
     journal.setCurrentTerm(4, "me")
     journal.commit_index = 1006
     journal.forget_before(1007)
@@ -215,7 +215,7 @@ def test_a_file_without_a_good_header_is_refused_as_a_whole(path, content, messa
         ]
     ],
 )
-def test_a_record_that_makes_no_sense_is_refused_with_its_frame(path, payload, reason):
+def test_a_malformed_record_is_refused_with_the_offset_of_its_frame(path, payload, reason):
     message, readable_bytes = refusal(path, journal_file(THREE, payload))
 
     assert message.startswith(f": bad record in the frame at offset 194: {reason}")
@@ -257,7 +257,7 @@ def test_a_whole_frame_in_a_wrong_place_is_refused(path, tail, message):
     ],
     ids=range(9),
 )
-def test_a_reader_counts_an_unfinished_write_and_leaves_it(path, tail):
+def test_a_read_only_open_counts_a_torn_tail_and_does_not_remove_it(path, tail):
     content = journal_file(entry(1)) + tail
 
     with opened(path, content, read_only=True) as journal:
@@ -271,7 +271,7 @@ def test_zeros_behind_the_last_frame_are_no_unfinished_write(path):
         assert journal.unfinished_bytes == 0
 
 
-def test_a_reader_creates_no_journal(path):
+def test_a_read_only_open_creates_no_journal(path):
     with pytest.raises(FileNotFoundError):
         Journal(path, KEYS, read_only=True)
 
@@ -280,7 +280,7 @@ def test_a_reader_creates_no_journal(path):
 
 
 @pytest.mark.parametrize(("payloads", "size", "last"), [((), 64, 0), ((THREE,), 194, 1007)], ids=[0, 3])
-def test_opening_notes_how_far_the_journal_goes(path, payloads, size, last):
+def test_opening_writes_the_size_and_last_index_to_the_watermark(path, payloads, size, last):
     mark = WatermarkFile(path.with_name("watermark"))
 
     with opened(path, journal_file(*payloads), watermark=mark):
@@ -291,7 +291,7 @@ def test_opening_notes_how_far_the_journal_goes(path, payloads, size, last):
 @pytest.mark.parametrize(
     ("synced_bytes", "file_id"), [(193, None), (194, None), (195, b"\x00" * 32), (195, b"\xff" * 32)]
 )
-def test_a_watermark_that_is_not_ahead_or_is_about_another_file_is_no_objection(path, synced_bytes, file_id):
+def test_a_watermark_that_is_not_ahead_or_is_about_another_file_is_ignored(path, synced_bytes, file_id):
     mark = WatermarkFile(path.with_name("watermark"))
     mark.path.write_bytes(watermark_file(synced_bytes, 1008, file_id))
 
@@ -395,7 +395,7 @@ def test_the_file_grows_by_a_mebibyte_of_zeros_only_when_a_frame_does_not_fit(pa
     assert writes == [78, 1_048_434, 1_048_434, 78, 1_048_498, 78]
 
 
-def test_a_disk_that_cannot_be_cut_back_either_reports_the_first_error(journal, monkeypatch):
+def test_a_write_error_is_raised_even_if_the_truncation_after_it_fails_too(journal, monkeypatch):
     monkeypatch.setattr(os, "pwrite", no_space)
     monkeypatch.setattr(os, "ftruncate", lambda *_: os.close(-1))
     journal.add(b"x", 1008, 1)
@@ -421,7 +421,7 @@ def test_a_rewritten_file_takes_the_journals_place_only_when_it_is_finished(path
     assert (on_disk(path), journal.dirty, journal.may_shrink) == ([1007], False, False)
 
 
-def test_entries_that_are_forgotten_during_a_rewrite_ask_for_another_after_it(journal):
+def test_entries_forgotten_during_a_rewrite_make_another_rewrite_due(journal):
     rewrite = written(journal)
     journal.forget_before(1007)
     assert not journal.may_shrink
@@ -433,7 +433,7 @@ def test_entries_that_are_forgotten_during_a_rewrite_ask_for_another_after_it(jo
 
 
 @pytest.mark.parametrize("end", ["finish before", "finish", "abandon"])
-def test_a_rewrite_that_a_newer_one_overtook_leaves_nothing(path, journal, end):
+def test_a_superseded_rewrite_is_discarded(path, journal, end):
     older = written(journal)
     if end == "finish before":
         journal.finish_rewrite(older)

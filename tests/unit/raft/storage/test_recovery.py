@@ -112,7 +112,7 @@ def lead_alone(core: Core) -> None:
         core.advance()
 
 
-def test_everything_in_the_journal_is_kept_also_what_was_not_known_to_be_committed(tmp_path: Path) -> None:
+def test_a_member_reset_keeps_all_entries_including_uncommitted_ones(tmp_path: Path) -> None:
     path = a_journal(tmp_path / "journal", writes=4, commit=5)
 
     reset(path)
@@ -195,7 +195,7 @@ def test_the_journal_is_read_from_where_the_snapshot_ends(tmp_path: Path) -> Non
     assert (replayed.last_index, replayed.generation) == (7, 3)
 
 
-def test_a_journal_that_a_snapshot_has_replaced_goes_on_behind_the_snapshot(tmp_path: Path) -> None:
+def test_recovery_continues_from_a_snapshot_that_is_ahead_of_the_journal(tmp_path: Path) -> None:
     path = a_journal(tmp_path / "journal")
     snapshot = Snapshot(20, 7, [pb.RaftMember(node_id="b", address="b:1")])
 
@@ -224,7 +224,7 @@ def test_a_gap_between_snapshot_and_journal_is_refused(tmp_path: Path) -> None:
         read(path, a_source(Snapshot(3, 1, []), b""))
 
 
-def test_an_entry_on_which_the_state_machine_fails_is_skipped_and_told(tmp_path: Path) -> None:
+def test_an_entry_on_which_the_state_machine_fails_is_skipped_and_reported(tmp_path: Path) -> None:
     path = a_journal(tmp_path / "journal")
     journal = Journal(path, KEYS)
     journal.add(DATA + b"boom", 8, 5)
@@ -238,7 +238,7 @@ def test_an_entry_on_which_the_state_machine_fails_is_skipped_and_told(tmp_path:
     assert len(replayed.failures) == 1 and "entry 8" in replayed.failures[0]
 
 
-def test_a_second_disaster_makes_another_generation(tmp_path: Path) -> None:
+def test_each_member_reset_increments_the_generation(tmp_path: Path) -> None:
     path = a_journal(tmp_path / "journal")
 
     reset(path)
@@ -250,7 +250,7 @@ def test_a_second_disaster_makes_another_generation(tmp_path: Path) -> None:
 @pytest.mark.integration
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(writes=st.integers(0, 20), commit=st.integers(1, 24))
-def test_whatever_was_written_is_there_afterwards(
+def test_a_member_reset_keeps_all_writes_for_any_commit_index(
     tmp_path_factory: pytest.TempPathFactory, writes: int, commit: int
 ) -> None:
     path = a_journal(tmp_path_factory.mktemp("journal") / "journal", writes=writes, commit=commit)
@@ -260,7 +260,7 @@ def test_whatever_was_written_is_there_afterwards(
     assert read(path)[1] == [*(b"write%d" % n for n in range(writes)), b"others are workers"]
 
 
-def test_a_group_founded_from_a_snapshot_goes_on_behind_it(tmp_path: Path) -> None:
+def test_a_group_founded_from_a_snapshot_continues_at_the_next_index(tmp_path: Path) -> None:
     found_group(tmp_path / "raft", KEYS, Snapshot(40, 9, [SURVIVOR], generation=2), [b"saved"])
     files, machine = RaftFiles(tmp_path / "raft", KEYS), ListMachine()
 

@@ -89,7 +89,7 @@ def crash_at_call(patch: pytest.MonkeyPatch, number: int) -> None:
         patch.setattr(module, name, crashing(getattr(module, name)))
 
 
-def test_a_crash_at_any_write_leaves_what_both_keys_together_open(tmp_path: Path) -> None:
+def test_after_a_crash_at_any_write_the_files_open_with_the_old_and_new_keys(tmp_path: Path) -> None:
     for number in count(1):
         directory = tmp_path / str(number)
         ring = KeyRing(OLD)
@@ -133,7 +133,7 @@ def test_files_name_the_keys_that_they_need(tmp_path: Path) -> None:
     files.journal.close()
 
 
-def test_without_the_key_nothing_is_opened_changed_or_called_damaged(tmp_path: Path) -> None:
+def test_a_wrong_key_raises_seal_broken_and_changes_no_file(tmp_path: Path) -> None:
     write_files(tmp_path, KeyRing(OLD)).journal.close()
     before = {p.name: p.read_bytes() for p in tmp_path.iterdir()}
 
@@ -153,7 +153,7 @@ async def change_keys(node: RaftNode, new: SealingKey) -> None:
     await node.reseal()
 
 
-async def test_a_manager_seals_everything_anew_while_it_works(tmp_path: Path) -> None:
+async def test_resealing_during_writes_loses_no_entry(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft", settings=SETTINGS, keys=KeyRing(OLD))
     async with running(node):
         for number in range(20):
@@ -171,7 +171,7 @@ async def test_a_manager_seals_everything_anew_while_it_works(tmp_path: Path) ->
         await eventually(lambda: len(again._machine.operations) == 70)  # type: ignore[attr-defined]
 
 
-async def test_a_disk_that_fails_is_told_and_the_older_key_is_still_good(
+async def test_a_disk_error_fails_the_reseal_and_leaves_the_files_under_the_old_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = new_node(tmp_path / "raft", settings=SETTINGS, keys=KeyRing(OLD))
@@ -192,7 +192,7 @@ async def test_a_disk_that_fails_is_told_and_the_older_key_is_still_good(
         assert key_ids(node._files) == {NEW.id}
 
 
-async def test_a_manager_that_stops_meanwhile_says_so(tmp_path: Path) -> None:
+async def test_resealing_raises_unavailable_if_the_manager_stops(tmp_path: Path) -> None:
     node = new_node(tmp_path / "raft", settings=SETTINGS, keys=KeyRing(OLD))
     async with running(node) as task:
         node._snapshot_manager.files_thread = SimulatedThread(lambda _: asyncio.Event().wait())

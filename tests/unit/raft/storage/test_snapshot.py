@@ -45,7 +45,7 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @given(
     st.integers(0, 1 << 60), st.integers(0, 1 << 60), st.lists(st.binary(max_size=500)), st.integers(1, 700)
 )
-def test_what_was_encoded_is_decoded(
+def test_a_snapshot_survives_encoding_and_decoding_in_parts_of_any_size(
     last_index: int, last_term: int, state: list[bytes], part_bytes: int
 ) -> None:
     snapshot = Snapshot(last_index, last_term, MEMBERS, 3)
@@ -109,7 +109,7 @@ def test_a_file_that_does_not_exist_is_no_snapshot(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("small_pieces")
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.binary(max_size=200), max_size=8), st.integers(1, 300))
-def test_what_was_written_is_read_in_parts_from_anywhere(
+def test_a_snapshot_file_can_be_read_in_parts_of_any_size(
     tmp_path: Path, state: list[bytes], part_bytes: int
 ) -> None:
     file = a_file(tmp_path, *state)
@@ -163,14 +163,14 @@ def test_parts_that_changed_places_are_refused(tmp_path: Path) -> None:
         file.load()
 
 
-def test_nothing_readable_is_on_disk(tmp_path: Path) -> None:
+def test_a_snapshot_file_holds_no_plaintext(tmp_path: Path) -> None:
     a_file(tmp_path, b"the secret of the house")
 
     assert b"secret" not in (tmp_path / "snapshot").read_bytes()
     assert b"2377" not in (tmp_path / "snapshot").read_bytes()
 
 
-def test_another_key_is_said_to_be_another_key(tmp_path: Path) -> None:
+def test_a_wrong_key_raises_seal_broken(tmp_path: Path) -> None:
     a_file(tmp_path, b"state")
     stranger = SealingKey.generate()
     impostor = SealingKey(KEYS.current.id, stranger.key)
@@ -194,7 +194,7 @@ def test_the_newest_snapshot_written_is_the_one_loaded(tmp_path: Path) -> None:
     assert state_of(SnapshotFile(tmp_path / "snapshot", KEYS)) == b"new"
 
 
-def test_one_that_is_being_read_is_read_to_its_end_although_it_was_replaced(tmp_path: Path) -> None:
+def test_an_open_reader_keeps_the_old_snapshot_after_the_file_is_replaced(tmp_path: Path) -> None:
     file = a_file(tmp_path, b"old")
     reader = file.open()
     assert reader is not None
@@ -210,7 +210,7 @@ def test_only_its_owner_reads_a_snapshot(tmp_path: Path) -> None:
     assert (tmp_path / "snapshot").stat().st_mode & 0o777 == 0o600
 
 
-def test_what_a_crash_left_aside_is_removed_and_nothing_else(tmp_path: Path) -> None:
+def test_removing_leftovers_deletes_only_unfinished_files(tmp_path: Path) -> None:
     file = a_file(tmp_path, b"state")
     file.create().write(b"unfinished")
 
@@ -219,7 +219,7 @@ def test_what_a_crash_left_aside_is_removed_and_nothing_else(tmp_path: Path) -> 
     assert [p.name for p in tmp_path.iterdir()] == ["snapshot"]
 
 
-def test_one_that_was_begun_with_an_older_key_is_kept_with_the_current_one(tmp_path: Path) -> None:
+def test_a_snapshot_begun_before_a_key_change_is_stored_under_the_new_key(tmp_path: Path) -> None:
     old, new = SealingKey.generate(), SealingKey.generate()
     ring = KeyRing(old)
     file = SnapshotFile(tmp_path / "snapshot", ring)

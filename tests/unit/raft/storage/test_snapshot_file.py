@@ -51,7 +51,7 @@ def test_a_snapshot_is_sent_and_received_in_the_released_format():
     assert (received, list(state)) == (snapshot, [b"state"])
 
 
-def test_a_snapshot_is_read_no_further_than_it_is_needed():
+def test_a_snapshot_is_decoded_lazily():
     parts = iter([bytes([byte]) for byte in STREAM])
     assert decoded(parts, "it")[0] == COVERED
     assert b"".join(parts) == STREAM[18:]
@@ -106,7 +106,7 @@ def test_a_snapshot_file_is_written_and_read_in_the_released_format(path, size):
     assert (reader.snapshot, reader.size, b"".join(reader.state())) == (COVERED, size, state)
 
 
-def test_a_read_may_go_back_and_ends_where_its_piece_does(path):
+def test_a_read_may_seek_backwards_and_stops_at_a_piece_boundary(path):
     stream = snapshot_stream(NOISE[: MIB + 100])
     reader = holding(path, snapshot_file(stream)).open()
 

@@ -18,7 +18,7 @@ from tests.unit.raft.driven_node import stepped_loop
         (["stop", 9.0], []),
     ],
 )
-def test_each_sync_is_reported_in_periods_from_its_own_beginning(steps, expected):
+def test_a_running_sync_is_reported_periodically_from_its_start(steps, expected):
     ticks = []
     with stepped_loop() as loop:
         watch = loop.build(lambda: SyncWatch(2.5, clock=loop.time, tick=lambda *tick: ticks.append(tick)))

@@ -77,7 +77,7 @@ def test_an_empty_journal_is_made_and_opened_again(tmp_path: Path) -> None:
     assert reopened(tmp_path / "journal") == Model()
 
 
-def test_what_was_synced_is_there_after_reopening(tmp_path: Path) -> None:
+def test_synced_entries_term_vote_and_commit_index_survive_reopening(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "journal", KEYS)
     journal.add(b"", 1, 0)
     journal.add(b"two", 2, 3)
@@ -90,7 +90,7 @@ def test_what_was_synced_is_there_after_reopening(tmp_path: Path) -> None:
     assert reopened(tmp_path / "journal") == Model([(b"", 1, 0), (b"two", 2, 3)], 3, "me", 2)
 
 
-def test_what_was_not_synced_is_not_there(tmp_path: Path) -> None:
+def test_unsynced_changes_are_lost_on_reopening(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "journal", KEYS)
     journal.add(b"one", 1, 1)
     journal.sync()
@@ -103,7 +103,7 @@ def test_what_was_not_synced_is_not_there(tmp_path: Path) -> None:
     assert reopened(tmp_path / "journal") == Model([(b"one", 1, 1)])
 
 
-def test_a_vote_for_nobody_differs_from_a_vote(tmp_path: Path) -> None:
+def test_a_new_term_without_a_vote_clears_the_stored_vote(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "journal", KEYS)
     journal.setCurrentTerm(2, "a")
     journal.sync()
@@ -143,7 +143,7 @@ actions = st.lists(
 @pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(actions)
-def test_a_journal_holds_what_a_model_of_it_holds(steps: list[tuple[str, object, int]]) -> None:
+def test_a_journal_matches_its_model_under_random_operations(steps: list[tuple[str, object, int]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "journal"
         journal, model = Journal(path, KEYS), Model()
@@ -210,9 +210,7 @@ def assert_holds(found: Model, desired: Model) -> None:
     assert indexes == list(range(indexes[0], indexes[0] + len(indexes))) if indexes else True
 
 
-def test_a_killed_process_leaves_nothing_that_only_the_page_cache_knows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_opening_a_journal_syncs_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Killed between its write and its sync, it finds the frame again: then that must be on disk too."""
     write_frames(tmp_path / "journal")
     synced = []
@@ -267,7 +265,7 @@ def test_a_file_does_not_grow_with_every_frame(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_a_torn_frame_before_zeros_is_removed_and_the_journal_goes_on(tmp_path: Path) -> None:
+def test_a_torn_frame_before_zeros_is_removed_and_appending_continues(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     sizes = write_frames(path)
     whole = path.read_bytes()
@@ -284,7 +282,7 @@ def test_a_torn_frame_before_zeros_is_removed_and_the_journal_goes_on(tmp_path: 
         assert reopened(path).entries[3] == (b"instead", 4, 9)
 
 
-def test_a_disk_without_room_for_zeros_has_room_for_the_frame(
+def test_frames_are_written_even_if_preallocation_finds_no_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "journal"
@@ -305,7 +303,7 @@ def test_a_disk_without_room_for_zeros_has_room_for_the_frame(
     assert len(reopened(path).entries) == 9
 
 
-def test_a_journal_goes_on_after_a_torn_tail(tmp_path: Path) -> None:
+def test_a_journal_accepts_new_entries_after_a_torn_tail(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     sizes = write_frames(path)
     path.write_bytes(path.read_bytes()[: sizes[-1] - 1])
@@ -400,7 +398,7 @@ def test_random_bytes_are_refused_or_cut_and_never_anything_else(data: bytes, ha
 @pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(st.randoms(use_true_random=False))
-def test_random_damage_to_a_good_file_never_invents_anything(rng: random.Random) -> None:
+def test_random_damage_is_refused_or_leaves_a_prefix_of_the_entries(rng: random.Random) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "journal"
         write_frames(path)
@@ -433,7 +431,7 @@ def test_a_record_of_an_unknown_kind_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
-def test_a_failed_write_is_told_and_loses_nothing_that_was_synced(
+def test_a_failed_write_raises_and_loses_nothing_that_was_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int
 ) -> None:
     path = tmp_path / "journal"

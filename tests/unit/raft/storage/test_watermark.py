@@ -49,7 +49,7 @@ def test_every_loss_of_synced_bytes_is_refused_and_left_as_it_is(tmp_path: Path,
 
 
 @pytest.mark.parametrize("witness", ["snapshot", "watermark"])
-def test_a_missing_journal_is_not_made_anew(tmp_path: Path, witness: str) -> None:
+def test_a_missing_journal_is_refused_if_a_snapshot_or_watermark_exists(tmp_path: Path, witness: str) -> None:
     write(tmp_path, 1)
     if witness == "snapshot":
         files = RaftFiles(tmp_path, KEYS)
@@ -94,7 +94,7 @@ def test_a_journal_that_a_version_without_watermarks_rewrote_opens(tmp_path: Pat
     assert last_index(tmp_path) == 40
 
 
-def test_a_commit_waits_for_the_disk_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_commit_costs_one_disk_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = RaftFiles(tmp_path, KEYS).journal
     syncs: list[int] = []
     monkeypatch.setattr(os, "fsync", syncs.append)
