@@ -9,7 +9,7 @@ NIGHTLY = "0 3 * * *"
 
 
 def a_swarm_with_backups(credentials=CREDENTIALS):
-    """Returns the cluster and its secret."""
+    """Returns a cluster with a backup repository, and the secret that holds its credentials."""
     cluster = a_cluster(feature_level=FEATURE_LEVEL)
     cluster.spec.backup.repository, cluster.spec.backup.secret = REPOSITORY, "backup"
     return cluster, a_secret("backup", credentials)

@@ -1,4 +1,4 @@
-"""A swarm of fakes for control: consensus that tests steer, and a Control upon a real store."""
+"""The control API on a real store, with fake consensus and agents, and builders for its requests."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def member(node_id: str) -> pb.RaftMember:
 
 
 class FakeConsensus:
-    """One manager's view of the group, as the test says; a leader from the start."""
+    """One manager's Raft state, which the test sets. The manager starts as the leader."""
 
     def __init__(self, node_id: str = "one", members: Sequence[str] = ()) -> None:
         self._node_id = node_id
@@ -65,6 +65,7 @@ class FakeConsensus:
         return self.lost
 
     def elect(self, node_id: str | None) -> None:
+        """Sets the leader, or none, and wakes the callers that wait for a leadership change."""
         self.leader = None if node_id is None else member(node_id)
         self.is_leader = node_id == self._node_id
         self._changes += 1
@@ -89,7 +90,7 @@ class FakeConsensus:
 
 
 class FakeLogs:
-    """Two lines of whatever is asked for, then the end."""
+    """A log source that yields the same two lines for every subject, and records requests in `asked`."""
 
     def __init__(self) -> None:
         self.asked: list[LogSubject] = []
@@ -107,7 +108,7 @@ class FakeLogs:
 
 
 class FakeReports:
-    """What the nodes report, the same to everybody who asks."""
+    """A source of network reports that yields `reports`, and records requests in `asked`."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[tuple[str, ...], str]] = []
@@ -122,7 +123,10 @@ class FakeReports:
 
 
 class FakeAgents:
-    """Answers every call with what is set for its node; a node without anything is away."""
+    """Yields `answers[node_id]` for every agent call, and records the calls in `asked`.
+
+    A node without an entry is unreachable. With `stays_open`, a stream does not end after its responses.
+    """
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, pb.AgentCall]] = []
@@ -154,7 +158,7 @@ class FakeAgents:
 
 @dataclass
 class ControlFixture:
-    """A Control with everything that it stands on."""
+    """The control API with its store and its fake dependencies."""
 
     store: Store
     consensus: FakeConsensus
@@ -165,9 +169,10 @@ class ControlFixture:
 
 
 def make_fixture(*objects: StoredObject, consensus: FakeConsensus | None = None) -> ControlFixture:
+    """Returns a control fixture whose store holds `objects` and whose clock is fixed at `NOW`."""
     store = make_store(*objects)
     consensus = consensus or FakeConsensus()
-    # Another sequence than the store's: equal operation ids would mean the same operation.
+    # The seed below differs from the store's, because equal operation ids would be deduplicated.
     logs, reports, agents = FakeLogs(), FakeReports(), FakeAgents()
     control = FullControl(
         store,
@@ -192,7 +197,7 @@ def a_spec(name: str = "web", image: str = "nginx:1", **fields: object) -> pb.Se
 
 
 async def created(fixture: ControlFixture, spec: pb.ServiceSpec, operation_id: str = "") -> pb.Service:
-    """The stored service, after creating it through the door."""
+    """Creates a service through the control API, and returns the stored object."""
     response = await fixture.control.create_service(
         pb.CreateServiceRequest(spec=spec, operation_id=operation_id or an_id("operation"))
     )
@@ -202,6 +207,7 @@ async def created(fixture: ControlFixture, spec: pb.ServiceSpec, operation_id: s
 
 
 async def drop_one(fixture: ControlFixture, kind: type[T], object_id: str) -> None:
+    """Deletes an object directly from the fixture's store, without the control API's checks."""
     await drop(fixture.store, kind, object_id)
 
 
@@ -215,6 +221,7 @@ async def drop(store: Store, kind: type[T], object_id: str) -> None:
 def with_port(
     name: str, published: int, mode: pb.PublishMode.ValueType = pb.PUBLISH_MODE_INGRESS
 ) -> pb.ServiceSpec:
+    """Returns the spec of a service that publishes its port 80 as `published`."""
     spec = a_spec(name)
     spec.endpoint_spec.ports.add(target_port=80, published_port=published, publish_mode=mode)
     return spec
@@ -223,7 +230,7 @@ def with_port(
 async def updated(
     fixture: ControlFixture, service: pb.Service, spec: pb.ServiceSpec, **fields: Any
 ) -> pb.Service:
-    """The service after an update from the version that is stored now."""
+    """Updates a service from its currently stored version, and returns the service in the response."""
     current = fixture.store.view.services.get(service.id)
     assert current is not None
     response = await fixture.control.update_service(
@@ -233,6 +240,7 @@ async def updated(
 
 
 def scaled(service: pb.Service, replicas: int) -> pb.ServiceSpec:
+    """Returns a copy of the service's spec with another replica count."""
     spec = pb.ServiceSpec()
     spec.CopyFrom(service.spec)
     spec.mode.replicated.replicas = replicas
@@ -240,13 +248,15 @@ def scaled(service: pb.Service, replicas: int) -> pb.ServiceSpec:
 
 
 def with_image(service: pb.Service, image: str) -> pb.ServiceSpec:
+    """Returns a copy of the service's spec with another image."""
     spec = pb.ServiceSpec()
     spec.CopyFrom(service.spec)
     spec.task_template.container_spec.image = image
     return spec
 
 
-def under(control: ControlInterface, options: CallOptions) -> ControlInterface:
+def with_call_options(control: ControlInterface, options: CallOptions) -> ControlInterface:
+    """Applies call options to a forwarding control API. Returns any other unchanged."""
     return control.with_options(options) if isinstance(control, ForwardingControl) else control
 
 
@@ -258,9 +268,9 @@ class Servers:
 
     @asynccontextmanager
     async def __call__(self, control: ControlInterface) -> AsyncIterator[str]:
-        """Serves on a free port of the loopback for as long as the block lasts, or until `stop`."""
+        """Serves `control` on a free loopback port until the block ends or `stop`. Yields the address."""
         server = grpc.aio.server()
-        add_control_to_server(lambda t: under(control, t), server)
+        add_control_to_server(lambda options: with_call_options(control, options), server)
         address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         await server.start()
         self._running[address] = server
@@ -270,7 +280,7 @@ class Servers:
             await self.stop(address)
 
     async def stop(self, address: str) -> None:
-        """As when the process dies: calls under way are cut off."""
+        """Stops a server as a crash would, aborting its running calls."""
         server = self._running.pop(address, None)
         if server is not None:
             await server.stop(grace=None)

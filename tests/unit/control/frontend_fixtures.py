@@ -1,4 +1,4 @@
-"""A manager's door in front of fakes: its own state, and other managers that may lead."""
+"""A manager's forwarding control API, with in-process stubs for the other managers."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.unit.control.fakes import ControlFixture, FakeConsensus, a_spec, make
 MEMBERS = ["one", "two", "three"]
 
 
-class Memory:
-    """A stub without a network: calls a Control in the same process."""
+class InProcessStub:
+    """Replaces a gRPC stub by direct calls to a control API in the same process."""
 
     def __init__(self, control: object) -> None:
         self._control = control
@@ -27,14 +27,14 @@ class Memory:
         return method
 
 
-class Front:
-    """Manager "one" with its own state, and who answers under the other managers' names."""
+class ManagerFixture:
+    """Manager "one": its local state (`own`), its `forwarder`, and stubs of the `others` by node id."""
 
     def __init__(self, own: ControlFixture) -> None:
         self.own = own
         self.others: dict[str, object] = {}
         self.consensus = own.consensus
-        self.door = ForwardingControl(
+        self.forwarder = ForwardingControl(
             own.control, consensus=own.consensus, connect=self._connect, rng=random.Random("front")
         )
 
@@ -42,18 +42,22 @@ class Front:
         return self.others[leader.node_id]
 
     async def create(self, name: str = "web", operation_id: str = "") -> pb.CreateServiceResponse:
-        return await self.door.create_service(
+        return await self.forwarder.create_service(
             pb.CreateServiceRequest(spec=a_spec(name), operation_id=operation_id)
         )
 
 
-def a_front(*objects: pb.Service | pb.Node | pb.Task, leader: str | None = "two") -> Front:
-    front = Front(make_fixture(*objects, consensus=FakeConsensus("one", MEMBERS)))
-    front.consensus.elect(leader)
-    return front
+def a_forwarding_manager(
+    *objects: pb.Service | pb.Node | pb.Task, leader: str | None = "two"
+) -> ManagerFixture:
+    """Returns manager "one" of three, whose store holds `objects` and whose leader is `leader`."""
+    manager = ManagerFixture(make_fixture(*objects, consensus=FakeConsensus("one", MEMBERS)))
+    manager.consensus.elect(leader)
+    return manager
 
 
-def a_leader(front: Front, name: str = "two") -> ControlFixture:
+def a_leader(manager: ManagerFixture, name: str = "two") -> ControlFixture:
+    """Adds a leading manager with an empty store to `manager.others`, and returns its fixture."""
     fixture = make_fixture(consensus=FakeConsensus(name, MEMBERS))
-    front.others[name] = Memory(fixture.control)
+    manager.others[name] = InProcessStub(fixture.control)
     return fixture

@@ -4,6 +4,8 @@ from swarmlet.api import pb
 
 
 async def run(fixture, **fields):
+    """Runs a one-off task without input, and returns all of its output messages."""
+
     async def requests():
         yield pb.RunTaskRequest(**fields)
 

@@ -1,4 +1,4 @@
-"""Who did what: which changes are recorded, with whom, and what a record never holds."""
+"""The audit log: which changes it records, their authors, and the secrets that it omits."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_node, a_secret, a_service, a_task
 from tests.unit.control.audit_records import a_fixture, as_ann, recorded, with_a_running_task
 from tests.unit.control.fakes import FakeConsensus, a_spec, make_fixture
-from tests.unit.control.frontend_fixtures import MEMBERS, a_front
+from tests.unit.control.frontend_fixtures import MEMBERS, a_forwarding_manager
 from tests.unit.control.streams.event_history import history
 
 
@@ -310,18 +310,18 @@ async def test_a_forwarded_write_and_command_keep_their_author():
     task = a_task(service, node_id=node.id, state=pb.TASK_STATE_RUNNING)
     leader = a_fixture(node, service, task, consensus=FakeConsensus("two", MEMBERS))
     leader.agents.answers[node.id] = [pb.AgentAnswer()]
-    front = a_front(a_node("manager1", id="one"))
+    manager = a_forwarding_manager(a_node("manager1", id="one"))
     server = grpc.aio.server()
     add_control_to_server(lambda o: AuthoredControl(leader.control, o.author), server, forwarded_author)
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
 
     async with grpc.aio.insecure_channel(address) as channel:
-        front.others["two"] = ControlStub(channel)
-        control = front.door.with_options(CallOptions(author=pb.Author(kind="token", name="zoë")))
+        manager.others["two"] = ControlStub(channel)
+        control = manager.forwarder.with_options(CallOptions(author=pb.Author(kind="token", name="zoë")))
         await create_secret(control, "key")
         await run(control, "web", "sh")
-        await create_secret(front.door, "other")
+        await create_secret(manager.forwarder, "other")
     await server.stop(None)
 
     assert [(e.action, e.author.kind, e.author.name, e.author.node) for e in await recorded(leader)] == [

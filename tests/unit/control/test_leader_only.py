@@ -1,4 +1,4 @@
-"""What only the leader can collect is never collected by one that was replaced without noticing."""
+"""A manager confirms its leadership before it calls agents, since it may have been deposed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads show nothing older than the moment they were asked for, unless asked to; or say why not."""
+"""Linearizable reads, stale reads on request, and the errors without a leader or a quorum."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from swarmlet.control.serving.not_manager import NotManagerControl
 from swarmlet.control.serving.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN, QuorumLost, QuorumLostMeanwhile
 from tests.builders import a_node, a_service, a_task
 from tests.unit.control.fakes import serving
-from tests.unit.control.frontend_fixtures import Front, Memory, a_front, a_leader
+from tests.unit.control.frontend_fixtures import InProcessStub, ManagerFixture, a_forwarding_manager, a_leader
 
 STALE = CallOptions(may_be_stale=True)
 
@@ -32,8 +32,8 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "PAUSE_SECONDS", 0.02)
 
 
-class Told(NotManagerControl):
-    """A leader that answers how new a read must be as the script says, the last answer for ever."""
+class ScriptedLeader(NotManagerControl):
+    """A leader that gives scripted responses to read index requests, and repeats the last one."""
 
     def __init__(self, *responses: int | SwarmletError | Callable[[], Awaitable[int]]) -> None:
         super().__init__("")
@@ -49,13 +49,13 @@ class Told(NotManagerControl):
 
 
 class Applying:
-    """Stands in for an consensus's `wait_applied`: applies when the test says so."""
+    """Replaces `wait_applied` of the consensus, and blocks until the test sets `may_go_on`."""
 
-    def __init__(self, front: Front) -> None:
+    def __init__(self, manager: ManagerFixture) -> None:
         self.waits: list[int] = []
         self.is_waited = asyncio.Event()
         self.may_go_on = asyncio.Event()
-        front.consensus.wait_applied = self.wait_applied  # type: ignore[method-assign]
+        manager.consensus.wait_applied = self.wait_applied  # type: ignore[method-assign]
 
     async def wait_applied(self, index: int) -> None:
         self.waits.append(index)
@@ -63,9 +63,11 @@ class Applying:
         await self.may_go_on.wait()
 
 
-def on_two(front: Front, *responses: int | SwarmletError | Callable[[], Awaitable[int]]) -> Told:
-    reported = Told(*responses)
-    front.others["two"] = Memory(reported)
+def on_two(
+    manager: ManagerFixture, *responses: int | SwarmletError | Callable[[], Awaitable[int]]
+) -> ScriptedLeader:
+    reported = ScriptedLeader(*responses)
+    manager.others["two"] = InProcessStub(reported)
     return reported
 
 
@@ -73,60 +75,60 @@ async def hang() -> int:
     return await asyncio.Event().wait() or 0
 
 
-async def ids(front: Front, options: CallOptions | None = None) -> list[str]:
-    listener = front.door if options is None else front.door.with_options(options)
+async def ids(manager: ManagerFixture, options: CallOptions | None = None) -> list[str]:
+    listener = manager.forwarder if options is None else manager.forwarder.with_options(options)
     return [s.id for s in (await listener.list_services(pb.ListServicesRequest())).services]
 
 
-async def read_all(front: Front) -> None:
-    web_id = (await front.door.list_services(pb.ListServicesRequest())).services[0].id
+async def read_all(manager: ManagerFixture) -> None:
+    web_id = (await manager.forwarder.list_services(pb.ListServicesRequest())).services[0].id
     assert web_id == "w"
-    assert (await front.door.get_service(pb.GetServiceRequest(reference="web"))).service.id == "w"
-    assert (await front.door.list_tasks(pb.ListTasksRequest())).tasks[0].id == "t"
-    assert (await front.door.get_task(pb.GetTaskRequest(reference="t"))).task.id == "t"
-    assert (await front.door.list_nodes(pb.ListNodesRequest())).nodes[0].id == "one"
-    assert (await front.door.get_node(pb.GetNodeRequest(reference="self"))).node.id == "one"
+    assert (await manager.forwarder.get_service(pb.GetServiceRequest(reference="web"))).service.id == "w"
+    assert (await manager.forwarder.list_tasks(pb.ListTasksRequest())).tasks[0].id == "t"
+    assert (await manager.forwarder.get_task(pb.GetTaskRequest(reference="t"))).task.id == "t"
+    assert (await manager.forwarder.list_nodes(pb.ListNodesRequest())).nodes[0].id == "one"
+    assert (await manager.forwarder.get_node(pb.GetNodeRequest(reference="self"))).node.id == "one"
     with pytest.raises(Unavailable, match="does not know the cluster yet"):
-        await front.door.get_cluster(pb.GetClusterRequest())
-    async with aclosing(front.door.watch(pb.WatchRequest(kinds=["service"]))) as responses:
+        await manager.forwarder.get_cluster(pb.GetClusterRequest())
+    async with aclosing(manager.forwarder.watch(pb.WatchRequest(kinds=["service"]))) as responses:
         assert len((await anext(responses)).events) == 1
 
 
-def full(leader: str | None) -> Front:
+def full(leader: str | None) -> ManagerFixture:
     web = a_service("web", id="w")
-    return a_front(web, a_task(web, id="t"), a_node("alpha", id="one"), leader=leader)
+    return a_forwarding_manager(web, a_task(web, id="t"), a_node("alpha", id="one"), leader=leader)
 
 
 # ---- how new
 
 
 async def test_the_leader_makes_sure_that_it_leads_before_every_read() -> None:
-    front = full("one")
+    manager = full("one")
 
-    await read_all(front)
+    await read_all(manager)
 
-    assert front.consensus.barriers == 8
+    assert manager.consensus.barriers == 8
 
 
 async def test_a_follower_reads_locally_after_applying_the_leaders_read_index() -> None:
-    front = full("two")
-    on_two(front, 7)
+    manager = full("two")
+    on_two(manager, 7)
 
-    await read_all(front)
+    await read_all(manager)
 
-    assert front.consensus.applied_waits == [7] * 8
-    assert front.consensus.barriers == 0
+    assert manager.consensus.applied_waits == [7] * 8
+    assert manager.consensus.barriers == 0
 
 
 async def test_a_followers_read_waits_for_what_it_has_not_applied_yet() -> None:
-    front = full("two")
-    on_two(front, 7)
-    applying = Applying(front)
-    reading = asyncio.create_task(ids(front))
+    manager = full("two")
+    on_two(manager, 7)
+    applying = Applying(manager)
+    reading = asyncio.create_task(ids(manager))
     await applying.is_waited.wait()
 
     assert not reading.done()
-    await front.own.store.update(lambda transaction: transaction.delete(pb.Service, "w"))
+    await manager.own.store.update(lambda transaction: transaction.delete(pb.Service, "w"))
     applying.may_go_on.set()
 
     assert await reading == []
@@ -134,13 +136,13 @@ async def test_a_followers_read_waits_for_what_it_has_not_applied_yet() -> None:
 
 
 async def test_a_watch_waits_for_the_read_index_before_its_snapshot() -> None:
-    front = full("two")
-    on_two(front, 7)
-    applying = Applying(front)
-    async with aclosing(front.door.watch(pb.WatchRequest(kinds=["service"]))) as responses:
+    manager = full("two")
+    on_two(manager, 7)
+    applying = Applying(manager)
+    async with aclosing(manager.forwarder.watch(pb.WatchRequest(kinds=["service"]))) as responses:
         first = asyncio.ensure_future(anext(responses))
         await applying.is_waited.wait()
-        await front.own.store.update(lambda transaction: transaction.delete(pb.Service, "w"))
+        await manager.own.store.update(lambda transaction: transaction.delete(pb.Service, "w"))
 
         applying.may_go_on.set()
 
@@ -148,10 +150,10 @@ async def test_a_watch_waits_for_the_read_index_before_its_snapshot() -> None:
 
 
 async def test_the_read_index_is_the_leaders_applied_index_after_a_barrier() -> None:
-    front = a_front(leader="two")
-    leader = a_leader(front)
+    manager = a_forwarding_manager(leader="two")
+    leader = a_leader(manager)
 
-    index = (await front.door.read_index(pb.ReadIndexRequest())).index
+    index = (await manager.forwarder.read_index(pb.ReadIndexRequest())).index
 
     assert index == leader.store.applied_index
     assert leader.consensus.barriers == 1
@@ -164,81 +166,81 @@ async def test_the_read_index_is_the_leaders_applied_index_after_a_barrier() -> 
     "error", [NotLeader("three:2377"), Unavailable("does not answer"), UnknownOutcome("no answer")]
 )
 async def test_a_read_is_retried_until_a_leader_returns_a_read_index(error: SwarmletError) -> None:
-    front = full("two")
-    on_two(front, error, error, 9)
+    manager = full("two")
+    on_two(manager, error, error, 9)
 
-    assert await ids(front) == ["w"]
-    assert front.consensus.applied_waits == [9]
+    assert await ids(manager) == ["w"]
+    assert manager.consensus.applied_waits == [9]
 
 
 async def test_a_read_is_retried_on_the_next_leader_if_the_leader_is_lost() -> None:
-    front = full("two")
-    reported = on_two(front, hang)
-    front.others["three"] = Memory(Told(12))
-    reading = asyncio.create_task(ids(front))
+    manager = full("two")
+    reported = on_two(manager, hang)
+    manager.others["three"] = InProcessStub(ScriptedLeader(12))
+    reading = asyncio.create_task(ids(manager))
     await reported.asked.wait()
 
-    front.consensus.elect(None)
-    front.consensus.elect("three")
+    manager.consensus.elect(None)
+    manager.consensus.elect("three")
 
     assert await reading == ["w"]
-    assert front.consensus.applied_waits == [12]
+    assert manager.consensus.applied_waits == [12]
 
 
 async def test_a_partitioned_leader_fails_reads_with_the_no_leader_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.1)
-    front = full("one")
+    manager = full("one")
 
     async def cannot_be_sure() -> None:
-        front.consensus.elect(None)
+        manager.consensus.elect(None)
         raise Unavailable("a majority of the managers does not answer")
 
-    front.consensus.barrier = cannot_be_sure  # type: ignore[method-assign]
+    manager.consensus.barrier = cannot_be_sure  # type: ignore[method-assign]
 
     with pytest.raises(Unavailable) as caught:
-        await ids(front)
+        await ids(manager)
 
     assert caught.value.message == NO_LEADER
 
 
 async def test_a_read_fails_on_a_manager_that_does_not_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
-    front = full("two")
-    on_two(front, 7)
-    Applying(front)
+    manager = full("two")
+    on_two(manager, 7)
+    Applying(manager)
 
     with pytest.raises(Unavailable, match="has not caught up"):
-        await ids(front)
+        await ids(manager)
 
 
 # ---- stale on request
 
 
 async def test_a_stale_read_needs_no_leader() -> None:
-    front = full(None)
+    manager = full(None)
 
-    assert await ids(front, STALE) == ["w"]
-    assert (front.consensus.barriers, front.consensus.applied_waits) == (0, [])
+    assert await ids(manager, STALE) == ["w"]
+    assert (manager.consensus.barriers, manager.consensus.applied_waits) == (0, [])
 
 
 async def test_a_stale_watch_begins_at_once() -> None:
-    front = full(None)
+    manager = full(None)
 
     async with aclosing(
-        front.door.with_options(STALE).watch(pb.WatchRequest(kinds=["service"]))
+        manager.forwarder.with_options(STALE).watch(pb.WatchRequest(kinds=["service"]))
     ) as responses:
         assert len((await anext(responses)).events) == 1
 
 
 async def test_a_stale_node_list_shows_the_local_view_of_manager_reachability() -> None:
-    front = a_front(
+    manager = a_forwarding_manager(
         a_node("alpha", id="one"), a_node("beta", id="two"), a_node("gamma", id="three"), leader=None
     )
-    front.consensus.lost = {"two": 3.0}
+    manager.consensus.lost = {"two": 3.0}
 
-    nodes = (await front.door.with_options(STALE).list_nodes(pb.ListNodesRequest())).nodes
+    nodes = (await manager.forwarder.with_options(STALE).list_nodes(pb.ListNodesRequest())).nodes
 
     shown = {node.id: node.manager_status.reachability for node in nodes}
     assert shown == {
@@ -251,10 +253,10 @@ async def test_a_stale_node_list_shows_the_local_view_of_manager_reachability() 
 # ---- no majority
 
 
-def without_majority(seconds: float) -> Front:
-    front = a_front(a_node("alpha", id="one"), a_node("beta", id="two"), leader=None)
-    front.consensus.lost = {"two": seconds, "three": seconds + 1}
-    return front
+def without_majority(seconds: float) -> ManagerFixture:
+    manager = a_forwarding_manager(a_node("alpha", id="one"), a_node("beta", id="two"), leader=None)
+    manager.consensus.lost = {"two": seconds, "three": seconds + 1}
+    return manager
 
 
 LOST_TEXT = (
@@ -265,12 +267,12 @@ LOST_TEXT = (
 
 
 async def test_a_long_lost_quorum_fails_calls_at_once_with_managers_durations_and_advice() -> None:
-    front = without_majority(35)
+    manager = without_majority(35)
 
     with pytest.raises(QuorumLost) as read:
-        await ids(front)
+        await ids(manager)
     with pytest.raises(QuorumLost) as written:
-        await front.create()
+        await manager.create()
 
     assert read.value.message == LOST_TEXT
     assert written.value.message == LOST_TEXT
@@ -279,7 +281,7 @@ async def test_a_long_lost_quorum_fails_calls_at_once_with_managers_durations_an
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.name)
 async def test_every_method_reports_a_lost_quorum(operation: Operation[Any, Any]) -> None:
     request = one_request() if operation.handling is Handling.DUPLEX else operation.request()
-    response = operation.of(without_majority(35).door)(request)
+    response = operation.of(without_majority(35).forwarder)(request)
 
     with pytest.raises(QuorumLost) as caught:
         await (anext(response) if isinstance(response, AsyncGenerator) else response)
@@ -292,55 +294,55 @@ async def one_request() -> AsyncGenerator[pb.ExecRequest, None]:
 
 
 async def test_a_read_waits_for_a_quorum_that_was_just_lost() -> None:
-    front = without_majority(2)
-    reading = asyncio.create_task(ids(front))
+    manager = without_majority(2)
+    reading = asyncio.create_task(ids(manager))
     await asyncio.sleep(0.05)
 
     assert not reading.done()
-    front.consensus.lost = {}
-    front.consensus.elect("one")
+    manager.consensus.lost = {}
+    manager.consensus.elect("one")
 
     assert await reading == []
 
 
 async def test_the_wait_for_a_quorum_ends_at_the_callers_timeout() -> None:
-    front = without_majority(2)
+    manager = without_majority(2)
 
     with pytest.raises(QuorumLost, match="2 of 3 managers are unreachable"):
-        await ids(front, CallOptions(timeout_seconds=0.05))
+        await ids(manager, CallOptions(timeout_seconds=0.05))
 
 
 async def test_a_manager_that_knows_no_managers_yet_waits_for_a_leader_and_says_that_there_is_none() -> None:
-    front = a_front(leader=None)
-    front.consensus.members = []
+    manager = a_forwarding_manager(leader=None)
+    manager.consensus.members = []
 
     with pytest.raises(Unavailable, match="does not have a leader"):
-        await ids(front, CallOptions(timeout_seconds=0.05))
+        await ids(manager, CallOptions(timeout_seconds=0.05))
 
 
 async def test_a_write_during_quorum_loss_reports_its_unknown_outcome_first() -> None:
-    front = without_majority(35)
-    front.consensus.elect("two")
+    manager = without_majority(35)
+    manager.consensus.elect("two")
 
     class Losing(NotManagerControl):
         async def create_service(self, request: pb.CreateServiceRequest) -> pb.CreateServiceResponse:
-            front.consensus.elect(None)
+            manager.consensus.elect(None)
             raise UnknownOutcome("lost")
 
-    front.others["two"] = Memory(Losing(""))
+    manager.others["two"] = InProcessStub(Losing(""))
 
     with pytest.raises(QuorumLostMeanwhile) as caught:
-        await front.create()
+        await manager.create()
 
     assert caught.value.message == f"{OUTCOME_UNKNOWN} {LOST_TEXT}"
 
 
 async def test_one_missing_manager_of_three_is_not_reported_as_a_lost_quorum() -> None:
-    front = a_front(leader=None)
-    front.consensus.lost = {"three": 200}
+    manager = a_forwarding_manager(leader=None)
+    manager.consensus.lost = {"three": 200}
 
     with pytest.raises(Unavailable) as caught:
-        await ids(front, CallOptions(timeout_seconds=0.05))
+        await ids(manager, CallOptions(timeout_seconds=0.05))
 
     assert not isinstance(caught.value, QuorumLost)
     assert (
@@ -350,12 +352,12 @@ async def test_one_missing_manager_of_three_is_not_reported_as_a_lost_quorum() -
 
 
 async def test_the_no_leader_error_names_missing_entries_and_advises_no_retry() -> None:
-    front = a_front(leader=None)
-    front.consensus.lost = {"three": 200}
-    front.consensus.leaderless_seconds, front.consensus.missing_entries = 200, 7
+    manager = a_forwarding_manager(leader=None)
+    manager.consensus.lost = {"three": 200}
+    manager.consensus.leaderless_seconds, manager.consensus.missing_entries = 200, 7
 
     with pytest.raises(Unavailable) as caught:
-        await ids(front, CallOptions(timeout_seconds=0.05))
+        await ids(manager, CallOptions(timeout_seconds=0.05))
 
     assert "lacks 7 acknowledged entries" in caught.value.message
     assert "force-new-cluster" not in caught.value.message
@@ -373,12 +375,12 @@ async def test_the_no_leader_error_names_missing_entries_and_advises_no_retry() 
 async def test_a_leaderless_majority_reports_the_cause_and_advises_no_new_cluster(
     conditions: pb.RaftConditions, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    front = a_front(leader=None)
-    front.consensus.leaderless_seconds = 20
-    monkeypatch.setattr(front.consensus, "conditions", lambda: conditions)
+    manager = a_forwarding_manager(leader=None)
+    manager.consensus.leaderless_seconds = 20
+    monkeypatch.setattr(manager.consensus, "conditions", lambda: conditions)
 
     with pytest.raises(Unavailable) as caught:
-        await ids(front, CallOptions(timeout_seconds=0.05))
+        await ids(manager, CallOptions(timeout_seconds=0.05))
 
     assert cause in caught.value.message
     assert "force-new-cluster" not in caught.value.message
@@ -388,8 +390,8 @@ async def test_a_leaderless_majority_reports_the_cause_and_advises_no_new_cluste
 
 
 async def test_grpc_carries_the_stale_flag_and_the_lost_majority_trailer() -> None:
-    front = without_majority(35)
-    async with serving(front.door) as address, grpc.aio.insecure_channel(address) as channel:
+    manager = without_majority(35)
+    async with serving(manager.forwarder) as address, grpc.aio.insecure_channel(address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
 
         response = await stub.ListNodes(pb.ListNodesRequest(), metadata=((STALE_METADATA, "1"),))
@@ -405,8 +407,8 @@ async def test_grpc_carries_the_stale_flag_and_the_lost_majority_trailer() -> No
 
 @pytest.mark.integration
 async def test_a_short_grpc_deadline_gets_the_quorum_error_before_it_expires() -> None:
-    front = without_majority(2)
-    async with serving(front.door) as address, grpc.aio.insecure_channel(address) as channel:
+    manager = without_majority(2)
+    async with serving(manager.forwarder) as address, grpc.aio.insecure_channel(address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
 
         with pytest.raises(grpc.aio.AioRpcError) as caught:

@@ -1,4 +1,4 @@
-"""The root CA through the door: asked for, begun, begun again, taken back, refused."""
+"""Starting, restarting and cancelling a rotation of the root CA through the control API."""
 
 from __future__ import annotations
 

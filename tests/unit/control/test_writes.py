@@ -1,4 +1,4 @@
-"""When a write is done, refused, or left open."""
+"""Committing a write: its index, its errors, and when it needs a barrier."""
 
 from __future__ import annotations
 

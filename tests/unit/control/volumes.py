@@ -7,12 +7,14 @@ from tests.unit.control.fakes import make_fixture
 
 
 def a_host(name, *volumes):
+    """Returns a node whose id and hostname are `name`, and that reports these local volumes."""
     node = a_node(name, id=name)
     node.description.volumes.CopyFrom(pb.VolumeInventory(names=volumes, is_complete=True))
     return node
 
 
 def a_database(*, read_only=False, **placement):
+    """Returns the service db, which mounts the local volume "data"."""
     service = a_service("db")
     template = service.spec.task_template
     template.placement.MergeFrom(pb.Placement(**placement))
@@ -23,4 +25,5 @@ def a_database(*, read_only=False, **placement):
 
 
 def fixture_with(*objects, level=VOLUME_CLAIMS_LEVEL):
+    """Returns a control fixture with node a, which has the volumes "data" and "logs", and node b."""
     return make_fixture(a_cluster(feature_level=level), a_host("a", "data", "logs"), a_host("b"), *objects)

@@ -30,12 +30,12 @@ class Sent(NamedTuple):
 
 
 class DrivenCore(Core):
-    """Methods that give it something to do return what it has sent meanwhile."""
+    """A Raft core that the test drives. `hear*`, `run` and `campaign` return the messages it sent."""
 
     def __init__(self, members=THREE, *, terms=(701, 702, 703), commit=303, start=300, generation=0):
-        """`terms` are those of the entries after `start`. Without members, its disk is new."""
+        """Builds the log, with `terms` for the entries after `start`. No `members` means an empty disk."""
         self.time = 0.25
-        self.luck = 0.5
+        self.jitter = 0.5
         """Where random timeouts fall between their bounds."""
         self.sent, self.reads, self.writes = [], [], []
         self.machine = ListMachine()
@@ -47,7 +47,7 @@ class DrivenCore(Core):
             snapshot=snapshot(start, 700, members, generation) if members else None,
             machine=self.machine,
             settings=RaftSettings(),
-            rng=SimpleNamespace(uniform=lambda low, high: low + self.luck * (high - low)),
+            rng=SimpleNamespace(uniform=lambda low, high: low + self.jitter * (high - low)),
             send=lambda *sent: self.sent.append(Sent(*sent)),
             carrier=SimpleNamespace(
                 read_part=lambda *read: self.reads.append(read),
@@ -62,6 +62,7 @@ class DrivenCore(Core):
         return self.time
 
     def take_sent(self):
+        """Returns and clears the sent messages."""
         sent, self.sent = self.sent, []
         return sent
 
@@ -69,18 +70,18 @@ class DrivenCore(Core):
         return {index: term for _, index, term in self.journal[:]}
 
     def hear(self, sender, term=None, **fields):
-        """Receives a message, which is of its own term by default."""
+        """Receives a message, by default with the core's current term."""
         self.receive(received(sender), pb.RaftMessage(term=self.term if term is None else term, **fields))
         return self.take_sent()
 
     def answer(self, sender, term=None, **fields):
-        """Returns its only reply to a message. That has to wait for the disk."""
+        """Receives a message and returns the only reply. Asserts that the reply waits for the disk sync."""
         [(peer, reply, after_sync)] = self.hear(sender, term, **fields)
         assert (peer, after_sync) == (sender, True)
         return reply
 
     def hear_leader(self, leader="ann", term=None, *, commit=0, round_=0, **fields):
-        """Receives a heartbeat that fits its log."""
+        """Receives a heartbeat that matches the end of the log."""
         _, index, last_term = self.journal[-1]
         heartbeat = append(index, last_term, commit_index=commit, round=round_)
         return self.hear(leader, term, append_entries=heartbeat, **fields)
@@ -95,7 +96,7 @@ class DrivenCore(Core):
         return self.hear(sender, term, vote_reply={"granted": True, "pre_vote": pre_vote})
 
     def run(self, after_seconds=0.0):
-        """Has one round."""
+        """Advances the clock and runs one round: replicate, sync, advance."""
         self.time += after_seconds
         self.replicate()
         self.journal.sync()
@@ -103,12 +104,13 @@ class DrivenCore(Core):
         return self.take_sent()
 
     def propose(self, *commands):
-        told = [Told(command) for command in commands]
-        self.take_proposals(deque((each.data, each.answer) for each in told))
-        return told
+        """Proposes the commands, and returns for each an object that records its outcome."""
+        proposals = [Told(command) for command in commands]
+        self.take_proposals(deque((proposal.data, proposal.answer) for proposal in proposals))
+        return proposals
 
     def campaign(self):
-        """Waits until it asks for pre-votes."""
+        """Advances to the election deadline, and returns the pre-vote requests."""
         self.time = self.deadline()
         return self.run()
 
@@ -144,12 +146,13 @@ class DrivenCore(Core):
         return self
 
     def step_down(self):
-        """Hears no majority for too long."""
+        """Runs a round after the longest election timeout, so that a leader steps down."""
         self.run(after_seconds=1.25)
         return self
 
 
 def received(name):
+    """Returns an equal but distinct string, as parsing a message does."""
     return name.encode().decode()
 
 
@@ -162,11 +165,12 @@ def snapshot(last_index, last_term, members=THREE, generation=0):
 
 
 def change(action, name):
+    """Returns the log command of a membership change."""
     return MEMBERSHIP + pb.MembershipChange(action=action, member=member(name)).SerializeToString()
 
 
 def append(prev_index, prev_term, *entries, **fields):
-    """An entry is a term, or a term and a command."""
+    """Builds an AppendEntries message. Each entry is a term, or a pair of a term and a command."""
     message = pb.AppendEntries(prev_index=prev_index, prev_term=prev_term, **fields)
     for index, entry in enumerate(entries, prev_index + 1):
         term, command = entry if isinstance(entry, tuple) else (entry, WRITE)

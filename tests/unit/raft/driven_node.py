@@ -19,11 +19,11 @@ from tests.sim.harness.world.disks import Disk, DiskFiles
 from tests.sim.harness.world.threads import SimulatedThread
 
 SETTINGS = RaftSettings(heartbeat_seconds=0.25, election_seconds_min=0.75, election_seconds_max=1.5)
-"""Sums of these times are exact."""
+"""The times are binary fractions, so that their sums have no rounding error."""
 
 
 class SteppedLoop(VirtualLoop):
-    """Runs only during `wait`, and takes no time for it, so that a test can stop exactly at a deadline."""
+    """An event loop whose clock moves only in `wait`, so that a test can stop exactly at a deadline."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +31,7 @@ class SteppedLoop(VirtualLoop):
         self._turns = 0
 
     def wait(self, seconds: float = 0.0) -> None:
-        """Runs all that is due within `seconds`, their end included."""
+        """Advances the clock by `seconds`, and runs all callbacks due up to and including that time."""
         self._until, self._turns = self._now + seconds, 0
         self.run_forever()
 
@@ -56,7 +56,7 @@ class SteppedLoop(VirtualLoop):
 
 @contextmanager
 def stepped_loop() -> Iterator[SteppedLoop]:
-    """Fails at the end if a callback has raised."""
+    """Yields a stepped loop that is also Raft's clock. Fails at the end if a callback has raised."""
     loop, reports = SteppedLoop(), []
     loop.set_exception_handler(lambda _, report: reports.append(report))
     clock = SimpleNamespace(perf_counter=loop.time)
@@ -85,7 +85,7 @@ class _FinishingThread(SimulatedThread):
 
 
 class DrivenNode:
-    """The node, and its transport and disk."""
+    """A Raft node on a simulated disk. This object is also its transport, and records what it sends."""
 
     def __init__(self, loop: SteppedLoop, disk: Disk, settings: RaftSettings, address: str) -> None:
         self.loop, self.wait, self.begin = loop, loop.wait, loop.create_task
@@ -135,7 +135,7 @@ class DrivenNode:
         self.wait()
 
     def call(self, coroutine) -> asyncio.Task:
-        """Begins a call, and lets it get as far as it can while no time passes."""
+        """Starts a coroutine as a task, and runs the loop without advancing the clock."""
         task = self.begin(coroutine)
         self.wait()
         return task
@@ -160,7 +160,7 @@ class DrivenNode:
         return [getattr(message, kind) for to, message in sent if to == peer and message.HasField(kind)]
 
     def ends_after(self, task: asyncio.Task, seconds: float) -> bool:
-        """Whether the task ends in exactly that many seconds."""
+        """Advances the clock by `seconds`, and returns whether the task ended in the last 1/64 s."""
         self.wait(seconds - 1 / 64)
         was_waiting = not task.done()
         self.wait(1 / 64)
@@ -168,15 +168,18 @@ class DrivenNode:
 
 
 def confirms(append: pb.AppendEntries) -> pb.AppendReply:
+    """Replies as a follower that acknowledges the entries and the heartbeat round."""
     next_index = append.prev_index + len(append.entries) + 1
     return pb.AppendReply(success=True, next_index=next_index, round=append.round)
 
 
 def confirms_no_entry(append: pb.AppendEntries) -> pb.AppendReply:
+    """Replies as a follower that acknowledges only the heartbeat round."""
     return pb.AppendReply(round=append.round)
 
 
 def confirms_nothing(append: pb.AppendEntries) -> pb.AppendReply:
+    """Replies as a follower that acknowledges neither the entries nor the round."""
     return pb.AppendReply()
 
 
@@ -185,7 +188,7 @@ def member(name: str, address: str = "") -> pb.RaftMember:
 
 
 def founded(members: str = "n1 n2 n3") -> Disk:
-    """With three members, the log ends at entry 4 of term 1."""
+    """Returns the disk of a new group. With three members, the log ends at entry 4 of term 1."""
     disk = Disk()
     disk.found(members.split())
     return disk

@@ -18,7 +18,9 @@ KEYS = KeyRing(KEY)
 MIB = 1_048_576
 JOURNAL_NAMES = b"SWJRNL\x00\x02" + b"key-id-5" + bytes(16)
 SNAPSHOT_NAMES = b"SWSNAP\x00\x02" + b"key-id-5" + bytes(16)
-"""File ids and nonces are zeros here, as they are in the product's files if `os.urandom` is `bytes`."""
+"""The magic, key id and file id of a header. File ids and nonces are zeros here, as they are in real files
+when a test replaces `os.urandom` with `bytes`.
+"""
 
 
 def u64(*numbers):
@@ -60,7 +62,7 @@ def frame(sequence, payload, names=JOURNAL_NAMES):
 
 
 def journal_file(*payloads):
-    """64 bytes of header; a frame with one `entry` has 78 bytes."""
+    """Builds a journal with one frame per payload. The header has 64 bytes, a frame of one `entry` 78."""
     frames = (frame(sequence, payload) for sequence, payload in enumerate(payloads, 1))
     return file_header(JOURNAL_NAMES) + b"".join(frames)
 
@@ -71,7 +73,11 @@ def watermark_file(synced_bytes, last_index, file_id=None):
 
 
 def snapshot_stream(state, header=b"\x08\x01\x10\x2a\x18\x07"):
-    """The default header has 6 bytes and says: format 1, entry 42, term 7. 50 bytes are not `state`."""
+    """Builds a snapshot as managers send it.
+
+    The default header (6 bytes) says format 1, entry 42, term 7. The stream is then 50 bytes longer than
+    `state`.
+    """
     content = b"SWSTRM\x00\x01" + struct.pack("<I", len(header)) + header + state
     return content + hashlib.sha256(content).digest()
 
@@ -95,4 +101,5 @@ def open_files(directory):
 
 
 def no_space(*_, **__):
+    """Replaces a system call, and fails as on a full disk."""
     raise OSError(28, os.strerror(28))

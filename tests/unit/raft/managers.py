@@ -1,4 +1,4 @@
-"""Managers with everything real but the certificates: files, threads, TCP on loopback, relays between."""
+"""Raft groups with real files, threads and loopback TCP, connected through relays and without TLS."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ from tests.restoring import Whole
 WAIT_TIMEOUT_SECONDS = 20.0
 
 SETTINGS = RaftSettings(heartbeat_seconds=0.1, election_seconds_min=1.0, election_seconds_max=2.0)
-"""All managers share a process and a disk, for which they may have to wait longer than for each other."""
+"""Long election timeouts, because all managers share one process and one disk."""
 
 
 _keys: dict[str, KeyRing] = {}
 
 
 def keys_of(name: str) -> KeyRing:
-    """The same for every life of a manager of this name."""
+    """Returns a manager's sealing keys, which stay the same across its restarts."""
     return _keys.setdefault(name, KeyRing(SealingKey.generate()))
 
 
 class ListMachine:
+    """A state machine that appends each command to `operations`."""
+
     def __init__(self) -> None:
         self.operations: list[bytes] = []
 
@@ -52,7 +54,7 @@ class ListMachine:
 
 
 class Relay:
-    """A port that passes on to another, keeps what went through, and can be cut."""
+    """A TCP proxy that records its traffic in `passed`, and drops new connections while `is_cut`."""
 
     def __init__(self) -> None:
         self.address = ""
@@ -89,13 +91,13 @@ class Relay:
         try:
             if self.is_cut:
                 return
-            there_reader, there_writer = await asyncio.open_connection(host, int(port))
-            self._writers.add(there_writer)
+            target_reader, target_writer = await asyncio.open_connection(host, int(port))
+            self._writers.add(target_writer)
             try:
-                await asyncio.gather(self._pass(reader, there_writer), self._pass(there_reader, writer))
+                await asyncio.gather(self._pass(reader, target_writer), self._pass(target_reader, writer))
             finally:
-                there_writer.close()
-                self._writers.discard(there_writer)
+                target_writer.close()
+                self._writers.discard(target_writer)
         except OSError:
             # Nobody is behind the relay at the moment.
             return
@@ -115,8 +117,8 @@ class Relay:
             writer.close()
 
 
-class _Named(asyncio.Protocol):
-    """Without certificates the first line says who calls."""
+class _NodeIdReader(asyncio.Protocol):
+    """Reads the caller's node id from the first line, which replaces its certificate."""
 
     def __init__(self, streams: PeerStreams) -> None:
         self._streams = streams
@@ -134,9 +136,9 @@ class _Named(asyncio.Protocol):
 
 
 async def listen(streams: PeerStreams, port: int = 0) -> asyncio.Server:
-    """On loopback."""
+    """Starts a server on loopback that passes connections from a `connector` to `streams`."""
     loop = asyncio.get_running_loop()
-    return await loop.create_server(lambda: _Named(streams), "127.0.0.1", port)
+    return await loop.create_server(lambda: _NodeIdReader(streams), "127.0.0.1", port)
 
 
 def address_of(server: asyncio.Server) -> str:
@@ -144,16 +146,20 @@ def address_of(server: asyncio.Server) -> str:
 
 
 def connector(name: str) -> Connect:
-    async def connect(_peer: str, address: str, protocol: Callable[[], asyncio.Protocol]) -> None:
-        def output() -> asyncio.Protocol:
-            return _Saying(name, protocol())
+    """Returns a function that connects over plain TCP as the manager `name`."""
 
-        await asyncio.get_running_loop().create_connection(output, *split_address(address))
+    async def connect(_peer: str, address: str, protocol: Callable[[], asyncio.Protocol]) -> None:
+        def new_protocol() -> asyncio.Protocol:
+            return _NodeIdSender(name, protocol())
+
+        await asyncio.get_running_loop().create_connection(new_protocol, *split_address(address))
 
     return connect
 
 
-class _Saying(asyncio.Protocol):
+class _NodeIdSender(asyncio.Protocol):
+    """Sends the node id as the first line, then hands the connection to the real protocol."""
+
     def __init__(self, name: str, protocol: asyncio.Protocol) -> None:
         self._name = name
         self._protocol = protocol
@@ -206,7 +212,7 @@ class RunningManager:
 
 
 class Managers:
-    """A group that grows by real joins."""
+    """A Raft group whose managers the test starts, joins, stops and moves."""
 
     def __init__(self, directory: Path, settings: RaftSettings) -> None:
         self._directory = directory
@@ -227,11 +233,12 @@ class Managers:
         await self.running.pop(name).stop()
 
     async def move(self, name: str) -> RunningManager:
-        """Starts a manager that was stopped, under another address; nobody is told."""
+        """Restarts a stopped manager at a new address, without notifying the others."""
         await self.relays.pop(name).stop()
         return await self.start(name)
 
     async def grow(self, *names: str) -> None:
+        """Starts these managers and adds them as members. If none runs yet, the first founds the group."""
         for name in names:
             manager = await self.start(name, is_first=not self.running)
             leader = await self.leader()
@@ -239,6 +246,8 @@ class Managers:
                 await leader.node.add_member(manager.member)
 
     async def leader(self, *, other_than: str = "") -> RunningManager:
+        """Waits for a leader, and returns the one with the highest term."""
+
         def leading() -> RunningManager | None:
             found = [m for m in self.running.values() if m.node.is_leader and m.name != other_than]
             return max(found, key=lambda m: m.node.term, default=None)
@@ -249,7 +258,7 @@ class Managers:
         return found
 
     async def agreed(self) -> None:
-        """Returns once all who run have applied the same."""
+        """Waits until all running managers have applied the same commands."""
         machines = [m.machine for m in self.running.values()]
         await eventually(lambda: all(m.operations == machines[0].operations for m in machines))
 
@@ -273,7 +282,8 @@ async def managers(
             await group.close()
 
 
-async def eventually(what: Callable[[], bool]) -> None:
+async def eventually(condition: Callable[[], bool]) -> None:
+    """Polls until `condition` holds, or raises TimeoutError."""
     async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
-        while not what():  # noqa: ASYNC110 - there is no event for what a test looks at
+        while not condition():  # noqa: ASYNC110 - there is no event for what a test looks at
             await asyncio.sleep(0.02)

@@ -20,7 +20,7 @@ SETTINGS = RaftSettings(heartbeat_seconds=0.05, election_seconds_min=0.2, electi
 
 
 class NoPeers:
-    """A transport that reaches nobody."""
+    """A transport that records messages and delivers none."""
 
     def __init__(self) -> None:
         self.peers: Mapping[str, str] = {}
@@ -41,6 +41,7 @@ def new_node(
     machine: StateMachine | None = None,
     keys: KeyRing | None = None,
 ) -> RaftNode:
+    """Returns the Raft node "a" on `directory`. With `first`, empty files are bootstrapped."""
     files = RaftFiles(directory, keys or keys_of("a"))
     if first and files.is_empty:
         bootstrap(files, pb.RaftMember(node_id="a", address="a:1"))
@@ -56,7 +57,7 @@ def new_node(
 
 @asynccontextmanager
 async def running(node: RaftNode) -> AsyncIterator[asyncio.Task[None]]:
-    """Runs it, and waits until it leads."""
+    """Runs the node during the block, and yields its task once it leads or has stopped."""
     task = asyncio.create_task(node.run())
     try:
         await eventually(lambda: node.is_leader or task.done())

@@ -1,4 +1,4 @@
-"""What a manager concludes about links, disks and elections from what it has lately seen."""
+"""Tracking recent link stalls, slow disk syncs and lost leaders."""
 
 from itertools import accumulate
 

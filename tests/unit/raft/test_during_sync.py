@@ -1,4 +1,4 @@
-"""What a manager hears and says while it waits for its disk, and when a leader makes way because of it."""
+"""The messages that a manager handles during a disk sync, and the handover by a leader with a slow disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Snapshots in the background: in small steps, with nothing half done ever in use or left behind."""
+"""Sending and receiving snapshots in the background. An incomplete one is never installed or kept."""
 
 from __future__ import annotations
 

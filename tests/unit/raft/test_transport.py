@@ -1,4 +1,4 @@
-"""Connections between managers: in order, once, nothing across a reconnect, nobody held up."""
+"""The transport between managers: ordered delivery at most once, reconnects, and bounded queues."""
 
 from __future__ import annotations
 

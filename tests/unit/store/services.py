@@ -1,4 +1,4 @@
-"""Looking services up and changing their names, for the tests beside it."""
+"""Service lookups and copies for the store's tests."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from swarmlet.store.store import Store
 
 
 def renamed(service: pb.Service, name: str) -> pb.Service:
+    """Returns a copy of the service with another name."""
     copy = pb.Service()
     copy.CopyFrom(service)
     copy.spec.name = name
@@ -14,6 +15,7 @@ def renamed(service: pb.Service, name: str) -> pb.Service:
 
 
 def stored(store: Store, service: pb.Service) -> pb.Service:
+    """Returns the store's current version of the service."""
     found = store.view.services.get(service.id)
     assert found is not None
     return found

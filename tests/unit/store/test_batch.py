@@ -1,4 +1,4 @@
-"""Many units in few transactions: within the limits, none split, none lost."""
+"""Batches pack units of changes into transactions of limited size, and never split a unit."""
 
 from __future__ import annotations
 

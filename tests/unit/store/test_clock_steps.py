@@ -1,4 +1,4 @@
-"""Which steps of the clock lie between a stored time and now."""
+"""Correcting stored times for the clock steps that happened after them."""
 
 from datetime import timedelta
 

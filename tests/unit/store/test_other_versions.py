@@ -1,4 +1,4 @@
-"""A store among those of other versions: what it keeps without knowing it, and what it does not take up."""
+"""The store keeps unknown fields, and refuses snapshots of a higher feature level."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Snapshots: everything, consistent, and the same on every manager."""
+"""Store snapshots are complete, consistent and deterministic, and a restore is atomic."""
 
 from __future__ import annotations
 

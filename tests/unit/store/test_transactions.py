@@ -1,4 +1,4 @@
-"""One change of the state: whole or not at all, on the newest state, never in place."""
+"""Transactions are atomic, check versions and names, and never modify a stored object in place."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A watcher sees what it asked for, all of it and in order, or is told that it did not."""
+"""A watcher gets all changes that match its filter in order, or raises WatchOverflow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Background work ends with its owner, and work that must not be left halfway before its caller goes on."""
+"""Cancellation and errors in `TaskSet`, `run_to_completion` and `first_of`."""
 
 from __future__ import annotations
 

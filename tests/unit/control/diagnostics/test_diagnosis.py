@@ -1,4 +1,4 @@
-"""Which networks a diagnosis is of, and its way through the door."""
+"""The scope of a network diagnosis, and its reports and findings in the control API."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from swarmlet.control.diagnostics.diagnosis import Scope, scope_of
 from swarmlet.control.diagnostics.network_state import read_facts
 from tests.builders import a_network, a_node, a_service, a_task, make_store
 from tests.unit.control.fakes import ControlFixture, make_fixture
-from tests.unit.control.frontend_fixtures import a_front, a_leader
+from tests.unit.control.frontend_fixtures import a_forwarding_manager, a_leader
 
 FRONT = a_network("front", id="net-front")
 INGRESS = a_network("ingress", id="net-ingress", ingress=True)
@@ -117,11 +117,11 @@ async def test_only_the_leader_collects_reports() -> None:
 
 
 async def test_a_follower_passes_the_leaders_diagnosis_on() -> None:
-    front = a_front(a_node("alpha", id="one"))
-    behind = a_leader(front)
+    manager = a_forwarding_manager(a_node("alpha", id="one"))
+    behind = a_leader(manager)
     behind.reports.reports = [pb.NodeNetworkReport(node_id="one", error="it did not answer")]
 
-    responses = [r async for r in front.door.diagnose_networks(pb.DiagnoseNetworksRequest())]
+    responses = [r async for r in manager.forwarder.diagnose_networks(pb.DiagnoseNetworksRequest())]
 
     assert [r.report.node_id for r in responses if r.HasField("report")] == ["one"]
     assert responses[-1].HasField("diagnosis")

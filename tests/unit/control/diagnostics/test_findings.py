@@ -1,4 +1,4 @@
-"""From nodes' reports to what is wrong: three nodes with a task of `web` each, hurt in many ways."""
+"""Findings derived from network reports. Each test injects a fault into three nodes that run `web`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PLACES = {FRONT: TASK_AT, INGRESS: INGRESS_AT}
 
 @dataclass
 class Swarm:
-    """What the nodes report, all well unless a test hurts it."""
+    """The nodes' reports and the stored state before and after them. All are healthy at first."""
 
     nodes: dict[str, pb.Node] = field(default_factory=dict)
     reports: dict[str, pb.NodeNetworkReport] = field(default_factory=dict)
@@ -54,7 +54,7 @@ class Swarm:
         for probe in (*self.probes(one, other), *self.probes(other, one)):
             probe.answered, probe.bytes_tried, probe.bytes_answered = False, 0, 0
 
-    def mend_residents(
+    def with_residents(
         self, change: Callable[[NetworkIP, AddressOwner], AddressOwner | None]
     ) -> NetworkState:
         changed = {address: change(address, resident) for address, resident in self.after.residents.items()}
@@ -180,7 +180,7 @@ def test_a_node_without_overlays_is_a_note_with_the_reason(swarm: Swarm) -> None
     report.without_overlays = "the daemon does not run as root"
     swarm.reports["two"].report.began.CopyFrom(swarm.reports["two"].asked)
     swarm.reports["two"].report.ended.CopyFrom(swarm.reports["two"].asked)
-    swarm.after = swarm.before = swarm.mend_residents(lambda _, r: r if r.node_id != "two" else None)
+    swarm.after = swarm.before = swarm.with_residents(lambda _, r: r if r.node_id != "two" else None)
 
     for node in ("one", "three"):
         swarm.report(node).names[1].addresses.remove(TASK_AT["two"])
@@ -250,7 +250,7 @@ def test_a_missing_interface_of_a_task_that_has_just_stopped_is_no_fault(swarm: 
     swarm.report("two").faults.add(
         network_id=FRONT, kind="attachment", text="the interface is gone", address=TASK_AT["two"]
     )
-    swarm.after = swarm.mend_residents(
+    swarm.after = swarm.with_residents(
         lambda address, r: replace(r, is_running=False) if address.ip == TASK_AT["two"] else r
     )
 
@@ -272,7 +272,7 @@ def test_a_dual_stack_task_counts_as_attached_if_one_address_is_reported(swarm: 
 
 def test_a_task_that_has_just_started_is_not_reported_as_unattached(swarm: Swarm) -> None:
     del swarm.report("two").networks[0]
-    swarm.before = swarm.mend_residents(
+    swarm.before = swarm.with_residents(
         lambda address, r: replace(r, is_running=False) if address.ip == TASK_AT["two"] else r
     )
 
@@ -384,7 +384,7 @@ def test_unanswered_probes_to_tasks_that_ended_during_the_diagnosis_are_ignored(
     for node in ("one", "three"):
         for probe in swarm.probes(node, "two"):
             probe.answered = False
-    swarm.after = swarm.mend_residents(lambda _, r: r if r.node_id != "two" else None)
+    swarm.after = swarm.with_residents(lambda _, r: r if r.node_id != "two" else None)
     del swarm.report("two").probes[:]
 
     assert swarm.said() == []
@@ -425,7 +425,7 @@ def test_a_dns_name_that_resolves_to_an_unassigned_address_is_reported_as_stale(
 
 
 def test_a_dns_record_of_a_task_that_has_just_ended_is_not_reported(swarm: Swarm) -> None:
-    swarm.after = swarm.mend_residents(lambda address, r: r if address.ip != TASK_AT["two"] else None)
+    swarm.after = swarm.with_residents(lambda address, r: r if address.ip != TASK_AT["two"] else None)
     del swarm.report("two").networks[:]
 
     assert [output for output in swarm.said() if "name" in output] == []

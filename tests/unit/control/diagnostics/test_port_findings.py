@@ -1,4 +1,4 @@
-"""From what nodes say of their published ports to who is to blame."""
+"""Findings derived from the nodes' probes of published ports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may renew a certificate that has expired: nobody whom the expiry would keep out of a running swarm."""
+"""An expired certificate is renewed without a join token only if the swarm was off when it expired."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from swarmlet.transport.authorization import Peer
 from tests.builders import NOW
 from tests.sim.harness.world.clock import run_virtually
 from tests.unit.ca.builders import MANAGER, WORKER
-from tests.unit.control.fixtures import ControlFixture, an_office
+from tests.unit.control.fixtures import AuthorityFixture, an_office
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 AWAY = "was away for too long"
@@ -36,9 +36,9 @@ AWAY = "was away for too long"
 class Swarm:
     """Its certificates last for two hours, and so does the grace period."""
 
-    def __init__(self, office: ControlFixture) -> None:
-        self.store, self.authority, self.cluster = office.store, office.authority, office.cluster
-        self.tokens = office.cluster.join_tokens
+    def __init__(self, fixture: AuthorityFixture) -> None:
+        self.store, self.authority, self.cluster = fixture.store, fixture.authority, fixture.cluster
+        self.tokens = fixture.cluster.join_tokens
         self.authority.now = self.now
         self._loop_began = asyncio.get_running_loop().time()
         self.skipped = timedelta(0)
@@ -95,7 +95,7 @@ class Swarm:
         )
 
 
-def story(test: Callable[[Swarm, Identity], Awaitable[None]]) -> Callable[[], None]:
+def scenario(test: Callable[[Swarm, Identity], Awaitable[None]]) -> Callable[[], None]:
     """Runs in virtual time, with a worker that has just joined."""
 
     async def main() -> None:
@@ -107,7 +107,7 @@ def story(test: Callable[[Swarm, Identity], Awaitable[None]]) -> Callable[[], No
     return run
 
 
-@story
+@scenario
 async def test_a_node_renews_if_the_swarm_was_off_at_its_expiry(swarm: Swarm, worker: Identity) -> None:
     await swarm.back_after(400 * DAY)
 
@@ -118,7 +118,7 @@ async def test_a_node_renews_if_the_swarm_was_off_at_its_expiry(swarm: Swarm, wo
     assert len(swarm.store.view.nodes) == 2
 
 
-@story
+@scenario
 async def test_a_node_renews_if_a_clock_step_skipped_its_expiry(swarm: Swarm, worker: Identity) -> None:
     leading = asyncio.create_task(swarm.run(2 * MINUTE))
     await asyncio.sleep(30)
@@ -128,7 +128,7 @@ async def test_a_node_renews_if_a_clock_step_skipped_its_expiry(swarm: Swarm, wo
     await swarm.renew(worker)
 
 
-@story
+@scenario
 async def test_renewal_is_unavailable_until_the_leader_has_recorded_the_expiries(
     swarm: Swarm, worker: Identity
 ) -> None:
@@ -138,7 +138,7 @@ async def test_renewal_is_unavailable_until_the_leader_has_recorded_the_expiries
         await swarm.renew(worker)
 
 
-@story
+@scenario
 async def test_a_node_that_expired_while_the_swarm_ran_stays_refused(swarm: Swarm, worker: Identity) -> None:
     await swarm.run(2 * HOUR + MINUTE)
     await swarm.assert_refused(worker, AWAY)
@@ -151,7 +151,7 @@ async def test_a_node_that_expired_while_the_swarm_ran_stays_refused(swarm: Swar
     await swarm.assert_refused(worker, AWAY)
 
 
-@story
+@scenario
 async def test_a_clock_that_was_ahead_leaves_no_grace_behind(swarm: Swarm, worker: Identity) -> None:
     await swarm.back_after(400 * DAY)
     await swarm.back_after(-400 * DAY)
@@ -161,7 +161,7 @@ async def test_a_clock_that_was_ahead_leaves_no_grace_behind(swarm: Swarm, worke
     await swarm.assert_refused(worker, AWAY)
 
 
-@story
+@scenario
 async def test_the_grace_period_is_running_time_of_all_leaders(swarm: Swarm, worker: Identity) -> None:
     for _ in range(3):
         await swarm.back_after(400 * DAY)
@@ -173,7 +173,7 @@ async def test_the_grace_period_is_running_time_of_all_leaders(swarm: Swarm, wor
     await swarm.assert_refused(worker, AWAY)
 
 
-@story
+@scenario
 async def test_reporting_a_past_expiry_earns_no_grace_period(swarm: Swarm, worker: Identity) -> None:
     leading = asyncio.create_task(swarm.run(2 * MINUTE))
     await asyncio.sleep(30)
@@ -185,7 +185,7 @@ async def test_reporting_a_past_expiry_earns_no_grace_period(swarm: Swarm, worke
     await swarm.assert_refused(worker, AWAY)
 
 
-@story
+@scenario
 async def test_a_removed_node_is_refused_even_with_a_token(swarm: Swarm, worker: Identity) -> None:
     await swarm.back_after(400 * DAY)
     await swarm.store.update(lambda transaction: transaction.delete(pb.Node, worker.node_id))
@@ -194,7 +194,7 @@ async def test_a_removed_node_is_refused_even_with_a_token(swarm: Swarm, worker:
         await swarm.assert_refused(worker, "was removed from the swarm: run .* leave --force", token)
 
 
-@story
+@scenario
 async def test_a_node_with_another_key_is_refused(swarm: Swarm, worker: Identity) -> None:
     await swarm.back_after(400 * DAY)
     impostor = replace(worker, key_pem=new_key_and_csr()[0])
@@ -203,7 +203,7 @@ async def test_a_node_with_another_key_is_refused(swarm: Swarm, worker: Identity
         await swarm.assert_refused(impostor, "not signed with the key", token)
 
 
-@story
+@scenario
 async def test_a_proof_holds_only_for_its_own_request(swarm: Swarm, worker: Identity) -> None:
     await swarm.back_after(400 * DAY)
     proof = renewal_proof.prove(worker, new_key_and_csr()[1])
@@ -214,7 +214,7 @@ async def test_a_proof_holds_only_for_its_own_request(swarm: Swarm, worker: Iden
         )
 
 
-@story
+@scenario
 async def test_an_earlier_key_of_the_node_is_refused(swarm: Swarm, worker: Identity) -> None:
     await swarm.run(20 * MINUTE)
     await swarm.report(last := await swarm.renew(worker))
@@ -225,7 +225,7 @@ async def test_an_earlier_key_of_the_node_is_refused(swarm: Swarm, worker: Ident
     await swarm.renew(last)
 
 
-@story
+@scenario
 async def test_a_newer_certificate_that_the_node_never_reported_can_be_renewed(
     swarm: Swarm, worker: Identity
 ) -> None:
@@ -236,7 +236,7 @@ async def test_a_newer_certificate_that_the_node_never_reported_can_be_renewed(
     await swarm.renew(unreported)
 
 
-@story
+@scenario
 async def test_another_swarms_node_is_refused(swarm: Swarm, worker: Identity) -> None:
     await swarm.back_after(400 * DAY)
     own_root = rotation.signer(swarm.cluster.root_ca)
@@ -249,7 +249,7 @@ async def test_another_swarms_node_is_refused(swarm: Swarm, worker: Identity) ->
         await swarm.assert_refused(stranger, "not signed by this swarm|removed", swarm.tokens.worker)
 
 
-@story
+@scenario
 async def test_a_certificate_signed_by_a_worker_is_refused(swarm: Swarm, worker: Identity) -> None:
     manager = split_certificates((await swarm.join(swarm.tokens.manager)).certificate_pem)[0]
     own = split_certificates(worker.certificate_pem)[0]
@@ -260,7 +260,7 @@ async def test_a_certificate_signed_by_a_worker_is_refused(swarm: Swarm, worker:
     await swarm.assert_refused(replace(worker, certificate_pem=chain), "not signed by this swarm")
 
 
-@story
+@scenario
 async def test_a_join_token_renews_an_expired_node_with_its_id_role_and_labels(
     swarm: Swarm, worker: Identity
 ) -> None:
@@ -274,7 +274,7 @@ async def test_a_join_token_renews_an_expired_node_with_its_id_role_and_labels(
     assert swarm.store.view.nodes.get(worker.node_id).spec.labels == {"disk": "ssd"}
 
 
-@story
+@scenario
 async def test_an_expired_manager_cannot_renew_with_the_worker_token(swarm: Swarm, worker: Identity) -> None:
     await swarm.run(3 * HOUR)
     await swarm.edit(worker, lambda node: setattr(node.spec, "role", MANAGER))
@@ -283,7 +283,7 @@ async def test_an_expired_manager_cannot_renew_with_the_worker_token(swarm: Swar
     assert (await swarm.renew(worker, swarm.tokens.manager)).is_valid(swarm.now())
 
 
-@story
+@scenario
 async def test_a_replayed_request_gets_no_unlock_key(swarm: Swarm, worker: Identity) -> None:
     unlock_key = bytes(range(32))
 
@@ -310,7 +310,7 @@ async def test_a_replayed_request_gets_no_unlock_key(swarm: Swarm, worker: Ident
         assert (connected.role, connected.manager_lock.unlock_key) == (MANAGER, unlock_key)
 
 
-@story
+@scenario
 async def test_a_demoted_manager_returns_as_a_worker(swarm: Swarm, _: Identity) -> None:
     manager = await swarm.join(swarm.tokens.manager)
     await swarm.edit(manager, lambda node: setattr(node.spec, "role", WORKER))
@@ -319,7 +319,7 @@ async def test_a_demoted_manager_returns_as_a_worker(swarm: Swarm, _: Identity) 
     assert (await swarm.renew(manager)).role == WORKER
 
 
-@story
+@scenario
 async def test_restoring_an_old_backup_grants_no_grace_period(swarm: Swarm, worker: Identity) -> None:
     swarm.skipped += 400 * DAY
     restored = single_manager_transaction(
@@ -333,7 +333,7 @@ async def test_restoring_an_old_backup_grants_no_grace_period(swarm: Swarm, work
     await swarm.assert_refused(worker, AWAY)
 
 
-@story
+@scenario
 async def test_a_node_that_an_older_leader_marked_expired_renews_only_if_marked_just_now(
     swarm: Swarm, _: Identity
 ) -> None:
@@ -350,7 +350,7 @@ async def test_a_node_that_an_older_leader_marked_expired_renews_only_if_marked_
     await swarm.renew(just_now)
 
 
-@story
+@scenario
 async def test_validity_starts_with_the_roots_except_for_nodes_of_older_releases(
     swarm: Swarm, _: Identity
 ) -> None:
@@ -363,7 +363,7 @@ async def test_validity_starts_with_the_roots_except_for_nodes_of_older_releases
     assert new.lifetime == old.lifetime == 2 * HOUR
 
 
-@story
+@scenario
 async def test_nothing_is_signed_before_the_root_is_valid(swarm: Swarm, worker: Identity) -> None:
     swarm.skipped -= 2 * DAY
 

@@ -1,4 +1,4 @@
-"""The cluster through the door, and its first objects."""
+"""Initializing a cluster, and reading and updating it through the control API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Configs and secrets through the door: created once, listed, read, removed when nobody uses them."""
+"""Creating, reading, rotating and removing configs and secrets through the control API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs through the door: their defaults, what they may not have, and when a run begins."""
+"""Jobs in the control API: their defaults, their validation, and when a run starts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Networks through the door: created, found, listed, removed, and named by services."""
+"""Creating, listing and removing networks through the control API, and attaching services to them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes through the door: found, listed, changed, demoted with care, removed with more."""
+"""Listing, updating, demoting and removing nodes through the control API."""
 
 from __future__ import annotations
 

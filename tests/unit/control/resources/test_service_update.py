@@ -1,4 +1,4 @@
-"""Changing a service through the door: in sequence, once per operation, never its name or mode."""
+"""Updating and rolling back a service through the control API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Services through the door: created once, changed in sequence, rolled back, removed, listed."""
+"""Creating, finding, listing and removing services through the control API."""
 
 from __future__ import annotations
 

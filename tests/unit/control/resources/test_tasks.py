@@ -1,4 +1,4 @@
-"""Tasks through the door: found and listed."""
+"""Finding and listing tasks through the control API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records of work: who wins, whose turn it is, and what is listed."""
+"""Command records: superseding a command, the restart lease, and the list of unfinished commands."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""Writes find the leader, whoever it is by now, and are done once."""
+"""Forwarding writes, logs and execs to the leader. A write is retried, but applied only once."""
 
 from __future__ import annotations
 
@@ -16,7 +16,13 @@ from swarmlet.control.serving.not_manager import NotManagerControl
 from swarmlet.control.serving.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN
 from tests.builders import a_node, a_service, a_task
 from tests.unit.control.fakes import ControlFixture, FakeConsensus, a_spec, make_fixture, serving
-from tests.unit.control.frontend_fixtures import MEMBERS, Front, Memory, a_front, a_leader
+from tests.unit.control.frontend_fixtures import (
+    MEMBERS,
+    InProcessStub,
+    ManagerFixture,
+    a_forwarding_manager,
+    a_leader,
+)
 
 BOTH = pb.LogOptions(stdout=True, stderr=True)
 
@@ -70,44 +76,44 @@ def names(fixture: ControlFixture) -> list[str]:
 
 
 async def test_the_leader_does_its_own_writes() -> None:
-    front = a_front(leader="one")
+    manager = a_forwarding_manager(leader="one")
 
-    await front.create()
+    await manager.create()
 
-    assert names(front.own) == ["web"]
+    assert names(manager.own) == ["web"]
 
 
 async def test_a_follower_forwards_a_write_and_waits_until_it_has_applied_it() -> None:
-    front = a_front()
-    leader = a_leader(front)
+    manager = a_forwarding_manager()
+    leader = a_leader(manager)
 
-    response = await front.create()
+    response = await manager.create()
 
     assert names(leader) == ["web"]
-    assert names(front.own) == []
-    assert front.consensus.applied_waits == [response.index]
+    assert names(manager.own) == []
+    assert manager.consensus.applied_waits == [response.index]
 
 
 async def test_every_write_is_forwarded() -> None:
-    front = a_front()
+    manager = a_forwarding_manager()
     leader = make_fixture(
         a_service("web", id="w"),
         a_node("beta", id="n", state=pb.NODE_STATE_DOWN),
         pb.Cluster(id="c", spec=pb.ClusterSpec(name="default")),
         consensus=FakeConsensus("two", MEMBERS),
     )
-    front.others["two"] = Memory(leader.control)
+    manager.others["two"] = InProcessStub(leader.control)
 
-    await front.door.update_service(
+    await manager.forwarder.update_service(
         pb.UpdateServiceRequest(service_id="web", version=1, spec=a_spec(image="nginx:2"))
     )
-    await front.door.remove_service(pb.RemoveServiceRequest(service_id="web"))
-    await front.door.update_node(
+    await manager.forwarder.remove_service(pb.RemoveServiceRequest(service_id="web"))
+    await manager.forwarder.update_node(
         pb.UpdateNodeRequest(node_id="n", version=1, spec=pb.NodeSpec(labels={"a": "b"}))
     )
-    await front.door.remove_node(pb.RemoveNodeRequest(node_id="n"))
+    await manager.forwarder.remove_node(pb.RemoveNodeRequest(node_id="n"))
     spec = pb.ClusterSpec(name="default", labels={"a": "b"})
-    await front.door.update_cluster(pb.UpdateClusterRequest(version=1, spec=spec))
+    await manager.forwarder.update_cluster(pb.UpdateClusterRequest(version=1, spec=spec))
 
     assert not names(leader)
     assert not len(leader.store.view.nodes)
@@ -118,13 +124,13 @@ async def test_every_write_is_forwarded() -> None:
 
 @pytest.mark.parametrize("error", [NotFound("none"), Conflict("update out of sequence")])
 async def test_a_leaders_refusal_is_not_retried(error: SwarmletError) -> None:
-    front = a_front()
-    leader = a_leader(front)
+    manager = a_forwarding_manager()
+    leader = a_leader(manager)
     script = Scripted(leader, failing(error))
-    front.others["two"] = Memory(script)
+    manager.others["two"] = InProcessStub(script)
 
     with pytest.raises(type(error), match=error.message):
-        await front.create()
+        await manager.create()
 
     assert len(script.operations) == 1
 
@@ -133,38 +139,38 @@ async def test_a_leaders_refusal_is_not_retried(error: SwarmletError) -> None:
 
 
 async def test_without_a_leader_a_write_waits_for_one() -> None:
-    front = a_front(leader=None)
-    leader = a_leader(front)
-    writing = asyncio.create_task(front.create())
+    manager = a_forwarding_manager(leader=None)
+    leader = a_leader(manager)
+    writing = asyncio.create_task(manager.create())
     await asyncio.sleep(0)
 
-    front.consensus.elect("two")
+    manager.consensus.elect("two")
     await writing
 
     assert names(leader) == ["web"]
 
 
 async def test_a_manager_that_becomes_leader_itself_does_the_write() -> None:
-    front = a_front(leader=None)
-    writing = asyncio.create_task(front.create())
+    manager = a_forwarding_manager(leader=None)
+    writing = asyncio.create_task(manager.create())
     await asyncio.sleep(0)
 
-    front.consensus.elect("one")
+    manager.consensus.elect("one")
     await writing
 
-    assert names(front.own) == ["web"]
+    assert names(manager.own) == ["web"]
 
 
 @pytest.mark.parametrize(
     "error", [NotLeader("three:2377"), Unavailable("busy"), UnknownOutcome("the leader was lost")]
 )
 async def test_a_write_is_repeated_with_its_operation_id_until_it_is_done(error: SwarmletError) -> None:
-    front = a_front()
-    leader = a_leader(front)
+    manager = a_forwarding_manager()
+    leader = a_leader(manager)
     script = Scripted(leader, failing(error), failing(error))
-    front.others["two"] = Memory(script)
+    manager.others["two"] = InProcessStub(script)
 
-    await front.create()
+    await manager.create()
 
     assert names(leader) == ["web"]
     assert len(script.operations) == 3
@@ -173,22 +179,24 @@ async def test_a_write_is_repeated_with_its_operation_id_until_it_is_done(error:
 
 
 async def test_the_callers_own_operation_id_is_used() -> None:
-    front = a_front()
-    leader = a_leader(front)
+    manager = a_forwarding_manager()
+    leader = a_leader(manager)
     script = Scripted(leader, failing(UnknownOutcome("lost")))
-    front.others["two"] = Memory(script)
+    manager.others["two"] = InProcessStub(script)
 
-    await front.create(operation_id="mine")
+    await manager.create(operation_id="mine")
 
     assert script.operations == ["mine", "mine"]
 
 
 async def test_a_write_of_which_only_the_answer_was_lost_is_done_once() -> None:
-    front = a_front()
-    leader = a_leader(front)
-    front.others["two"] = Memory(Scripted(leader, failing(UnknownOutcome("answer lost")), after=True))
+    manager = a_forwarding_manager()
+    leader = a_leader(manager)
+    manager.others["two"] = InProcessStub(
+        Scripted(leader, failing(UnknownOutcome("answer lost")), after=True)
+    )
 
-    response = await front.create()
+    response = await manager.create()
 
     assert names(leader) == ["web"]
     service = leader.store.view.services.get(response.service_id)
@@ -197,14 +205,14 @@ async def test_a_write_of_which_only_the_answer_was_lost_is_done_once() -> None:
 
 
 async def test_a_write_to_a_hanging_leader_is_retried_on_the_next_leader() -> None:
-    front = a_front()
-    front.others["two"] = Memory(Scripted(a_leader(front), hang))
-    successor = a_leader(front, "three")
-    writing = asyncio.create_task(front.create())
+    manager = a_forwarding_manager()
+    manager.others["two"] = InProcessStub(Scripted(a_leader(manager), hang))
+    successor = a_leader(manager, "three")
+    writing = asyncio.create_task(manager.create())
     await asyncio.sleep(0.01)
 
-    front.consensus.elect(None)
-    front.consensus.elect("three")
+    manager.consensus.elect(None)
+    manager.consensus.elect("three")
     await writing
 
     assert names(successor) == ["web"]
@@ -217,10 +225,10 @@ async def test_a_write_without_a_leader_times_out_with_dockers_message(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
-    front = a_front(leader=None)
+    manager = a_forwarding_manager(leader=None)
 
     with pytest.raises(Unavailable) as caught:
-        await front.create()
+        await manager.create()
 
     assert caught.value.message == NO_LEADER
 
@@ -229,17 +237,17 @@ async def test_an_unknown_outcome_is_still_reported_as_unknown_at_the_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
-    front = a_front()
-    leader = a_leader(front)
+    manager = a_forwarding_manager()
+    leader = a_leader(manager)
 
     async def lose_the_leader() -> None:
-        front.consensus.elect(None)
+        manager.consensus.elect(None)
         raise UnknownOutcome("lost")
 
-    front.others["two"] = Memory(Scripted(leader, lose_the_leader))
+    manager.others["two"] = InProcessStub(Scripted(leader, lose_the_leader))
 
     with pytest.raises(UnknownOutcome) as caught:
-        await front.create()
+        await manager.create()
 
     assert caught.value.message == OUTCOME_UNKNOWN
 
@@ -248,14 +256,14 @@ async def test_an_unknown_outcome_is_still_reported_as_unknown_at_the_deadline(
 async def test_no_retry_starts_just_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.5)
     monkeypatch.setattr(forward_module, "PAUSE_SECONDS", 1.0)
-    front = a_front()
+    manager = a_forwarding_manager()
     busy = failing(Unavailable("busy"))
     # After the first time there is news: that this one leads.
-    script = Scripted(a_leader(front), busy, busy, busy)
-    front.others["two"] = Memory(script)
+    script = Scripted(a_leader(manager), busy, busy, busy)
+    manager.others["two"] = InProcessStub(script)
 
     with pytest.raises(Unavailable):
-        await front.create()
+        await manager.create()
 
     assert len(script.operations) == 2
 
@@ -264,36 +272,36 @@ async def test_a_write_that_hangs_on_the_leader_has_an_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
-    front = a_front(leader="one")
+    manager = a_forwarding_manager(leader="one")
 
     class Stuck:
         async def propose(self, data: bytes) -> object:
             return await asyncio.Event().wait()
 
-    front.own.store.attach(Stuck())
+    manager.own.store.attach(Stuck())
 
     with pytest.raises(UnknownOutcome):
-        await front.create()
+        await manager.create()
 
 
 async def test_a_forwarded_write_returns_even_if_the_follower_never_applies_it() -> None:
-    front = a_front()
-    a_leader(front)
+    manager = a_forwarding_manager()
+    a_leader(manager)
 
     async def never(index: int) -> None:
         await asyncio.Event().wait()
 
-    front.consensus.wait_applied = never  # type: ignore[method-assign]
+    manager.consensus.wait_applied = never  # type: ignore[method-assign]
 
-    assert (await front.create()).service_id
+    assert (await manager.create()).service_id
 
 
 # ---- over gRPC
 
 
 async def test_a_leader_that_dies_during_the_call_is_replaced_and_the_write_done_once() -> None:
-    front = a_front()
-    successor = a_leader(front, "three")
+    manager = a_forwarding_manager()
+    successor = a_leader(manager, "three")
     dying = make_fixture(consensus=FakeConsensus("two", MEMBERS))
     is_asked = asyncio.Event()
 
@@ -304,13 +312,13 @@ async def test_a_leader_that_dies_during_the_call_is_replaced_and_the_write_done
     script = Scripted(dying, be_asked_and_hang)
     async with serving(script) as two, serving(successor.control) as three:
         async with grpc.aio.insecure_channel(two) as to_two, grpc.aio.insecure_channel(three) as to_three:
-            front.others["two"] = control_pb2_grpc.ControlStub(to_two)
-            front.others["three"] = control_pb2_grpc.ControlStub(to_three)
-            writing = asyncio.create_task(front.create(operation_id="once"))
+            manager.others["two"] = control_pb2_grpc.ControlStub(to_two)
+            manager.others["three"] = control_pb2_grpc.ControlStub(to_three)
+            writing = asyncio.create_task(manager.create(operation_id="once"))
             await is_asked.wait()
 
             await serving.stop(two)
-            front.consensus.elect("three")
+            manager.consensus.elect("three")
             response = await writing
 
     assert script.operations == ["once"]
@@ -319,13 +327,13 @@ async def test_a_leader_that_dies_during_the_call_is_replaced_and_the_write_done
 
 
 async def test_an_answer_lost_on_the_wire_does_not_make_a_second_service() -> None:
-    front = a_front()
+    manager = a_forwarding_manager()
     leader = make_fixture(consensus=FakeConsensus("two", MEMBERS))
     script = Scripted(leader, failing(UnknownOutcome("lost")), after=True)
     async with serving(script) as two, grpc.aio.insecure_channel(two) as channel:
-        front.others["two"] = control_pb2_grpc.ControlStub(channel)
+        manager.others["two"] = control_pb2_grpc.ControlStub(channel)
 
-        await front.create()
+        await manager.create()
 
     assert names(leader) == ["web"]
     assert len(script.operations) == 2
@@ -335,12 +343,12 @@ async def test_a_write_to_a_dead_leader_fails_with_the_no_leader_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.3)
-    front = a_front()
+    manager = a_forwarding_manager()
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
-        front.others["two"] = control_pb2_grpc.ControlStub(channel)
+        manager.others["two"] = control_pb2_grpc.ControlStub(channel)
 
         with pytest.raises(Unavailable) as caught:
-            await front.create()
+            await manager.create()
 
     assert caught.value.message == NO_LEADER
 
@@ -348,30 +356,30 @@ async def test_a_write_to_a_dead_leader_fails_with_the_no_leader_error(
 # ---- logs
 
 
-async def lines(front: Front) -> list[bytes]:
+async def lines(manager: ManagerFixture) -> list[bytes]:
     request = pb.ServiceLogsRequest(reference="web", options=BOTH)
-    return [line.data async for r in front.door.service_logs(request) for line in r.lines]
+    return [line.data async for r in manager.forwarder.service_logs(request) for line in r.lines]
 
 
 async def test_the_leader_collects_logs_itself() -> None:
-    assert await lines(a_front(a_service("web"), leader="one")) == [b"first", b"second"]
+    assert await lines(a_forwarding_manager(a_service("web"), leader="one")) == [b"first", b"second"]
 
 
 async def test_a_follower_passes_the_leaders_logs_on() -> None:
-    front = a_front()
+    manager = a_forwarding_manager()
     leader = make_fixture(a_service("web"), consensus=FakeConsensus("two", MEMBERS))
     async with serving(leader.control) as two, grpc.aio.insecure_channel(two) as channel:
-        front.others["two"] = control_pb2_grpc.ControlStub(channel)
+        manager.others["two"] = control_pb2_grpc.ControlStub(channel)
 
-        assert await lines(front) == [b"first", b"second"]
+        assert await lines(manager) == [b"first", b"second"]
 
 
 async def test_logs_wait_for_a_leader() -> None:
-    front = a_front(a_service("web"), leader=None)
-    reading = asyncio.create_task(lines(front))
+    manager = a_forwarding_manager(a_service("web"), leader=None)
+    reading = asyncio.create_task(lines(manager))
     await asyncio.sleep(0)
 
-    front.consensus.elect("one")
+    manager.consensus.elect("one")
 
     assert await reading == [b"first", b"second"]
 
@@ -380,13 +388,13 @@ async def test_logs_without_a_leader_fail_with_the_no_leader_error(monkeypatch: 
     monkeypatch.setattr(forward_module, "DEADLINE_SECONDS", 0.05)
 
     with pytest.raises(Unavailable) as caught:
-        await lines(a_front(leader=None))
+        await lines(a_forwarding_manager(leader=None))
 
     assert caught.value.message == NO_LEADER
 
 
 async def test_a_log_stream_that_breaks_midway_fails_and_is_not_restarted() -> None:
-    front = a_front()
+    manager = a_forwarding_manager()
 
     class Breaking(NotManagerControl):
         async def service_logs(
@@ -395,22 +403,22 @@ async def test_a_log_stream_that_breaks_midway_fails_and_is_not_restarted() -> N
             yield pb.ServiceLogsResponse(lines=[pb.LogLine(data=b"first")])
             raise Unavailable("gone")
 
-    front.others["two"] = Memory(Breaking(""))
+    manager.others["two"] = InProcessStub(Breaking(""))
 
     with pytest.raises(Unavailable, match="the manager that collected the logs was lost"):
-        await lines(front)
+        await lines(manager)
 
 
 async def test_logs_of_something_unknown_are_refused_at_once() -> None:
     with pytest.raises(NotFound, match=r"^no such task or service: web$"):
-        await lines(a_front(leader="one"))
+        await lines(a_forwarding_manager(leader="one"))
 
 
 # ---- commands in tasks
 
 
 async def test_a_follower_relays_the_input_and_output_of_an_exec() -> None:
-    front = a_front()
+    manager = a_forwarding_manager()
     web = a_service("web")
     leader = make_fixture(
         web, a_node(id="n"), a_task(web, node_id="n"), consensus=FakeConsensus("two", MEMBERS)
@@ -422,11 +430,11 @@ async def test_a_follower_relays_the_input_and_output_of_an_exec() -> None:
         yield pb.ExecRequest(input=pb.ExecInput(stdin=b"hello"))
 
     async with serving(leader.control) as two, grpc.aio.insecure_channel(two) as channel:
-        front.others["two"] = control_pb2_grpc.ControlStub(channel)
-        outputs = [output async for output in front.door.exec(requests())]
+        manager.others["two"] = control_pb2_grpc.ControlStub(channel)
+        outputs = [output async for output in manager.forwarder.exec(requests())]
         leader.consensus.elect("three")
         with pytest.raises(Unavailable, match="the swarm's leader has just changed"):
-            await anext(front.door.exec(requests()))
+            await anext(manager.forwarder.exec(requests()))
 
     assert [output.exit_code for output in outputs] == [3]
     assert leader.agents.inputs == [pb.ExecInput(stdin=b"hello")]

@@ -11,7 +11,7 @@ from tests.unit.control.fakes import ControlFixture
 
 
 async def history(fixture: ControlFixture, **fields: Any) -> list[pb.Event]:
-    """All that happened so far."""
+    """Returns the events of the hour up to `NOW`. `fields` are set in the request."""
     request = pb.EventsRequest(**fields)
     request.since.FromDatetime(NOW - timedelta(hours=1))
     request.until.FromDatetime(NOW)

@@ -1,4 +1,4 @@
-"""Events: what a change is in Docker's words, which ones a reader gets, and how he reads on elsewhere."""
+"""Docker events derived from store changes: their attributes, filters, and resuming a stream."""
 
 from __future__ import annotations
 

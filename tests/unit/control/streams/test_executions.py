@@ -1,4 +1,4 @@
-"""Commands, measurements and disk usage: which nodes are asked for what, and what their answers become."""
+"""Exec, stats, disk usage and prune: which agents are called, and how their responses are relayed."""
 
 from __future__ import annotations
 

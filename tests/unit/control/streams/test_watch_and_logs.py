@@ -1,4 +1,4 @@
-"""The streams: changes without a gap, and the logs of a service or a task."""
+"""The watch stream of store changes, and the log stream of a service or a task."""
 
 from __future__ import annotations
 

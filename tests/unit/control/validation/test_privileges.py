@@ -1,4 +1,4 @@
-"""Power over hosts: services get what the cluster allows, and by default nothing."""
+"""Services get only the host privileges that the cluster allows, and by default none."""
 
 from __future__ import annotations
 

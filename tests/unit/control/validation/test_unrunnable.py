@@ -1,4 +1,4 @@
-"""Settings with which no engine starts a container are refused, or warned of where they were served."""
+"""Settings that no Docker Engine can run are refused, except where earlier releases could serve them."""
 
 from __future__ import annotations
 

@@ -202,7 +202,7 @@ def test_a_leader_address_from_a_voter_is_used_except_for_a_connected_member(lea
 
 
 @pytest.mark.parametrize(
-    ("peer", "options", "time", "luck", "deadline"),
+    ("peer", "options", "time", "jitter", "deadline"),
     [
         ("cat", {}, 0.25, 0, 0.45),
         ("cat", {}, 0.25, 1, 0.75),
@@ -212,9 +212,9 @@ def test_a_leader_address_from_a_voter_is_used_except_for_a_connected_member(lea
         ("dan", {}, 0.25, 0, 1.0),
     ],
 )
-def test_only_a_connection_closed_by_the_leader_shortens_the_timeout(peer, options, time, luck, deadline):
+def test_only_a_connection_closed_by_the_leader_shortens_the_timeout(peer, options, time, jitter, deadline):
     bob = DrivenCore(FIVE).follow("cat")
-    bob.time, bob.luck = time, luck
+    bob.time, bob.jitter = time, jitter
 
     bob.peer_disconnected(received(peer), **options)
 

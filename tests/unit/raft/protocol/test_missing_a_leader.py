@@ -1,4 +1,4 @@
-"""How soon a follower misses its leader: at once when its process died, later when it is only silent."""
+"""Detecting a lost leader: early if it closes the connection, otherwise after the election timeout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a manager makes of its disk, whom it counts, how long it waits for a leader, and what it keeps."""
+"""A manager's Raft state: startup from disk, members and peers, election timeouts, and compaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a manager refuses to take from another, just before and at each limit."""
+"""Validation of incoming Raft messages, on both sides of each limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A group made anew from one manager's files: nothing lost, nothing half done, whenever the power goes."""
+"""Forcing a new group from one manager's files keeps all entries, and is atomic under crashes."""
 
 from __future__ import annotations
 

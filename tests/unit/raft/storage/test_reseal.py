@@ -1,4 +1,4 @@
-"""Another key for everything on disk: nothing is lost on the way, whenever a crash comes."""
+"""Re-encrypting the journal and the snapshot with a new key loses nothing, even in a crash."""
 
 from __future__ import annotations
 

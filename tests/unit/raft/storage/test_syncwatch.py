@@ -1,4 +1,4 @@
-"""When a manager that waits for its disk is told how long it has waited."""
+"""Periodic reports of how long the running disk sync has taken."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The log on disk: what was synced is there again, what is damaged is refused, what was cut short is cut."""
+"""The write-ahead log keeps synced data, refuses corruption, and truncates a torn tail."""
 
 from __future__ import annotations
 

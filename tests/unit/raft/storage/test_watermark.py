@@ -1,4 +1,4 @@
-"""A damaged end of the journal is told from a write that a crash cut short."""
+"""The watermark distinguishes lost synced data from a torn write at the end of the journal."""
 
 from __future__ import annotations
 
