@@ -1,4 +1,4 @@
-"""Who did what: which changes are recorded, with whom, and what a record never holds."""
+"""The audit log: which changes it records, their authors, and the secrets that it omits."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_node, a_secret, a_service, a_task
 from tests.unit.control.audit_records import a_fixture, as_ann, recorded, with_a_running_task
 from tests.unit.control.fakes import FakeConsensus, a_spec, make_fixture
-from tests.unit.control.frontend_fixtures import MEMBERS, a_front
+from tests.unit.control.frontend_fixtures import MEMBERS, a_forwarding_manager
 from tests.unit.control.streams.event_history import history
 
 
@@ -187,7 +187,7 @@ async def test_a_controller_is_named_and_the_status_of_a_task_is_not_recorded():
     assert [event.action for event in await history(fixture)][-2:] == ["update", "die"]
 
 
-async def test_controllers_that_share_a_turn_of_the_event_loop_keep_their_names():
+async def test_concurrent_batches_are_each_attributed_to_their_own_controller():
     fixture = a_fixture()
     fixture.store.time_slicer = TimeSlicer()
 
@@ -203,7 +203,7 @@ async def test_controllers_that_share_a_turn_of_the_event_loop_keep_their_names(
     ]
 
 
-async def test_the_switches_of_a_request_say_what_was_asked_for():
+async def test_the_flags_of_a_request_are_recorded_as_options():
     fixture = a_fixture(a_service("web"))
     version = fixture.store.applied_index
 
@@ -292,7 +292,7 @@ async def test_a_reader_is_woken_by_a_record_without_a_change():
         assert [event.action for event in (await asyncio.wait_for(waiting, 30)).events] == ["exec"]
 
 
-async def test_nothing_is_recorded_while_older_managers_could_not_keep_it():
+async def test_nothing_is_recorded_below_the_audit_feature_level():
     fixture = a_fixture(level=2)
 
     await as_ann(fixture).create_service(pb.CreateServiceRequest(spec=a_spec("web")))
@@ -310,18 +310,18 @@ async def test_a_forwarded_write_and_command_keep_their_author():
     task = a_task(service, node_id=node.id, state=pb.TASK_STATE_RUNNING)
     leader = a_fixture(node, service, task, consensus=FakeConsensus("two", MEMBERS))
     leader.agents.answers[node.id] = [pb.AgentAnswer()]
-    front = a_front(a_node("manager1", id="one"))
+    manager = a_forwarding_manager(a_node("manager1", id="one"))
     server = grpc.aio.server()
     add_control_to_server(lambda o: AuthoredControl(leader.control, o.author), server, forwarded_author)
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
 
     async with grpc.aio.insecure_channel(address) as channel:
-        front.others["two"] = ControlStub(channel)
-        control = front.door.with_options(CallOptions(author=pb.Author(kind="token", name="zoë")))
+        manager.others["two"] = ControlStub(channel)
+        control = manager.forwarder.with_options(CallOptions(author=pb.Author(kind="token", name="zoë")))
         await create_secret(control, "key")
         await run(control, "web", "sh")
-        await create_secret(front.door, "other")
+        await create_secret(manager.forwarder, "other")
     await server.stop(None)
 
     assert [(e.action, e.author.kind, e.author.name, e.author.node) for e in await recorded(leader)] == [
@@ -331,7 +331,7 @@ async def test_a_forwarded_write_and_command_keep_their_author():
     ]
 
 
-async def test_a_login_by_token_is_told_from_one_by_link():
+async def test_the_author_kind_distinguishes_token_logins_from_link_logins():
     fixture, access = a_fixture(), pb.AccessToken(name="bob", digest=b"d" * 32)
     await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=access))
 
@@ -365,7 +365,7 @@ async def test_certificates_are_recorded_without_their_keys():
     assert all(b"BEGIN" not in event.SerializeToString() for event in events)
 
 
-def test_what_is_recorded_is_denied_to_viewers():
+def test_every_audited_operation_is_denied_to_viewers():
     viewer = PermittedControl(a_fixture().control, pb.AccessToken(name="bob"))
     changes = [operation for operation in OPERATIONS if operation.is_change]
 
