@@ -34,7 +34,7 @@ def _stopping(task: pb.Task) -> pb.Task:
     return changed
 
 
-async def test_a_task_runs_and_is_told_to_stop(tmp_path: Path) -> None:
+async def test_an_assigned_task_runs_until_its_desired_state_is_shutdown(tmp_path: Path) -> None:
     manager, runtime, task = FakeManager(), SimulatedRuntime("h"), assigned()
 
     async with an_agent(manager, runtime, tmp_path):
@@ -77,7 +77,7 @@ async def test_a_task_that_ends_by_itself_is_complete(tmp_path: Path) -> None:
         ),
     ],
 )
-async def test_what_goes_wrong_is_said(
+async def test_a_task_failure_is_reported_with_its_state_error_and_exit_code(
     tmp_path: Path, behaviour: Behaviour, state: pb.TaskState.ValueType, err: str, message: str
 ) -> None:
     manager, task = FakeManager(), assigned()
@@ -91,7 +91,7 @@ async def test_what_goes_wrong_is_said(
     assert status.container_status.exit_code == behaviour.exit_code
 
 
-async def test_a_task_that_is_to_be_ready_is_held_there(tmp_path: Path) -> None:
+async def test_a_task_with_the_desired_state_ready_is_prepared_but_not_started(tmp_path: Path) -> None:
     manager, runtime, task = FakeManager(), SimulatedRuntime("h"), assigned(pb.TASK_STATE_READY)
 
     async with an_agent(manager, runtime, tmp_path):
@@ -130,7 +130,9 @@ async def test_a_shutdown_interrupts_a_long_preparation(tmp_path: Path) -> None:
         await manager.until_state(task, SHUTDOWN)
 
 
-async def test_a_task_to_be_stopped_is_not_started_by_an_older_wish(tmp_path: Path) -> None:
+async def test_an_older_assignment_does_not_start_a_task_whose_desired_state_is_shutdown(
+    tmp_path: Path,
+) -> None:
     manager, runtime, task = FakeManager(), SimulatedRuntime("h"), assigned()
 
     async with an_agent(manager, runtime, tmp_path):
@@ -236,7 +238,7 @@ async def test_a_task_that_the_manager_saw_running_is_not_run_again_by_a_node_th
     assert runtime.starts == []
 
 
-async def test_what_nobody_wants_is_removed_after_the_first_complete_set(tmp_path: Path) -> None:
+async def test_unassigned_tasks_are_removed_after_the_first_complete_assignment(tmp_path: Path) -> None:
     manager, runtime, orphan = FakeManager(), SimulatedRuntime("h"), assigned()
     async with an_agent(manager, runtime, tmp_path / "old"):
         manager.assign(orphan, complete=True)
@@ -266,7 +268,7 @@ async def test_statuses_are_repeated_until_they_are_confirmed(tmp_path: Path) ->
         assert (update.task_id, update.status.state) == (task.id, RUNNING)
 
 
-async def test_a_new_heartbeat_period_counts_at_once(tmp_path: Path) -> None:
+async def test_a_new_heartbeat_period_takes_effect_at_once(tmp_path: Path) -> None:
     manager = FakeManager()
     manager.heartbeat_seconds = 3600.0
 
@@ -298,7 +300,7 @@ async def test_what_tasks_use_is_reported_as_often_as_the_manager_says(tmp_path:
         assert used.nano_cpus > 0
 
 
-async def test_a_manager_that_hangs_is_left(tmp_path: Path) -> None:
+async def test_the_agent_reconnects_if_its_heartbeats_are_not_acknowledged(tmp_path: Path) -> None:
     manager = FakeManager()
     manager.answers_heartbeats = False
     manager.heartbeat_seconds = 0.05
@@ -307,7 +309,7 @@ async def test_a_manager_that_hangs_is_left(tmp_path: Path) -> None:
         await manager.until(lambda: len(manager.hellos) >= 2)
 
 
-async def test_a_follower_that_knows_the_leader_is_left_at_once(tmp_path: Path) -> None:
+async def test_the_agent_reconnects_when_a_follower_redirects_it_to_the_leader(tmp_path: Path) -> None:
     manager = FakeManager()
     manager.error = NotLeader("10.0.0.2:2377")
 
@@ -333,7 +335,7 @@ class AwayRuntime(SimulatedRuntime):
 
 
 @pytest.mark.integration
-async def test_a_node_whose_runtime_does_not_answer_says_so_until_it_does(
+async def test_a_node_reports_not_ready_until_its_runtime_responds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readiness, "AWAY_SECONDS", 0.0)
@@ -350,7 +352,7 @@ async def test_a_node_whose_runtime_does_not_answer_says_so_until_it_does(
         assert agent.why_not_ready == ""
 
 
-async def test_a_slow_runtime_keeps_nobody_waiting_until_it_counts_as_hung(
+async def test_a_slow_runtime_blocks_no_session_until_it_counts_as_hung(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readiness, "TIMEOUT_SECONDS", 0.02)
@@ -385,7 +387,7 @@ def test_a_slow_runtime_delays_only_the_first_attempt_to_reach_the_leader() -> N
     assert run_virtually(seconds_waited) == pytest.approx(readiness.TIMEOUT_SECONDS, abs=0.1)
 
 
-def test_a_runtime_that_was_away_is_not_ready_until_it_has_answered() -> None:
+def test_a_runtime_that_was_unreachable_is_not_ready_until_it_has_responded() -> None:
     async def start_slowly() -> None:
         runtime = AwayRuntime("h")
         checked = readiness.Readiness(runtime, FakeManager())
@@ -405,7 +407,7 @@ def test_a_runtime_that_was_away_is_not_ready_until_it_has_answered() -> None:
     run_virtually(start_slowly)
 
 
-async def test_a_runtime_that_goes_away_for_long_ends_the_session(
+async def test_a_long_runtime_outage_ends_the_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readiness, "AWAY_SECONDS", 0.2)
@@ -421,7 +423,7 @@ async def test_a_runtime_that_goes_away_for_long_ends_the_session(
 
 
 @pytest.mark.integration
-async def test_a_node_that_is_not_of_the_swarm_stops_its_agent(tmp_path: Path) -> None:
+async def test_the_agent_stops_if_the_manager_does_not_know_its_node(tmp_path: Path) -> None:
     manager = FakeManager()
     manager.error = NotFound("node is not part of this swarm")
 
@@ -430,7 +432,7 @@ async def test_a_node_that_is_not_of_the_swarm_stops_its_agent(tmp_path: Path) -
             await agent.run()
 
 
-async def test_a_version_is_confirmed_after_the_proxy_took_it_up(tmp_path: Path) -> None:
+async def test_an_assignment_version_is_confirmed_only_after_the_proxy_has_applied_it(tmp_path: Path) -> None:
     manager, network = FakeManager(), _SlowProxy()
 
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path, network):
@@ -446,7 +448,7 @@ async def test_a_version_is_confirmed_after_the_proxy_took_it_up(tmp_path: Path)
     assert [s.service_id for s in network.services] == ["s"]
 
 
-async def test_a_version_is_confirmed_also_when_the_kernel_had_refused_it_at_first(
+async def test_an_assignment_that_the_kernel_refused_is_retried_and_then_confirmed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Refusing(NoProxy):
@@ -465,7 +467,9 @@ async def test_a_version_is_confirmed_also_when_the_kernel_had_refused_it_at_fir
         await manager.until(lambda: manager.applied == [version])
 
 
-async def test_the_network_gets_the_whole_table_whatever_changed(tmp_path: Path) -> None:
+async def test_the_network_gets_the_whole_endpoint_table_after_an_incremental_assignment(
+    tmp_path: Path,
+) -> None:
     manager, network = FakeManager(), _SlowProxy()
     network.may_return.set()
 
@@ -524,7 +528,7 @@ async def test_logs_are_sent_to_whoever_subscribes(tmp_path: Path) -> None:
     ]
 
 
-async def test_networks_are_examined_for_whoever_asks_and_a_failure_is_reported(tmp_path: Path) -> None:
+async def test_a_network_examination_returns_a_report_even_if_it_fails(tmp_path: Path) -> None:
     class Broken(NoProxy):
         async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
             if examination.service_id == "broken":
@@ -592,7 +596,9 @@ async def _until_gone(runtime: SimulatedRuntime) -> None:
 
 
 @pytest.mark.parametrize("defect", [RuntimeError("defect"), asyncio.CancelledError()])
-async def test_a_defect_ends_a_session_and_not_the_agent(tmp_path: Path, defect: BaseException) -> None:
+async def test_an_unexpected_exception_ends_the_session_but_not_the_agent(
+    tmp_path: Path, defect: BaseException
+) -> None:
     manager, task = FakeManager(), assigned()
     manager.error = defect
 
@@ -622,7 +628,7 @@ async def test_a_follower_gets_the_lines_of_a_task_that_its_node_has_not_heard_o
     assert [line.data for batch in manager.log_batches for line in batch.lines] == [b"one"]
 
 
-async def test_a_task_starts_after_one_of_its_slot_that_is_to_end(
+async def test_a_task_starts_only_after_the_removed_task_of_its_slot_has_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_end, shutdown = asyncio.Event(), SimulatedController.shutdown
@@ -683,7 +689,7 @@ def test_a_task_starts_only_once_the_runtime_has_confirmed_the_end_of_its_predec
 @pytest.mark.parametrize(
     ("known", "volume"), [(RUNNING, ""), (RUNNING, "data"), (pb.TASK_STATE_ORPHANED, "")]
 )
-async def test_a_task_starts_beside_one_of_its_slot_only_if_managers_know_that_this_still_runs(
+async def test_tasks_of_one_slot_overlap_only_without_volumes_and_if_managers_see_the_old_one_running(
     tmp_path: Path, known: pb.TaskState.ValueType, volume: str
 ) -> None:
     runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(stop_seconds=3600))
@@ -918,7 +924,7 @@ async def test_a_call_of_a_newer_manager_is_refused(tmp_path):
 # ---- what the daemon gives and asks
 
 
-async def test_the_description_has_what_the_daemon_knows_of_the_node(tmp_path):
+async def test_the_node_description_includes_the_fields_that_the_daemon_supplies(tmp_path):
     manager, infos, guest = FakeManager(), [], pb.Guest(endpoint_id="e1")
     tls_info, departure, expiry = pb.TLSInfo(trust_root="root"), pb.Departure(), NOW + timedelta(days=1)
     options = {
@@ -995,9 +1001,7 @@ def test_the_daemon_can_report_its_node_as_not_ready_and_as_down(tmp_path):
 
 
 @pytest.mark.parametrize("is_transferring", [False, True])
-def test_a_silent_manager_gets_more_time_while_its_words_may_queue_behind_a_transfer(
-    tmp_path, is_transferring
-):
+def test_the_heartbeat_timeout_is_longer_during_a_volume_transfer(tmp_path, is_transferring):
     class Receiving(SimulatedRuntime):
         async def volume_call(self, call, inputs):
             yield pb.VolumeAnswer()

@@ -35,7 +35,7 @@ def test_a_task_that_was_about_to_start_waits_until_the_leader_accepts_this_serv
     ("error", "managers"),
     [(AlreadyExists("a\ncopy"), []), (OriginalAnswers("10.0.0.1:2377"), ["10.0.0.1:2377"])],
 )
-def test_a_copy_remembers_what_it_is(tmp_path, error, managers):
+def test_the_mark_of_a_cloned_node_persists_its_reason_and_managers(tmp_path, error, managers):
     assert not CopyMark(tmp_path / "copy").reason
 
     CopyMark(tmp_path / "copy").set(error)

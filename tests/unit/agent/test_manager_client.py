@@ -148,7 +148,7 @@ def run():
     return run_story
 
 
-def test_the_return_to_the_leader_waits_for_the_end_of_calls_beside_the_session(run):
+def test_a_relayed_session_returns_to_the_leader_only_after_open_calls_have_ended(run):
     async def story(managers):
         await managers.relayed()
         call = asyncio.create_task(managers.link.report_networks(pb.NetworkReport()))
@@ -165,7 +165,7 @@ def test_the_return_to_the_leader_waits_for_the_end_of_calls_beside_the_session(
     run(story)
 
 
-def test_a_fallback_is_also_the_way_of_calls_until_the_leader_answers_again(run):
+def test_calls_go_through_the_relaying_follower_until_the_leader_is_reachable_again(run):
     async def story(managers):
         managers.answers_calls.set()
         await managers.relayed()
@@ -213,7 +213,7 @@ def test_the_calls_of_a_relayed_session_go_to_the_leader_if_it_can_be_reached(mo
     assert (run_virtually(story), tried.await_count) == ([address] * 2, 1)
 
 
-async def test_without_a_session_there_is_no_way_for_calls_and_without_an_address_no_session():
+async def test_calls_fail_without_a_session_and_sessions_fail_without_a_manager_address():
     link = ManagerClient([], channel=Managers().channel, rng=random.Random(1))
 
     assert (link.transport, link.session_channel) == ("", None)
@@ -243,7 +243,7 @@ def test_a_busy_manager_gets_more_time_for_each_handshake():
     assert run_virtually(story) == pytest.approx(expected, abs=0.1)
 
 
-def test_a_manager_whose_stream_cannot_be_reached_is_next_asked_by_grpc_unless_that_is_long_ago():
+def test_a_session_falls_back_to_grpc_only_if_the_stream_was_recently_unreachable():
     async def story():
         link = with_stream(AsyncMock(side_effect=OSError(errno.EHOSTUNREACH, "no route")))
         for seconds in (UNREACHABLE_SECONDS + 1, UNREACHABLE_SECONDS - 1):

@@ -121,7 +121,7 @@ async def test_a_task_that_vanished_with_its_host_keeps_no_files(tmp_path: Path)
         await eventually(runtime.have_none)
 
 
-async def test_files_of_a_task_that_came_no_further_go_when_nobody_wants_it_any_more(tmp_path: Path) -> None:
+async def test_secret_files_of_a_half_prepared_task_are_removed_once_it_is_unassigned(tmp_path: Path) -> None:
     manager, runtime, task = FakeManager(), _RuntimeWithFiles(Behaviour(prepare_seconds=60)), assigned()
     async with an_agent(manager, runtime, tmp_path):
         manager.assign(task, complete=True)

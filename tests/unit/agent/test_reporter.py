@@ -11,7 +11,7 @@ from tests.sim.harness.world.clock import run_virtually
 RUNNING = pb.TaskStatus(state=pb.TASK_STATE_RUNNING)
 
 
-async def test_what_is_not_confirmed_is_said_again_in_the_next_session() -> None:
+async def test_unconfirmed_statuses_are_resent_in_the_next_session() -> None:
     reporter = Reporter()
     reporter.report("task", RUNNING)
     await reporter.next()
@@ -21,7 +21,7 @@ async def test_what_is_not_confirmed_is_said_again_in_the_next_session() -> None
     assert (await reporter.next()).updates[0].task_id == "task"
 
 
-async def test_a_status_that_is_asked_for_again_while_its_confirmation_is_on_its_way_does_no_harm() -> None:
+async def test_a_status_that_is_reported_again_before_its_confirmation_is_not_resent() -> None:
     reporter = Reporter()
     reporter.report("task", RUNNING)
     sequence = (await reporter.next()).sequence

@@ -30,7 +30,9 @@ def _told(manager: FakeManager) -> int:
     )
 
 
-async def test_an_agent_keeps_what_the_next_manager_does_not_repeat(tmp_path: Path) -> None:
+async def test_a_reconnected_agent_retains_the_services_and_nodes_that_the_manager_marks_as_kept(
+    tmp_path: Path,
+) -> None:
     manager, network = FakeManager(), _Network()
 
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path, network):
@@ -52,7 +54,7 @@ async def test_an_agent_keeps_what_the_next_manager_does_not_repeat(tmp_path: Pa
     assert network.nodes == ["node2"]
 
 
-async def test_an_agent_that_does_not_have_what_it_is_to_keep_asks_for_everything(tmp_path: Path) -> None:
+async def test_an_agent_requests_the_full_table_if_it_lacks_a_service_marked_as_kept(tmp_path: Path) -> None:
     manager, network = FakeManager(), _Network()
 
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path, network):
@@ -65,7 +67,7 @@ async def test_an_agent_that_does_not_have_what_it_is_to_keep_asks_for_everythin
     assert not manager.hellos[1].nodes_digest
 
 
-async def test_a_task_that_was_checked_after_a_return_still_says_so_in_its_next_state(tmp_path: Path) -> None:
+async def test_checked_after_is_carried_into_the_next_status_of_a_task(tmp_path: Path) -> None:
     manager, task = FakeManager(), assigned(pb.TASK_STATE_READY)
     info = pb.SessionInfo(heartbeat_period_ns=10**9)
     info.node.status.returned_at.FromSeconds(1000)

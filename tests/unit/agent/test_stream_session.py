@@ -50,7 +50,7 @@ async def test_sending_waits_while_the_manager_does_not_read():
     transport.write.assert_called_once()
 
 
-async def test_nonsense_from_the_manager_ends_the_session():
+async def test_a_malformed_message_from_the_manager_ends_the_session():
     session, transport = connected()
 
     session.data_received(framed(b"\xff"))

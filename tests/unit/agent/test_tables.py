@@ -33,7 +33,7 @@ class _Listening(NoProxy):
         self.tables.append(table)
 
 
-def test_a_table_is_found_again_until_the_host_is_booted(tmp_path: Path) -> None:
+def test_a_saved_table_is_loaded_only_during_the_same_boot(tmp_path: Path) -> None:
     TableFile(tmp_path / "endpoints", "boot-1").save(TABLE)
 
     assert TableFile(tmp_path / "endpoints", "boot-1").load() == TABLE
@@ -42,7 +42,7 @@ def test_a_table_is_found_again_until_the_host_is_booted(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("content", [b"", b"\x06boot-1\xff\xff", b"\xff", b"\x06boot-"])
-def test_a_damaged_table_is_none(tmp_path: Path, content: bytes) -> None:
+def test_a_damaged_table_file_is_ignored(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "endpoints").write_bytes(content)
 
     assert TableFile(tmp_path / "endpoints", "boot-1").load() is None
@@ -56,7 +56,7 @@ def test_a_table_that_cannot_be_written_is_no_error(tmp_path: Path) -> None:
     assert file.load() is None
 
 
-async def test_without_a_manager_the_network_gets_the_last_table_and_with_one_only_his(
+async def test_the_saved_table_is_applied_only_if_no_manager_is_reachable(
     tmp_path: Path,
 ) -> None:
     tables = TableFile(tmp_path / "endpoints", "boot-1")
@@ -102,7 +102,7 @@ class _SlowMemory:
         self.saved.append(table)
 
 
-async def test_the_network_is_given_overlay_keys_which_nobody_writes_down(tmp_path: Path) -> None:
+async def test_overlay_keys_reach_the_network_but_are_never_written_to_disk(tmp_path: Path) -> None:
     keys = pb.OverlayKeys(keys=[pb.OverlayKey(clock=1, secret=b"the overlay's secret")], primary=1)
     tables = TableFile(tmp_path / "endpoints", "boot-1")
     manager, network = FakeManager(), _Listening()
@@ -121,7 +121,7 @@ async def test_the_network_is_given_overlay_keys_which_nobody_writes_down(tmp_pa
         assert not file.is_file() or b"the overlay's secret" not in file.read_bytes()
 
 
-async def test_an_agent_has_ended_only_when_its_last_save_has(tmp_path: Path) -> None:
+async def test_stopping_the_agent_waits_until_the_table_is_saved(tmp_path: Path) -> None:
     manager, tables = FakeManager(), _SlowMemory()
     async with an_agent(manager, SimulatedRuntime("h"), tmp_path, tables=tables) as agent:
         manager.assign(complete=True, services=TABLE.services)
@@ -141,7 +141,7 @@ class _Refusing(NoProxy):
         raise OSError(12, "no memory")
 
 
-async def test_an_agent_goes_on_when_the_last_table_cannot_be_taken_up(tmp_path: Path) -> None:
+async def test_the_agent_continues_if_the_saved_table_cannot_be_applied(tmp_path: Path) -> None:
     tables = TableFile(tmp_path / "endpoints", "boot-1")
     tables.save(TABLE)
     manager = FakeManager()

@@ -23,7 +23,7 @@ def test_what_was_put_is_loaded_until_it_is_removed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\xff\xff", a_task(a_service()).SerializeToString()])
-def test_a_file_that_a_loss_of_power_damaged_is_told_of_once(tmp_path: Path, content: bytes) -> None:
+def test_a_damaged_task_file_is_skipped_and_logged_once(tmp_path: Path, content: bytes) -> None:
     journal = FileTaskStore(tmp_path)
     kept = a_task(a_service())
     journal.put(kept)
@@ -39,7 +39,7 @@ def test_a_file_that_a_loss_of_power_damaged_is_told_of_once(tmp_path: Path, con
     assert second == []
 
 
-def test_a_file_that_was_being_written_is_gone(tmp_path: Path) -> None:
+def test_a_partly_written_task_file_is_deleted_on_load(tmp_path: Path) -> None:
     (tmp_path / "half.new").write_bytes(b"")
 
     FileTaskStore(tmp_path).load()

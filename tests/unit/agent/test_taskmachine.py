@@ -323,7 +323,7 @@ async def test_an_error_ends_the_task_at_its_step_and_a_bad_disk_is_the_fault_of
 
 @pytest.mark.parametrize(("method", "exit_code"), [("start", 3), ("start", 0), ("wait", None)])
 @in_exact_time
-async def test_a_program_that_has_run_stays_responsible_for_its_end_on_a_bad_disk(method, exit_code):
+async def test_a_crash_on_a_bad_disk_names_the_disk_but_still_counts_as_the_tasks_failure(method, exit_code):
     node = Node()
     node.controller.disk_fault = taking(0, "full")
     setattr(node.controller, method, AsyncMock(side_effect=TaskFailed("crashed", exit_code)))
@@ -557,7 +557,7 @@ async def test_a_task_starts_only_after_all_predecessors_and_says_what_they_wait
 
 @pytest.mark.parametrize("state", [RUNNING, COMPLETE])
 @in_exact_time
-async def test_a_successor_names_no_wait_of_its_predecessor_that_is_over(state):
+async def test_a_successor_does_not_repeat_an_outdated_wait_reason_of_its_predecessor(state):
     earlier = Node(task_in(state, SHUTDOWN))
     earlier.controller.wait_reason = lambda: "waits for the engine"
     earlier.network.withdraw = taking(60)
@@ -716,7 +716,7 @@ async def test_a_task_that_has_ended_is_not_reported_as_alive(is_alive, seconds)
 
 @pytest.mark.parametrize(("returned_at", "checked_after"), [(8, 0), (6, 0), (7, 7)])
 @in_exact_time
-async def test_a_late_response_counts_only_if_the_node_has_not_returned_again(returned_at, checked_after):
+async def test_a_late_liveness_result_is_ignored_if_the_node_has_returned_again(returned_at, checked_after):
     node = Node()
     node.controller.is_alive = taking(5, True)
     earlier = asyncio.create_task(node.machine.check(Timestamp(seconds=7)))

@@ -40,7 +40,7 @@ def a_machine(task_id: str, service_id: str, cpus: float, used_before: float = 0
     )
 
 
-def test_a_replaced_task_makes_no_dip_and_one_that_was_taken_over_no_spike() -> None:
+def test_usage_neither_dips_for_a_replaced_task_nor_spikes_for_an_adopted_one() -> None:
     async def hours():
         machines = [a_machine("old", "web", 0.5, used_before=9999), a_machine("other", "db", 1)]
         history = UsageHistory(SimpleNamespace(machines=lambda: machines, hooks=Routers()))

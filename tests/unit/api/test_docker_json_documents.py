@@ -67,7 +67,7 @@ def test_every_document_is_covered() -> None:
     assert {path.stem for path in DOCUMENTS.glob("*.json")} == set(KIND_OF)
 
 
-def test_service_has_what_its_document_says() -> None:
+def test_service_document_is_parsed_into_the_expected_fields() -> None:
     service = docker_json.from_docker(pb.Service, load("service"))
 
     container = service.spec.task_template.container_spec
@@ -93,7 +93,7 @@ def test_service_has_what_its_document_says() -> None:
     assert service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
 
 
-def test_global_service_is_told_by_an_empty_object() -> None:
+def test_empty_global_object_selects_the_global_mode() -> None:
     service = docker_json.from_docker(pb.Service, load("global"))
 
     assert service.spec.mode.WhichOneof("mode") == "global"
@@ -130,7 +130,7 @@ def test_create_request_of_a_docker_client_is_read() -> None:
     assert port == {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"}
 
 
-def test_objects_without_content_have_what_docker_always_writes() -> None:
+def test_empty_objects_are_written_with_the_keys_that_docker_always_writes() -> None:
     zero = "0001-01-01T00:00:00Z"
 
     service = docker_json.to_docker(pb.Service())
@@ -179,12 +179,12 @@ def test_what_is_internal_is_neither_written_nor_read() -> None:
         (pb.TASK_STATE_ORPHANED, "orphaned"),
     ],
 )
-def test_task_states_have_dockers_words(state: pb.TaskState.ValueType, word: str) -> None:
+def test_task_states_use_dockers_names(state: pb.TaskState.ValueType, word: str) -> None:
     assert docker_json.to_docker(pb.TaskStatus(state=state))["State"] == word
     assert docker_json.from_docker(pb.TaskStatus, {"State": word}).state == state
 
 
-def test_a_word_of_a_newer_version_is_shown_by_its_number() -> None:
+def test_an_unknown_enum_value_is_written_as_its_number() -> None:
     status = pb.NodeStatus.FromString(b"\x08\x63")
 
     assert docker_json.to_docker(status)["State"] == "99"

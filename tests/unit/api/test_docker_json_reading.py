@@ -90,7 +90,7 @@ def container(**fields: Any) -> dict[str, Any]:
         ({"CreatedAt": "9999-12-31T23:59:59-01:00"}, "CreatedAt: expected a time in the years 1 to 9999"),
     ],
 )
-def test_what_does_not_fit_is_refused_with_its_place(document: Any, complaint: str) -> None:
+def test_an_invalid_value_is_refused_with_its_field_path(document: Any, complaint: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         docker_json.from_docker(pb.Service, document)
 
@@ -106,7 +106,7 @@ def test_data_that_is_not_base64_is_refused_without_being_shown(data: object) ->
 
 
 @pytest.mark.parametrize("word", ["worker", "Manager", "DRAIN"])
-def test_words_are_read_in_any_case(word: str) -> None:
+def test_enum_values_are_case_insensitive(word: str) -> None:
     key = "Availability" if word == "DRAIN" else "Role"
 
     spec = docker_json.from_docker(pb.NodeSpec, {key: word})
@@ -114,7 +114,7 @@ def test_words_are_read_in_any_case(word: str) -> None:
     assert docker_json.to_docker(spec)[key] == word.lower()
 
 
-def test_an_unknown_word_names_the_allowed_ones() -> None:
+def test_the_error_for_an_unknown_enum_value_lists_the_allowed_values() -> None:
     with pytest.raises(InvalidArgument) as refused:
         docker_json.from_docker(pb.UpdateStatus, {"State": "stuck"})
 
@@ -142,13 +142,13 @@ def test_times_are_read_in_every_form_of_rfc_3339(text: str, seconds: int, nanos
     assert (secret.created_at.seconds, secret.created_at.nanos) == (seconds, nanos)
 
 
-def test_the_zero_time_is_no_time() -> None:
+def test_the_zero_time_leaves_the_field_unset() -> None:
     status = docker_json.from_docker(pb.UpdateStatus, {"StartedAt": docker_json.ZERO_TIME})
 
     assert not status.HasField("started_at")
 
 
-def test_the_epoch_is_a_time() -> None:
+def test_the_epoch_is_kept_as_a_timestamp() -> None:
     status = docker_json.from_docker(pb.UpdateStatus, {"StartedAt": "1970-01-01T00:00:00Z"})
 
     assert status.HasField("started_at")
@@ -167,5 +167,7 @@ def test_the_epoch_is_a_time() -> None:
         (pb.SecretSpec, {"Data": "YQ\r\n=="}, {"Data": "YQ=="}),
     ],
 )
-def test_what_go_lets_pass_passes(kind: type[Message], document: Any, same_as: Any) -> None:
+def test_input_that_the_go_json_decoder_tolerates_is_accepted(
+    kind: type[Message], document: Any, same_as: Any
+) -> None:
     assert docker_json.from_docker(kind, document) == docker_json.from_docker(kind, same_as)

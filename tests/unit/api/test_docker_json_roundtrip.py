@@ -66,7 +66,7 @@ _JSON = st.recursive(
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(message=messages(pb.Service), data=st.data())
-def test_a_document_with_anything_anywhere_is_read_or_refused(
+def test_a_document_with_a_random_value_inserted_is_parsed_or_refused_as_invalid(
     message: pb.Service, data: st.DataObject
 ) -> None:
     document = docker_json.to_docker(message)

@@ -21,7 +21,7 @@ from swarmlet.api.wire import TOO_OLD
         errors.UnknownOutcome,
     ],
 )
-def test_an_error_survives_the_way_over_grpc(kind: type[errors.SwarmletError]) -> None:
+def test_an_error_keeps_its_type_and_message_over_grpc(kind: type[errors.SwarmletError]) -> None:
     sent = kind("what was wrong")
 
     received = errors.from_code(sent.code, sent.message)
@@ -53,7 +53,7 @@ def test_a_follower_says_who_leads() -> None:
     assert errors.NotLeader().leader_address == ""
 
 
-def test_a_released_manager_says_only_in_words_that_the_leader_is_too_old():
+def test_too_old_is_recognized_by_its_marker_or_by_the_message_of_an_older_manager():
     code = grpc.StatusCode.FAILED_PRECONDITION
 
     assert type(errors.from_code(code, TOO_OLD)) is errors.TooOld

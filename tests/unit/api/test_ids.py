@@ -35,7 +35,7 @@ def test_ids_from_parts_are_the_same_only_for_the_same_parts(one: list[str], oth
     assert (id_from(*one) == id_from(*other)) == (one == other)
 
 
-def test_parts_do_not_run_into_each_other() -> None:
+def test_the_same_text_split_into_different_parts_gives_different_ids() -> None:
     assert (
         len(
             {

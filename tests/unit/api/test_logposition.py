@@ -21,7 +21,9 @@ def a_line(task_id: str, second: float, text: str, stream: int = pb.LOG_STREAM_S
 
 @pytest.mark.integration
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 2)), max_size=30), st.data())
-def test_whoever_goes_on_gets_every_line_once(written: list[tuple[str, int]], data: st.DataObject) -> None:
+def test_a_resumed_log_stream_delivers_every_line_exactly_once(
+    written: list[tuple[str, int]], data: st.DataObject
+) -> None:
     second = 0
     log = []
     for number, (task_id, pause) in enumerate(written):
@@ -45,7 +47,7 @@ def test_whoever_goes_on_gets_every_line_once(written: list[tuple[str, int]], da
     assert sorted(int(line.data) for line in seen) == list(range(len(log)))
 
 
-def test_of_a_task_that_was_silent_all_new_lines_are_asked_for() -> None:
+def test_resuming_requests_all_new_lines_of_a_task_that_had_logged_nothing() -> None:
     position = LogPosition(pb.LogOptions(follow=True, tail=3), NOW)
     position.new_of([a_line("talker", 60, "hello")])
 

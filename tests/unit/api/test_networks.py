@@ -25,7 +25,7 @@ def a_share(ip_range: str) -> pb.NodeShare:
     prefix=st.sampled_from([48, 64, 80, 94]),
     ip_range=st.sampled_from(["", "fd00:1::/96", "fd00:1::10:0/112"]),
 )
-def test_no_two_nodes_and_no_task_have_an_address_of_a_nodes_range(
+def test_a_nodes_ipv6_range_overlaps_neither_other_nodes_nor_task_addresses(
     first: int, second: int, prefix: int, ip_range: str
 ) -> None:
     config = pb.IPAMConfig(subnet=f"fd00:1::/{prefix}", ip_range=ip_range)
@@ -51,11 +51,13 @@ def test_no_two_nodes_and_no_task_have_an_address_of_a_nodes_range(
         ("10.0.1.0/28", "fd00:1::/64", "fd00:1::ffff:ffff:0:0/96"),
     ],
 )
-def test_there_is_none_without_a_share_or_without_room(share: str, subnet: str, ip_range: str) -> None:
+def test_a_node_has_no_ipv6_range_without_a_share_or_without_room_in_the_subnet(
+    share: str, subnet: str, ip_range: str
+) -> None:
     assert networks.ipv6_range(a_share(share), pb.IPAMConfig(subnet=subnet, ip_range=ip_range)) == ""
 
 
-def test_the_addresses_of_a_range_are_those_that_guests_come_with() -> None:
+def test_ipv6_addresses_of_standalone_containers_are_derived_from_the_ipv4_share() -> None:
     network = pb.Network(id="n1")
     network.ipam_options.configs.add(subnet="10.0.1.0/24")
     network.ipam_options.configs.add(subnet="fd00:1::/64")

@@ -24,7 +24,7 @@ def a_task(
     return pb.Task(status=pb.TaskStatus(state=state), desired_state=desired, node_id=node_id)
 
 
-def test_states_after_running_are_ends() -> None:
+def test_states_after_running_are_terminal() -> None:
     assert {state for state in STATES if is_terminal(state)} == ENDS
 
 
@@ -43,13 +43,13 @@ def test_observed_states_only_move_forward_and_an_end_is_final() -> None:
         (pb.TASK_STATE_FAILED, pb.TASK_STATE_RUNNING, False),
     ],
 )
-def test_a_task_is_wanted_until_it_ends_or_shall_end(
+def test_a_task_is_desired_until_its_observed_or_desired_state_is_terminal(
     state: pb.TaskState.ValueType, desired: pb.TaskState.ValueType, wanted: bool
 ) -> None:
     assert is_desired(a_task(state, desired)) == wanted
 
 
-def test_a_task_runs_when_it_does_and_shall() -> None:
+def test_a_task_counts_as_running_only_if_its_observed_and_desired_states_are_running() -> None:
     assert is_running(a_task(pb.TASK_STATE_RUNNING))
     assert not is_running(a_task(pb.TASK_STATE_STARTING))
     assert not is_running(a_task(pb.TASK_STATE_RUNNING, pb.TASK_STATE_SHUTDOWN))

@@ -34,7 +34,7 @@ def labelled_task() -> pb.Task:
         ("{{.Node.Platform.OS}}/{{.Node.Platform.Architecture}}", "linux/aarch64"),
     ],
 )
-def test_a_field_stands_for_its_field(template: str, value: str) -> None:
+def test_a_placeholder_expands_to_the_value_of_its_field(template: str, value: str) -> None:
     assert expand(template, context_of(labelled_task()), "env") == value
 
 
@@ -56,7 +56,7 @@ def test_a_field_stands_for_its_field(template: str, value: str) -> None:
         ("a {{- /* nothing */ -}} b", "ab"),
     ],
 )
-def test_the_language_is_gos(template: str, value: str) -> None:
+def test_go_template_syntax_is_supported(template: str, value: str) -> None:
     assert expand(template, context_of(labelled_task()), "env") == value
 
 

@@ -132,7 +132,7 @@ def test_renewed_identity_replaces_the_former_and_leaves_nothing_aside(tmp_path:
     assert [p.name for p in tmp_path.iterdir()] == [FILE_NAME]
 
 
-def test_what_a_crash_left_aside_harms_neither_loading_nor_saving(tmp_path: Path) -> None:
+def test_temporary_file_from_a_crash_breaks_neither_loading_nor_saving(tmp_path: Path) -> None:
     SAVED.save(tmp_path)
     aside = tmp_path / f"{FILE_NAME}.tmp"
     aside.write_bytes(b"half of a k")

@@ -98,7 +98,7 @@ def test_leaf_states_node_role_and_cluster_and_serves_both_sides() -> None:
     leaf.verify_directly_issued_by(split_certificates(root.certificate_pem)[0])
 
 
-def test_answer_is_the_leaf_and_then_the_root() -> None:
+def test_signing_returns_the_leaf_followed_by_the_root() -> None:
     root = RootCA.create(NOW)
 
     response = root.sign(
@@ -108,7 +108,7 @@ def test_answer_is_the_leaf_and_then_the_root() -> None:
     assert split_certificates(response)[1:] == split_certificates(root.certificate_pem)
 
 
-def test_what_the_request_asks_for_is_ignored() -> None:
+def test_subject_and_extensions_of_the_csr_are_ignored() -> None:
     wish = x509.Name(
         [
             x509.NameAttribute(NameOID.COMMON_NAME, "someone-else"),
@@ -181,7 +181,7 @@ def test_weak_or_other_kinds_of_keys_are_refused() -> None:
         b"x" * 100_000,
     ],
 )
-def test_what_is_no_request_is_refused(csr_pem: bytes) -> None:
+def test_malformed_csr_is_refused(csr_pem: bytes) -> None:
     with pytest.raises(InvalidArgument, match="certificate request"):
         sign(RootCA.create(NOW), csr_pem)
 
@@ -200,7 +200,7 @@ def test_a_request_of_an_unknown_version_is_refused() -> None:
         sign(RootCA.create(NOW), pem_of("CERTIFICATE REQUEST", damaged))
 
 
-def test_a_certificate_of_an_unknown_version_is_none() -> None:
+def test_a_certificate_of_an_unknown_version_is_refused() -> None:
     certificate = sign(RootCA.create(NOW), new_key_and_csr()[1]).public_bytes(serialization.Encoding.DER)
     damaged = of_another_version(certificate, b"\xa0\x03\x02\x01\x02")
 

@@ -102,7 +102,7 @@ async def test_nodes_of_every_step_of_a_rotation_accept_each_other(
     assert not await can_talk(before, finished)
 
 
-async def test_a_rotation_that_is_begun_again_leaves_no_node_alone() -> None:
+async def test_all_nodes_accept_each_other_after_a_rotation_is_restarted() -> None:
     cluster = a_cluster()
     before = certified(cluster, "before")
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens())
@@ -118,7 +118,7 @@ async def test_a_rotation_that_is_begun_again_leaves_no_node_alone() -> None:
     assert await all_can_talk(before.with_roots(reported), by_first.with_roots(reported), by_first, by_second)
 
 
-async def test_a_rotation_that_is_taken_back_leaves_no_node_alone() -> None:
+async def test_all_nodes_accept_each_other_after_a_rotation_is_cancelled() -> None:
     cluster = a_cluster()
     before = certified(cluster, "before")
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens(worker="new"))
@@ -133,7 +133,7 @@ async def test_a_rotation_that_is_taken_back_leaves_no_node_alone() -> None:
     assert await all_can_talk(before, by_next.with_roots(reported), by_next, certified(cluster, "new"))
 
 
-def test_docker_is_told_the_new_issuer_at_once_and_the_new_root_at_the_end() -> None:
+def test_tls_info_shows_the_new_issuer_at_once_and_the_new_root_after_the_rotation() -> None:
     cluster, new = a_cluster(), provided(ecdsa())
 
     rotation.begin(cluster, new, pb.JoinTokens(worker="new"))
@@ -156,7 +156,7 @@ def test_docker_is_told_the_new_issuer_at_once_and_the_new_root_at_the_end() -> 
     assert not cluster.root_ca.HasField("rotation")
 
 
-def test_a_certificate_by_the_new_root_does_not_live_without_its_intermediate_under_the_old_one() -> None:
+def test_a_new_certificate_verifies_against_the_old_root_only_with_its_intermediate() -> None:
     cluster = a_cluster()
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens())
     rotation.enable_signing(cluster)
@@ -174,7 +174,7 @@ def test_a_certificate_by_the_new_root_does_not_live_without_its_intermediate_un
     assert leaf.issuer == intermediate.subject
 
 
-def test_an_identity_with_an_intermediate_and_two_roots_is_kept(tmp_path: Path) -> None:
+def test_an_identity_with_an_intermediate_and_two_roots_is_saved_and_loaded(tmp_path: Path) -> None:
     cluster = a_cluster()
     rotation.begin(cluster, RootCA.create(NOW), pb.JoinTokens())
     rotation.enable_signing(cluster)

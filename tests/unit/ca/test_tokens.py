@@ -53,7 +53,7 @@ def test_any_other_text_is_refused_as_an_invalid_argument(text: str) -> None:
 
 
 @given(st.integers(0, len(a_token()) - 1), st.sampled_from(BASE36 + "-A _é"), st.booleans())
-def test_damaged_token_is_refused_or_another_one_and_never_shown(
+def test_damaged_token_is_parsed_verbatim_or_refused_without_showing_its_secret(
     position: int, character: str, is_inserted: bool
 ) -> None:
     token = a_token()

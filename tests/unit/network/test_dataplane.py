@@ -37,7 +37,7 @@ from tests.unit.network.overlaynode import (
 __all__ = ["host", "node"]
 
 
-async def test_traffic_is_that_of_ports_and_of_the_containers_calls(
+async def test_traffic_is_reported_for_published_ports_and_virtual_ips(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plane = await damaged(node, monkeypatch)
@@ -48,7 +48,7 @@ async def test_traffic_is_that_of_ports_and_of_the_containers_calls(
     }
 
 
-async def test_an_examination_tells_what_was_wrong_and_where_and_puts_it_right(
+async def test_diagnose_reports_each_fault_with_its_location_and_repairs_it(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plane = await damaged(node, monkeypatch)
@@ -65,13 +65,13 @@ async def test_an_examination_tells_what_was_wrong_and_where_and_puts_it_right(
     assert plane.repaired["fdb"] == 1
 
 
-async def test_an_examination_without_a_table_says_so(node: Node) -> None:
+async def test_diagnose_reports_an_error_before_the_first_table(node: Node) -> None:
     report = await (await node.plane()).diagnose(pb.NetworkExamination(network_ids=["n1"]))
 
     assert list(report.errors) == [NO_TABLE_ERROR]
 
 
-async def test_an_examination_tells_what_the_kernel_refuses(node: Node) -> None:
+async def test_diagnose_reports_kernel_errors(node: Node) -> None:
     plane = await node.plane()
     await plane.apply(make_table())
     node.overlays.refuses = "no memory for network n1"

@@ -30,7 +30,7 @@ def test_containers_of_other_nodes_are_peers_in_every_state() -> None:
     assert spec.gateways == {IPv4Interface("10.0.1.1/24")}
 
 
-def test_a_task_on_a_node_that_nobody_told_of_is_no_peer() -> None:
+def test_a_task_on_an_unknown_node_is_not_a_peer() -> None:
     table = make_table(make_service(make_endpoint("t1", "elsewhere", "10.0.1.5")))
 
     assert read(table).overlay_specs("here", {})[0].peers == frozenset()
@@ -42,7 +42,7 @@ def test_other_nodes_are_peers_on_the_ingress_network() -> None:
     assert {str(peer.address) for peer in spec.peers} == {"10.0.1.202"}
 
 
-def test_an_overlay_goes_by_the_port_of_the_swarm() -> None:
+def test_an_overlay_uses_the_configured_vxlan_port() -> None:
     table = make_table()
     table.networks["n1"].driver_state.options[networks.VXLAN_PORT_OPTION] = "7789"
 
@@ -170,7 +170,7 @@ def test_services_of_other_networks_and_those_without_an_address_are_not_balance
         assert read(make_table(service)).virtual_services(caller) == []
 
 
-def test_names_lead_to_the_virtual_ip_to_tasks_and_to_each_task() -> None:
+def test_names_resolve_to_the_virtual_ip_to_all_tasks_and_to_each_task() -> None:
     service = make_service(
         make_endpoint("t1", "here", "10.0.1.5"),
         make_endpoint("t2", "there", "10.0.1.6", pb.ENDPOINT_STATE_STARTING),
@@ -214,7 +214,7 @@ def test_dnsrr_leaves_out_an_unhealthy_task_that_its_peers_still_find() -> None:
     assert IPv4Address("10.0.1.6") in table.lookup(ON_N1, "tasks.web").addresses
 
 
-def test_a_guest_is_called_as_its_container_and_nothing_else() -> None:
+def test_a_standalone_container_resolves_by_its_container_name() -> None:
     standalone = make_service(make_endpoint("e1", "there", "10.0.1.225"), vip="")
     standalone.service_id, standalone.service_name = "guest/there/e1", "probe"
     names = read(make_table(standalone)).names
@@ -225,7 +225,7 @@ def test_a_guest_is_called_as_its_container_and_nothing_else() -> None:
     assert names.reverse(ON_N1, found.addresses[0]) == "probe.front"
 
 
-def test_without_a_virtual_ip_the_name_leads_to_the_tasks() -> None:
+def test_without_a_virtual_ip_the_name_resolves_to_the_tasks() -> None:
     table = read(make_table(make_service(make_endpoint("t1", "here", "10.0.1.5"), vip=""))).names
 
     assert table.lookup(ON_N1, "web") == Addresses((IPv4Address("10.0.1.5"),), rotates=True)

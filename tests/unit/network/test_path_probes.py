@@ -27,7 +27,7 @@ def source(sock):
     return Source(AsyncMock(return_value=sock), IPv4Address(OWN))
 
 
-async def test_on_the_ingress_network_the_nodes_themselves_are_asked():
+async def test_probes_on_the_ingress_network_target_the_nodes_ingress_addresses():
     table = make_table(ingress=True)
     table.nodes["new"] = pb.NodeAddress(node_id="new")
     table.nodes["silent"] = pb.NodeAddress(node_id="silent", ingress_address="10.0.1.203/24")
@@ -37,7 +37,7 @@ async def test_on_the_ingress_network_the_nodes_themselves_are_asked():
     assert sock.bound == OWN
 
 
-async def test_elsewhere_a_few_of_the_nodes_serving_tasks_are_asked_as_the_newest_table_has_them():
+async def test_probes_on_other_networks_target_a_few_serving_tasks_of_the_newest_table():
     starting = make_endpoint("t1", "there", "10.0.1.9", pb.ENDPOINT_STATE_STARTING)
     serving = [make_endpoint(f"t{number}", "there", f"10.0.1.{number}") for number in range(10, 20)]
     serving[0].networks[0].addresses.append("fd00::10/64")
@@ -64,7 +64,7 @@ async def test_each_path_is_probed_on_the_first_network_of_its_kind():
     assert unused.asked == []
 
 
-async def test_a_container_that_is_ending_says_nothing_about_the_path():
+async def test_a_probe_from_an_ending_container_gives_no_result():
     ended = Source(AsyncMock(side_effect=NotFound("no such namespace")), IPv4Address(OWN))
     without_interface = IcmpSocket({})
     without_interface.bind = Mock(side_effect=OSError("cannot assign requested address"))
@@ -73,7 +73,7 @@ async def test_a_container_that_is_ending_says_nothing_about_the_path():
         assert await PathProbes().probe(TABLE, {"n1": each}, [THERE]) == {}
 
 
-async def test_a_socket_is_used_again_unless_it_has_an_old_answer():
+async def test_a_socket_is_reused_unless_it_holds_a_stale_reply():
     first, second = IcmpSocket({TASK: ANSWERS}), IcmpSocket({})
     probes, sources = PathProbes(), {"n1": Source(AsyncMock(side_effect=[first, second]), IPv4Address(OWN))}
     for _ in range(2):

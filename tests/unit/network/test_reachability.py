@@ -62,7 +62,7 @@ def test_a_moment_of_silence_changes_nothing():
     assert node.applied == node.reports == []
 
 
-def test_a_node_that_keeps_falling_silent_returns_later_each_time_until_it_has_been_quiet_for_long():
+def test_probation_of_a_flapping_node_doubles_and_resets_after_a_stable_period():
     node = Node(a_table())
 
     async def story():
@@ -114,7 +114,7 @@ def test_a_service_keeps_its_tasks_if_it_would_have_none_left():
     assert used(Node(table, silent=["there"]).run_for(5)) == ["there"]
 
 
-def test_a_node_on_probation_is_better_than_a_silent_one():
+def test_a_node_on_probation_is_preferred_to_an_unreachable_node():
     node = Node(
         make_table(make_service(make_endpoint("t1", "far", HERE), make_endpoint("t2", "there", THERE)))
     )
@@ -165,7 +165,7 @@ def test_a_task_on_a_new_encrypted_network_is_avoided_at_once_if_its_node_drops_
     assert used(node.reachability.update(with_secret(table, "n3", 4098))) == ["here", "here"]
 
 
-def test_a_path_is_reported_once_it_has_lasted_and_until_it_answers_even_without_tasks_behind_it():
+def test_a_lasting_path_failure_is_reported_until_recovery_even_without_tasks_on_that_node():
     node = Node(make_table())
 
     async def story():
@@ -240,7 +240,7 @@ def test_a_large_swarm_is_probed_in_bounded_rounds():
     assert max(map(len, node.rounds)) == PROBES_MAX + IDLE_PROBES_MAX
 
 
-def test_a_routers_file_gives_back_the_credentials_that_it_was_made_with():
+def test_credentials_can_be_read_back_from_the_routers_configuration():
     table = a_table(ingress=True)
     pair = pb.KeyPair(chain_pem="chain", key_pem=b"key")
 

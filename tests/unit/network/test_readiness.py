@@ -40,7 +40,7 @@ def active(service, ejected=None):
     ],
     ids=["ready first", "fails open", "frozen", "overloaded"],
 )
-def test_which_tasks_get_new_connections(readiness, used):
+def test_new_connections_prefer_ready_tasks_and_fail_open(readiness, used):
     assert active(service_with(*readiness)) == used
 
 

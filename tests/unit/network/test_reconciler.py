@@ -88,7 +88,7 @@ async def test_a_node_that_cannot_encrypt_has_the_other_networks_and_refuses_con
         await node.attached(plane)
 
 
-async def test_what_the_kernel_refuses_is_told_and_tried_again(node: Node) -> None:
+async def test_a_kernel_error_is_reported_and_the_sync_retried(node: Node) -> None:
     plane = await node.plane()
     node.overlays.refuses = "no memory for network n1"
 
@@ -110,7 +110,7 @@ async def test_repairs_are_counted_by_kind(node: Node, monkeypatch: pytest.Monke
     assert plane.repaired == {"fdb": 2, "service": 4, "names": 2, "published_port": 6}
 
 
-async def test_a_container_that_begins_does_not_keep_a_table_from_being_taken_up(
+async def test_a_balancer_failure_in_a_starting_container_does_not_fail_apply(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plane = await joined(node, monkeypatch, Container)
@@ -120,7 +120,7 @@ async def test_a_container_that_begins_does_not_keep_a_table_from_being_taken_up
     assert plane.errors() == []
 
 
-async def test_a_container_that_has_begun_keeps_a_table_from_being_taken_up(
+async def test_a_balancer_failure_in_a_started_container_fails_apply_if_the_table_concerns_it(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
@@ -188,14 +188,14 @@ async def test_names_lead_to_an_address_only_once_it_works(
     assert resolved(plane, "shop") == ["10.0.1.3"]
 
 
-async def test_names_are_answered_as_a_predecessor_knew_them_until_a_manager_answers(node: Node) -> None:
+async def test_names_resolve_from_the_saved_table_until_a_manager_sends_one(node: Node) -> None:
     plane = await node.plane(remembered=make_table())
 
     assert resolved(plane, "web") == ["10.0.1.2"]
     assert not node.overlays.syncs.is_set()
 
 
-async def test_what_was_put_right_is_counted(node: Node) -> None:
+async def test_periodic_fdb_repairs_are_counted(node: Node) -> None:
     plane = await node.plane()
     await plane.apply(make_table())
 

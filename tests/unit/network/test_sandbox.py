@@ -114,7 +114,7 @@ async def test_the_kernels_tables_stay_unless_the_container_leaves_the_cluster(
     assert parts.balancer.remove.called == parts.names.clear.called == is_cleared
 
 
-async def test_ipv6_clients_get_ways_back_from_when_a_port_asks_for_them(
+async def test_ipv6_return_paths_are_maintained_once_a_port_has_preserved_ipv6_sources(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sandbox, "ingress_filter", Mock)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmlet.network.traffic import Traffic, TrafficCount
 
 
-def test_totals_go_on_where_the_kernel_begins_anew() -> None:
+def test_totals_keep_growing_when_kernel_counters_reset() -> None:
     count = TrafficCount()
 
     totals = [
@@ -16,7 +16,7 @@ def test_totals_go_on_where_the_kernel_begins_anew() -> None:
     assert [each["web", "80/tcp"].connections for each in totals] == [3, 5, 7, 7, 11]
 
 
-def test_a_port_that_another_service_publishes_now_begins_with_what_came_since() -> None:
+def test_a_service_that_takes_over_a_port_does_not_inherit_its_traffic() -> None:
     count = TrafficCount()
     count.take({"80/tcp": Traffic(5, 50, 5000, 40, 4000)}, {"80/tcp": "old"})
 

@@ -51,7 +51,7 @@ async def told(calls: VipTraffic, table: EndpointTable, *containers: Container) 
     return {of: traffic.connections for of, traffic in found.items()}
 
 
-async def test_the_same_address_on_two_networks_is_of_two_services() -> None:
+async def test_the_same_virtual_ip_on_two_networks_is_counted_for_separate_services() -> None:
     found = await told(
         VipTraffic(), table("web", "db"), Container(1, on="web-net"), Container(2, on="db-net"), Container(4)
     )
@@ -76,7 +76,7 @@ async def test_totals_last_as_long_as_the_service_and_not_the_container() -> Non
     assert [each.get(("web", "web-net")) for each in totals] == [3, 3, 4, None, None]
 
 
-async def test_a_container_that_does_not_tell_does_not_silence_the_others() -> None:
+async def test_a_container_with_unreadable_counters_does_not_hide_the_traffic_of_others() -> None:
     silent = Container(BalancerFailed("no answer"), 5, on="web-net")
     ended = Container(NotFound("gone"), on="web-net")
     calls, speaking = VipTraffic(), Container(1, 1, on="web-net")

@@ -35,7 +35,7 @@ from tests.unit.runtime.builders import make_task
 from tests.unit.runtime.processes import is_running, pid_of, started
 
 
-def test_the_reason_is_there_before_the_socket_is_gone(
+def test_the_failure_reason_is_written_before_the_socket_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket")
@@ -95,7 +95,7 @@ async def test_a_daemon_goes_on_until_it_is_stopped_or_its_node_fails(tmp_path: 
     await node.stop()
 
 
-async def test_a_node_leaves_although_nobody_waits_until_its_tasks_have_ended(tmp_path: Path) -> None:
+async def test_leave_completes_even_if_its_caller_is_cancelled(tmp_path: Path) -> None:
     config = DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket")
     node = daemon.Daemon(config, rng=random.Random(1))
     ending, ended = asyncio.Event(), asyncio.Event()
@@ -183,7 +183,9 @@ async def test_containers_end_when_a_node_runs_its_tasks_as_processes_from_now_o
     await node.stop()
 
 
-async def test_a_node_does_without_its_engine_although_that_cannot_end_its_containers(tmp_path: Path) -> None:
+async def test_a_switch_to_the_process_runtime_only_warns_if_the_engine_is_unreachable(
+    tmp_path: Path,
+) -> None:
     address = f"unix://{tmp_path}/none.sock"
     node = a_node_that_ran("docker", tmp_path, runtime="process", docker_host=address)
 
@@ -223,7 +225,7 @@ def a_node_that_ran(before: str, directory: Path, **now: Any) -> daemon.Daemon:
 
 
 @pytest.mark.parametrize("given_up_while", ["stopping", "writing"])
-async def test_a_manager_continues_alone_although_nobody_waits_for_it(
+async def test_force_new_cluster_completes_even_if_its_caller_is_cancelled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given_up_while: str
 ) -> None:
     config = DaemonConfig(state_dir=tmp_path / "state", socket=tmp_path / "socket")
@@ -270,7 +272,7 @@ async def test_a_manager_continues_alone_although_nobody_waits_for_it(
     await node.stop()
 
 
-async def test_a_manager_is_in_its_swarm_for_good_before_the_others_count_its_vote(
+async def test_a_joining_manager_saves_its_membership_before_it_becomes_a_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at_the_vote = []
@@ -334,7 +336,7 @@ async def test_a_join_that_is_cancelled_twice_still_stops_what_it_has_started(tm
 
 @pytest.mark.integration
 @pytest.mark.parametrize("turns", range(6))
-async def test_a_manager_that_is_given_up_while_it_opens_its_port_frees_it(tmp_path, monkeypatch, turns):
+async def test_an_init_that_is_cancelled_while_it_opens_its_port_frees_the_port(tmp_path, monkeypatch, turns):
     address = f"127.0.0.1:{free_port()}"
     config = DaemonConfig(
         state_dir=tmp_path / "state", socket=tmp_path / "socket", listen_addr=address, runtime="process"

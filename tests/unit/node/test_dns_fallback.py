@@ -25,7 +25,7 @@ def may_open_many_files() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("may_open_many_files")
-def test_a_daemon_with_many_open_files_waits_until_its_deputy_answers(
+def test_the_handover_to_the_dns_fallback_works_with_high_file_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reading, answering = os.pipe()

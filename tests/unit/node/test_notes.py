@@ -55,7 +55,7 @@ async def _until_saved(state: StateDir, count: int) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_changes_in_quick_succession_leave_the_newest(
+async def test_rapid_membership_changes_are_saved_serially_and_the_newest_wins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = StateDir(tmp_path)
@@ -80,7 +80,9 @@ async def test_changes_in_quick_succession_leave_the_newest(
         assert not task.done()
 
 
-async def test_a_full_disk_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_saving_the_membership_is_retried_on_a_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(swarm, "SAVE_AGAIN_SECONDS", 0.01)
     state = StateDir(tmp_path)
     node = Node(state)
@@ -120,7 +122,7 @@ def test_a_membership_is_saved_whole_from_several_threads_at_once(tmp_path: Path
     assert len(saved.managers) in range(8)
 
 
-async def test_the_notes_have_ended_only_when_the_last_is_saved(
+async def test_cancellation_waits_for_a_membership_save_in_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = StateDir(tmp_path)

@@ -79,7 +79,9 @@ async def test_a_promoted_worker_becomes_a_manager_once(worker: Node) -> None:
     assert (worker.certified, worker.starts) == (MANAGER, ["manager"])
 
 
-async def test_a_demoted_manager_is_one_until_the_group_has_let_go_of_it(manager: Node) -> None:
+async def test_a_demoted_node_keeps_its_manager_certificate_until_its_manager_has_ended(
+    manager: Node,
+) -> None:
     manager.tell(WORKER)
     await settled()
     assert manager.certified == MANAGER

@@ -24,7 +24,7 @@ from swarmlet.node.swarm import SwarmNode
 from tests.unit.node.statedirs import a_state_directory
 
 
-async def test_a_manager_asks_to_be_let_in_until_it_is_whatever_its_log_says_of_the_past(
+async def test_a_raft_join_is_retried_even_if_the_managers_own_log_lists_it_as_a_member(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(swarm, "RETRY_SECONDS", 0)
@@ -110,7 +110,7 @@ async def test_a_manager_that_leaves_does_not_join_again_while_its_tasks_end(
     assert begun == []
 
 
-async def test_a_manager_that_is_ending_is_ended_when_its_node_has_stopped() -> None:
+async def test_stopping_a_node_waits_for_a_manager_that_is_already_stopping() -> None:
     ports = {2377, 2378}
 
     async def done(*_: object) -> None:
@@ -141,7 +141,7 @@ async def test_a_manager_that_is_ending_is_ended_when_its_node_has_stopped() -> 
 
 
 @pytest.mark.parametrize("full_at", range(1, 4))
-async def test_an_old_log_is_moved_aside_when_there_is_room(
+async def test_moving_a_superseded_raft_log_aside_is_retried_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full_at: int
 ) -> None:
     monkeypatch.setattr(swarm, "RETRY_SECONDS", 0)

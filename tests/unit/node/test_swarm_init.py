@@ -13,7 +13,7 @@ from swarmlet.store.store import Transaction
 from tests.builders import NOW, a_node, make_store
 
 
-async def test_a_new_swarm_is_there_with_its_ingress_network_and_its_node() -> None:
+async def test_init_waits_for_the_ingress_network_and_a_ready_node() -> None:
     store = make_store(a_node("one", id="one", state=pb.NODE_STATE_UNKNOWN))
     waiting = asyncio.create_task(until_usable(store, "one"))
 
@@ -28,7 +28,7 @@ async def test_a_new_swarm_is_there_with_its_ingress_network_and_its_node() -> N
     await waiting
 
 
-def test_its_first_manager_is_certified_for_as_long_as_the_swarm_wants() -> None:
+def test_the_first_managers_certificate_has_the_configured_lifetime() -> None:
     identity = first_manager(RootCA.create(NOW), "swarm", 3600 * 10**9, NOW, random.Random(1))
 
     assert (identity.cluster_id, identity.role) == ("swarm", pb.NODE_ROLE_MANAGER)

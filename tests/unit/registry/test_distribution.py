@@ -69,7 +69,7 @@ def test_an_image_is_looked_up_with_a_token(registry: str, credentials: Credenti
         ("team/web:2", Credentials("web", PASSWORD), "has no 127"),
     ],
 )
-def test_a_refusal_is_told_without_the_credentials(
+def test_a_refusal_is_reported_without_the_credentials(
     registry: str, image: str, credentials: Credentials, text: str
 ) -> None:
     with pytest.raises(RegistryError, match=text) as raised:
@@ -87,19 +87,19 @@ def test_a_refusal_is_told_without_the_credentials(
         (b" " * (DOCUMENT_BYTES_MAX + 1), "more than a manifest can be"),
     ],
 )
-def test_an_answer_that_is_none_is_told(body: bytes, text: str) -> None:
+def test_a_malformed_response_is_a_registry_error(body: bytes, text: str) -> None:
     with answering(lambda _path, _request: (200, {}, body)) as address:
         with pytest.raises(RegistryError, match=text):
             look_up(ImageReference.parse(f"{address}/web"))
 
 
-def test_another_image_than_was_asked_for_is_refused() -> None:
+def test_a_manifest_that_does_not_match_the_requested_digest_is_refused() -> None:
     with answering(lambda _path, _request: (200, {}, LIST)) as address:
         with pytest.raises(RegistryError, match="another image than was asked for"):
             look_up(ImageReference.parse(f"{address}/web@sha256:{'0' * 64}"))
 
 
-def test_a_registry_that_does_not_answer_is_not_waited_for() -> None:
+def test_a_lookup_times_out_if_the_registry_does_not_respond() -> None:
     silence = threading.Event()
 
     def never(_path: str, _request: BaseHTTPRequestHandler) -> Answer:
@@ -112,7 +112,7 @@ def test_a_registry_that_does_not_answer_is_not_waited_for() -> None:
         silence.set()
 
 
-def test_a_registry_that_is_not_there_is_told_with_the_reason() -> None:
+def test_a_connection_failure_is_reported_with_its_cause() -> None:
     with answering(lambda _path, _request: (200, {}, b"")) as address:
         pass
 
@@ -236,7 +236,7 @@ def test_a_missing_tag_on_a_registry_without_tls_is_the_only_reason(registry: st
 
 
 @pytest.mark.parametrize("status", [200, 503])
-def test_a_token_service_is_not_asked_for_a_manifest_and_its_trouble_is_named(status: int) -> None:
+def test_a_token_request_has_no_manifest_accept_header_and_its_error_status_is_reported(status: int) -> None:
     def response(path: str, request: BaseHTTPRequestHandler) -> Answer:
         if path.startswith("/token"):
             return 406 if "manifest" in request.headers["Accept"] else status, {}, b'{"token": "abc"}'

@@ -18,7 +18,7 @@ def engine_config(directory, **config):
     (directory / "daemon.json").write_text(json.dumps(config))
 
 
-def test_docker_hub_is_asked_where_its_images_are(tmp_path):
+def test_docker_io_maps_to_the_registry_endpoint_of_docker_hub(tmp_path):
     assert endpoints("docker.io", tmp_path, nowhere) == [HUB]
 
 
@@ -46,7 +46,7 @@ def test_the_engines_mirrors_of_docker_hub_come_first(tmp_path):
         *("old.example:5000", "written.example:5000", "10.1.2.3:5000", "here.example"),
     ],
 )
-def test_plain_http_is_tried_only_at_this_machine_and_where_the_engine_may(host, tmp_path):
+def test_plain_http_is_tried_for_local_and_insecure_registries(host, tmp_path):
     entries = ["old.example:5000", "http://written.example:5000/", "10.1.0.0/16", "not a host"]
     engine_config(tmp_path, **{"insecure-registries": entries})
     addresses = {"localhost": ["::1"], "here.example": ["192.0.2.1", "10.1.9.9"]}

@@ -8,7 +8,7 @@ from swarmlet.registry.pinning import CONCURRENT_LOOKUPS_MAX, PinnedImage, pin_a
 FOUND = Image(f"sha256:{'a' * 64}", (("linux", "arm"), ("linux", "amd64")))
 
 
-def test_images_are_asked_for_side_by_side(monkeypatch):
+def test_images_are_looked_up_concurrently(monkeypatch):
     together = threading.Barrier(3, timeout=10)
 
     def look_up(_reference, _credentials):
@@ -29,7 +29,7 @@ def test_images_are_asked_for_side_by_side(monkeypatch):
     assert [p.architecture for p in pinned["web"].platforms] == ["", "amd64"]
 
 
-def test_a_registry_that_is_away_is_waited_for_once(monkeypatch):
+def test_remaining_lookups_are_skipped_once_a_registry_is_unreachable(monkeypatch):
     first = threading.Barrier(CONCURRENT_LOOKUPS_MAX, timeout=10)
     requested = []
 

@@ -19,7 +19,7 @@ DIGEST = f"sha256:{'0' * 64}"
         (f"web:1@{DIGEST}", "docker.io", "library/web", f"web:1@{DIGEST}"),
     ],
 )
-def test_a_name_means_a_registry_and_a_path_and_is_shown_without_the_default(
+def test_a_reference_is_parsed_into_host_and_path_and_shown_without_the_default_registry(
     text: str, host: str, path: str, shown: str
 ) -> None:
     reference = ImageReference.parse(text)

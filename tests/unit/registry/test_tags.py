@@ -45,7 +45,7 @@ async def test_the_manifest_is_only_pulled_when_the_digest_is_new(known, methods
 
 
 @pytest.mark.parametrize(("header", "seconds"), [("120", 120), ("soon", 0)])
-async def test_a_rate_limit_is_told_from_other_failures(header, seconds):
+async def test_a_rate_limit_is_recognized_with_its_retry_delay(header, seconds):
     with answering(lambda *_: (429, {"Retry-After": header}, b"")) as address:
         found = await check_tag(f"{address}/web:1", [], DIGEST)
 

@@ -32,5 +32,5 @@ def test_the_first_interval_becomes_a_start_period(own, image, period, interval)
         (CHECK, {"start_period_ns": 300 * SECOND}),
     ],
 )
-def test_other_settings_stay(own, image):
+def test_a_health_check_that_does_not_qualify_for_early_checks_is_unchanged(own, image):
     assert with_early_checks(pb.HealthConfig(**own), pb.HealthConfig(**image)) == pb.HealthConfig(**own)

@@ -58,7 +58,7 @@ def test_a_subfolder_that_becomes_a_volume_keeps_its_owner_and_mode(volume, tmp_
     assert (found.st_uid, found.st_gid, found.st_mode & 0o777) == (33, 34, 0o770)
 
 
-def test_a_subfolder_s_volume_takes_over_all_that_the_outer_one_has_there(volume, tmp_path):
+def test_a_new_subfolder_volume_takes_over_its_files_from_the_outer_volume(volume, tmp_path):
     write(volume.data, {"a/b/only": "1", "a/b/deep/same": "s", "a/b/deep/both": "outer", "a/other": "2"})
     inner = Volume(tmp_path / "inner")
     write(inner.data, {"deep/same": "s", "deep/both": "inner"})
@@ -72,7 +72,7 @@ def test_a_subfolder_s_volume_takes_over_all_that_the_outer_one_has_there(volume
     assert list((volume.data / "a/b").iterdir()) == []
 
 
-def test_a_task_s_link_leads_neither_a_mount_point_nor_a_take_over_out_of_the_volume(volume, tmp_path):
+def test_mount_points_and_takeovers_do_not_follow_a_symlink_out_of_the_volume(volume, tmp_path):
     write(tmp_path, {"host/b/file": ""})
     (volume.data / "a").symlink_to(tmp_path / "host")
     inner = Volume(tmp_path / "inner")
@@ -126,7 +126,7 @@ def test_a_file_that_both_changed_keeps_the_task_s_version_until_that_is_removed
     assert volume.files()["users"] == "laptop"
 
 
-def test_another_generation_removes_only_what_git_tracked(volume):
+def test_a_new_generation_of_the_project_removes_only_files_that_git_tracked(volume):
     first = pb.FolderRecord(tracked=[path_key("/code"), path_key("/old")])
     volume.lay({"code": "1", "old": "1", "uploads/a": "a", "dist/js": "1"}, origin=first)
     later = pb.FolderRecord(generation="2")
@@ -207,7 +207,7 @@ def test_bytecode_modes_empty_folders_and_mount_points_are_no_data(volume):
 
 @pytest.mark.parametrize("then", [FIRST, SECOND], ids=["rolled back", "repeated"])
 @pytest.mark.parametrize("steps", range(12))
-def test_an_overlay_can_be_cut_off_at_any_step(volume, monkeypatch, steps, then):
+def test_an_update_interrupted_at_any_step_is_repaired_by_the_next_one(volume, monkeypatch, steps, then):
     class PowerLoss(BaseException):
         pass
 

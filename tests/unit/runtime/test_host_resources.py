@@ -117,7 +117,7 @@ def test_files_have_their_targets_data_and_modes(memory: Path) -> None:
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="needs root")
-def test_files_belong_to_whom_the_tasks_ids_are_on_this_host(memory: Path) -> None:
+def test_file_owners_follow_the_user_namespace_remapping(memory: Path) -> None:
     task = task_with_files()
     task.spec.container_spec.secrets[0].file.uid = "100"
 
@@ -146,7 +146,9 @@ tmpfs /dev tmpfs rw 0 0
     assert is_in_memory(Path("/dev/shm"))
 
 
-def test_without_memory_no_secret_is_written(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_without_a_tmpfs_the_task_is_rejected_and_no_secret_is_written(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(task_files, "memory_directories", lambda: [tmp_path])
     monkeypatch.setattr(task_files, "is_in_memory", lambda path: False)
 

@@ -51,7 +51,7 @@ async def test_the_engine_gets_the_layers_and_none_of_the_senders_names():
     ],
     ids=["layer", "configuration", "size", "garbage", "cut off"],
 )
-async def test_the_engine_gets_no_manifest_for_anything_else(monkeypatch, archive, error, reason):
+async def test_a_refused_archive_passes_no_manifest_to_the_engine(monkeypatch, archive, error, reason):
     monkeypatch.setattr(image_check, "METADATA_BYTES_MAX", 4000)
     passed = bytearray()
 

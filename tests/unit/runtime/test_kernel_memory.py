@@ -25,7 +25,7 @@ def limited(group):
     ],
     ids=["page cache", "swap", "ZFS", "a limit around the host", "a limit of the daemon alone"],
 )
-def test_what_can_be_reclaimed_is_available(kernel, files, total, available):
+def test_reclaimable_memory_counts_as_available(kernel, files, total, available):
     kernel.write(files)
 
     host = host_memory()

@@ -90,7 +90,7 @@ def test_a_wrong_template_is_rejected_with_the_reason() -> None:
         a_config("made", b'{{range secret "plain"}}{{end}}', templating=GOLANG),
     ],
 )
-def test_no_reason_holds_what_is_secret(wrong: pb.Secret | pb.Config) -> None:
+def test_template_errors_contain_no_secret_data(wrong: pb.Secret | pb.Config) -> None:
     with pytest.raises(TaskRejected, match="made failed") as raised:
         contents(wrong)
 
@@ -109,7 +109,7 @@ def test_secrets_that_a_process_would_find_at_one_place_are_rejected_with_the_re
 
 
 @pytest.mark.parametrize("name", ["docker", "process"])
-async def test_a_task_that_is_given_up_while_its_secrets_are_written_leaves_none(
+async def test_a_task_that_is_cancelled_while_its_secrets_are_written_leaves_no_files(
     name: str, memory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop, create = asyncio.get_running_loop(), TaskFiles.create

@@ -18,7 +18,7 @@ def controller_of(runtime: SimulatedRuntime, task: pb.Task) -> SimulatedControll
     return runtime.controller(task, RESOURCES, no_progress)
 
 
-async def test_it_is_a_runtime() -> None:
+async def test_describe_reports_the_configured_host() -> None:
     runtime: Runtime = SimulatedRuntime("host1", cpus=2, memory_bytes=1 << 30)
 
     description = await runtime.describe()

@@ -30,7 +30,7 @@ def _secret_of(owner: str, state: Path) -> Path:
     return file.path
 
 
-def test_a_daemon_keeps_its_own_files_and_removes_those_of_the_node_that_it_was(state: Path) -> None:
+def test_a_daemon_keeps_the_secrets_of_its_node_id_and_removes_those_of_its_former_id(state: Path) -> None:
     node_id = an_id("node")
     before = _secret_of(node_id, state)
     tmpfs_owner.keep_only(node_id, state)
@@ -53,7 +53,7 @@ def test_a_daemon_without_a_swarm_has_no_files(state: Path) -> None:
     tmpfs_owner.remove_all(state.parent / "another")
 
 
-def test_a_daemon_that_ends_leaves_a_note_of_what_is_there_only(state: Path) -> None:
+def test_an_owner_link_is_removed_only_once_its_directory_is_gone(state: Path) -> None:
     secret = _secret_of(an_id("node"), state)
     memory = secret.parent.parent.parent
     notes = {note for note in memory.glob(".swarmlet-*") if note.resolve() == secret.parent.parent}
@@ -66,7 +66,9 @@ def test_a_daemon_that_ends_leaves_a_note_of_what_is_there_only(state: Path) -> 
     assert [note.is_symlink() for note in notes] == [False]
 
 
-def test_a_note_that_leads_elsewhere_is_not_followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_owner_link_to_an_unrelated_directory_is_not_followed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     memory, precious = tmp_path / "memory", tmp_path / "precious"
     memory.mkdir()
     precious.mkdir()

@@ -14,7 +14,7 @@ from swarmlet.transport.tls import Acceptor
 CALLERS = 20
 
 
-async def test_connections_are_taken_one_at_a_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_connection_is_accepted_per_event_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     turn = 0
     taken: Counter[int] = Counter()
     all_taken = asyncio.Event()
@@ -50,7 +50,7 @@ async def test_a_port_that_is_taken_is_refused_and_nothing_stays_open() -> None:
     await acceptor.stop()
 
 
-async def test_calls_are_taken_on_whatever_happened_to_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_accepting_continues_after_an_accept_error(monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
     take, failures = loop.sock_accept, [OSError("too many open files"), RuntimeError("a defect")]
     is_taken = asyncio.Event()

@@ -57,7 +57,7 @@ async def exchange(port: int, data: bytes, context: ssl.SSLContext | None) -> by
     "garbage", [b"\x00" * 5000, b"GET / HTTP/1.1\r\n\r\n", random.Random(4).randbytes(5000)]
 )
 @pytest.mark.parametrize("is_inside_tls", [False, True])
-async def test_garbage_gets_no_certificate_and_no_log_and_the_port_goes_on(
+async def test_garbage_gets_no_certificate_is_not_logged_and_does_not_stop_the_server(
     caplog: pytest.LogCaptureFixture, garbage: bytes, is_inside_tls: bool
 ) -> None:
     issuer = Issuer()

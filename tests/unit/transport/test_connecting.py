@@ -33,7 +33,9 @@ async def test_an_address_that_the_machine_cannot_use_is_passed_over(monkeypatch
         (await connected("manager", 1, seconds_max=10)).close()
 
 
-async def test_the_best_address_tells_why_there_is_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_error_of_the_preferred_address_is_raised_if_all_addresses_fail(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         resolve_to(monkeypatch, on_loopback(closed.getsockname()[1]), UNUSABLE)

@@ -106,7 +106,7 @@ async def test_a_manager_is_let_in_by_the_name_in_its_certificate() -> None:
         pytest.param(CLUSTER.manager("removed"), id="a removed manager"),
     ],
 )
-async def test_who_is_no_manager_of_this_swarm_is_refused(caller: Identity) -> None:
+async def test_a_caller_that_is_not_a_manager_of_this_swarm_is_refused(caller: Identity) -> None:
     async with door(is_removed={"removed"}.__contains__) as (address, let_in):
         assert await heard_by(caller, address) == b""
 
@@ -120,7 +120,7 @@ async def test_who_is_no_manager_of_this_swarm_is_refused(caller: Identity) -> N
         pytest.param(CLUSTER.expired_manager("m2"), id="expired"),
     ],
 )
-async def test_a_certificate_that_does_not_hold_is_refused_in_the_handshake(caller: Identity) -> None:
+async def test_an_invalid_certificate_is_refused_in_the_handshake(caller: Identity) -> None:
     ear = Ear()
     async with door() as (address, let_in):
         port = int(address.rpartition(":")[2]) + PORT_OFFSET
@@ -134,7 +134,7 @@ async def test_a_certificate_that_does_not_hold_is_refused_in_the_handshake(call
     assert (let_in, ear.heard) == ([], b"")
 
 
-async def test_who_shows_no_certificate_is_refused_however_he_asks() -> None:
+async def test_a_raft_connection_without_a_client_certificate_is_refused() -> None:
     ear = Ear()
     async with door() as (address, let_in):
         port = int(address.rpartition(":")[2]) + PORT_OFFSET
@@ -160,7 +160,7 @@ def _context(identity: Identity | None) -> ssl.SSLContext:
     return context
 
 
-async def test_only_the_manager_that_is_meant_is_spoken_to() -> None:
+async def test_the_dialer_refuses_a_server_with_another_node_id() -> None:
     async with door() as (address, let_in):
         with pytest.raises(ssl.SSLCertVerificationError):
             await heard_by(CLUSTER.manager("m2"), address, target="m3")
@@ -168,7 +168,7 @@ async def test_only_the_manager_that_is_meant_is_spoken_to() -> None:
     assert let_in == []
 
 
-async def test_a_server_of_another_root_is_not_spoken_to() -> None:
+async def test_the_dialer_refuses_a_server_of_another_root() -> None:
     async with door(identity_source=lambda: OTHERS.manager("m1")) as (address, let_in):
         with pytest.raises(ssl.SSLCertVerificationError):
             await heard_by(CLUSTER.manager("m2"), address)
@@ -184,7 +184,7 @@ async def test_nodes_join_on_the_same_port_without_a_certificate() -> None:
     assert let_in == []
 
 
-async def test_managers_meet_while_their_root_is_rotated_and_after_it() -> None:
+async def test_managers_connect_during_and_after_a_root_rotation() -> None:
     both = join_certificates(
         [*split_certificates(CLUSTER.root.certificate_pem), *split_certificates(OTHERS.root.certificate_pem)]
     )
@@ -209,6 +209,6 @@ async def test_managers_meet_while_their_root_is_rotated_and_after_it() -> None:
     assert let_in == ["m2"] * len(stages)
 
 
-async def test_an_address_that_is_none_is_an_error_of_the_caller() -> None:
+async def test_a_malformed_address_is_an_invalid_argument() -> None:
     with pytest.raises(InvalidArgument):
         await Dialer(partial(CLUSTER.manager, "m2"))("m1", "not an address", Ear)

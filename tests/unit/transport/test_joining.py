@@ -138,7 +138,7 @@ async def test_man_in_the_middle_with_another_ca_is_found_out_before_the_token_i
         pytest.param(CLUSTER.expired_manager("m1"), id="has an expired certificate"),
     ],
 )
-async def test_token_is_not_sent_to_a_server_that(shown: Identity) -> None:
+async def test_token_is_not_sent_to_a_server_without_a_valid_manager_certificate(shown: Identity) -> None:
     async with impostor(shown) as (port, seen):
         with pytest.raises(errors.Unauthenticated, match="the token was not sent"):
             await join(cluster_address(port), TOKEN)
@@ -148,7 +148,7 @@ async def test_token_is_not_sent_to_a_server_that(shown: Identity) -> None:
     assert CERTIFICATE_PATH.encode() not in seen
 
 
-async def test_the_impostor_of_these_tests_would_have_seen_the_token() -> None:
+async def test_impostor_fixture_sees_the_token_if_it_has_a_valid_certificate() -> None:
     async with impostor(SERVER) as (port, seen):
         with pytest.raises(errors.Unavailable):
             await join(cluster_address(port), TOKEN)
@@ -179,7 +179,7 @@ async def nothing(request: pb.IssueCertificateRequest, peer: str) -> pb.IssueCer
         (nothing, "is not valid PEM"),
     ],
 )
-async def test_answer_of_no_use_is_refused(issue: Issue, reason: str) -> None:
+async def test_unusable_certificate_response_is_refused(issue: Issue, reason: str) -> None:
     async with bootstrap(issue) as port:
         with pytest.raises(errors.Unavailable, match=reason):
             await join(cluster_address(port), TOKEN)
@@ -310,7 +310,7 @@ async def test_name_that_does_not_resolve_is_unavailable() -> None:
         await join("no-such-host.invalid:2377", TOKEN)
 
 
-async def test_silence_ends_with_the_timeout() -> None:
+async def test_join_times_out_if_the_server_sends_nothing() -> None:
     async with answering(None) as port:
         with pytest.raises(errors.Unavailable, match=r"did not answer within 0\.2 s; check the address"):
             await join(cluster_address(port), TOKEN, timeout_seconds=0.2)
@@ -378,12 +378,12 @@ IMPOSSIBLE_ADDRESSES = """
 
 
 @pytest.mark.parametrize("address", ["", "a b:1", *IMPOSSIBLE_ADDRESSES.split()])
-async def test_address_that_cannot_be_one_is_refused(address: str) -> None:
+async def test_malformed_address_is_refused(address: str) -> None:
     with pytest.raises(errors.InvalidArgument, match="invalid address"):
         await join(address, TOKEN)
 
 
-async def test_token_that_cannot_be_one_is_refused_before_anything_is_sent() -> None:
+async def test_malformed_token_is_refused_before_anything_is_sent() -> None:
     async with impostor(SERVER) as (port, seen):
         with pytest.raises(errors.InvalidArgument, match="invalid join token"):
             await join(cluster_address(port), "SWMTKN-1-abc")

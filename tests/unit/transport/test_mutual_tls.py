@@ -136,7 +136,7 @@ async def test_removed_node_is_refused_from_its_next_call_on(method: str) -> Non
 
 
 @pytest.mark.parametrize("method", [UNARY, UNARY_STREAM])
-async def test_a_demoted_manager_is_refused_what_managers_do_while_its_certificate_holds(method: str) -> None:
+async def test_a_demoted_manager_is_refused_manager_methods_despite_a_valid_certificate(method: str) -> None:
     async with serving(lambda: SERVER, is_demoted={"m2"}.__contains__) as served:
         async with connected(served, CLUSTER.manager("m2")) as made:
             code, text = await refusal(made, method)
@@ -147,7 +147,7 @@ async def test_a_demoted_manager_is_refused_what_managers_do_while_its_certifica
 
 
 @pytest.mark.parametrize("method", [STREAM_STREAM, RENEW, MEMBERSHIP])
-async def test_a_demoted_manager_may_call_what_tells_it_so_or_every_node_needs(method: str) -> None:
+async def test_a_demoted_manager_may_call_membership_and_worker_methods(method: str) -> None:
     async with serving(lambda: SERVER, is_demoted={"m2"}.__contains__) as served:
         async with connected(served, CLUSTER.manager("m2")) as made:
             response = await call(made, method)
@@ -201,7 +201,7 @@ def with_trust_in(identity: Identity, root_pem: bytes) -> grpc.ChannelCredential
         ),
     ],
 )
-async def test_client_is_refused(client: grpc.ChannelCredentials) -> None:
+async def test_client_without_a_valid_certificate_is_refused(client: grpc.ChannelCredentials) -> None:
     options = [*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", MANAGER_NAME)]
     async with serving(lambda: SERVER) as served:
         async with grpc.aio.secure_channel(served.address, client, options=options) as made:
@@ -266,7 +266,7 @@ def shown_certificate(address: str) -> bytes:
             return wrapped.getpeercert(binary_form=True) or b""
 
 
-async def test_running_server_takes_up_a_renewed_identity_and_keeps_its_connections() -> None:
+async def test_running_server_reloads_a_renewed_identity_and_keeps_its_connections() -> None:
     first, renewed = CLUSTER.manager("m1"), CLUSTER.manager("m1")
     current = [first]
     async with serving(lambda: current[0]) as served:
@@ -284,7 +284,7 @@ async def test_running_server_takes_up_a_renewed_identity_and_keeps_its_connecti
     assert response == fresh_answer == ANSWERS[RENEW]
 
 
-async def test_running_server_takes_up_another_root() -> None:
+async def test_running_server_switches_to_a_new_root() -> None:
     other = Cluster()
     current = [CLUSTER.manager("m1")]
     async with serving(lambda: current[0]) as served:
@@ -298,7 +298,7 @@ async def test_running_server_takes_up_another_root() -> None:
     assert code is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_server_goes_on_when_its_identity_cannot_be_had_for_a_while() -> None:
+async def test_server_keeps_its_last_identity_if_reloading_fails() -> None:
     identity = CLUSTER.manager("m1")
     is_failing = False
 
@@ -323,7 +323,7 @@ async def test_two_servers_cannot_share_a_port() -> None:
             second.add_secure_port(served.address, server_credentials(lambda: CLUSTER.manager("m2")))
 
 
-def test_every_service_is_named_but_those_of_the_local_socket() -> None:
+def test_every_grpc_service_has_an_access_rule_except_those_of_the_local_socket() -> None:
     served = set()
     for module in pkgutil.iter_modules(swarmlet.api.v1.__path__):
         if module.name.endswith("_pb2"):

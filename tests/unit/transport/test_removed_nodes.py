@@ -65,7 +65,7 @@ async def test_an_open_call_of_a_removed_node_is_ended_with_the_reason(method: s
     assert (code, text) == (grpc.StatusCode.NOT_FOUND, "node m2 was removed from the swarm")
 
 
-async def test_calls_of_other_nodes_go_on_when_one_is_removed() -> None:
+async def test_calls_of_other_nodes_continue_when_one_node_is_removed() -> None:
     removed: set[str] = set()
     async with serving(lambda: SERVER, is_removed=removed.__contains__) as served:
         async with (

@@ -157,7 +157,7 @@ async def test_a_connection_can_carry_many_calls_at_once(tmp_path: Path) -> None
     assert responses == {n: str(n).encode() for n in numbers}
 
 
-async def test_a_method_knows_the_callers_terms(tmp_path: Path) -> None:
+async def test_a_handler_sees_the_callers_metadata_and_deadline(tmp_path: Path) -> None:
     async with serving(tmp_path / "s"), a_channel(tmp_path / "s") as channel:
         response = await method(channel, "Terms")(b"", timeout=100.2, metadata=(("stale", "1"),))
 
@@ -177,7 +177,7 @@ async def test_a_refusal_has_its_code_text_and_trailers(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "code"), [("Fail", StatusCode.UNKNOWN), ("Missing", StatusCode.UNIMPLEMENTED)]
 )
-async def test_a_defect_is_an_error_that_shows_nothing_of_the_inside(
+async def test_an_unexpected_error_fails_the_call_without_leaking_details(
     tmp_path: Path, name: str, code: StatusCode
 ) -> None:
     async with serving(tmp_path / "s"), a_channel(tmp_path / "s") as channel:
@@ -212,7 +212,9 @@ async def test_a_method_is_cancelled_when_its_caller_goes(tmp_path: Path) -> Non
     assert failure.value.code() is StatusCode.UNAVAILABLE
 
 
-async def test_calls_fail_when_the_server_goes_and_find_the_next_one(tmp_path: Path) -> None:
+async def test_calls_fail_when_the_server_stops_and_the_channel_reconnects_after_a_restart(
+    tmp_path: Path,
+) -> None:
     async with a_channel(tmp_path / "s") as channel:
         async with serving(tmp_path / "s") as methods:
             call = asyncio.create_task(method(channel, "Hang")(b""))
@@ -228,7 +230,7 @@ async def test_calls_fail_when_the_server_goes_and_find_the_next_one(tmp_path: P
     assert "failed to connect" in failure.value.details()
 
 
-async def test_a_stream_waits_for_its_reader_and_ends_with_him(tmp_path: Path) -> None:
+async def test_a_stream_applies_backpressure_and_ends_when_its_reader_closes(tmp_path: Path) -> None:
     async with serving(tmp_path / "s") as methods, a_channel(tmp_path / "s") as channel:
         async with aclosing(counting(channel)(b"1000000")) as responses:
             assert [int(await anext(responses)) for _ in range(3)] == [0, 1, 2]
@@ -240,14 +242,14 @@ async def test_a_stream_waits_for_its_reader_and_ends_with_him(tmp_path: Path) -
 
 
 @pytest.mark.integration
-async def test_a_stream_comes_whole(tmp_path: Path) -> None:
+async def test_a_stream_delivers_all_messages_in_order(tmp_path: Path) -> None:
     async with serving(tmp_path / "s"), a_channel(tmp_path / "s") as channel:
         responses = [int(response) async for response in counting(channel)(b"5000")]
 
     assert responses == list(range(5000))
 
 
-async def test_the_blocking_caller_gets_the_same(tmp_path: Path) -> None:
+async def test_the_blocking_channel_supports_calls_errors_deadlines_and_streams(tmp_path: Path) -> None:
     channel = BlockingChannel(tmp_path / "s")
 
     def ask() -> None:
@@ -334,7 +336,7 @@ def test_frames_come_through_however_they_are_cut(
 
 @pytest.mark.integration
 @pytest.mark.timeout(20)
-def test_a_frame_costs_no_more_than_its_size() -> None:
+def test_a_large_frame_is_reassembled_in_linear_time() -> None:
     """In as many pieces as a socket gives, it took over a minute when each piece cost a copy of all."""
     content = bytes(frames.FRAME_BYTES_MAX)
     wire = frames.encode(1, frames.DATA, content)
@@ -355,7 +357,7 @@ def test_a_frame_that_is_too_large_is_refused_by_its_header() -> None:
         list(Splitter().feed(too_large))
 
 
-async def test_a_command_talks_with_a_method_until_it_leaves(tmp_path: Path) -> None:
+async def test_a_bidirectional_stream_runs_until_the_client_cancels(tmp_path: Path) -> None:
     sending: queue.SimpleQueue[bytes] = queue.SimpleQueue()
 
     def talk() -> list[bytes]:
@@ -377,7 +379,7 @@ async def test_a_command_talks_with_a_method_until_it_leaves(tmp_path: Path) -> 
     sending.put(b"")
 
 
-async def test_who_leaves_is_missed_also_where_nobody_listened_to_him(
+async def test_a_client_disconnect_is_noticed_even_if_the_handler_does_not_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_module, "PROBE_SECONDS", 0.05)
@@ -403,7 +405,7 @@ async def test_who_leaves_is_missed_also_where_nobody_listened_to_him(
         await methods.ended.wait()
 
 
-async def test_a_talk_ends_when_both_have_said_everything(tmp_path: Path) -> None:
+async def test_a_bidirectional_stream_ends_when_both_sides_have_finished(tmp_path: Path) -> None:
     def talk() -> list[bytes]:
         converse: Any = BlockingChannel(tmp_path / "s").stream_stream("/test.Service/Answers", _same, _same)
         return list(converse(iter([b"a", b"b"])))

@@ -39,7 +39,7 @@ def found(discovery):
 
 
 @in_exact_time
-async def test_only_calls_to_what_a_service_name_resolves_to_count_and_they_are_kept():
+async def test_only_calls_to_addresses_of_service_names_are_recorded_and_they_accumulate():
     sockets = Sockets()
     discovery = discovering(sockets, reported=[pb.ServiceCall(service_id="api", port=7000)])
 
@@ -64,7 +64,7 @@ async def test_conntrack_is_read_only_after_new_connections(counts, scans):
 
 
 @in_exact_time
-async def test_conntrack_is_read_ever_more_rarely_but_twice_a_minute():
+async def test_conntrack_scans_back_off_to_an_interval_of_30_seconds():
     sockets, now = Sockets(), START
     discovery = discovering(sockets)
 

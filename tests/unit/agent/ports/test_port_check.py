@@ -60,7 +60,9 @@ async def test_a_port_is_open_once_its_only_probe_was_accepted(sockets, listener
 
 
 @pytest.mark.parametrize("program", ["accepts", "greets", "never accepts"])
-async def test_only_a_program_that_has_accepted_the_probe_may_have_ended_by_it(sockets, listener, program):
+async def test_a_closed_port_is_blamed_on_the_probe_only_if_the_program_accepted_it(
+    sockets, listener, program
+):
     check = PortCheck(sockets, listener.getsockname()[1], PortState.CLOSED, needs_probe=True, is_routed=False)
     await check.poll(0)
 
@@ -79,7 +81,9 @@ async def test_a_listener_on_another_address_does_not_count(sockets):
 
 
 @pytest.mark.parametrize("arrivals", [1, 3])
-async def test_a_queue_that_never_shrinks_is_fine_while_it_moves(sockets, listener, arrivals):
+async def test_a_port_stays_open_while_connections_are_accepted_even_if_its_queue_never_shrinks(
+    sockets, listener, arrivals
+):
     poll = poller(sockets, listener, needs_probe=False)
     socket.create_connection(listener.getsockname()).close()
     for _ in range(10):
@@ -93,7 +97,7 @@ async def test_a_queue_that_never_shrinks_is_fine_while_it_moves(sockets, listen
     assert await poll() is PortState.OPEN
 
 
-async def test_clients_that_give_up_are_no_sign_of_life(sockets, listener):
+async def test_a_port_stays_stalled_when_queued_clients_disconnect(sockets, listener):
     poll, states = poller(sockets, listener, needs_probe=False), []
 
     for _ in range(8):

@@ -49,7 +49,7 @@ def test_only_ports_that_clients_can_reach_count_but_all_addresses_are_shown():
     assert discovery.addresses == ["80", "127.0.0.1:81", "[::1]:82", "[::]:83", "10.0.0.5:84", "[fd00::5]:85"]
 
 
-def test_a_port_on_all_addresses_hides_only_its_twin_on_all_ipv6_addresses():
+def test_an_ipv4_wildcard_listener_hides_only_the_ipv6_wildcard_listener_of_its_port():
     discovery = discovering(Sockets(80, others=[("127.0.0.1", 80), ("::", 80), ("::1", 80)]))
 
     discovery.scan(START)

@@ -103,7 +103,7 @@ async def test_the_report_is_current_when_the_block_begins_and_polls_end_with_it
 
 
 @in_exact_time
-async def test_each_step_of_a_start_is_announced_once(server):
+async def test_each_change_of_port_state_during_a_start_is_reported_once(server):
     server.accepts = False
     async with watching(a_server_task(routed=[80])) as watcher:
         await watcher.after(1)
@@ -149,7 +149,7 @@ async def test_calls_and_unexpected_ports_are_reported_when_they_change(server):
 
 
 @in_exact_time
-async def test_a_port_that_closes_later_is_no_start_and_is_missing_from_the_same_report(server):
+async def test_a_port_that_closes_later_is_reported_as_closed_and_the_task_not_as_starting(server):
     server.ports.update([80, 81])
     async with watching(a_server_task(required=[80, 81])) as watcher:
         await watcher.after(200.25)
@@ -288,7 +288,7 @@ async def test_a_task_is_overdue_from_the_first_poll_at_or_after_its_limit(
 
 
 @in_exact_time
-async def test_the_time_until_a_failure_begins_again_after_the_task_was_ready(server):
+async def test_the_overdue_timer_restarts_after_the_task_was_ready(server):
     server.loopback_ports.add(80)
     async with watching(a_server_task(required=[80])) as watcher:
         await watcher.after(50)
@@ -358,9 +358,7 @@ async def test_the_probe_is_suspected_only_if_the_port_closes_right_after_the_pr
 
 @pytest.mark.parametrize("reopens", [False, True])
 @in_exact_time
-async def test_a_task_that_outlives_its_probed_server_has_lost_the_port_unless_it_listens_again(
-    server, reopens
-):
+async def test_a_port_that_closes_after_its_probe_is_lost_unless_it_reopens(server, reopens):
     server.ports.add(80)
     async with watching(a_server_task(required=[80])) as watcher:
         server.ports.clear()
@@ -384,7 +382,7 @@ async def test_a_task_gets_no_probe_if_the_leader_says_so(server, expected):
 
 
 @in_exact_time
-async def test_a_task_listens_only_once_others_can_reach_it(server):
+async def test_a_loopback_listener_does_not_count_as_listening(server):
     server.loopback_ports.add(5432)
     async with watching(a_server_task(is_disabled=True)) as watcher:
         await asyncio.sleep(5)

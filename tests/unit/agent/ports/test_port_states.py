@@ -80,7 +80,7 @@ async def test_a_port_that_needs_no_probe_is_open_as_soon_as_it_listens():
 
 @pytest.mark.parametrize(("queue", "state"), [("ab", STALLED), ("", OPEN)])
 @in_exact_time
-async def test_the_queue_stands_in_for_a_probe_that_cannot_connect(queue, state):
+async def test_the_accept_queue_decides_the_state_if_the_probe_cannot_connect(queue, state):
     server = Server(queue, needs_probe=True)
     server.is_full = True
     assert await server.states_at(1, 2) == [state, state]
@@ -177,7 +177,7 @@ async def test_a_slow_server_that_has_emptied_its_queue_has_the_usual_limit_agai
 
 @pytest.mark.parametrize(("ports", "queue", "state"), [(set(), "a", CLOSED), ({80}, "", OPEN)])
 @in_exact_time
-async def test_the_time_begins_again_after_the_port_was_closed_or_its_queue_empty(ports, queue, state):
+async def test_the_stall_timer_restarts_after_the_port_was_closed_or_its_queue_empty(ports, queue, state):
     server = Server("a")
     await server.states_at(1, 2)
     server.ports, server.queue = ports, list(queue)

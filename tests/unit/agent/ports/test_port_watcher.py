@@ -58,7 +58,7 @@ def test_a_slow_starter_runs_once_all_its_ports_are_open_also_after_a_restart_of
 
 
 @pytest.mark.parametrize(("opens_after", "noticed_within"), [(0.1, 0.1), (60, 1)])
-def test_a_quick_starter_is_not_kept_waiting_and_a_slow_one_hardly(
+def test_a_task_becomes_running_soon_after_its_routed_port_opens(
     server, tmp_path, opens_after, noticed_within
 ):
     async def main():
@@ -102,7 +102,9 @@ def test_the_start_period_sets_the_time_that_a_task_has(server, tmp_path, start_
 @pytest.mark.parametrize(
     ("exit_code", "state", "err"), [(0, pb.TASK_STATE_COMPLETE, ""), (3, FAILED, "task: non-zero exit (3)")]
 )
-def test_a_task_that_ends_before_it_listens_ends_for_its_own_reason(server, tmp_path, exit_code, state, err):
+def test_a_task_that_exits_before_it_listens_reports_its_exit_and_no_closed_port(
+    server, tmp_path, exit_code, state, err
+):
     runtime = SimulatedRuntime("h", behaviour=lambda _: Behaviour(run_seconds=5, exit_code=exit_code))
 
     status = status_after(10, routed(80), tmp_path, runtime)
@@ -196,7 +198,7 @@ def test_a_slow_task_becomes_overdue_and_is_not_killed(server, tmp_path, loopbac
 
 
 @pytest.mark.parametrize("fault", ["closed", "frozen"])
-def test_a_fault_is_reported_within_five_seconds_and_so_is_its_end(server, tmp_path, fault):
+def test_a_port_fault_and_its_recovery_are_reported_within_five_seconds(server, tmp_path, fault):
     async def main():
         server.ports.add(80)
         async with watched(expecting(required=[80]), tmp_path) as after:

@@ -35,7 +35,7 @@ class FakeBalancer:
         return
 
 
-def test_each_balancer_is_told_of_its_own_family() -> None:
+def test_each_balancer_gets_only_the_services_of_its_address_family() -> None:
     four, six = FakeBalancer(), FakeBalancer("nftables")
     both = DualStack(four, six)
 
@@ -48,7 +48,7 @@ def test_each_balancer_is_told_of_its_own_family() -> None:
     assert (four.told, six.told) == ([], [])
 
 
-def test_what_one_refuses_the_other_does() -> None:
+def test_ipv6_is_synced_even_if_the_ipv4_balancer_fails() -> None:
     four, six = FakeBalancer(refuses=True), FakeBalancer()
 
     with pytest.raises(BalancerFailed):

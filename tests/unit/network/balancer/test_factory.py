@@ -27,7 +27,7 @@ def kernel_with_both(monkeypatch):
     monkeypatch.setattr(factory.subprocess, "run", lambda *_, **__: None)
 
 
-def test_ipvs_balances_where_all_is_there_for_it():
+def test_ipvs_is_chosen_if_its_requirements_are_met():
     chosen = factory.choose_balancer()
 
     assert (chosen.name, chosen.make().name) == ("ipvs", "ipvs")
@@ -41,20 +41,20 @@ def test_without_nftables_for_ipv6_services_are_balanced_by_their_ipv4_addresses
     assert (chosen.make().name, chosen.balances_ipv6) == ("ipvs", False)
 
 
-def test_nftables_do_where_they_are_asked_for():
+def test_nftables_is_chosen_on_request():
     chosen = factory.choose_balancer("nftables")
 
     assert (chosen.name, chosen.make().name) == ("nftables", "nftables")
 
 
-def test_ipvs_that_is_asked_for_has_no_fallback(monkeypatch):
+def test_explicitly_requested_ipvs_fails_without_iptables(monkeypatch):
     monkeypatch.setattr(factory, "has_iptables", lambda: False)
 
     with pytest.raises(FailedPrecondition, match="install the package iptables"):
         factory.choose_balancer("ipvs")
 
 
-def test_nftables_do_where_the_program_iptables_is_missing(monkeypatch):
+def test_nftables_is_chosen_if_iptables_is_not_installed(monkeypatch):
     monkeypatch.setattr(factory, "has_iptables", lambda: False)
 
     chosen = factory.choose_balancer()
@@ -63,7 +63,7 @@ def test_nftables_do_where_the_program_iptables_is_missing(monkeypatch):
 
 
 @pytest.mark.parametrize("without_ipv6", ["", "the kernel has none"])
-def test_nftables_do_in_a_container_whose_users_are_remapped(monkeypatch, without_ipv6):
+def test_nftables_is_chosen_in_a_container_with_remapped_users(monkeypatch, without_ipv6):
     monkeypatch.setattr(factory, "why_no_ipv6", lambda: without_ipv6)
     monkeypatch.setattr(factory, "has_settings", lambda: False)
 

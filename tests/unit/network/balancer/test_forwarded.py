@@ -23,7 +23,7 @@ def parts(monkeypatch):
     return parts
 
 
-def test_both_are_repaired_removed_and_closed_and_earlier_clients_are_balanced_too(parts):
+def test_repair_remove_and_close_reach_both_balancers_and_earlier_flows_are_deleted(parts):
     balancer = WithForwarded(parts.own)
 
     assert [balancer.sync(each, verify=True) for each in ([], SERVICES, SERVICES)] == [1, 1, 3]
@@ -35,7 +35,7 @@ def test_both_are_repaired_removed_and_closed_and_earlier_clients_are_balanced_t
         assert [call[0] for call in each.method_calls[-2:]] == ["remove", "close"]
 
 
-def test_a_kernel_that_refuses_the_second_is_asked_only_once(parts):
+def test_the_balancer_for_forwarded_traffic_is_not_retried_if_the_kernel_refuses_it(parts):
     parts.made.side_effect = FailedPrecondition("no nftables")
     balancer = WithForwarded(parts.own)
 

@@ -51,7 +51,7 @@ def test_a_change_touches_only_its_service_and_ends_the_flows_of_a_removed_backe
     assert kernel.forgotten == {WEB: {B}}
 
 
-def test_services_come_and_go(kernel):
+def test_a_sync_adds_new_services_and_removes_obsolete_ones(kernel):
     balancer = synced(service(WEB, A))
 
     balancer.sync([service(DB, B)])
@@ -104,7 +104,7 @@ def test_rules_are_repaired_also_without_a_service(kernel):
     assert kernel.rules
 
 
-def test_a_change_that_the_kernel_refuses_starts_over_from_what_it_has(kernel):
+def test_a_refused_change_causes_a_full_sync_from_the_kernels_state(kernel):
     balancer = synced(service(WEB, A), service(DB, A))
     kernel.services.clear()
 
@@ -130,7 +130,7 @@ def test_after_a_failed_sync_the_next_one_writes_everything(kernel, monkeypatch)
     assert kernel.weights(int(WEB)) == {(A, 0): 1}
 
 
-def test_a_new_daemon_keeps_what_is_right_and_what_is_the_users(kernel):
+def test_a_new_daemon_leaves_correct_services_and_the_users_services_untouched(kernel):
     synced(service(WEB, A), service(DB, B))
     kernel.services[USERS_MARK] = Listed()
     kernel.commands.clear()

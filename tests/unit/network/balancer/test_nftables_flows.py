@@ -14,7 +14,7 @@ from tests.unit.network.conntrack import Conntrack, Flow
 
 
 @pytest.mark.parametrize(("family", "network"), [(IPV4, "10.0.0."), (IPV6, "fd00::")])
-def test_datagrams_leave_a_task_that_went_while_the_daemon_was_down(
+def test_udp_flows_to_a_task_that_ended_while_the_daemon_was_down_are_deleted(
     family: Family, network: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     vip, caller, there, gone, other = (f"{network}{number}" for number in range(2, 7))

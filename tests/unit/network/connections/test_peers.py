@@ -13,7 +13,7 @@ def peers(after, before=TABLE):
     return on_networks(changed_peers(before, after, "here"), ["n1"])
 
 
-def test_a_task_that_has_ended_is_lost_in_both_roles_even_if_another_has_its_address():
+def test_an_ended_task_is_lost_as_server_and_caller_even_if_its_address_is_reused():
     heir = make_endpoint("t3", "there", "10.0.1.6")
 
     for tasks in ([LOCAL], [LOCAL, heir]):
@@ -27,11 +27,11 @@ def test_a_task_that_drains_is_not_lost():
     assert peers(replace(TABLE, services=[make_service(LOCAL, draining)])) == Peers()
 
 
-def test_a_removed_node_takes_the_clients_of_its_published_ports_with_it():
+def test_the_ingress_address_of_a_removed_node_is_a_lost_caller():
     assert peers(replace(TABLE, nodes={"here": TABLE.nodes["here"]})).lost_callers == {ITS_NODE}
 
 
-def test_a_verdict_counts_once_and_for_its_role():
+def test_only_a_new_verdict_marks_a_peer_as_a_lost_server_or_caller():
     as_server = replace(TABLE, verdicts=Verdicts(frozenset({"t2"})))
     as_both = replace(TABLE, verdicts=Verdicts(frozenset({"t2"}), frozenset({"t2", "there"})))
 
@@ -40,7 +40,7 @@ def test_a_verdict_counts_once_and_for_its_role():
     assert peers(TABLE, before=as_both) == Peers()
 
 
-def test_after_a_return_of_either_node_the_other_nodes_addresses_are_in_doubt():
+def test_remote_addresses_are_marked_as_returned_once_after_either_node_returns():
     for node_id in ("there", "here"):
         returned = replace(TABLE, verdicts=Verdicts(returns={node_id: 1}))
 

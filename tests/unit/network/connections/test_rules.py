@@ -72,21 +72,21 @@ def seconds_until(table, holds):
         "other slot",
     ],
 )
-def test_a_silent_task_loses_its_connections_sooner_if_another_can_take_its_place(
+def test_connections_of_an_unreachable_task_are_reset_sooner_if_it_has_a_substitute(
     table, as_server, as_caller
 ):
     assert 0 <= seconds_until(table, lambda now: "t2" in now.verdicts.lost_servers) - as_server <= 1
     assert 0 <= seconds_until(table, lambda now: "t2" in now.verdicts.lost_callers) - as_caller <= 1
 
 
-def test_the_clients_that_came_through_a_silent_node_are_given_up_last():
+def test_clients_that_came_through_an_unreachable_node_are_lost_after_35_seconds():
     assert seconds_until(make_table(), lambda now: "there" in now.verdicts.lost_callers) == pytest.approx(
         35, abs=1
     )
 
 
 @pytest.mark.parametrize(("table", "seconds"), [(replicas(), 4.5), (with_successor(), 4.5), (only(), 29)])
-def test_short_gaps_do_not_add_up(table, seconds):
+def test_repeated_short_partitions_reset_no_connections(table, seconds):
     node = Node(table)
 
     async def story():
@@ -100,7 +100,7 @@ def test_short_gaps_do_not_add_up(table, seconds):
     assert node.reachability.table.verdicts.returns == {"there": 5}
 
 
-def test_a_task_whose_node_is_down_but_answers_keeps_its_connections_and_serves_only_as_the_last():
+def test_a_reachable_task_on_a_down_node_keeps_its_connections_and_is_used_as_a_last_resort():
     last, replaced = Node(only(absent())).run_for(600), Node(with_successor()).run_for(600)
     given_up = Node(only(absent(pb.ABSENCE_KEEPS_CONNECTIONS))).run_for(600)
 
@@ -110,12 +110,12 @@ def test_a_task_whose_node_is_down_but_answers_keeps_its_connections_and_serves_
     assert last.verdicts == replaced.verdicts == given_up.verdicts == Verdicts()
 
 
-def test_the_last_task_refuses_new_connections_once_leader_and_probes_agree_that_the_gap_is_not_short():
+def test_the_last_task_leaves_the_balancer_once_leader_and_probes_agree_on_a_lasting_partition():
     assert seconds_until(only(absent()), lambda now: not used(now)) == pytest.approx(5.5, abs=0.6)
 
 
 @pytest.mark.integration
-def test_probes_that_are_wrong_for_good_take_the_only_task_out_just_once():
+def test_permanently_failing_probes_eject_the_only_task_once_and_then_restore_it():
     node = Node(only(), silent=["there"])
 
     node.run_for(900)
@@ -123,7 +123,7 @@ def test_probes_that_are_wrong_for_good_take_the_only_task_out_just_once():
     assert [used(table) for table in node.applied] == [[], ["there"]]
 
 
-def test_no_stage_is_skipped_where_a_path_is_probed_rarely():
+def test_an_unreachable_task_is_declared_lost_even_if_its_path_is_probed_rarely():
     others = [make_endpoint(f"t{n}", f"node{n}", HERE) for n in range(3, 2000)]
     crowd = make_service(*others)
     crowd.service_id = "crowd"
@@ -134,7 +134,7 @@ def test_no_stage_is_skipped_where_a_path_is_probed_rarely():
     assert any("t2" in table.verdicts.lost_servers for table in node.applied)
 
 
-def test_a_node_that_stands_still_blames_nobody_and_checks_its_own_connections(monkeypatch):
+def test_a_stalled_node_declares_no_peer_lost_and_checks_its_own_connections(monkeypatch):
     node = Node(replicas(), silent=["there"])
     sleep = asyncio.sleep
 

@@ -20,7 +20,7 @@ A, B, C, D, E = (IPv4Address(f"10.0.1.{number}") for number in range(1, 6))
 LOOPBACK = IPv4Address("127.0.0.1")
 
 
-async def test_a_target_answers_at_any_of_its_addresses_and_to_either_kind_of_request():
+async def test_ping_counts_an_echo_or_timestamp_reply_from_any_address_of_a_target():
     peers = {
         str(B): {TIMESTAMP: TIMESTAMP_REPLY},
         str(C): {ECHO: UNREACHABLE},
@@ -36,7 +36,7 @@ async def test_a_target_answers_at_any_of_its_addresses_and_to_either_kind_of_re
     assert sock.asked.count(str(E)) == 1
 
 
-async def test_an_echo_is_answered_for_each_size_and_nobody_waits_after_the_last_answer(monkeypatch):
+async def test_echo_probes_every_size_and_returns_right_after_the_last_reply(monkeypatch):
     monkeypatch.setattr(probes, "ROUNDS_SECONDS", [3600])
     requested = [(A, probes.ECHO_BYTES_MIN), (A, 1450), (B, 1450)]
 

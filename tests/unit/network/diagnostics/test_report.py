@@ -44,7 +44,7 @@ numbers = st.integers(min_value=0, max_value=20)
     per_node=st.lists(numbers, max_size=6),
     seed=st.integers(),
 )
-def test_every_node_is_tried_from_every_network_and_no_more_than_so_many(
+def test_probe_pairs_cover_every_node_on_every_network_within_the_limit(
     own: list[int], per_node: list[int], seed: int
 ) -> None:
     sources = {"n1": [IPv4Address(number) for number in own], "n2": [IPv4Address(9_999)]}
@@ -160,7 +160,7 @@ async def report_of(
     )
 
 
-async def test_tasks_that_take_connections_are_asked_with_small_packets_and_with_full_ones(
+async def test_remote_serving_tasks_are_probed_with_packets_up_to_the_mtu(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     report = await report_of(Kernel({REMOTE: 1450}), monkeypatch)
@@ -171,7 +171,7 @@ async def test_tasks_that_take_connections_are_asked_with_small_packets_and_with
     assert [(each.network_id, list(each.addresses)) for each in report.networks] == [("n1", [str(OWN)])]
 
 
-async def test_containers_with_addresses_of_both_families_are_asked_by_both(
+async def test_dual_stack_containers_are_probed_over_ipv4_and_ipv6(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     report = await report_of(Kernel({REMOTE: 1450, REMOTE6: 84}), monkeypatch, has_ipv6=True)
@@ -182,7 +182,7 @@ async def test_containers_with_addresses_of_both_families_are_asked_by_both(
     ]
 
 
-async def test_it_is_found_out_how_large_packets_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_largest_packet_size_that_passes_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     report = await report_of(Kernel({REMOTE: 1250}), monkeypatch)
 
     (probe,) = report.probes
@@ -203,7 +203,7 @@ async def test_tcp_is_reported_where_echo_requests_pass_unless_it_could_not_be_t
     assert not silent.HasField("tcp_answered")
 
 
-async def test_a_node_is_reached_when_it_answers_in_any_way(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_report_says_whether_each_other_node_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
     kernel = Kernel({IPv4Address("192.0.2.2"): 1500})
     assert [(n.node_id, n.answered) for n in (await report_of(kernel, monkeypatch)).nodes] == [
         ("there", True)
@@ -215,7 +215,9 @@ async def test_a_node_is_reached_when_it_answers_in_any_way(monkeypatch: pytest.
     assert [probe.answered for probe in report.probes] == [False]
 
 
-async def test_names_are_asked_for_in_every_container(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_names_of_the_examined_service_are_resolved_from_its_containers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     kernel = Kernel({})
     report = await report_of(kernel, monkeypatch)
     of_another = await report_of(kernel, monkeypatch, service_id="another")
@@ -227,7 +229,7 @@ async def test_names_are_asked_for_in_every_container(monkeypatch: pytest.Monkey
     assert not of_another.names
 
 
-async def test_it_is_said_which_resolver_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_dns_error_names_the_resolver_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     kernel = Kernel({}, {"web": "no answer", "tasks.web": "no answer"})
     neither = await report_of(kernel, monkeypatch)
     kernel.names, kernel.engine_responds = {"web": ["10.0.1.2"]}, False
@@ -237,7 +239,7 @@ async def test_it_is_said_which_resolver_does_not_answer(monkeypatch: pytest.Mon
     assert engines.names[0].error == "the engine's resolver fails (no answer), but the node's works"
 
 
-async def test_faults_are_told_with_their_place(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_faults_are_reported_with_their_network_and_address(monkeypatch: pytest.MonkeyPatch) -> None:
     fdb = Difference("fdb", "no FDB entry")
     lost = Difference("attachment", f"the interface of {MAC_OF_OWN} is gone")
     of_another = Difference("attachment", "the interface of 02:42:0a:00:01:63 is gone")
@@ -266,7 +268,7 @@ async def test_faults_are_told_with_their_place(monkeypatch: pytest.MonkeyPatch)
         (NotFound("not open"), "not open"),
     ],
 )
-async def test_a_container_that_has_just_ended_stops_nothing(
+async def test_a_container_that_has_just_ended_fails_its_probe_but_not_the_report(
     monkeypatch: pytest.MonkeyPatch, error: Exception, said: str
 ) -> None:
     async def gone(work: Callable[[], Any]) -> Any:
@@ -294,7 +296,7 @@ async def test_a_container_that_has_just_ended_stops_nothing(
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="raw sockets need root")
 @pytest.mark.parametrize("local", [IPv4Address("127.0.0.1"), IPv6Address("::1")], ids=["ipv4", "ipv6"])
-async def test_echo_requests_are_answered_by_who_is_there_up_to_what_the_interface_carries(
+async def test_echo_to_a_local_address_succeeds_unless_the_packet_exceeds_the_mtu(
     monkeypatch: pytest.MonkeyPatch, local: Address
 ) -> None:
     monkeypatch.setattr(probes, "ROUNDS_SECONDS", (0.2,))
@@ -307,7 +309,9 @@ async def test_echo_requests_are_answered_by_who_is_there_up_to_what_the_interfa
 
 
 @pytest.mark.integration
-async def test_names_are_resolved_and_failures_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_resolve_returns_the_addresses_or_the_failure_of_each_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     port = free_port(socket.SOCK_DGRAM)
     monkeypatch.setattr(probes, "_DNS_PORT", port)
     monkeypatch.setattr(probes, "ROUNDS_SECONDS", (0.1, 1.0))

@@ -16,24 +16,24 @@ def addresses(name, asking=BOTH, table=TABLE):
     return None if found is None else tuple(map(str, found.addresses))
 
 
-def test_a_service_is_called_by_its_name_and_its_aliases() -> None:
+def test_a_service_resolves_by_its_name_and_its_aliases() -> None:
     for name in ("web", "www", "shop", "WEB"):
         assert addresses(name) == (str(VIP),)
 
 
-def test_tasks_leads_to_every_replica_also_by_an_alias() -> None:
+def test_the_tasks_prefix_resolves_to_every_replica_by_service_name_or_alias() -> None:
     assert addresses("tasks.web") == (str(FIRST), str(SECOND))
     assert addresses("tasks.www") == (str(FIRST), str(SECOND))
 
 
-def test_a_service_without_a_virtual_ip_leads_to_its_tasks() -> None:
+def test_a_service_without_a_virtual_ip_resolves_to_its_tasks() -> None:
     assert addresses("cache") == ("10.0.2.9",)
     found = TABLE.lookup(TABLE.dns_client(BOTH), "cache")
     assert found is not None
     assert found.rotates
 
 
-def test_a_task_is_called_by_its_own_names() -> None:
+def test_a_task_resolves_by_its_own_names() -> None:
     assert addresses("web.2.bbb") == (str(SECOND),)
     assert addresses("host-b") == (str(SECOND),)
     assert addresses("shell") == ("10.0.2.7",)
@@ -49,7 +49,7 @@ def test_a_service_keeps_its_name_also_if_its_tasks_have_it_as_their_hostname() 
             assert addresses("db", {"n": asking}, table) == (str(VIP),)
 
 
-def test_a_name_with_its_network_asks_that_network_only() -> None:
+def test_a_name_with_a_network_suffix_resolves_only_on_that_network() -> None:
     assert addresses("web.front") == (str(VIP),)
     assert addresses("tasks.web.FRONT") == (str(FIRST), str(SECOND))
     assert addresses("web.back") is None
@@ -68,7 +68,7 @@ def test_a_service_that_nobody_serves_still_has_its_name() -> None:
     assert table.lookup(DnsClient(("n",)), "other") is None
 
 
-def test_an_alias_that_services_share_leads_to_all_of_them() -> None:
+def test_a_shared_alias_resolves_to_all_its_services() -> None:
     blue = NamedService("blue", aliases=("app",), virtual_ips=(FIRST,))
     green = NamedService("green", aliases=("app",), virtual_ips=(SECOND,))
 
@@ -78,7 +78,7 @@ def test_an_alias_that_services_share_leads_to_all_of_them() -> None:
     assert table.lookup(DnsClient(("n",)), "blue") == Addresses((FIRST,))
 
 
-def test_addresses_are_called_by_task_or_service_and_network() -> None:
+def test_a_reverse_lookup_returns_the_task_or_service_name_with_its_network() -> None:
     assert TABLE.reverse(TABLE.dns_client(BOTH), SECOND) == "web.2.bbb.front"
     assert TABLE.reverse(TABLE.dns_client(BOTH), VIP) == "web.front"
     assert TABLE.reverse(TABLE.dns_client(BOTH), ip_address("10.9.9.9")) is None
@@ -97,7 +97,7 @@ def task(name, address):
     return NamedTask((name,), (address,))
 
 
-def test_a_short_name_leads_to_the_askers_own_stack_on_whatever_network_that_is():
+def test_a_short_name_resolves_to_the_clients_own_stack_on_any_network():
     shared = NamedNetwork(
         "n-proxy",
         "a-proxy",

@@ -56,14 +56,14 @@ def test_a_name_is_answered_with_its_virtual_ip_for_five_seconds() -> None:
     assert (response.rr[0].ttl, response.header.aa, response.header.rcode) == (5, 1, RCODE.NOERROR)
 
 
-def test_the_question_comes_back_as_it_was_written() -> None:
+def test_the_response_preserves_the_case_of_the_query_name() -> None:
     response = send_request("tAsKs.WeB")
 
     assert str(response.q.qname) == "tAsKs.WeB."
     assert len(response.rr) == 2
 
 
-def test_equal_addresses_take_turns_in_coming_first() -> None:
+def test_the_order_of_addresses_varies_between_responses() -> None:
     of = responder()
 
     firsts = {values(send_request("tasks.web", of=of))[0] for _ in range(40)}
@@ -91,13 +91,13 @@ def test_addresses_are_answered_with_names() -> None:
     assert values(send_request("2.1.0.10.IN-ADDR.arpa", "PTR")) == ["web.front."]
 
 
-def test_what_no_network_knows_is_for_somebody_upstream() -> None:
+def test_unknown_names_are_forwarded_upstream() -> None:
     for name, kind in (("example.com", "A"), ("9.9.9.10.in-addr.arpa", "PTR"), ("x.ip6.arpa", "PTR")):
         response = responder().respond(bytes(DNSRecord.question(name, kind).pack()), SCOPE, over_tcp=False)
         assert isinstance(response, ForwardQuery) and response.bytes_max == 512
 
 
-def test_before_the_first_table_nothing_is_denied() -> None:
+def test_queries_get_servfail_before_the_first_table() -> None:
     assert send_request("web", of=responder(None)).header.rcode == RCODE.SERVFAIL
 
 
@@ -121,7 +121,7 @@ def test_an_answer_that_does_not_fit_asks_for_tcp() -> None:
     assert send_request("big", of=of, edns=1232).header.tc == 1
 
 
-def test_a_client_that_does_not_ask_over_tcp_is_told_as_much_as_fits() -> None:
+def test_a_udp_response_holds_as_many_records_as_fit_in_512_bytes() -> None:
     of = responder(many(100))
 
     # A header and the question take 21 of 512 bytes, an IPv4 address 16, an IPv6 address 28.
@@ -130,14 +130,14 @@ def test_a_client_that_does_not_ask_over_tcp_is_told_as_much_as_fits() -> None:
     assert len(set(values(send_request("big", "ANY", of=of)))) == 22
 
 
-def test_a_client_that_takes_more_is_given_more() -> None:
+def test_edns_allows_a_larger_udp_response() -> None:
     of = responder(many(60))
 
     assert send_request("big", of=of).header.tc == 1
     assert len(values(send_request("big", of=of, edns=4096))) == 60
 
 
-def test_each_of_two_clients_hears_of_its_own_networks() -> None:
+def test_a_client_resolves_only_names_of_its_own_networks() -> None:
     of = responder()
     query = bytes(DNSRecord.question("web").pack())
 
@@ -145,13 +145,13 @@ def test_each_of_two_clients_hears_of_its_own_networks() -> None:
     assert isinstance(of.respond(query, {"n-back": SCOPE["n-back"]}, over_tcp=False), ForwardQuery)
 
 
-def test_answers_are_not_answered() -> None:
+def test_a_response_packet_is_ignored() -> None:
     packet = bytearray(DNSRecord(DNSHeader(qr=1)).pack())
 
     assert responder().respond(bytes(packet), SCOPE, over_tcp=False) is None
 
 
-def test_a_question_that_is_none_is_told_so() -> None:
+def test_unsupported_queries_get_formerr_or_notimp() -> None:
     two = DNSRecord.question("web")
     two.add_question(DNSRecord.question("cache").q)
     update = DNSRecord(DNSHeader(opcode=5, qr=0), q=DNSRecord.question("web").q)
@@ -164,7 +164,7 @@ def test_a_question_that_is_none_is_told_so() -> None:
 
 
 @given(st.binary(max_size=600))
-def test_garbage_never_breaks_it(packet: bytes) -> None:
+def test_random_bytes_raise_no_exception(packet: bytes) -> None:
     responder().respond(packet, SCOPE, over_tcp=False)
 
 
@@ -174,7 +174,7 @@ def test_garbage_never_breaks_it(packet: bytes) -> None:
     name=st.sampled_from(["web", "tasks.web.front", "4.1.0.10.in-addr.arpa"]),
     kind=st.sampled_from(list(QTYPE.reverse)),
 )
-def test_a_damaged_question_never_breaks_it(position: int, value: int, name: str, kind: str) -> None:
+def test_a_corrupted_query_raises_no_exception(position: int, value: int, name: str, kind: str) -> None:
     packet = bytearray(DNSRecord.question(name, kind).pack())
     packet[position % len(packet)] = value
 

@@ -152,7 +152,7 @@ async def test_names_are_answered_over_udp_and_tcp() -> None:
     assert (counts.answered, counts.forwarded) == (3, 0)
 
 
-async def test_other_names_are_asked_upstream() -> None:
+async def test_other_names_are_forwarded_upstream() -> None:
     async with upstream_server(Elsewhere()) as nameserver, resolver([nameserver]) as (counts, port):
         first = await over_udp(port, "example.com")
         (second,) = await over_tcp(port, "example.com")
@@ -162,7 +162,7 @@ async def test_other_names_are_asked_upstream() -> None:
     assert counts.forwarded == 2
 
 
-async def test_names_of_the_cluster_never_leave_it() -> None:
+async def test_cluster_names_are_never_forwarded_upstream() -> None:
     elsewhere = Elsewhere()
     async with upstream_server(elsewhere) as nameserver, resolver([nameserver]) as (_, port):
         await over_udp(port, "web", "AAAA")
@@ -182,7 +182,7 @@ async def test_the_next_nameserver_is_asked_when_one_is_silent() -> None:
     assert [str(r.rdata) for r in response.rr] == ["192.0.2.1"]
 
 
-async def test_a_question_that_nobody_answers_fails_and_is_not_denied() -> None:
+async def test_a_query_gets_servfail_if_no_upstream_server_responds() -> None:
     async with (
         upstream_server(Elsewhere(answers=False)) as silent,
         resolver([silent], try_seconds=0.1) as (_, port),
@@ -192,7 +192,7 @@ async def test_a_question_that_nobody_answers_fails_and_is_not_denied() -> None:
         assert (await over_udp(port, "example.com")).header.rcode == RCODE.SERVFAIL
 
 
-async def test_an_answer_to_another_question_is_not_believed() -> None:
+async def test_an_upstream_response_with_the_wrong_id_is_ignored() -> None:
     async with (
         upstream_server(Elsewhere(wrong_id_first=True)) as nameserver,
         resolver([nameserver]) as (_, port),

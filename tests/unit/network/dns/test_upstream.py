@@ -38,7 +38,7 @@ def _answer(query: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("over_tcp", [False, True])
-async def test_questions_go_out_from_the_sockets_that_are_given(over_tcp: bool) -> None:
+async def test_queries_are_sent_from_the_supplied_sockets(over_tcp: bool) -> None:
     seen: list[str] = []
 
     async def response(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -65,7 +65,7 @@ def a_port(
     return Forward("udp", 53, targets, host_address=address, preserves_source=preserves_source)
 
 
-async def test_queries_to_a_resolver_outside_go_on_while_a_port_of_that_number_changes(node: Node) -> None:
+async def test_outbound_dns_flows_survive_publishing_and_unpublishing_port_53(node: Node) -> None:
     query, published = Flow(RESOLVER, RESOLVER), Flow(HOST, PLACE, client_port=40001)
     before = Flow(HOST, HOST, client_port=40002)
     node.host.there = {query, published, before}
@@ -79,7 +79,7 @@ async def test_queries_to_a_resolver_outside_go_on_while_a_port_of_that_number_c
     assert node.host.there == {query}
 
 
-async def test_flows_to_an_address_leave_a_port_that_is_published_on_another_one_now(node: Node) -> None:
+async def test_flows_are_deleted_when_their_port_moves_to_another_host_address(node: Node) -> None:
     await node.publish(a_port(TASK))
     node.host.there = {Flow(HOST, PLACE)}
 
@@ -88,7 +88,7 @@ async def test_flows_to_an_address_leave_a_port_that_is_published_on_another_one
     assert node.host.there == set()
 
 
-async def test_flows_to_a_task_go_on_until_its_port_or_the_source_that_it_sees_changes(node: Node) -> None:
+async def test_flows_to_a_task_are_kept_until_its_target_port_or_the_source_mode_changes(node: Node) -> None:
     flow = Flow(PLACE, str(TASK[0]))
     await node.publish(a_port(TASK))
     node.inside.there = {flow}

@@ -38,7 +38,7 @@ class Firewall:
         return self.rules
 
 
-def test_engine_that_starts_after_the_daemon_has_its_users_refusals_hold(
+def test_jump_to_docker_user_chain_is_added_if_the_engine_starts_after_the_daemon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     firewall, generation = Firewall(), 1

@@ -53,7 +53,7 @@ def test_a_task_from_before_an_update_serves_at_its_own_target_port() -> None:
     assert port.targets == ((IPv4Address("10.0.0.5"), 81), (IPv4Address("10.0.0.6"), 80))
 
 
-def test_a_task_serves_its_target_port_whatever_that_was_published_as_when_it_was_made() -> None:
+def test_a_task_stays_a_backend_when_its_target_port_is_published_under_new_numbers() -> None:
     # An older manager sends what the task was made with.
     older = a_task("10.0.0.5", pb.ENDPOINT_STATE_ACTIVE, a_port(8080, 80))
     service = pb.ServiceEndpoints(ports=[a_port(8081, 80), a_port(8082, 80)], endpoints=[older])
@@ -63,7 +63,7 @@ def test_a_task_serves_its_target_port_whatever_that_was_published_as_when_it_wa
     assert targets == dict.fromkeys(("8081/tcp", "8082/tcp"), ((IPv4Address("10.0.0.5"), 80),))
 
 
-def test_ports_keep_what_they_ask_for_and_only_routed_ones_that_have_a_number_count() -> None:
+def test_only_numbered_ingress_ports_are_forwarded_and_they_keep_their_options() -> None:
     service = pb.ServiceEndpoints(
         ports=[
             a_port(8080, host_ip="192.0.2.1", source=pb.PORT_SOURCE_PRESERVE),

@@ -28,7 +28,7 @@ LOCAL = "127.93.0.1"
 
 
 @pytest.mark.parametrize(("ports", "needed"), [([PLAIN], False), ([PLAIN, ASKS], True)])
-def test_ways_back_are_there_before_a_service_that_asks_has_its_first_task(
+def test_return_paths_exist_before_a_source_preserving_service_has_a_task(
     ports: list[pb.PortConfig], needed: bool
 ) -> None:
     services = [pb.ServiceEndpoints(ports=[PLAIN]), pb.ServiceEndpoints(ports=ports)]
@@ -47,7 +47,7 @@ class Embedded:
 
 
 @pytest.mark.parametrize(("why_not", "published"), [("", []), ("no nftables", ["web"])])
-async def test_what_the_kernel_cannot_publish_this_process_does(
+async def test_the_embedded_proxy_publishes_ports_only_if_the_kernel_cannot(
     monkeypatch: pytest.MonkeyPatch, why_not: str, published: list[str]
 ) -> None:
     async def choose_backend(desired) -> tuple[PortBackend | None, str]:
@@ -135,7 +135,7 @@ async def test_a_change_of_one_service_does_not_cost_reading_all(monkeypatch: py
     assert read == ["web", "api", "api", "web"]
 
 
-async def test_a_node_behind_a_router_asks_its_ports_at_an_address_that_it_has(
+async def test_a_node_behind_nat_probes_its_ports_at_a_local_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     requested: list[tuple[str, int]] = []

@@ -95,7 +95,7 @@ async def test_the_host_mode_port_of_an_old_task_is_no_conflict():
         assert await publishes(reservation, port(number))
 
 
-async def test_a_port_of_another_node_s_address_is_withheld_but_no_problem(reservation):
+async def test_a_port_on_another_nodes_address_is_skipped_without_reporting_a_conflict(reservation):
     with program("0.0.0.0") as number:
         assert not await publishes(reservation, port(number, "192.0.2.1"))
 
@@ -103,7 +103,9 @@ async def test_a_port_of_another_node_s_address_is_withheld_but_no_problem(reser
 
 
 @pytest.mark.parametrize("is_awaited", [False, True])
-async def test_a_program_has_time_to_restart_unless_a_user_waits(reservation, monkeypatch, is_awaited):
+async def test_a_port_that_a_host_program_frees_is_published_after_a_delay_unless_a_user_waits(
+    reservation, monkeypatch, is_awaited
+):
     with program() as number:
         await publishes(reservation, port(number))
     assert not await publishes(reservation, port(number))
@@ -119,7 +121,7 @@ async def test_a_program_has_time_to_restart_unless_a_user_waits(reservation, mo
 
 
 @pytest.mark.parametrize("was_served", [False, True])
-async def test_a_port_stays_with_whoever_had_it_through_restarts_and_reboots(tmp_path, was_served):
+async def test_the_owner_of_a_contested_port_is_remembered_across_restarts_and_reboots(tmp_path, was_served):
     with program() as number, ExitStack() as stack:
         upgraded = [port(number)] if was_served else []
         for last_table in (upgraded, [port(number)], []):

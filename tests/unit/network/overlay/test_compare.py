@@ -86,7 +86,7 @@ def neighbour_entry(address: bytes, mac: bytes, state: int = PERMANENT) -> Entry
     drift=some.booleans(),
     found=some.dictionaries(macs, some.lists(addresses, min_size=1, max_size=3, unique=True)),
 )
-def test_forwarding_becomes_exactly_what_is_wanted_from_anything(
+def test_the_fdb_converges_to_the_desired_entries_from_any_state(
     wanted: dict[bytes, bytes], drift: bool, found: Table
 ) -> None:
     present = [forwarding_entry(mac, vtep) for mac, vteps in found.items() for vtep in vteps]
@@ -98,7 +98,7 @@ def test_forwarding_becomes_exactly_what_is_wanted_from_anything(
 
 
 @given(wanted=neighbours, drift=some.booleans(), found=neighbours)
-def test_neighbours_become_exactly_what_is_wanted_from_anything(
+def test_neighbours_converge_to_the_desired_entries_from_any_state(
     wanted: dict[bytes, bytes], drift: bool, found: dict[bytes, bytes]
 ) -> None:
     present = [neighbour_entry(address, mac) for address, mac in found.items()]
@@ -109,7 +109,7 @@ def test_neighbours_become_exactly_what_is_wanted_from_anything(
 
 
 @given(wanted=neighbours, found=neighbours)
-def test_every_difference_under_a_wish_that_stays_is_drift(
+def test_every_difference_counts_as_drift_if_the_desired_state_is_unchanged(
     wanted: dict[bytes, bytes], found: dict[bytes, bytes]
 ) -> None:
     present = [neighbour_entry(address, mac) for address, mac in found.items()]
@@ -120,7 +120,7 @@ def test_every_difference_under_a_wish_that_stays_is_drift(
 
 @settings(max_examples=200)
 @given(staying=peers, going=peers, coming=peers)
-def test_the_short_way_ends_where_the_long_one_does(
+def test_an_incremental_peer_update_gives_the_same_tables_as_a_full_sync(
     staying: frozenset[OverlayPeer], going: frozenset[OverlayPeer], coming: frozenset[OverlayPeer]
 ) -> None:
     before, after = staying | going, staying | coming

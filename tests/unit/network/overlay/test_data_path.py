@@ -42,7 +42,7 @@ def test_an_interface_or_its_address_gives_the_address_and_the_mtu(started, conf
         (str(ADDRESS), {"addresses": []}, "no interface has the data path address 10.8.0.2"),
     ],
 )
-def test_while_the_path_is_away_nothing_is_sent_and_a_new_daemon_knows_it_too(
+def test_an_unavailable_data_path_has_no_source_address_even_after_a_daemon_restart(
     host, started, configured, change, error
 ):
     path = started(configured)
@@ -58,7 +58,7 @@ def test_while_the_path_is_away_nothing_is_sent_and_a_new_daemon_knows_it_too(
     assert (path.source, path.error) == (ADDRESS, "")
 
 
-def test_an_interface_that_never_was_there_has_no_address_whatever_another_one_had(started):
+def test_a_missing_interface_does_not_inherit_the_saved_address_of_another_interface(started):
     started("wg0")
 
     path = started("wg1")
@@ -67,7 +67,7 @@ def test_an_interface_that_never_was_there_has_no_address_whatever_another_one_h
     assert path.described() == pb.DataPath(interface="wg1")
 
 
-def test_an_address_that_never_was_here_is_that_of_a_router(started):
+def test_an_address_that_was_never_local_is_treated_as_a_nat_address(started):
     path = started("192.0.2.1")
 
     assert (path.address, path.source, path.error) == (IPv4Address("192.0.2.1"), None, "")

@@ -91,7 +91,7 @@ def assert_readable(nodes: Sequence[Node]) -> None:
 @pytest.mark.integration
 @settings(max_examples=60, deadline=None)
 @given(st.data())
-def test_at_every_moment_everybody_reads_everybody_in_whatever_order_they_hear_of_keys(
+def test_all_nodes_can_decrypt_each_other_whatever_the_order_in_which_they_get_new_keys(
     data: st.DataObject,
 ) -> None:
     nodes = [Node(own, (ONE, TWO, THREE)) for own in (ONE, TWO, THREE)]
@@ -119,7 +119,7 @@ def test_at_every_moment_everybody_reads_everybody_in_whatever_order_they_hear_o
         assert node.steps(reported[-1], settle=True) == []
 
 
-def test_the_first_keys_can_be_sent_with_at_once_and_later_ones_have_been_known_for_a_change() -> None:
+def test_every_key_after_the_first_is_distributed_one_rotation_before_it_becomes_primary() -> None:
     found = generations(4)
 
     assert [(keys.primary, sorted(keys.secrets)) for keys in found] == [
@@ -144,7 +144,7 @@ def test_no_two_senders_have_the_same_spi(
     assert (spi_of(one, clock) == spi_of(other, clock + later)) == (one == other and later == 0)
 
 
-def test_spis_that_are_nobodys_are_not_used() -> None:
+def test_reserved_spis_are_not_used() -> None:
     assert spi_of(IPv4Address("32.0.0.5"), 7) == 256 + 5
 
 
@@ -158,7 +158,7 @@ def test_every_direction_and_clock_has_a_key_of_its_own() -> None:
     assert state_of(ONE, TWO, 1, SECRET) == states[0]
 
 
-def test_reading_comes_before_sending_and_a_key_that_is_replaced_stays_until_the_next_look() -> None:
+def test_inbound_keys_are_added_first_and_the_old_outbound_key_stays_until_the_next_sync() -> None:
     node, keys = Node(ONE, (ONE, TWO)), generations(3)
     for step in node.steps(keys[1], settle=True):
         for change in step.changes:
@@ -178,7 +178,7 @@ def test_reading_comes_before_sending_and_a_key_that_is_replaced_stays_until_the
     assert last.text == f"an unexpected key for {state_of(ONE, TWO, 2, keys[1].secrets[2])}"
 
 
-def test_another_key_in_a_states_place_is_replaced_and_one_that_the_kernel_hides_is_not() -> None:
+def test_an_xfrm_state_with_a_wrong_key_is_replaced_but_one_with_a_hidden_key_is_not() -> None:
     state = state_of(ONE, TWO, 1, SECRET)
     other, hidden = (State(ONE, TWO, state.spi, key) for key in (bytes([1] * 36), bytes(36)))
 
@@ -192,7 +192,7 @@ def test_another_key_in_a_states_place_is_replaced_and_one_that_the_kernel_hides
     assert state_steps(DesiredStates([], [state]), None, [hidden], settle=True) == []
 
 
-def test_a_key_is_worn_when_half_of_what_can_be_sent_with_it_was_sent_to_somebody() -> None:
+def test_a_key_is_due_for_rotation_once_half_its_sequence_numbers_to_one_peer_are_used() -> None:
     keys = EncryptionKeys(2, {1: SECRET, 2: SECRET, 3: SECRET})
     desired = desired_states(Peering(ONE, frozenset([TWO, THREE]), keys))
     fresh, other = desired.sending
@@ -203,7 +203,7 @@ def test_a_key_is_worn_when_half_of_what_can_be_sent_with_it_was_sent_to_somebod
     assert use_of(keys, desired, [replace(desired.reading[0], sent=1 << 32)]) == KeyUse(3, 0)
 
 
-def test_both_directions_are_required_and_what_is_not_wanted_goes() -> None:
+def test_inbound_and_outbound_policies_are_installed_and_other_policies_removed() -> None:
     incoming, outgoing = Policy(False, 4793), Policy(True, 4793)
 
     assert policy_steps([(incoming, True), (outgoing, True)], drift=True) == []

@@ -69,7 +69,7 @@ async def node(tmp_path, monkeypatch):
     return made
 
 
-async def test_the_share_comes_first_and_no_address_is_offered_twice(node, monkeypatch):
+async def test_addresses_of_the_nodes_share_are_offered_first_and_none_twice(node, monkeypatch):
     monkeypatch.setattr(address_book, "OFFER_SECONDS", 1000.0)
 
     assert [await node.choose(), await node.choose()] == SHARED
@@ -120,7 +120,7 @@ async def test_a_recalled_address_is_released_when_it_is_unused_and_never_used_a
     assert await node.choose() == SHARED[1]
 
 
-async def test_nothing_is_released_that_the_engines_own_ipam_would_give_out(node):
+async def test_no_address_is_released_that_the_engines_own_ipam_could_assign(node):
     node.may_shrink = False
 
     await node.tell(recalled=SHARED)

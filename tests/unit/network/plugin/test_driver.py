@@ -33,7 +33,7 @@ def remembered(node: Node) -> list[Any]:
     return list(json.loads(node.state.read_text())["joined"])
 
 
-async def test_a_container_is_plugged_in_as_the_table_and_the_engine_say(node: Node) -> None:
+async def test_a_container_is_plugged_in_on_join_and_unplugged_after_leave_and_detach(node: Node) -> None:
     plane = await node.plane()
     await plane.apply(make_table())
     await node.attached(plane)
@@ -83,7 +83,7 @@ async def test_join_waits_while_its_network_is_just_being_removed(
     assert await joining[0] == "swl1"
 
 
-async def test_who_is_detached_while_it_waits_for_its_network_is_not_plugged_in(node: Node) -> None:
+async def test_join_fails_if_the_endpoint_is_detached_while_it_waits_for_its_network(node: Node) -> None:
     plane = await node.plane()
     await node.attached(plane)
     joining = asyncio.create_task(node.join(plane))
@@ -97,7 +97,7 @@ async def test_who_is_detached_while_it_waits_for_its_network_is_not_plugged_in(
     assert node.overlays.plugged == set()
 
 
-async def test_a_container_that_is_plugged_in_while_it_is_detached_leaves_nothing(
+async def test_a_join_that_races_with_a_detach_leaves_no_attachment(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plane = await node.plane()
@@ -118,7 +118,7 @@ async def test_a_container_that_is_plugged_in_while_it_is_detached_leaves_nothin
     assert not plane._sandboxes._by_path
 
 
-async def test_a_container_that_is_connected_again_has_one_place(node: Node) -> None:
+async def test_a_reconnected_container_keeps_only_its_new_endpoint(node: Node) -> None:
     plane = await node.plane()
     await plane.apply(make_table())
     await node.attached(plane)
@@ -161,7 +161,7 @@ async def test_join_without_any_manager_is_refused_in_time(
         await node.join(plane)
 
 
-async def test_a_successor_knows_the_containers_of_its_predecessor(node: Node) -> None:
+async def test_attachments_survive_a_daemon_restart(node: Node) -> None:
     first = await node.plane()
     await first.apply(make_table())
     await node.attached(first)
@@ -175,7 +175,7 @@ async def test_a_successor_knows_the_containers_of_its_predecessor(node: Node) -
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"networks": {}, "joined": [{"x": 1}]}', "\0" * 64])
-async def test_damaged_notes_are_begun_anew(node: Node, content: str) -> None:
+async def test_a_damaged_attachments_file_is_replaced(node: Node, content: str) -> None:
     node.state.write_text(content)
 
     plane = await node.plane()
@@ -184,7 +184,7 @@ async def test_damaged_notes_are_begun_anew(node: Node, content: str) -> None:
     assert [each["endpoint"] for each in remembered(node)] == ["e1"]
 
 
-async def test_a_container_that_vanished_unsaid_is_forgotten(node: Node) -> None:
+async def test_an_attachment_whose_sandbox_has_vanished_is_removed_after_a_restart(node: Node) -> None:
     first = await node.plane()
     await first.apply(make_table())
     await node.attached(first)
@@ -197,7 +197,7 @@ async def test_a_container_that_vanished_unsaid_is_forgotten(node: Node) -> None
     assert node.overlays.plugged == set()
 
 
-async def test_what_was_not_made_by_the_cluster_is_not_plugged_in(node: Node) -> None:
+async def test_networks_and_endpoints_unknown_to_the_cluster_are_refused(node: Node) -> None:
     plane = await node.plane()
     await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
 
@@ -211,7 +211,7 @@ async def test_what_was_not_made_by_the_cluster_is_not_plugged_in(node: Node) ->
     await plane.driver.detach("e1")
 
 
-async def test_what_a_daemon_before_ipv6_noted_is_taken_over(node: Node) -> None:
+async def test_an_attachments_file_from_before_ipv6_support_is_loaded(node: Node) -> None:
     joined = {
         "endpoint": "e1",
         "network_id": "n1",
@@ -246,7 +246,9 @@ def guest_table(*services: pb.ServiceEndpoints, share: str = "10.0.1.8/29") -> E
     return EndpointTable(services, {"n1": network}, make_table().nodes)
 
 
-async def test_a_guest_may_not_have_an_ipv6_address_of_others(node: Node) -> None:
+async def test_a_standalone_container_needs_a_manager_for_an_ipv6_address_outside_the_nodes_range(
+    node: Node,
+) -> None:
     table = guest_table()
     table.networks["n1"].ipam_options.configs.add(subnet="fd00:1::/64")
     plane = await node.plane()
@@ -269,7 +271,7 @@ async def test_a_guest_may_not_have_an_ipv6_address_of_others(node: Node) -> Non
         (guest_table(share="10.0.1.16/29"), "needs a manager to get address 10.0.1.9"),
     ],
 )
-async def test_a_guest_that_may_not_have_its_address_is_refused(
+async def test_a_standalone_container_with_a_disallowed_address_is_refused(
     node: Node, table: EndpointTable, reason: str
 ) -> None:
     plane = await node.plane()
@@ -282,7 +284,7 @@ async def test_a_guest_that_may_not_have_its_address_is_refused(
     assert plane.guests() == []
 
 
-async def test_a_guest_is_plugged_in_when_the_managers_know_of_it(node: Node) -> None:
+async def test_join_of_a_standalone_container_waits_until_it_is_in_the_endpoint_table(node: Node) -> None:
     plane = await node.plane(lambda: changes.append(plane.guests()))
     changes: list[Sequence[pb.Guest]] = []
     await plane.apply(guest_table())
@@ -302,7 +304,7 @@ async def test_a_guest_is_plugged_in_when_the_managers_know_of_it(node: Node) ->
     assert changes[-1] == []
 
 
-async def test_a_guest_joins_late_without_a_manager_and_is_remembered(
+async def test_without_a_manager_a_standalone_container_joins_after_a_timeout_and_is_saved(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(driver, "KNOWN_TIMEOUT_SECONDS", 0.05)
@@ -317,7 +319,9 @@ async def test_a_guest_joins_late_without_a_manager_and_is_remembered(
     assert [standalone.address for standalone in successor.guests()] == ["10.0.1.9/24"]
 
 
-async def test_who_gets_the_address_of_a_container_that_vanished_unsaid_keeps_it(node: Node) -> None:
+async def test_detaching_a_stale_endpoint_does_not_unplug_the_container_that_reuses_its_address(
+    node: Node,
+) -> None:
     plane = await node.plane()
     await plane.apply(guest_table(make_service(make_endpoint("t1", "here", "10.0.1.9"), vip="")))
     await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
@@ -332,7 +336,7 @@ async def test_who_gets_the_address_of_a_container_that_vanished_unsaid_keeps_it
     assert [standalone.endpoint_id for standalone in plane.guests()] == ["e2"]
 
 
-async def test_a_guest_that_leaves_before_its_names_are_set_up_is_left_without_them(
+async def test_a_sandbox_that_opens_after_its_standalone_container_has_left_is_cleared_again(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     has_left = asyncio.Event()

@@ -100,7 +100,7 @@ async def test_engine_learns_that_it_is_a_network_driver(engine: Engine) -> None
     assert (await engine.post("NetworkDriver.GetCapabilities", b""))["Scope"] == "local"
 
 
-async def test_a_network_is_told_with_its_options(engine: Engine) -> None:
+async def test_create_network_passes_the_generic_options_to_the_driver(engine: Engine) -> None:
     options = {
         "com.docker.network.generic": {"swarmlet.network": "abc"},
         "com.docker.network.enable_ipv6": False,
@@ -112,7 +112,7 @@ async def test_a_network_is_told_with_its_options(engine: Engine) -> None:
     assert engine.host.calls == [("network", "n1", {"swarmlet.network": "abc"})]
 
 
-async def test_an_endpoint_gets_its_hardware_address_unless_the_engine_gave_it_that(engine: Engine) -> None:
+async def test_create_endpoint_returns_the_mac_address_unless_the_engine_supplied_it(engine: Engine) -> None:
     chosen = {**ENDPOINT, "Interface": {"Address": "10.9.1.5/24", "MacAddress": "02:42:0a:09:01:05"}}
 
     given = await engine.call("NetworkDriver.CreateEndpoint", ENDPOINT)
@@ -158,13 +158,13 @@ async def test_join_names_the_interface_and_no_gateway(engine: Engine) -> None:
     assert response == {"InterfaceName": {"SrcName": "swl1", "DstPrefix": "eth"}}
 
 
-async def test_what_the_host_refuses_is_the_engines_error(engine: Engine) -> None:
+async def test_a_driver_error_is_returned_to_the_engine(engine: Engine) -> None:
     response = await engine.call("NetworkDriver.Join", {"EndpointID": "e9", "SandboxKey": "/x"})
 
     assert response == {"Err": "endpoint e9 was not created"}
 
 
-async def test_a_defect_is_an_error_of_one_call(engine: Engine) -> None:
+async def test_an_unexpected_exception_fails_only_its_own_call(engine: Engine) -> None:
     assert (
         "a defect"
         in (await engine.call("NetworkDriver.Join", {"EndpointID": "broken", "SandboxKey": "/x"}))["Err"]
@@ -205,7 +205,7 @@ async def test_an_endpoint_without_a_proper_address_is_refused(engine: Engine, a
     assert engine.host.calls == []
 
 
-async def test_unknown_calls_are_nothing_to_do(engine: Engine) -> None:
+async def test_unknown_calls_get_an_empty_response(engine: Engine) -> None:
     assert await engine.post("NetworkDriver.ProgramExternalConnectivity", b"{}") == {}
     assert await engine.post("../../etc/passwd", b"", method="GET") == {}
 

@@ -22,7 +22,7 @@ async def asked(proxy: PortProxy) -> pb.PortProbe:
     return probe
 
 
-async def test_a_port_answers_when_a_task_does() -> None:
+async def test_a_port_probe_succeeds_only_if_a_task_accepts_the_connection() -> None:
     server, port = await Server("task").start(), free_port()
     proxy = PortProxy(HOST)
 
@@ -38,7 +38,7 @@ async def test_a_port_answers_when_a_task_does() -> None:
     await proxy.close()
 
 
-async def test_a_port_that_somebody_else_has_does_not_answer() -> None:
+async def test_a_port_probe_fails_if_another_program_has_bound_the_port() -> None:
     proxy = PortProxy(HOST)
     with socket.create_server((HOST, 0)) as other:
         await proxy.apply(a_table(other.getsockname()[1]))
@@ -61,7 +61,7 @@ async def test_a_udp_server_is_sent_nothing(host: str, family: socket.AddressFam
     assert (probe.answered, probe.error) == (True, "")
 
 
-async def test_ports_of_a_node_behind_a_router_are_asked_at_an_address_that_it_has(
+async def test_host_ports_of_a_node_behind_nat_are_probed_at_a_local_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     requested: list[tuple[str, int]] = []
@@ -78,7 +78,7 @@ async def test_ports_of_a_node_behind_a_router_are_asked_at_an_address_that_it_h
     assert requested == [(HOST, 8080)]
 
 
-def test_a_port_that_answers_only_since_a_repair_is_reported_as_its_clients_found_it() -> None:
+def test_a_port_that_works_only_after_a_repair_is_reported_as_failed_until_then() -> None:
     def report(*answers: bool) -> pb.NetworkReport:
         return pb.NetworkReport(
             ports=[

@@ -55,7 +55,9 @@ async def test_connections_are_spread_over_the_endpoints(proxy: PortProxy) -> No
 
 
 @pytest.mark.integration
-async def test_an_unreachable_task_keeps_what_no_other_could_answer_in_its_place(proxy: PortProxy) -> None:
+async def test_an_unreachable_task_keeps_unsafe_requests_while_safe_ones_are_retried_elsewhere(
+    proxy: PortProxy,
+) -> None:
     port, may_answer = free_port(), asyncio.Event()
 
     async def answer_late(reader, writer):
@@ -106,7 +108,9 @@ async def test_a_refused_endpoint_is_passed_over(proxy: PortProxy) -> None:
 
 
 @pytest.mark.integration
-async def test_client_is_reset_when_nobody_comes(proxy: PortProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_is_reset_if_no_backend_appears_in_time(
+    proxy: PortProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(proxy_module, "ClientConnection", partial(ClientConnection, wait_seconds=0.1))
     port = free_port()
     await proxy.apply(a_table(port))
@@ -157,7 +161,7 @@ async def test_a_reset_by_a_client_reaches_the_task(proxy: PortProxy) -> None:
     await server.kill()
 
 
-async def test_a_request_is_not_asked_again_once_the_client_was_told_that_there_is_no_answer(
+async def test_a_request_is_not_retried_after_the_client_has_received_eof(
     proxy: PortProxy,
 ) -> None:
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -225,7 +229,7 @@ async def test_apply_returns_when_the_draining_endpoint_has_finished(proxy: Port
         await server.kill()
 
 
-async def test_a_connection_that_does_not_end_holds_apply_up_only_for_a_while_and_lives_on(
+async def test_a_long_connection_delays_apply_only_until_the_drain_timeout_and_stays_open(
     proxy: PortProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarmlet.network.proxy.backends.DRAIN_SECONDS", 0.1)
@@ -293,7 +297,7 @@ async def test_a_slow_reader_stops_the_sender(proxy: PortProxy) -> None:
     await server.kill()
 
 
-async def test_a_request_without_effect_is_asked_again_when_its_task_dies(proxy: PortProxy) -> None:
+async def test_a_get_request_is_retried_when_its_task_dies(proxy: PortProxy) -> None:
     port = free_port()
     dying = await Server("dying", delay_seconds=60).start()
     other = await Server("other").start()
@@ -308,7 +312,7 @@ async def test_a_request_without_effect_is_asked_again_when_its_task_dies(proxy:
     await other.kill()
 
 
-async def test_a_request_is_asked_again_when_its_node_is_gone_without_a_word(proxy: PortProxy) -> None:
+async def test_a_pending_get_request_is_retried_when_its_task_leaves_the_table(proxy: PortProxy) -> None:
     port = free_port()
     silent = await Server("silent", delay_seconds=60).start()
     other = await Server("other").start()
@@ -323,7 +327,7 @@ async def test_a_request_is_asked_again_when_its_node_is_gone_without_a_word(pro
         await server.kill()
 
 
-async def test_a_request_with_effect_is_never_asked_twice(proxy: PortProxy) -> None:
+async def test_a_post_request_is_not_retried_when_its_task_dies(proxy: PortProxy) -> None:
     port = free_port()
     dying = await Server("dying", delay_seconds=60).start()
     other = await Server("other").start()
@@ -339,7 +343,7 @@ async def test_a_request_with_effect_is_never_asked_twice(proxy: PortProxy) -> N
     await other.kill()
 
 
-async def test_both_ends_of_a_silent_connection_are_asked_whether_they_are_still_there(
+async def test_tcp_keepalive_is_enabled_towards_both_client_and_task(
     proxy: PortProxy,
 ) -> None:
     port = free_port()
@@ -539,7 +543,7 @@ async def test_an_upload_is_held_back_while_its_task_does_not_read_and_then_arri
     await server.kill()
 
 
-async def test_whoever_waits_for_a_backend_is_woken_by_the_next_table() -> None:
+async def test_a_pool_update_wakes_connections_that_wait_for_a_backend() -> None:
     pool = BackendPool()
     waiting = asyncio.create_task(pool.changed())
     await asyncio.sleep(0)

@@ -16,7 +16,7 @@ from tests.freeport import free_port
 from tests.unit.network.servers import HOST, TIMEOUT_SECONDS, Server, get
 
 
-async def test_in_a_lab_tasks_are_reported_where_they_are() -> None:
+async def test_a_node_on_loopback_exposes_task_addresses_without_a_relay() -> None:
     relays = TaskPorts(HOST, "127.0.0.2")
     address = pb.EndpointAddress(target_port=80, address="127.1.0.5", port=8000)
 
@@ -73,7 +73,7 @@ async def test_relays_listen_where_firewalls_can_let_them_through(monkeypatch) -
     relays.close()
 
 
-async def test_a_relays_port_is_not_soon_another_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_freed_relay_port_is_not_reused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_ports, "is_loopback", lambda _address: False)
     relays = TaskPorts(HOST, "127.0.0.2")
     address = pb.EndpointAddress(address=HOST, port=1)

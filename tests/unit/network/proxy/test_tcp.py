@@ -30,7 +30,7 @@ def test_a_complete_head_of_a_safe_method_may_be_repeated(method: bytes) -> None
         b"GET / HTTP/1.1\r\nX: " + b"x" * REPLAY_BYTES_MAX + b"\r\n\r\n",
     ],
 )
-def test_anything_else_may_not(sent: bytes) -> None:
+def test_anything_but_a_complete_head_of_a_safe_method_is_not_replayable(sent: bytes) -> None:
     assert not is_replayable(sent)
 
 

@@ -100,7 +100,7 @@ async def test_without_a_leader_the_backup_says_that_it_may_be_old(manager: Fake
     assert pieces
 
 
-async def test_what_was_saved_arrives(manager: FakeManager) -> None:
+async def test_a_restore_stream_reassembles_the_saved_header_and_state(manager: FakeManager) -> None:
     first, *pieces = await saved(manager)
     requests = [pb.RestoreRequest(state=piece.state) for piece in pieces]
 

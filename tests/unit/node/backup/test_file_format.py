@@ -27,7 +27,7 @@ def cheap_keys() -> object:
 @pytest.mark.integration
 @settings(deadline=None)
 @given(state=st.binary(max_size=200), passphrase=st.none() | st.text(min_size=1))
-def test_what_was_saved_is_read(state: bytes, passphrase: str | None) -> None:
+def test_an_encoded_backup_decodes_to_the_same_header_and_state(state: bytes, passphrase: str | None) -> None:
     sealed = file_format.decode(file_format.encode(HEADER, state, passphrase), "file")
 
     assert sealed.open(passphrase) == state

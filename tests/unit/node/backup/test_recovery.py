@@ -66,7 +66,7 @@ def test_the_survivor_keeps_everything_and_is_the_only_manager(left: Left) -> No
     assert [node.id for node in store.view.nodes if node.HasField("manager_status")] == ["one"]
 
 
-def test_a_manager_that_knows_nothing_yet_is_no_basis(tmp_path: Path) -> None:
+def test_recovery_is_refused_on_a_manager_that_has_not_received_the_state(tmp_path: Path) -> None:
     files = RaftFiles(tmp_path, keys_of(tmp_path.parent))
     bootstrap(files, pb.RaftMember(node_id="one", address="a:1"))
     files.journal.close()
@@ -107,7 +107,7 @@ def test_a_restored_cluster_is_the_same_with_a_new_manager(left: Left, tmp_path:
     assert {"one", "two", "three"} < roles.keys()
 
 
-def test_a_backup_that_is_none_of_the_swarm_it_names_is_refused(left: Left) -> None:
+def test_a_backup_with_a_wrong_cluster_id_newer_format_or_invalid_state_is_refused(left: Left) -> None:
     header, state = backup_of(left)
     other = pb.BackupHeader()
     other.CopyFrom(header)

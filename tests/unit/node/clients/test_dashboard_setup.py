@@ -55,7 +55,9 @@ def names_in(chain_pem: bytes, directory: Path) -> set[str]:
     return {name for _, name in found["subjectAltName"]}
 
 
-async def test_the_swarm_signs_one_for_all_names_once(config: DaemonConfig, tmp_path: Path) -> None:
+async def test_the_swarm_ca_signs_one_certificate_for_all_names_and_again_after_a_rotation(
+    config: DaemonConfig, tmp_path: Path
+) -> None:
     owner = Owner()
     current = dashboard_setup._certificate_provider(config, owner, config.dashboard_names)
     assert (await current()).is_provisional
@@ -74,7 +76,9 @@ async def test_the_swarm_signs_one_for_all_names_once(config: DaemonConfig, tmp_
     assert (await current()).chain_pem.endswith(rotated.certificate_pem)
 
 
-async def test_ones_own_is_read_again_and_its_names_are_known(config: DaemonConfig, tmp_path: Path) -> None:
+async def test_a_user_supplied_certificate_is_served_and_its_names_are_accepted(
+    config: DaemonConfig, tmp_path: Path
+) -> None:
     certificate, key = ROOT.sign_pages(["pages.example.com"], datetime.now(UTC))
     file = tmp_path / "own.pem"
     file.write_bytes(certificate + key)

@@ -39,7 +39,7 @@ async def test_a_group_that_does_not_exist_is_named(tmp_path: Path) -> None:
         await serve_socket(tmp_path / "socket", _NOBODY, _NOBODY, group="nobody-has-this")
 
 
-async def test_no_file_makes_room_for_the_socket(tmp_path: Path) -> None:
+async def test_a_regular_file_at_the_socket_path_is_refused_and_not_deleted(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     notes.write_text("mine")
 

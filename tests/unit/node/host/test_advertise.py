@@ -42,7 +42,7 @@ def test_an_interface_may_have_a_port_and_a_colon_in_its_name(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("requested", ["0.0.0.0", "host.example", "10.0.0.300", "lo:", "lo:port", "lo:99999"])
-def test_what_nobody_could_call_is_refused(requested: str) -> None:
+def test_an_unusable_advertise_address_is_refused(requested: str) -> None:
     with pytest.raises(InvalidArgument, match="advertise address must be a non-zero IP address"):
         advertise_address(requested, "0.0.0.0:2377")
 
@@ -50,7 +50,7 @@ def test_what_nobody_could_call_is_refused(requested: str) -> None:
 @pytest.mark.parametrize(
     "flags", [config(advertise="10.0.0.7"), config(listen="10.0.0.7:2377"), config(advertise="10.0.0.7:2377")]
 )
-def test_a_daemon_started_with_another_address_is_there_from_then_on(flags: DaemonConfig) -> None:
+def test_a_restart_with_another_address_updates_the_advertised_address(flags: DaemonConfig) -> None:
     found = with_current_address(BEFORE, flags)
 
     assert found.advertise_addr == "10.0.0.7:2377"
@@ -66,7 +66,9 @@ def test_an_address_that_a_command_chose_stays_until_the_daemon_gets_another() -
     assert (moved.advertise_addr, moved.chosen_beside) == ("10.0.0.8:2377", None)
 
 
-def test_what_the_flags_leave_open_stays_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_flags_the_address_changes_only_if_the_host_has_a_single_candidate(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     addresses = [("eth0", "10.0.0.3"), ("eth1", "10.0.1.3")]
     monkeypatch.setattr("swarmlet.node.host.advertise._ipv4_addresses", lambda: iter(addresses))
     monkeypatch.setattr("psutil.net_if_stats", lambda: {n: SimpleNamespace(isup=True) for n, _ in addresses})

@@ -63,7 +63,7 @@ async def test_a_worker_without_an_engine_may_have_thousands_of_connections_too(
     await network.close()
 
 
-async def test_a_port_is_published_though_the_manager_that_told_of_it_is_lost(tmp_path: Path) -> None:
+async def test_a_port_is_published_even_if_apply_is_cancelled(tmp_path: Path) -> None:
     network = a_network(tmp_path)
     server, port = await Server("web").start(), free_port()
     reported = asyncio.create_task(network.apply(a_table(port, server.endpoint())))

@@ -58,7 +58,7 @@ async def test_host_without_an_engine_runs_programs(socket: Path) -> None:
     )
 
 
-async def test_host_with_an_engine_of_today_runs_containers(socket: Path) -> None:
+async def test_host_with_a_recent_engine_uses_the_docker_runtime(socket: Path) -> None:
     with mock_engine(socket) as engine:
         engine.oldest, engine.newest = (1, 44), (1, 52)
 
@@ -70,7 +70,7 @@ async def test_host_with_an_engine_of_today_runs_containers(socket: Path) -> Non
     )
 
 
-async def test_engine_that_cannot_be_used_is_an_error_and_no_reason_for_programs(socket: Path) -> None:
+async def test_too_old_engine_is_an_error_without_fallback_to_the_process_runtime(socket: Path) -> None:
     with mock_engine(socket) as engine:
         engine.newest = (1, 40)
 
@@ -87,19 +87,19 @@ async def test_engine_that_is_installed_and_does_not_run_is_an_error(socket: Pat
         await decide(config())
 
 
-async def test_runtime_that_is_asked_for_needs_no_signs(socket: Path) -> None:
+async def test_runtime_flag_overrides_detection(socket: Path) -> None:
     assert (await decide(config("process"))).runtime == "process"
     with pytest.raises(FailedPrecondition, match="but --runtime asks for it"):
         await decide(config("docker"))
 
 
-def test_node_with_an_engine_waits_for_it_later(socket: Path, state: StateDir) -> None:
+def test_saved_docker_runtime_is_kept_while_the_engine_is_missing(socket: Path, state: StateDir) -> None:
     state.save_runtime(RuntimeChoice("docker", "there was an engine"))
 
     assert existing_choice(config(), state) == RuntimeChoice("docker", "there was an engine")
 
 
-def test_engine_that_is_installed_later_changes_nothing(
+def test_saved_process_runtime_is_kept_after_an_engine_is_installed(
     socket: Path, state: StateDir, tmp_path: Path
 ) -> None:
     state.save_runtime(RuntimeChoice("process", "there was no engine"))
@@ -108,14 +108,14 @@ def test_engine_that_is_installed_later_changes_nothing(
     assert existing_choice(config(), state).runtime == "process"
 
 
-def test_flag_changes_what_is_kept(socket: Path, state: StateDir) -> None:
+def test_runtime_flag_replaces_the_saved_choice(socket: Path, state: StateDir) -> None:
     state.save_runtime(RuntimeChoice("docker", "there was an engine"))
 
     assert existing_choice(config("process"), state).runtime == "process"
     assert existing_choice(config(), state).runtime == "process"
 
 
-def test_another_swarm_is_another_choice(state: StateDir) -> None:
+def test_leaving_the_swarm_clears_the_saved_choice(state: StateDir) -> None:
     state.save_runtime(RuntimeChoice("docker", "there was an engine"))
 
     state.forget_swarm()
@@ -124,7 +124,7 @@ def test_another_swarm_is_another_choice(state: StateDir) -> None:
 
 
 @pytest.mark.parametrize("runtime", ["docker", "process"])
-def test_node_of_a_version_that_kept_nothing_goes_on_as_it_ran(
+def test_without_a_saved_choice_the_runtime_is_inferred_from_running_tasks(
     socket: Path, state: StateDir, tmp_path: Path, runtime: str
 ) -> None:
     if runtime == "process":
@@ -142,7 +142,7 @@ def test_node_of_a_version_that_kept_nothing_goes_on_as_it_ran(
     assert state.runtime() is not None
 
 
-def test_node_of_that_version_without_tasks_goes_by_its_host(
+def test_without_a_saved_choice_or_tasks_the_runtime_is_detected_from_the_host(
     socket: Path, state: StateDir, tmp_path: Path
 ) -> None:
     install_engine(tmp_path)

@@ -60,7 +60,7 @@ def outages_in(tmp_path, monkeypatch):
     return run
 
 
-async def test_an_election_is_no_outage_and_a_longer_time_is(outages_in):
+async def test_a_long_time_without_a_leader_counts_as_an_outage_but_an_election_does_not(outages_in):
     states = [
         (0, "other", 1),
         (1, None, 1),

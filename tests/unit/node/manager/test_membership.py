@@ -54,7 +54,7 @@ def _caller_is_the_member(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("is_demoted", [False, True])
-async def test_managers_without_a_leader_send_nobody_away(*, is_demoted: bool) -> None:
+async def test_a_join_without_a_leader_fails_but_is_not_a_final_refusal(*, is_demoted: bool) -> None:
     async with a_manager(NobodyLeads(), is_demoted=is_demoted) as address:
         with pytest.raises(SwarmletError) as error:
             await join_group([address], MEMBER, grpc.aio.insecure_channel)
@@ -62,7 +62,7 @@ async def test_managers_without_a_leader_send_nobody_away(*, is_demoted: bool) -
     assert not isinstance(error.value, RefusedByLeader)
 
 
-async def test_a_leader_does() -> None:
+async def test_the_leader_refuses_the_join_of_a_demoted_manager() -> None:
     async with a_manager(Leads(), is_demoted=True) as address:
         with pytest.raises(RefusedByLeader, match="is not a swarm manager any more"):
             await join_group([address, "127.0.0.1:1"], MEMBER, grpc.aio.insecure_channel)

@@ -146,7 +146,7 @@ def series_of(sheet: Samples) -> Iterator[tuple[str, float]]:
             yield f"{sample.name}{{{named}}}", sample.value
 
 
-def test_the_examples_have_series_that_there_are() -> None:
+def test_the_alert_examples_use_only_existing_metrics_and_labels() -> None:
     examples: dict[str, Any] = yaml.safe_load(EXAMPLES.read_text())
     given = {
         (name, frozenset(re.findall(r"(\w+)=", labels)) - {"job", "instance"})

@@ -36,7 +36,7 @@ def by_label(samples: Samples, metric: Metric) -> Mapping[str, float | Histogram
     return {" ".join(labels): value for labels, value in samples.values[metric].items() if value}
 
 
-async def test_a_service_tells_what_it_has_and_should_have() -> None:
+async def test_desired_and_running_replicas_are_exported_per_service() -> None:
     web = a_service("web", replicas=3)
     samples = await told(make_store(web, a_task(web, 1), a_task(web, 2, pb.TASK_STATE_PENDING)))
 
@@ -45,7 +45,7 @@ async def test_a_service_tells_what_it_has_and_should_have() -> None:
     assert by_label(samples, c.TASKS) == {"running": 1, "pending": 1}
 
 
-async def test_of_a_job_that_is_done_nothing_is_missing() -> None:
+async def test_a_completed_job_exports_no_desired_replicas() -> None:
     job = a_job("backup")
     done = a_task(job, 1, pb.TASK_STATE_COMPLETE, pb.TASK_STATE_COMPLETE)
     done.job_iteration.index = job.job_status.job_iteration.index
@@ -55,7 +55,7 @@ async def test_of_a_job_that_is_done_nothing_is_missing() -> None:
     assert by_label(samples, c.SERVICE_DESIRED) == {}
 
 
-async def test_a_paused_rollout_is_told_by_its_services_name() -> None:
+async def test_a_paused_rollout_is_exported_with_its_service_name() -> None:
     web = a_service("web")
     web.update_status.state = pb.UPDATE_STATE_ROLLBACK_PAUSED
 
@@ -64,7 +64,7 @@ async def test_a_paused_rollout_is_told_by_its_services_name() -> None:
     assert by_label(samples, c.SERVICE_UPDATE) == {"web rollback_paused": 1}
 
 
-async def test_tasks_that_wait_are_counted_by_why() -> None:
+async def test_pending_tasks_are_counted_by_reason() -> None:
     web = a_service("web")
     waiting = [a_task(web, n, pb.TASK_STATE_PENDING) for n in range(1, 4)]
     waiting[0].status.err, waiting[0].status.pending_reason = "no suitable node", "resources"
@@ -74,7 +74,7 @@ async def test_tasks_that_wait_are_counted_by_why() -> None:
     assert by_label(samples, c.TASKS_PENDING) == {"not_yet": 2, "resources": 1}
 
 
-async def test_a_node_that_is_down_is_told_by_its_name() -> None:
+async def test_node_up_is_exported_with_the_id_and_name_of_each_node() -> None:
     lost = a_node("lost", id="n1", state=pb.NODE_STATE_DOWN)
 
     samples = await told(make_store(lost, a_node("here", id="n2")))
@@ -116,7 +116,7 @@ class Publishing:
         return response
 
 
-async def test_traffic_is_told_by_port_and_by_network_while_the_kernel_answers() -> None:
+async def test_traffic_is_exported_by_port_and_network_and_omitted_on_a_kernel_error() -> None:
     counted_there = {
         ("web", "80/tcp"): Traffic(1, 2, 3, 4, 5),
         AtAddress("web", "front"): Traffic(10, 20, 30, 40, 50),
@@ -141,7 +141,7 @@ async def test_traffic_is_told_by_port_and_by_network_while_the_kernel_answers()
     assert not sheets[1].values
 
 
-def test_tasks_are_told_by_their_service_and_name() -> None:
+def test_task_usage_is_labelled_with_service_task_name_and_id() -> None:
     web, samples = a_service("web"), Samples()
 
     collect_tasks(samples, [(a_task(web, 2, id="t1"), Usage(1.5, 100, 200, 1, received_bytes=7))])

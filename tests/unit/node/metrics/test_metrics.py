@@ -45,7 +45,7 @@ async def fetched(url: str) -> tuple[int, str]:
         return response.status, await response.text()
 
 
-async def test_a_daemon_without_a_swarm_tells_of_itself(address: str) -> None:
+async def test_a_daemon_without_a_swarm_exports_build_disk_and_process_metrics(address: str) -> None:
     async with serving_metrics(address, Shown()):
         status, output = await fetched(f"http://{address}/metrics")
 
@@ -55,7 +55,7 @@ async def test_a_daemon_without_a_swarm_tells_of_itself(address: str) -> None:
     assert "process_resident_memory_bytes" in output
 
 
-async def test_health_is_what_the_daemon_says_of_itself(address: str) -> None:
+async def test_healthz_fails_with_the_daemons_error(address: str) -> None:
     daemon = Shown()
     async with serving_metrics(address, daemon):
         well = await fetched(f"http://{address}/healthz")
@@ -66,7 +66,7 @@ async def test_health_is_what_the_daemon_says_of_itself(address: str) -> None:
     assert ill == (503, "this node was removed\n")
 
 
-async def test_ready_is_who_is_in_touch_with_a_leader(address: str) -> None:
+async def test_readyz_succeeds_only_with_a_session_to_a_leader(address: str) -> None:
     daemon, node = Shown(), Connected(False)
     async with serving_metrics(address, daemon):
         alone = await fetched(f"http://{address}/readyz")
@@ -88,7 +88,7 @@ async def test_a_locked_manager_says_what_it_waits_for(address: str) -> None:
     assert (status, output) == (503, 'this manager is locked: run "swarmlet swarm unlock"\n')
 
 
-async def test_nothing_is_served_unless_asked_for() -> None:
+async def test_no_port_is_opened_without_a_metrics_address() -> None:
     before = set(psutil.Process().net_connections())
 
     async with serving_metrics("", Shown()):
@@ -98,13 +98,13 @@ async def test_nothing_is_served_unless_asked_for() -> None:
 @pytest.mark.parametrize(
     "address", ["9323", "127.0.0.1", "127.0.0.1:", "127.0.0.1:0", "127.0.0.1:99999", ":1:2"]
 )
-async def test_a_bad_address_is_said_with_what_is_expected(address: str) -> None:
+async def test_an_invalid_address_is_refused_with_the_expected_format(address: str) -> None:
     with pytest.raises(InvalidArgument, match=r"^invalid --metrics-addr .*: expected HOST:PORT"):
         async with serving_metrics(address, Shown()):
             pass
 
 
-async def test_a_port_in_use_is_said_with_what_to_do() -> None:
+async def test_the_error_for_a_port_in_use_names_the_flag() -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as holder:
         port = holder.getsockname()[1]
         with pytest.raises(

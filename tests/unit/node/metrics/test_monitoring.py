@@ -39,20 +39,20 @@ def expressions(dashboard: Path) -> list[str]:
     return variables + [target["expr"] for panel in shown["panels"] for target in panel.get("targets", ())]
 
 
-def test_the_page_has_every_metric() -> None:
+def test_the_documentation_lists_every_metric() -> None:
     assert metrics_table.DOCUMENT.read_text() == metrics_table.document(), (
         "run: python -m tools.metrics_table"
     )
 
 
-def test_the_page_has_every_alert() -> None:
+def test_the_documentation_lists_every_alert() -> None:
     page = metrics_table.DOCUMENT.read_text()
 
     assert set(re.findall(r"^\| `(Swarmlet\w+)`", page, re.MULTILINE)) == {rule["alert"] for rule in RULES}
 
 
 @pytest.mark.parametrize("dashboard", DASHBOARDS, ids=lambda path: path.stem)
-def test_a_dashboard_asks_for_metrics_that_there_are(dashboard: Path) -> None:
+def test_a_dashboard_queries_only_existing_metrics(dashboard: Path) -> None:
     requested = set[str]().union(*map(asked_for, expressions(dashboard)))
 
     assert requested and requested <= SERIES
@@ -64,7 +64,7 @@ def test_every_metric_is_on_a_dashboard() -> None:
     assert [m.name for m in all_metrics() if not series_of(m) & requested] == []
 
 
-def test_alerts_are_about_metrics_that_there_are() -> None:
+def test_alerts_query_only_existing_metrics() -> None:
     assert set[str]().union(*(asked_for(rule["expr"]) for rule in RULES)) <= SERIES
 
 

@@ -24,7 +24,7 @@ class Knot:
         self.own = self
 
 
-def test_what_has_survived_a_collection_is_not_looked_at_again_until_its_time(
+def test_survivors_of_a_garbage_collection_stay_frozen_until_the_thaw_interval_has_passed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = 0.0

@@ -21,7 +21,7 @@ INFINITE = resource.RLIM_INFINITY
         ((INFINITE, INFINITE), (INFINITE, INFINITE)),
     ],
 )
-def test_as_many_as_needed_are_allowed_and_none_fewer(
+def test_the_open_file_limit_is_raised_as_needed_and_never_lowered(
     before: tuple[int, int], after: tuple[int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = before

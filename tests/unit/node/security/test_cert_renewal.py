@@ -154,7 +154,7 @@ def test_a_node_with_a_wrong_clock_is_told_to_set_it(off: timedelta) -> None:
     assert "--force" not in advice
 
 
-def test_a_node_with_a_valid_certificate_needs_no_way_back() -> None:
+def test_no_remedy_is_suggested_for_a_valid_certificate() -> None:
     cluster = Cluster()
 
     assert certificate_remedy(cluster.manager(), cluster.now) == ""

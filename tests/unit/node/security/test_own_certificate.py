@@ -15,7 +15,7 @@ def stored(root: RootCA) -> pb.Cluster:
     return pb.Cluster(root_ca=keys, version=pb.Version(index=99))
 
 
-def test_it_uses_a_root_that_is_only_in_the_log_and_claims_no_newer_role() -> None:
+def test_self_signing_uses_a_root_from_the_raft_log_and_keeps_the_role_version() -> None:
     cluster = Cluster()
     key, csr = new_key_and_csr()
     pem = cluster.root.sign(
@@ -34,7 +34,7 @@ def test_it_uses_a_root_that_is_only_in_the_log_and_claims_no_newer_role() -> No
     assert role_version_of(split_certificates(new.certificate_pem)[0]) == 7
 
 
-def test_a_manager_without_the_state_cannot() -> None:
+def test_a_manager_without_the_cluster_state_cannot_sign_its_certificate() -> None:
     cluster = Cluster()
 
     assert sign_own(cluster.expired_manager(), None, [], cluster.now) is None

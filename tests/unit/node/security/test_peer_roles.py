@@ -73,7 +73,7 @@ def caller(node_id: str = "m2", role_version: int = 10) -> Peer:
     return Peer(node_id, MANAGER, "c1", role_version)
 
 
-def test_a_manager_is_one_as_long_as_it_is_to_be_one() -> None:
+def test_a_caller_is_demoted_if_the_store_has_it_as_a_worker_or_not_at_all() -> None:
     store = a_store(m2=MANAGER, m3=WORKER)
 
     assert not standing(store, FakeRaft()).is_demoted(caller("m2"))
@@ -86,7 +86,7 @@ def test_a_manager_that_still_has_its_vote_is_not_demoted_yet() -> None:
 
 
 @pytest.mark.parametrize("store", [a_store(m2=WORKER), a_store()], ids=["a worker here", "unknown here"])
-def test_who_became_a_manager_later_than_is_known_here_is_one_for_all_but_the_leader(store: Store) -> None:
+def test_followers_but_not_the_leader_trust_a_role_version_newer_than_their_store(store: Store) -> None:
     newer = caller(role_version=APPLIED + 1)
     behind = standing(store, FakeRaft(is_leader=False))
 
@@ -96,7 +96,7 @@ def test_who_became_a_manager_later_than_is_known_here_is_one_for_all_but_the_le
     assert standing(store, FakeRaft()).is_demoted(newer)
 
 
-def test_a_manager_without_the_swarms_state_holds_nothing_against_anybody() -> None:
+def test_a_manager_without_the_state_treats_no_caller_as_demoted_or_removed() -> None:
     new = standing(make_store(), FakeRaft(is_leader=False))
 
     assert not new.is_demoted(caller())
@@ -135,7 +135,7 @@ HARMLESS = [
 ]
 
 
-def test_raft_hears_of_a_demoted_manager_only_what_it_is_told_so_for() -> None:
+def test_only_harmless_raft_messages_of_a_demoted_manager_are_delivered() -> None:
     raft = FakeRaft()
     guard = PeerGuard(cast(RaftNode, raft), standing(a_store(m2=WORKER, m3=MANAGER), raft))
     guard.register_caller(caller("m2"))
@@ -191,7 +191,7 @@ async def send_request(
 JOIN = pb.JoinMemberRequest(member=pb.RaftMember(node_id="m2", address="here:2377"))
 
 
-async def test_a_demoted_manager_does_not_come_back_into_the_group(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_demoted_manager_cannot_rejoin_the_raft_group(monkeypatch: pytest.MonkeyPatch) -> None:
     raft = FakeRaft()
 
     with pytest.raises(Refused) as refused:
@@ -205,7 +205,7 @@ async def test_a_demoted_manager_does_not_come_back_into_the_group(monkeypatch: 
 
 
 @pytest.mark.parametrize(("role", "members"), [(MANAGER, ()), (WORKER, ("m2",))], ids=["promoted", "voting"])
-async def test_who_is_a_manager_or_still_votes_is_let_in(
+async def test_a_manager_or_current_voter_may_join_the_raft_group(
     monkeypatch: pytest.MonkeyPatch, role: pb.NodeRole.ValueType, members: tuple[str, ...]
 ) -> None:
     raft = FakeRaft(*members)
@@ -215,7 +215,9 @@ async def test_who_is_a_manager_or_still_votes_is_let_in(
     assert raft.changes == [("add", "m2")]
 
 
-async def test_only_the_leader_sends_a_manager_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_follower_redirects_the_join_of_a_demoted_manager_to_the_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     context = FakeContext()
 
     with pytest.raises(Refused) as refused:
@@ -225,7 +227,9 @@ async def test_only_the_leader_sends_a_manager_away(monkeypatch: pytest.MonkeyPa
     assert LEADER in context.trailers.values()
 
 
-async def test_a_demoted_manager_takes_away_no_vote_but_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_demoted_manager_can_remove_only_itself_from_the_raft_group(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     raft, store = FakeRaft(), a_store(m2=WORKER, m3=MANAGER)
 
     with pytest.raises(Refused, match="is not a swarm manager any more"):
@@ -236,7 +240,9 @@ async def test_a_demoted_manager_takes_away_no_vote_but_its_own(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("request_", [JOIN, pb.RemoveMemberRequest(node_id="m2")])
-async def test_a_copy_neither_moves_nor_removes_the_original(monkeypatch, request_) -> None:
+async def test_a_cloned_manager_cannot_readdress_or_remove_the_connected_original(
+    monkeypatch, request_
+) -> None:
     raft, store = FakeRaft("m1", "m2"), a_store(m2=MANAGER)
 
     with pytest.raises(Refused, match="may be a copy"):
@@ -259,7 +265,9 @@ async def test_a_copy_neither_moves_nor_removes_the_original(monkeypatch, reques
     ],
     ids=["original connected", "moved", "again", "original returns", "known copy", "copy of this one"],
 )
-def test_only_one_host_speaks_for_a_manager(node_id, host, connected_from, is_refused) -> None:
+def test_a_managers_identity_is_accepted_from_only_one_host(
+    node_id, host, connected_from, is_refused
+) -> None:
     raft = FakeRaft("m1")
     raft.core.members["m2"] = "10.0.0.2:2377"
     store = make_store(pb.Cluster(id="c1"), pb.Node(id="m2", copies=[pb.NodeCaller(addr="10.0.0.7")]))

@@ -94,7 +94,7 @@ def test_the_next_daemon_gets_the_same_socket_and_a_second_one_nothing(place):
     assert (place / "a-docker.sock").stat().st_ino == inode
 
 
-def test_a_directory_that_an_engine_has_made_gives_way_to_the_socket(place):
+def test_an_empty_directory_at_the_socket_path_is_replaced_by_the_socket(place):
     (place / "a-docker.sock").mkdir()
     listeners = Listeners(place / "a.sock", "", "")
 

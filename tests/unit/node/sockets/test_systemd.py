@@ -13,7 +13,7 @@ from swarmlet.node.sockets.systemd import READY, STOPPING, notify, take_address
 
 
 @pytest.mark.parametrize("name", ["{directory}/notify", "@swarmlet-test-{pid}"])
-def test_service_manager_hears_what_it_is_told(
+def test_notifications_reach_the_notify_socket(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = name.format(directory=tmp_path, pid=os.getpid())
@@ -28,7 +28,9 @@ def test_service_manager_hears_what_it_is_told(
         assert [receiver.recv(99), receiver.recv(99)] == [b"READY=1", b"STOPPING=1"]
 
 
-def test_tasks_do_not_inherit_the_way_to_speak_for_the_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notify_socket_is_removed_from_the_environment_that_tasks_inherit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", "/run/systemd/notify")
 
     take_address()
@@ -36,7 +38,7 @@ def test_tasks_do_not_inherit_the_way_to_speak_for_the_daemon(monkeypatch: pytes
     assert "NOTIFY_SOCKET" not in os.environ
 
 
-def test_a_service_manager_that_is_gone_stops_nobody(tmp_path: Path) -> None:
+def test_a_missing_notify_socket_only_logs_a_warning(tmp_path: Path) -> None:
     with capture_logs() as logs:
         notify(str(tmp_path / "gone"), READY)
 

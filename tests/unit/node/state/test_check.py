@@ -44,18 +44,18 @@ def contents(path: Path) -> dict[str, bytes]:
     return {str(p.relative_to(path)): p.read_bytes() for p in path.rglob("*") if p.is_file()}
 
 
-def test_a_whole_directory_has_no_errors(left: Left) -> None:
+def test_an_intact_directory_has_no_errors(left: Left) -> None:
     assert {finding.level for finding in found(left)} <= {"ok", "note"}
     assert any("1 service, 1 task" in finding.text for finding in found(left))
 
 
-def test_a_node_in_no_swarm_is_fine(tmp_path: Path) -> None:
+def test_a_directory_without_a_swarm_has_no_errors(tmp_path: Path) -> None:
     StateDir(tmp_path / "state").close()
 
     assert [finding.level for finding in examine(tmp_path / "state", NOW)] == ["ok"]
 
 
-def test_a_manager_that_locks_itself_is_looked_at_with_its_unlock_key(tmp_path: Path) -> None:
+def test_checking_an_autolocked_manager_requires_its_unlock_key(tmp_path: Path) -> None:
     lock = pb.ManagerLock(unlock_key=bytes(range(32)))
     left = a_state_directory(tmp_path / "state", lock)
     key = unlockkey.to_text(lock.unlock_key)
@@ -67,7 +67,9 @@ def test_a_manager_that_locks_itself_is_looked_at_with_its_unlock_key(tmp_path: 
         list(examine(left.path, NOW, lambda: key.replace("A", "B")))
 
 
-def test_a_directory_in_use_or_of_somebody_else_is_left_alone(left: Left, tmp_path: Path) -> None:
+def test_a_directory_that_is_in_use_empty_or_missing_is_refused_and_left_unchanged(
+    left: Left, tmp_path: Path
+) -> None:
     state = StateDir(left.path)
     with pytest.raises(FailedPrecondition, match="stop it first"):
         found(left)
@@ -101,7 +103,7 @@ def test_any_flipped_bit_of_the_journal_is_found_and_stays(left: Left, data: st.
     left.journal.write_bytes(whole)
 
 
-def test_an_unfinished_write_is_told_and_not_removed(left: Left) -> None:
+def test_a_truncated_journal_is_reported_and_left_unchanged(left: Left) -> None:
     content = left.journal.read_bytes().rstrip(b"\0")[:-5]
     left.journal.write_bytes(content)
 
@@ -193,7 +195,9 @@ def _entry_cannot_be_applied(left: Left) -> None:
         (_entry_cannot_be_applied, "entry 6 cannot be applied"),
     ],
 )
-def test_damage_is_named(left: Left, damage: Callable[[Left], None], said: str) -> None:
+def test_each_kind_of_damage_is_reported_as_an_error(
+    left: Left, damage: Callable[[Left], None], said: str
+) -> None:
     damage(left)
 
     assert any(said in text for text in errors(left)), errors(left)
@@ -218,7 +222,7 @@ def test_a_version_from_the_future_is_an_error(left: Left) -> None:
     assert any("has version 1000, but the state is at index 5" in text for text in errors(left))
 
 
-def test_what_the_leader_has_yet_to_clear_up_is_a_note(left: Left) -> None:
+def test_a_task_of_a_removed_service_is_a_note_and_not_an_error(left: Left) -> None:
     service = pb.Service(id=left.service.id)
     add_entry(left, DATA + transaction(service, kind=pb.CHANGE_KIND_DELETE, expected=4))
 

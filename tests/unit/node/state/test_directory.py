@@ -14,7 +14,7 @@ from swarmlet.node.sockets.local import open_socket
 from swarmlet.node.state.directory import FORMAT, Membership, StateDir
 
 
-def test_a_directory_of_a_later_format_is_refused_and_let_go_of(tmp_path: Path) -> None:
+def test_a_directory_of_a_later_format_is_refused_and_its_lock_released(tmp_path: Path) -> None:
     file = tmp_path / "version.json"
     file.write_text(json.dumps({"format": FORMAT + 1, "version": "9.1"}))
 
@@ -25,7 +25,7 @@ def test_a_directory_of_a_later_format_is_refused_and_let_go_of(tmp_path: Path) 
     StateDir(tmp_path).close()
 
 
-def test_a_directory_of_before_is_taken_over(tmp_path: Path) -> None:
+def test_a_directory_of_an_older_version_is_marked_with_the_current_version(tmp_path: Path) -> None:
     file = tmp_path / "version.json"
     file.write_text(json.dumps({"format": FORMAT, "version": "0.0.1"}))
 
@@ -49,7 +49,9 @@ def test_what_a_later_version_adds_to_the_membership_is_no_damage(tmp_path: Path
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
 @pytest.mark.parametrize("is_link", [False, True])
-def test_what_another_user_has_made_in_a_shared_place_is_not_used(tmp_path: Path, is_link: bool) -> None:
+def test_a_path_that_another_user_owns_in_a_shared_directory_is_refused(
+    tmp_path: Path, is_link: bool
+) -> None:
     shared, theirs = tmp_path / "tmp", tmp_path / "tmp" / "swarmlet"
     shared.mkdir()
     shared.chmod(0o1777)

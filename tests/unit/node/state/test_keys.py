@@ -77,7 +77,7 @@ def the_key_of(identity: Identity) -> bytes:
 # ---- locked and unlocked
 
 
-def test_without_autolock_the_keys_open_by_themselves(state: StateDir) -> None:
+def test_without_autolock_no_unlock_key_is_needed(state: StateDir) -> None:
     a_manager(state)
 
     keystore, identity = KeyStore.open(state, "one")
@@ -87,7 +87,7 @@ def test_without_autolock_the_keys_open_by_themselves(state: StateDir) -> None:
     assert not needs_unlock_key(state)
 
 
-def test_the_private_key_of_a_manager_is_on_disk_sealed_alone(state: StateDir) -> None:
+def test_the_private_key_of_a_manager_is_never_on_disk_in_plaintext(state: StateDir) -> None:
     a_manager(state)
 
     assert the_key_of(MANAGER) not in everything_in(state.path)
@@ -132,7 +132,9 @@ def test_keys_of_another_manager_are_not_taken(state: StateDir) -> None:
 
 
 @pytest.mark.parametrize("unlock_key", [b"", FIRST], ids=["clear", "sealed"])
-def test_damage_is_told_from_a_wrong_key(state: StateDir, unlock_key: bytes) -> None:
+def test_a_damaged_key_file_is_distinguished_from_a_wrong_unlock_key(
+    state: StateDir, unlock_key: bytes
+) -> None:
     a_manager(state, unlock_key)
     whole = state.keys.read_bytes()
 
@@ -144,7 +146,7 @@ def test_damage_is_told_from_a_wrong_key(state: StateDir, unlock_key: bytes) -> 
             KeyStore.open(state, "one", unlock_key)
 
 
-def test_missing_keys_are_said(state: StateDir) -> None:
+def test_a_missing_key_file_is_reported(state: StateDir) -> None:
     a_manager(state)
     state.keys.unlink()
 
@@ -174,7 +176,7 @@ def test_no_error_and_no_repr_shows_a_key(state: StateDir) -> None:
 # ---- following the cluster
 
 
-def test_another_unlock_key_brings_another_key_of_the_files(state: StateDir) -> None:
+def test_a_new_unlock_key_also_rotates_the_data_encryption_key(state: StateDir) -> None:
     keystore = a_manager(state, FIRST)
     before = keystore.keys.ring.current
 
@@ -188,7 +190,7 @@ def test_another_unlock_key_brings_another_key_of_the_files(state: StateDir) -> 
     assert reopened.keys.ring.older == (before,)
 
 
-def test_a_cluster_of_before_has_no_say(state: StateDir) -> None:
+def test_an_unlock_key_from_an_outdated_cluster_version_is_ignored(state: StateDir) -> None:
     keys = a_manager(state, FIRST, version=7).keys
 
     assert keys.is_followed(b"", 6)
@@ -198,7 +200,7 @@ def test_a_cluster_of_before_has_no_say(state: StateDir) -> None:
     assert not keys.is_followed(b"", 8)
 
 
-def test_what_was_followed_is_remembered(state: StateDir) -> None:
+def test_the_cluster_version_of_the_unlock_key_survives_a_restart(state: StateDir) -> None:
     a_manager(state, FIRST).keys.follow(SECOND, 7)
 
     reopened, _ = KeyStore.open(state, "one", SECOND)
@@ -253,7 +255,7 @@ def test_a_demoted_manager_has_no_keys(state: StateDir, certificate_first: bool)
     assert KeyStore.open(state, "one")[1] == WORKER
 
 
-def test_a_group_that_is_kept_aside_keeps_its_keys(state: StateDir) -> None:
+def test_a_raft_directory_that_is_moved_aside_keeps_its_keys(state: StateDir) -> None:
     keystore = a_manager(state, FIRST)
     key = keystore.keys.ring.current
 

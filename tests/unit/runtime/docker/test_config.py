@@ -30,7 +30,7 @@ def host_config_of(task: pb.Task, *files: TaskFile) -> dict[str, object]:
     return host
 
 
-def test_what_the_spec_leaves_open_is_the_images() -> None:
+def test_unset_spec_fields_are_left_to_the_image_defaults() -> None:
     config = config_of(make_task("t1"))
 
     assert not {"Cmd", "Entrypoint", "WorkingDir", "User", "StopSignal", "Healthcheck"} & config.keys()
@@ -89,7 +89,7 @@ def test_secrets_are_bound_read_only_to_their_targets() -> None:
     ]
 
 
-def test_secrets_are_labelled_where_containers_read_nothing_else() -> None:
+def test_secret_mounts_get_the_selinux_relabel_option_if_labels_are_enforced() -> None:
     files = [
         TaskFile(Path("/dev/shm/x/t1/0"), PurePosixPath("/run/secrets/pw")),
         TaskFile(Path("/dev/shm/x/t1/1"), PurePosixPath("/run/secrets/a:b")),
@@ -126,7 +126,7 @@ def test_mounts_keep_their_options() -> None:
     assert (mounts[1]["Type"], mounts[1]["TmpfsOptions"]["SizeBytes"]) == ("tmpfs", 1 << 20)
 
 
-def test_resources_and_log_driver_are_the_engines_to_enforce() -> None:
+def test_resource_limits_and_log_driver_are_passed_to_the_engine() -> None:
     task = make_task("t1")
     task.spec.resources.limits.CopyFrom(pb.Resources(nano_cpus=10**9, memory_bytes=1 << 30, pids=5))
     task.spec.log_driver.CopyFrom(pb.Driver(name="json-file", options={"max-size": "1m"}))

@@ -47,7 +47,9 @@ async def cause_of(container, state):
     ],
     ids=["known", "known, no limit", "missed", "missed, no limit", "kill -9", "docker kill", "docker rm -f"],
 )
-async def test_memory_is_named_where_it_is_known_or_likely(state, memory, signals, host_kills, cause, host):
+async def test_the_exit_cause_names_memory_if_an_oom_kill_is_known_or_likely(
+    state, memory, signals, host_kills, cause, host
+):
     inspected = {"HostConfig": {"Memory": memory}}
     container = Container("id", inspected, signals=signals, is_watched=True, exit_code=137)
     host.kills = host_kills

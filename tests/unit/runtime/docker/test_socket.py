@@ -42,7 +42,7 @@ def test_every_spelling_leads_to_the_socket_that_the_label_chooses(sockets, tmp_
     assert mounted(sockets, mount, labels={SOCKET_LABEL: "engine"}) == {"/s": str(sockets.engine)}
 
 
-def test_other_mounts_stay(sockets):
+def test_mounts_of_other_sources_are_not_redirected(sockets):
     volume = {"Type": "volume", "Source": "docker.sock", "Target": "/v"}
 
     assert mounted(sockets, bind("/srv/docker.sock"), volume) == {
@@ -51,7 +51,7 @@ def test_other_mounts_stay(sockets):
     }
 
 
-def test_the_sockets_directory_gets_it_too_unless_that_would_show_on_the_host(sockets):
+def test_a_mounted_socket_directory_gets_the_swarm_socket_unless_the_mount_propagates_to_the_host(sockets):
     directory = sockets.engine.parent
 
     assert mounted(sockets, bind(directory)) == {"/s": str(directory), "/s/engine": str(sockets.for_tasks)}

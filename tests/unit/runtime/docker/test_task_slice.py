@@ -64,7 +64,7 @@ async def test_a_program_that_fills_the_host_leaves_the_tasks_room_to_grow(host)
     assert await limit_with(host, meminfo(10)) == 100 + HEADROOM
 
 
-async def test_that_room_does_not_grow_with_a_leak(host):
+async def test_a_leaking_task_does_not_raise_the_limit_on_a_full_host(host):
     limit = await limit_with(host, meminfo(10) | tasks_hold(100))
 
     assert await limit_with(host, tasks_hold(150)) == limit
@@ -136,7 +136,7 @@ async def test_a_container_starts_in_the_slice_and_ranks_like_a_program_of_the_h
     assert sample.available_bytes == (700 - HEADROOM) * MIB
 
 
-def test_the_service_starts_the_slice():
+def test_the_systemd_unit_wants_the_task_slice():
     wanted = [line for line in packaged("swarmlet.service").splitlines() if line.startswith("Wants=")]
 
     assert TASK_SLICE in wanted[0].split()

@@ -27,7 +27,7 @@ async def said(execution: Execution) -> tuple[bytes, int]:
     return written, await execution.exit_code()
 
 
-async def test_command_runs_in_the_surroundings_of_its_task(daemon: Daemon) -> None:
+async def test_command_runs_with_the_environment_of_its_task(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("task1", "sleep", "60", env=["COLOR=red"]))
 
     execution = await controller.execute(
@@ -63,7 +63,7 @@ async def test_command_with_a_terminal_knows_its_size_and_may_be_interrupted(dae
     assert exit_code == 130
 
 
-async def test_command_ends_with_who_is_connected_and_with_its_children(daemon: Daemon) -> None:
+async def test_closing_an_exec_kills_the_command_and_its_children(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("task1", "sleep", "60"))
     execution = await controller.execute(
         pb.ExecSpec(command=["sh", "-c", "sleep 61 & echo $!; echo $$; exec sleep 62"])
@@ -82,7 +82,7 @@ async def test_command_ends_with_who_is_connected_and_with_its_children(daemon: 
     await eventually(are_gone)
 
 
-async def test_command_that_is_given_up_while_it_starts_does_not_stay(
+async def test_command_that_is_cancelled_while_it_starts_is_killed(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller = await started(daemon(), make_task("task1", "sleep", "60"))

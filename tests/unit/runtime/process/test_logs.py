@@ -53,7 +53,7 @@ async def test_streams_are_merged_by_time(tmp_path: Path) -> None:
     ]
 
 
-async def test_only_the_stream_that_was_asked_for(tmp_path: Path) -> None:
+async def test_only_the_requested_stream_is_returned(tmp_path: Path) -> None:
     write(tmp_path / "stdout.log", "out\n")
     write(tmp_path / "stderr.log", "err\n")
 
@@ -82,7 +82,7 @@ async def test_since_leaves_out_what_is_older(tmp_path: Path) -> None:
     assert [(r.data, r.timestamp) for r in records] == [(b"new", NOON)]
 
 
-async def test_a_line_has_one_time_for_who_follows_and_for_who_reads_later(tmp_path: Path) -> None:
+async def test_a_line_has_the_same_timestamp_when_followed_and_when_read_later(tmp_path: Path) -> None:
     clock = LogClock(tmp_path)
     log = tmp_path / "stdout.log"
     write(log, "first\n")

@@ -30,7 +30,7 @@ ONLY_HERE = f"t{os.getpid()}"
 """A task whose files are looked for among those of others."""
 
 
-async def test_it_is_a_runtime_that_describes_its_machine(daemon: Daemon) -> None:
+async def test_describe_reports_hostname_platform_and_cpus(daemon: Daemon) -> None:
     runtime: Runtime = daemon()
 
     description = await runtime.describe()
@@ -41,7 +41,7 @@ async def test_it_is_a_runtime_that_describes_its_machine(daemon: Daemon) -> Non
     assert description.resources.nano_cpus >= 10**9
 
 
-async def test_program_that_ends_well_completes_the_task(daemon: Daemon) -> None:
+async def test_exit_code_zero_completes_the_task(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("t1", "sh", "-c", "echo hello; echo sorry >&2"))
 
     await controller.wait()
@@ -49,7 +49,7 @@ async def test_program_that_ends_well_completes_the_task(daemon: Daemon) -> None
     assert sorted((await output_of(controller)).split()) == ["hello", "sorry"]
 
 
-async def test_exit_code_fails_the_task_with_dockers_words(daemon: Daemon) -> None:
+async def test_non_zero_exit_code_fails_the_task_with_dockers_message(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("t1", "sh", "-c", "exit 3"))
 
     with pytest.raises(TaskFailed, match=r"^task: non-zero exit \(3\)$") as failure:
@@ -59,7 +59,7 @@ async def test_exit_code_fails_the_task_with_dockers_words(daemon: Daemon) -> No
     assert exit_code_of(controller) == 3
 
 
-async def test_only_what_is_asked_for_in_vain_is_warned_of(daemon: Daemon) -> None:
+async def test_unsupported_fields_cause_a_warning_only_if_they_have_a_value(daemon: Daemon) -> None:
     plain = make_task("t1", "true")
     plain.spec.container_spec.init = False
     plain.spec.container_spec.dns_config.SetInParent()
@@ -82,7 +82,7 @@ async def test_command_and_args_are_one_command_line(daemon: Daemon) -> None:
     assert await output_of(controller) == "<two words>"
 
 
-async def test_program_finds_itself_in_its_environment(daemon: Daemon) -> None:
+async def test_environment_has_the_task_service_and_node_variables(daemon: Daemon) -> None:
     task = make_task("t1", "env", env=["GREETING=hi {{.Task.Slot}}", "my.prop=x", "MARK=mine", "stat=here"])
     controller = await started(daemon(), task)
 
@@ -188,7 +188,7 @@ async def test_shutdown_sends_the_stop_signal_and_waits(daemon: Daemon) -> None:
     assert await output_of(controller) == "ready\nbye"
 
 
-async def test_stop_settings_that_come_with_the_order_to_stop_count(daemon: Daemon) -> None:
+async def test_shutdown_uses_the_updated_stop_signal_and_grace_period(daemon: Daemon) -> None:
     script = "trap 'sleep 0.2; exit 0' USR1; echo ready; while :; do sleep 0.01; done"
     task = make_task("t1", "sh", "-c", script, stop_grace_period_ns=1)
     controller = await started(daemon(), task)
@@ -237,7 +237,7 @@ async def test_program_killed_by_somebody_else_fails_the_task(daemon: Daemon) ->
         await controller.wait()
 
 
-async def test_killed_supervisor_takes_its_program_along(daemon: Daemon) -> None:
+async def test_program_ends_if_its_supervisor_is_killed(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("t1", "sleep", "611"))
     pid = pid_of(controller)
     record = procfs.read_record(pid)
@@ -443,7 +443,7 @@ async def test_sixty_tasks_start_at_once(daemon: Daemon) -> None:
     assert {exit_code_of(controller) for controller in controllers} == {137}
 
 
-async def test_start_that_is_given_up_midway_can_still_be_stopped(daemon: Daemon) -> None:
+async def test_start_that_is_cancelled_midway_can_still_be_stopped(daemon: Daemon) -> None:
     runtime = daemon()
     controller = runtime.controller(make_task("t1", "sleep", "611"), RESOURCES, no_progress)
     await controller.prepare()
@@ -520,7 +520,7 @@ async def test_without_root_another_user_is_rejected(daemon: Daemon) -> None:
         await controller.prepare()
 
 
-async def test_ulimits_are_the_programs(daemon: Daemon) -> None:
+async def test_ulimits_apply_to_the_program(daemon: Daemon) -> None:
     task = make_task("t1", "sh", "-c", "ulimit -n", ulimits=[pb.Ulimit(name="nofile", soft=77, hard=99)])
     controller = await started(daemon(), task)
 
@@ -682,7 +682,7 @@ def protected() -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-async def test_nothing_of_a_task_has_the_daemons_place_in_memory_nor_its_files(
+async def test_task_processes_inherit_neither_the_daemons_oom_score_nor_its_open_file_limit(
     protected: None, daemon: Daemon, tmp_path: Path
 ) -> None:
     tell = "echo $(cat /proc/self/oom_score_adj) $(ulimit -S -n)"

@@ -65,7 +65,7 @@ async def runtime(engine: MockEngine) -> AsyncIterator[DockerRuntime]:
     ],
     ids=["20.10", "27", "29.0", "one of the future"],
 )
-async def test_both_sides_know_the_version_that_is_spoken(
+async def test_negotiated_api_version_is_one_that_both_sides_support(
     engine: MockEngine, runtime: DockerRuntime, oldest: tuple[int, int], newest: tuple[int, int], agreed: str
 ) -> None:
     engine.oldest, engine.newest = oldest, newest
@@ -76,7 +76,7 @@ async def test_both_sides_know_the_version_that_is_spoken(
     assert {f"GET /v{agreed}/info", f"GET /v{agreed}/plugins"} <= {*engine.asked}
 
 
-async def test_engine_that_is_too_old_is_told_with_what_is_needed(engine: MockEngine) -> None:
+async def test_too_old_engine_is_refused_with_the_required_api_version(engine: MockEngine) -> None:
     engine.newest = (1, 40)
 
     with pytest.raises(EngineUnusable, match=r"speaks API 1\.40; 1\.41 or newer is required: install"):
@@ -95,7 +95,7 @@ async def test_version_is_agreed_on_anew_with_an_engine_that_was_replaced(
     assert "GET /v1.43/info" in engine.asked
 
 
-async def test_socket_that_this_user_may_not_open_is_no_missing_engine(
+async def test_permission_error_on_the_socket_is_not_reported_as_a_missing_engine(
     engine: MockEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refused(*_: object) -> None:
@@ -108,7 +108,7 @@ async def test_socket_that_this_user_may_not_open_is_no_missing_engine(
         await agreed_version(engine.url)
 
 
-async def test_what_is_no_engine_is_told_as_that(engine: MockEngine) -> None:
+async def test_other_http_server_is_reported_as_not_a_docker_engine(engine: MockEngine) -> None:
     engine.answers["GET /version"] = lambda request: request.say(200, b"<html>hello</html>")
 
     with pytest.raises(EngineUnusable, match="is not a Docker Engine"):
@@ -136,7 +136,7 @@ async def test_an_address_that_cannot_be_used_is_named(url: str) -> None:
         await agreed_version(url)
 
 
-async def test_engine_in_trouble_is_told_with_its_words(engine: MockEngine) -> None:
+async def test_status_503_is_reported_as_unavailable_with_the_engines_message(engine: MockEngine) -> None:
     engine.answers["GET /version"] = lambda request: request.refuse(503, "starting up")
 
     with pytest.raises(EngineUnavailable, match="starting up"):
@@ -228,7 +228,7 @@ async def test_docker_configuration_of_the_daemons_user_does_not_matter(
     assert (await runtime.describe()).engine.engine_version == "20.10.24"
 
 
-async def test_engine_that_dies_during_a_pull_is_told_as_that(
+async def test_engine_that_dies_during_a_pull_is_reported_as_unavailable(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     engine.answers["POST /images/create"] = lambda r: r.stream(b'{"status": "Pul', is_whole=False)
@@ -290,7 +290,7 @@ async def test_newer_image_is_awaited_while_it_is_coming_but_not_when_it_stalls(
     assert sum("/images/create" in requested for requested in engine.asked) == 1
 
 
-async def test_refusal_of_a_registry_is_told_in_the_middle_of_a_pull(
+async def test_registry_error_in_the_middle_of_a_pull_is_raised(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     output = b'{"status": "Pulling"}\r\n{"errorDetail": {"message": "denied: quota"}}\r\n'
@@ -370,7 +370,7 @@ async def test_container_that_the_engine_makes_late_is_removed_when_nobody_wants
     [lambda request: request.refuse(500, "RWLayer of container c1 is unexpectedly nil"), Request.hang],
     ids=["refused", "hung"],
 )
-async def test_container_that_the_engine_cannot_describe_hides_no_others_end(
+async def test_failed_inspect_of_one_container_does_not_hide_the_exit_of_another(
     engine: MockEngine, runtime: DockerRuntime, trouble: Callable[[Request], None]
 ) -> None:
     state = {"Status": "exited", "Running": False, "ExitCode": 3}
@@ -470,7 +470,7 @@ async def logs_of(runtime: DockerRuntime, *, tty: bool = False, tail: int = -1) 
     return [record async for record in controller.logs(pb.LogOptions(tail=tail))]
 
 
-async def test_log_that_cannot_be_read_is_told_with_the_engines_words(engine, runtime):
+async def test_unreadable_log_fails_with_the_engines_message(engine, runtime):
     words = "configured logging driver does not support reading"
     engine.answers["GET /containers/c1/logs"] = lambda request: request.refuse(501, words)
 
@@ -491,7 +491,7 @@ async def test_container_that_is_being_removed_has_no_log(engine, runtime, statu
     assert await logs_of(runtime) == []
 
 
-async def test_trouble_in_the_middle_of_a_log_is_told_after_what_was_read(
+async def test_error_frame_in_the_middle_of_a_log_is_raised(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     sent = frame(1, TIME + b"first\n") + frame(3, b"Error grabbing logs: invalid character")
@@ -582,7 +582,7 @@ async def test_long_line_of_a_terminal_has_no_times_in_it(engine: MockEngine, ru
     assert [record.data for record in await logs_of(runtime, tty=True)] == [line, b"next"]
 
 
-async def test_command_that_the_engine_refuses_is_told_with_its_words(
+async def test_refused_exec_fails_with_the_engines_status_and_message(
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     words = "Container c1 is paused, unpause the container before exec"
@@ -595,7 +595,7 @@ async def test_command_that_the_engine_refuses_is_told_with_its_words(
 
 
 @pytest.mark.parametrize("hangs", ["start", "resize"])
-async def test_who_gives_up_a_command_that_does_not_start_leaves_no_connection(
+async def test_cancelling_an_exec_that_hangs_at_its_start_closes_the_connection(
     engine: MockEngine, runtime: DockerRuntime, hangs: str
 ) -> None:
     begun, gone = threading.Event(), threading.Event()

@@ -128,7 +128,7 @@ async def test_the_engine_has_attachable_networks_for_as_long_as_the_node_knows_
     await node.until(lambda: not node.engine.made)
 
 
-async def test_guests_get_ipv6_addresses_of_the_range_that_goes_with_the_share(node: Node) -> None:
+async def test_standalone_containers_get_the_ipv6_range_of_the_nodes_share(node: Node) -> None:
     network = an_attachable()
     node.offer(network)
     await node.until(lambda: "front" in node.engine.made)
@@ -146,7 +146,7 @@ async def test_guests_get_ipv6_addresses_of_the_range_that_goes_with_the_share(n
     assert six["IPRange"] == networks.ipv6_range(network.share, dual.ipam_options.configs[1])
 
 
-async def test_what_somebody_removed_by_hand_comes_back(node: Node) -> None:
+async def test_a_manually_removed_network_is_recreated(node: Node) -> None:
     node.offer(an_attachable())
     await node.until(lambda: "front" in node.engine.made)
 
@@ -155,7 +155,7 @@ async def test_what_somebody_removed_by_hand_comes_back(node: Node) -> None:
     await node.until(lambda: "front" in node.engine.made)
 
 
-async def test_a_network_without_a_share_is_there_to_say_why_nobody_can_join(
+async def test_a_network_without_a_share_is_created_after_a_delay_and_gets_its_range_later(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SHARE_SECONDS", 3600.0)
@@ -170,7 +170,7 @@ async def test_a_network_without_a_share_is_there_to_say_why_nobody_can_join(
     await node.until(lambda: "front" in node.engine.made and node.engine.range_of("front") == SHARE)
 
 
-async def test_a_network_that_tasks_are_on_gets_its_share_when_they_have_gone(node: Node) -> None:
+async def test_a_network_in_use_by_tasks_gets_its_address_range_after_they_have_left(node: Node) -> None:
     task = a_task(a_service())
     attachment = task.networks_attachments.add(addresses=["10.0.1.5/24"])
     attachment.network.CopyFrom(an_attachable(share=""))
@@ -197,7 +197,7 @@ async def test_a_removed_network_stays_until_its_last_container_has_gone(node: N
     await node.until(lambda: not node.engine.made)
 
 
-async def test_guests_are_called_as_the_engine_calls_them(node: Node) -> None:
+async def test_standalone_containers_get_their_names_and_aliases_from_the_engine(node: Node) -> None:
     node.offer(an_attachable())
     await node.until(lambda: "front" in node.engine.made)
     standalone = pb.Guest(endpoint_id="e1", network_id="id-front", address="10.0.1.225/24")

@@ -29,7 +29,7 @@ async def test_a_new_path_is_made_and_a_repetition_changes_nothing(source, tmp_p
     ]
 
 
-async def test_other_files_are_moved_aside_only_when_that_is_asked_for(source, tmp_path):
+async def test_existing_files_are_moved_aside_only_on_request_and_if_unused(source, tmp_path):
     write(tmp_path, {"db/rows": "present"})
     path, kept = tmp_path / "db", tmp_path / "kept"
 
