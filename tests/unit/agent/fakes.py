@@ -26,7 +26,7 @@ NODE_ID = "node1"
 
 
 class FakeManager:
-    """Implements `link.ManagerLink`: answers the hello, records the rest, sends what a test says."""
+    """Implements `link.ManagerLink`: records the agent's messages, and sends those that a test queues."""
 
     def __init__(self) -> None:
         self.error: BaseException | None = None
@@ -49,11 +49,10 @@ class FakeManager:
         self.heartbeats = 0
         self._outgoing: asyncio.Queue[pb.ManagerMessage | None] = asyncio.Queue()
         self._version = 0
-        self._heard = asyncio.Condition()
-
-    # ---- what a test says
+        self._received = asyncio.Condition()
 
     def assign(self, *tasks: pb.Task, complete: bool = False, **fields: object) -> int:
+        """Sends assignments with the next version, and returns that version."""
         self._version += 1
         assignments = pb.Assignments(version=self._version, complete=complete, tasks=tasks)
         assignments.MergeFrom(pb.Assignments(**fields))  # type: ignore[arg-type]
@@ -61,6 +60,7 @@ class FakeManager:
         return self._version
 
     def say(self, message: pb.ManagerMessage | None) -> None:
+        """Queues a message for the agent. None ends the session."""
         self._outgoing.put_nowait(message)
 
     def hang_up(self) -> None:
@@ -68,14 +68,12 @@ class FakeManager:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            async with self._heard:
-                await self._heard.wait_for(condition)
+            async with self._received:
+                await self._received.wait_for(condition)
 
     async def until_state(self, task: pb.Task, state: TaskState.ValueType) -> pb.TaskStatus:
         await self.until(lambda: task.id in self.statuses and self.statuses[task.id].state == state)
         return self.statuses[task.id]
-
-    # ---- the link
 
     def session(self) -> AbstractAsyncContextManager[_Session]:
         return self._open()
@@ -84,35 +82,35 @@ class FakeManager:
         raise NotImplementedError
 
     async def report_networks(self, report: pb.NetworkReport) -> None:
-        async with self._heard:
+        async with self._received:
             self.network_reports.append(report)
-            self._heard.notify_all()
+            self._received.notify_all()
 
     async def answer(
         self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
     ) -> None:
         async for response in responses:
-            async with self._heard:
+            async with self._received:
                 self.answers.append(response)
-                self._heard.notify_all()
+                self._received.notify_all()
 
     async def publish_logs(self, batches: AsyncIterator[pb.LogBatch]) -> None:
         async for batch in batches:
-            async with self._heard:
+            async with self._received:
                 self.log_batches.append(batch)
-                self._heard.notify_all()
+                self._received.notify_all()
 
     @asynccontextmanager
     async def _open(self) -> AsyncGenerator[_Session, None]:
-        async with self._heard:
+        async with self._received:
             self.attempts += 1
-            self._heard.notify_all()
+            self._received.notify_all()
         if self.error is not None:
             raise self.error
         yield _Session(self)
 
     async def receive(self, message: pb.AgentMessage) -> None:
-        async with self._heard:
+        async with self._received:
             match message.WhichOneof("message"):
                 case "hello":
                     self.hellos.append(message.hello)
@@ -128,10 +126,10 @@ class FakeManager:
                 case "usage":
                     self.usages.append(message.usage)
                 case "status_report":
-                    self._take_report(message.status_report)
-            self._heard.notify_all()
+                    self._record_report(message.status_report)
+            self._received.notify_all()
 
-    def _take_report(self, report: pb.StatusReport) -> None:
+    def _record_report(self, report: pb.StatusReport) -> None:
         self.reports.append(report)
         for update in report.updates:
             self.statuses[update.task_id] = update.status
@@ -172,7 +170,7 @@ def make_agent(
     journal: TaskStore | None = None,
     **options: Any,
 ) -> Agent:
-    """`options` are further arguments of the agent."""
+    """Builds an agent without starting it. `options` are passed to `Agent`."""
     return Agent(
         node_id=node_id,
         runtime=runtime,
@@ -215,4 +213,5 @@ async def an_agent(
 
 
 def assigned(desired: pb.TaskState.ValueType = pb.TASK_STATE_RUNNING) -> pb.Task:
+    """Returns a task that is assigned to the agent's node."""
     return a_task(a_service(), state=pb.TASK_STATE_ASSIGNED, desired=desired, node_id=NODE_ID)

@@ -1,4 +1,4 @@
-"""What the agent tells of its logs besides the lines: where the existing ones end, and a hung engine."""
+"""How the agent streams logs: the end-of-history marker, batch limits, and a hung engine."""
 
 from __future__ import annotations
 

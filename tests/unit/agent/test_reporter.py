@@ -1,4 +1,4 @@
-"""What the agent has to say until a manager has committed it."""
+"""The agent resends task statuses until a manager confirms them."""
 
 from __future__ import annotations
 

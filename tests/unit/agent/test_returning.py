@@ -1,4 +1,4 @@
-"""An agent that comes back to a manager says what it still has, and keeps what it is told to."""
+"""A reconnecting agent sends digests of its table, and retains the parts marked as kept."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an agent remembers of the endpoint table."""
+"""The agent's saved copy of the endpoint table."""
 
 from __future__ import annotations
 

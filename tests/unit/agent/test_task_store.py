@@ -1,4 +1,4 @@
-"""What an agent notes of its tasks, and what a loss of power makes of it."""
+"""The agent's task files, including those that a power loss damaged."""
 
 from __future__ import annotations
 

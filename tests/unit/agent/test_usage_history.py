@@ -1,4 +1,4 @@
-"""A node's last hour, and its sum over the nodes."""
+"""A node's resource usage over the last hour, and its sum over all nodes."""
 
 from __future__ import annotations
 

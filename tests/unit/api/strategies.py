@@ -72,7 +72,7 @@ def _scalars(field: Any) -> st.SearchStrategy[Any]:
 
 
 def without_empty_always(message: M) -> M:
-    """A copy in which `always` messages that say nothing are absent: in JSON both look the same."""
+    """Returns a copy without empty `always` messages, whose JSON equals that of absent ones."""
     copy = type(message)()
     copy.CopyFrom(message)
     _strip(copy)

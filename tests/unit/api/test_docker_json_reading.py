@@ -1,4 +1,4 @@
-"""What does not fit is refused with its place; what Docker is lenient about is accepted."""
+"""Parsing Docker's JSON: errors name the field, and input that Docker tolerates is accepted."""
 
 from __future__ import annotations
 

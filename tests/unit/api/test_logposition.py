@@ -1,4 +1,4 @@
-"""Going on with logs elsewhere: what was read, what is asked for, and what is dropped."""
+"""Resuming a log stream without losing or repeating lines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A bootstrap server on loopback, and who signs for it."""
+"""A bootstrap server on loopback, and its certificate issuer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Issue = Callable[[pb.IssueCertificateRequest, str], Awaitable[pb.IssueCertificat
 
 
 class Issuer:
-    """Signs whoever brings one of the tokens, and remembers what it was asked."""
+    """Issues a certificate for any request with a valid join token, and records all requests."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[pb.IssueCertificateRequest, str]] = []
@@ -50,7 +50,7 @@ class Issuer:
 async def bootstrap(
     issue: Issue, identity_source: Callable[[], Identity] = lambda: SERVER
 ) -> AsyncIterator[int]:
-    """A bootstrap server on loopback; gives its own port."""
+    """Runs a bootstrap server on loopback, and yields its port."""
     server = BootstrapServer(identity_source, issue)
     port = await server.start("127.0.0.1", 0)
     try:

@@ -16,7 +16,7 @@ WORKER = pb.NODE_ROLE_WORKER
 
 @dataclass
 class Cluster:
-    """A root CA and what it signs; two of them share nothing but, by default, the cluster id."""
+    """A root CA that issues node identities. Each has its own root, but the same default cluster id."""
 
     cluster_id: str = CLUSTER_ID
     now: datetime = field(default_factory=lambda: datetime.now(UTC))

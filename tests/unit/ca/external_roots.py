@@ -1,4 +1,4 @@
-"""Root CAs as users bring them, good and bad."""
+"""Valid and invalid root CAs of the kinds that users supply."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def rsa_key(bits: int = 2048) -> rsa.RSAPrivateKey:
 
 
 def pem_of(key: SigningKey | ed25519.Ed25519PrivateKey, *, password: bytes = b"") -> bytes:
-    """As openssl writes it: "EC PRIVATE KEY" or "RSA PRIVATE KEY" where there is such a form."""
+    """Returns the key as OpenSSL writes it: "EC PRIVATE KEY" or "RSA PRIVATE KEY" where possible."""
     protection: serialization.KeySerializationEncryption = serialization.NoEncryption()
     if password:
         protection = serialization.BestAvailableEncryption(password)
@@ -56,7 +56,7 @@ def root_of(
 ) -> bytes:
     """PEM of a root certificate for `key`; self-signed unless another signer is given.
 
-    Its key identifier is by default another than what most software would compute.
+    Its default key identifier differs from the one that most software would compute.
     """
     if identifier is None:
         identifier = hashlib.sha256(public_key_bytes(key)).digest()[:16]

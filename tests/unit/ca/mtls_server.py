@@ -1,4 +1,4 @@
-"""A real gRPC server on loopback with mutual TLS, whose methods answer whoever may call them."""
+"""A real gRPC server on loopback with mutual TLS, whose methods echo authorized requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from swarmlet.transport.authorization import Peer, RoleInterceptor, peer_of
 from swarmlet.transport.grpc_credentials import SERVER_OPTIONS, server_credentials
 from tests.unit.ca.builders import CLUSTER_ID
 
-# One method of each kind of call, and one that no table names.
+# One method of each kind of call, and one that has no access rule.
 UNARY = "/swarmlet.v1.Control/GetCluster"
 RENEW = "/swarmlet.v1.Certificates/Renew"
 UNARY_STREAM = "/swarmlet.v1.Control/Watch"
@@ -24,23 +24,23 @@ STREAM_STREAM = "/swarmlet.v1.Dispatcher/Session"
 PUBLISH = "/swarmlet.v1.Dispatcher/PublishLogs"
 MEMBERSHIP = "/swarmlet.v1.RaftMembership/Join"
 FOREVER = b"forever"
-"""A request to the call with streamed answers that is answered again and again."""
+"""The request that makes `UNARY_STREAM` send responses endlessly."""
 UNLISTED = "/swarmlet.v1.LocalSwarm/Info"
 
 
 @dataclass
-class Served:
-    """A running server: its address and who got past its checks, in order."""
+class RunningServer:
+    """A server's address, and the calls that passed authorization, in order."""
 
     address: str
     interceptor: RoleInterceptor
     callers: list[tuple[str, Peer]] = field(default_factory=list)
-    news: asyncio.Condition = field(default_factory=asyncio.Condition)
+    call_recorded: asyncio.Condition = field(default_factory=asyncio.Condition)
 
     async def called(self, times: int) -> None:
-        """Returns when that many calls have got past the checks."""
-        async with self.news:
-            await self.news.wait_for(lambda: len(self.callers) >= times)
+        """Waits until `times` calls have passed authorization."""
+        async with self.call_recorded:
+            await self.call_recorded.wait_for(lambda: len(self.callers) >= times)
 
 
 @contextlib.asynccontextmanager
@@ -50,15 +50,15 @@ async def serving(
     cluster_id: str = CLUSTER_ID,
     is_removed: Callable[[str], bool] = lambda _: False,
     is_demoted: Callable[[str], bool] = lambda _: False,
-) -> AsyncIterator[Served]:
-    """`is_removed` and `is_demoted` are asked by node id."""
+) -> AsyncIterator[RunningServer]:
+    """Runs the server inside the block. `is_removed` and `is_demoted` take a node id."""
     interceptor = RoleInterceptor(
         cluster_id=cluster_id,
         is_removed=lambda peer: is_removed(peer.node_id),
         is_demoted=lambda peer: is_demoted(peer.node_id),
     )
     server = grpc.aio.server(interceptors=[interceptor], options=list(SERVER_OPTIONS))
-    served = Served("", interceptor)
+    served = RunningServer("", interceptor)
     server.add_generic_rpc_handlers((_Methods(served),))
     port = server.add_secure_port("127.0.0.1:0", server_credentials(identity_source))
     served.address = f"127.0.0.1:{port}"
@@ -70,7 +70,7 @@ async def serving(
 
 
 async def call(channel: grpc.aio.Channel, method: str, *, timeout_seconds: float = 10) -> list[bytes]:
-    """Calls a method in its own manner with the message b"a"; returns what it answered."""
+    """Sends b"a" to a unary or streaming method, and returns the responses."""
 
     async def requests() -> AsyncIterator[bytes]:
         yield b"a"
@@ -89,7 +89,7 @@ async def call(channel: grpc.aio.Channel, method: str, *, timeout_seconds: float
 async def refusal(
     channel: grpc.aio.Channel, method: str, *, timeout_seconds: float = 10
 ) -> tuple[grpc.StatusCode, str]:
-    """How a call is refused; fails when it is answered."""
+    """Returns the status code and message of a refused call. Fails if the call succeeds."""
     try:
         response = await call(channel, method, timeout_seconds=timeout_seconds)
     except grpc.aio.AioRpcError as error:
@@ -98,23 +98,23 @@ async def refusal(
 
 
 class _Methods(grpc.GenericRpcHandler):  # type: ignore[type-arg]
-    def __init__(self, served: Served) -> None:
+    def __init__(self, served: RunningServer) -> None:
         self._served = served
 
     def service(self, details: grpc.HandlerCallDetails) -> Any:
         method = details.method
 
-        async def seen(context: Any) -> None:
+        async def record_call(context: Any) -> None:
             self._served.callers.append((method, peer_of(context)))
-            async with self._served.news:
-                self._served.news.notify_all()
+            async with self._served.call_recorded:
+                self._served.call_recorded.notify_all()
 
         async def unary(request: bytes, context: Any) -> bytes:
-            await seen(context)
+            await record_call(context)
             return b"got " + request
 
         async def unary_stream(request: bytes, context: Any) -> AsyncIterator[bytes]:
-            await seen(context)
+            await record_call(context)
             yield b"got " + request
             while request == FOREVER:
                 yield b"more"
@@ -122,11 +122,11 @@ class _Methods(grpc.GenericRpcHandler):  # type: ignore[type-arg]
             yield b"end"
 
         async def stream_unary(requests: AsyncIterator[bytes], context: Any) -> bytes:
-            await seen(context)
+            await record_call(context)
             return b"got " + b"".join([m async for m in requests])
 
         async def stream_stream(requests: AsyncIterator[bytes], context: Any) -> None:
-            await seen(context)
+            await record_call(context)
             async for request in requests:
                 await context.write(b"got " + request)
             await context.write(b"end")

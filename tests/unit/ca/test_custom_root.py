@@ -1,4 +1,4 @@
-"""A root that the user brings: what is taken, and what is said of what is not."""
+"""Validation of a root CA that the user supplies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Join tokens: Docker's format, and nothing shown of them when they are wrong."""
+"""Join tokens have Docker's format, and errors never show their secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""UDP flows in place of the kernel's, for tests of what is forgotten."""
+"""A fake conntrack table, for tests of which UDP flows are deleted."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ CLIENT, CLIENT6 = "192.0.2.7", "2001:db8::7"
 
 
 class Flow(NamedTuple):
-    """From a port of CLIENT to one of `asked`, which `answering` answers."""
+    """A UDP flow from CLIENT to `destination`, whose replies come from `reply_source`."""
 
-    asked: str
-    answering: str
+    destination: str
+    reply_source: str
     port: int = 53
-    answering_port: int = 53
+    reply_port: int = 53
     client_port: int = 40000
 
     @property
     def entry(self) -> bytes:
-        client = CLIENT if ip_address(self.asked).version == 4 else CLIENT6, self.client_port
-        original = _side(client, (self.asked, self.port))
-        reply = _side((self.answering, self.answering_port), client)
+        client = CLIENT if ip_address(self.destination).version == 4 else CLIENT6, self.client_port
+        original = _tuple(client, (self.destination, self.port))
+        reply = _tuple((self.reply_source, self.reply_port), client)
         return encode(nfct_msg, {"CTA_TUPLE_ORIG": original, "CTA_TUPLE_REPLY": reply})
 
 
 class Conntrack:
-    """One namespace's table; as `RouteSocket` for whoever asks."""
+    """One namespace's conntrack table. It also acts as the `RouteSocket` that reads and changes it."""
 
     def __init__(self) -> None:
-        self.there: set[Flow] = set()
+        self.flows: set[Flow] = set()
 
-    def replaces_the_kernel(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
+    def install(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         count = directory / "nf_conntrack_count"
         count.write_text("1")
         monkeypatch.setattr(conntrack, "_COUNT", count)
@@ -54,11 +54,11 @@ class Conntrack:
 
     def dump(self, kind: int, payload: bytes) -> list[bytes]:
         version = {socket.AF_INET: 4, socket.AF_INET6: 6}[socket.AddressFamily(payload[0])]
-        return [flow.entry for flow in self.there if ip_address(flow.asked).version == version]
+        return [flow.entry for flow in self.flows if ip_address(flow.destination).version == version]
 
     def apply(self, changes: Sequence[NetlinkRequest]) -> list[Refusal]:
         gone = [_original(change.payload) for change in changes]
-        self.there = {flow for flow in self.there if _original(flow.entry) not in gone}
+        self.flows = {flow for flow in self.flows if _original(flow.entry) not in gone}
         return []
 
 
@@ -66,8 +66,8 @@ def _original(payload: bytes) -> object:
     return decode(nfct_msg, payload).get_attr("CTA_TUPLE_ORIG").dump()
 
 
-def _side(sender: tuple[str, int], receiver: tuple[str, int]) -> object:
-    """An attribute with both ends of one direction."""
+def _tuple(sender: tuple[str, int], receiver: tuple[str, int]) -> object:
+    """Builds the conntrack tuple of one direction."""
     addresses, ports = {}, {"CTA_PROTO_NUM": socket.IPPROTO_UDP}
     for end, (address, port) in (("SRC", sender), ("DST", receiver)):
         addresses[f"CTA_IP_V{ip_address(address).version}_{end}"] = address

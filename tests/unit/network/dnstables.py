@@ -1,4 +1,4 @@
-"""What names a node answers in tests of its DNS."""
+"""A sample name table for the DNS tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Endpoint tables with services, endpoints and networks, and what is read from them."""
+"""Builders of endpoint tables, and of the desired state that follows from them."""
 
 from __future__ import annotations
 

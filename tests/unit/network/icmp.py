@@ -1,4 +1,4 @@
-"""A stand-in for a raw ICMP socket, whose peers answer as a test says."""
+"""A fake raw ICMP socket with scripted replies."""
 
 import socket
 from collections import deque
@@ -10,7 +10,7 @@ _IP_HEADER = b"\x45" + bytes(19)
 
 class IcmpSocket:
     def __init__(self, peers):
-        """`peers`: by address, the kind of answer to each kind of request, or the error of sending there."""
+        """`peers` maps an address to {request type: reply type}, or to the error that sending raises."""
         self.peers = peers
         self.asked = []
         self.bound = None

@@ -15,10 +15,10 @@ _COMMANDS = ("add_service", "reset_service", "delete_service", "add_backend", "s
 
 class Kernel:
     def __init__(self, monkeypatch, module):
-        """Takes the place of the kernel for the product's `module`."""
+        """Patches `module` and the netlink functions to use this fake kernel."""
         self.services = {}
         self.entries = None
-        """Of the only set; None without one."""
+        """The entries of the only ipset, or None if the set does not exist."""
         self.rules = {}
         self.routes = {}
         self.has_settings = False
@@ -50,11 +50,11 @@ class _Socket:
         self._kernel = kernel
 
     def run(self, commands):
-        refused = [command for command in list(commands) if not self._carry_out(*command)]
+        refused = [command for command in list(commands) if not self._execute(*command)]
         if refused:
             raise BalancerFailed(f"IPVS refused {refused}")
 
-    def _carry_out(self, name, service, backend=None, weight=None):
+    def _execute(self, name, service, backend=None, weight=None):
         self._kernel.commands.append((name, service))
         services = self._kernel.services
         if (service in services) == (name == "add_service"):

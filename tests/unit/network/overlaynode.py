@@ -1,4 +1,4 @@
-"""A node between an engine and a table, with a kernel that can be told to refuse."""
+"""A real `KernelDataplane` on fake overlays, ports and sandboxes, which a test can make fail."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class FakeOverlays:
         return self.updates_peers
 
     def watches(self) -> list[NamespaceWatch]:
-        """One without a namespace, which reports a change at every poll."""
+        """Returns a watch without a namespace, which reports a change at every poll."""
         return [NamespaceWatch(Path("/nonexistent"), Scope())]
 
     def forget_mtus(self) -> None:
@@ -134,7 +134,7 @@ class FakePorts:
 
 @dataclass
 class Node:
-    """A node with its files; `plane` makes a daemon on it."""
+    """A node's state directory and overlays, which outlive its data planes."""
 
     directory: Path
     overlays: FakeOverlays = field(default_factory=FakeOverlays)
@@ -152,9 +152,10 @@ class Node:
         remembered: EndpointTable | None = None,
         **options: Any,
     ) -> KernelDataplane:
-        for before in self.planes:
-            await before.close()
-        found = KernelDataplane(
+        """Closes earlier data planes and starts a new one, as a restart of the daemon does."""
+        for previous in self.planes:
+            await previous.close()
+        plane = KernelDataplane(
             node_id="here",
             address=IPv4Address("192.168.0.1"),
             state=self.state,
@@ -167,11 +168,12 @@ class Node:
             without_encryption=without_encryption,
             **options,
         )
-        await found.start(remembered)
-        self.planes.append(found)
-        return found
+        await plane.start(remembered)
+        self.planes.append(plane)
+        return plane
 
     async def attached(self, plane: KernelDataplane) -> None:
+        """Creates the engine's network and the endpoint `e1` on it."""
         await plane.driver.network_created("engine1", {networks.ENGINE_NETWORK_OPTION: "n1"})
         await plane.driver.attach("engine1", "e1", ADDRESS, OPTIONS)
 
@@ -186,10 +188,10 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     # Nobody is there to answer, and raw sockets would need root.
     monkeypatch.setattr(probes, "ROUNDS_SECONDS", (0.01,))
     monkeypatch.setattr(probes, "echo_socket", lambda version=4: probes.dns_socket())
-    found = Node(tmp_path)
-    yield found
-    for each in found.planes:
-        await each.close()
+    node = Node(tmp_path)
+    yield node
+    for plane in node.planes:
+        await plane.close()
 
 
 def make_table() -> EndpointTable:
@@ -201,14 +203,14 @@ def make_table() -> EndpointTable:
     )
 
 
-async def until(true: Callable[[], bool]) -> None:
+async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(20):
-        while not true():  # noqa: ASYNC110
+        while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
 class Container(Sandbox):
-    """One whose interface is not in it until `is_up`."""
+    """A fake sandbox whose sync fails for lack of an interface until `is_up` is set."""
 
     is_up = False
     name = "nftables"
@@ -229,8 +231,8 @@ class Container(Sandbox):
         return
 
 
-class Damaged(Container):
-    """Somebody else is always at work in it."""
+class DriftingContainer(Container):
+    """A fake sandbox in which every verifying sync finds drift."""
 
     is_up = True
 
@@ -241,21 +243,23 @@ class Damaged(Container):
         return {IPv4Address("10.0.1.2"): Traffic(connections=2)}
 
 
-async def joined(node: Node, monkeypatch: pytest.MonkeyPatch, kind: type[Container]) -> KernelDataplane:
-    """A plane with one such container."""
+async def plane_with_container(
+    node: Node, monkeypatch: pytest.MonkeyPatch, kind: type[Container]
+) -> KernelDataplane:
+    """Returns a data plane that one container of class `kind` has joined."""
     monkeypatch.setattr(sandboxes, "Sandbox", kind)
     monkeypatch.setattr(sandboxes, "is_sandbox", lambda path: True)
-    found = await node.plane()
-    await found.apply(make_table())
-    await node.attached(found)
-    await node.join(found)
-    (sandbox,) = found._sandboxes._by_path.values()
+    plane = await node.plane()
+    await plane.apply(make_table())
+    await node.attached(plane)
+    await node.join(plane)
+    (sandbox,) = plane._sandboxes._by_path.values()
     await until(lambda: sandbox.is_open and sandbox.is_beginning is not kind.is_up)
-    return found
+    return plane
 
 
-async def damaged(node: Node, monkeypatch: pytest.MonkeyPatch) -> KernelDataplane:
-    """A plane with a damaged container, which repairs nothing by itself."""
+async def plane_with_drift(node: Node, monkeypatch: pytest.MonkeyPatch) -> KernelDataplane:
+    """Returns a data plane with drift in its container and ports, and without periodic repairs."""
     monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
     monkeypatch.setattr(FakePorts, "repaired", 3)
-    return await joined(node, monkeypatch, Damaged)
+    return await plane_with_container(node, monkeypatch, DriftingContainer)

@@ -1,4 +1,4 @@
-"""A node with an endpoint table, and the tasks that it uses."""
+"""Runs `Reachability` in virtual time with fake probes."""
 
 import asyncio
 
@@ -22,15 +22,16 @@ def a_table(*, ingress=False):
 
 
 def used(table):
+    """Returns the node id of each active endpoint."""
     return [e.node_id for s in table.services for e in s.endpoints if e.state == pb.ENDPOINT_STATE_ACTIVE]
 
 
 class Node:
-    """Probes as the real ones do: an answer comes at once, and silence takes a while to be certain."""
+    """A node with fake probes, timed like real ones: a reply is immediate, and a timeout takes 1.5 s."""
 
     def __init__(self, table, *, silent=()):
         self.first_table = table
-        self.silent = {each if isinstance(each, NodePath) else NodePath(each) for each in silent}
+        self.silent = {path if isinstance(path, NodePath) else NodePath(path) for path in silent}
         self.can_probe, self.is_cut_off = True, False
         self.rounds, self.applied, self.reports = [], [], []
         self.reachability = Reachability("here")
@@ -55,6 +56,7 @@ class Node:
         self.reports.append([(path.node_id, path.encrypted) for path in self.reachability.broken_paths])
 
     async def silence(self, seconds, node_id="there"):
+        """Makes the probes to a node fail for `seconds`."""
         self.silent.add(NodePath(node_id))
         await asyncio.sleep(seconds)
         self.silent.discard(NodePath(node_id))
@@ -65,19 +67,21 @@ class Node:
             await asyncio.sleep(0.1)
         return asyncio.get_running_loop().time() - began
 
-    def run(self, story):
-        async def scenario():
+    def run(self, scenario):
+        """Runs `scenario` in virtual time while the node probes, and returns its result."""
+
+        async def main():
             self.reachability.restore(self.first_table)
-            work = self.reachability.run(
+            probing = self.reachability.run(
                 self.probe, is_cut_off=lambda: self.is_cut_off, reroute=self.apply, report=self.report
             )
-            task = asyncio.create_task(work)
+            task = asyncio.create_task(probing)
             try:
-                return await story()
+                return await scenario()
             finally:
                 await cancel(task)
 
-        return run_virtually(scenario)
+        return run_virtually(main)
 
     def run_for(self, seconds):
         self.run(lambda: asyncio.sleep(seconds))

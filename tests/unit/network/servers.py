@@ -18,7 +18,7 @@ Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]
 
 
 class Server:
-    """One task's port."""
+    """A TCP server that stands for a task. By default it responds to HTTP requests with its name."""
 
     def __init__(self, name: str, handler: Handler | None = None, delay_seconds: float = 0.0) -> None:
         self.name = name
@@ -36,7 +36,7 @@ class Server:
         return self
 
     async def stop(self) -> None:
-        """Takes no more connections; those held go on."""
+        """Stops accepting connections, and leaves open ones alone."""
         if self._server is not None:
             self._server.close()
 
@@ -85,7 +85,7 @@ def a_table(port: int, *endpoints: pb.TaskEndpoint, service_id: str = "web") -> 
 
 
 async def get(port: int, method: str = "GET", host: str = HOST) -> bytes:
-    """One request; the body, or b"" when the connection was cut."""
+    """Sends one request, and returns the response's body, or b"" if the connection was cut."""
     async with asyncio.timeout(TIMEOUT_SECONDS):
         reader, writer = await asyncio.open_connection(host, port)
         try:
@@ -108,7 +108,7 @@ async def connected(port: int) -> AsyncGenerator[tuple[asyncio.StreamReader, asy
 
 
 def reset(writer: asyncio.StreamWriter) -> None:
-    """Cuts the connection off, where closing it would end it."""
+    """Aborts the connection with RST instead of FIN."""
     writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()
 

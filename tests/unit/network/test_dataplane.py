@@ -1,4 +1,4 @@
-"""What a node tells of its networks: traffic, and what is wrong with them."""
+"""The data plane's traffic counters, diagnostics, data path and path probes."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.unit.network.overlay.fake_host import ADDRESS as ON_TUNNEL
 from tests.unit.network.overlay.fake_host import TUNNEL, Host, host
 from tests.unit.network.overlaynode import (
     ADDRESS,
-    Damaged,
+    DriftingContainer,
     FakePorts,
     Node,
-    damaged,
-    joined,
     make_table,
     node,
+    plane_with_container,
+    plane_with_drift,
     until,
 )
 
@@ -40,7 +40,7 @@ __all__ = ["host", "node"]
 async def test_traffic_is_reported_for_published_ports_and_virtual_ips(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plane = await damaged(node, monkeypatch)
+    plane = await plane_with_drift(node, monkeypatch)
 
     assert await plane.traffic() == {
         ("web", "80/tcp"): Traffic(connections=7),
@@ -51,7 +51,7 @@ async def test_traffic_is_reported_for_published_ports_and_virtual_ips(
 async def test_diagnose_reports_each_fault_with_its_location_and_repairs_it(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plane = await damaged(node, monkeypatch)
+    plane = await plane_with_drift(node, monkeypatch)
 
     report = await plane.diagnose(pb.NetworkExamination(network_ids=["n1"]))
 
@@ -88,7 +88,7 @@ async def test_overlays_and_containers_follow_the_data_path(
     monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
     monkeypatch.setattr(reconciler, "is_sandbox", lambda path: True)
     monkeypatch.setattr(reconciler, "set_mtus", set_mtus := Mock())
-    await joined(node, monkeypatch, Damaged)
+    await plane_with_container(node, monkeypatch, DriftingContainer)
     plane = await node.plane(changed := Mock(), data_path="wg0")
     description = pb.NodeDescription()
 
@@ -126,8 +126,8 @@ async def test_a_data_path_that_is_away_or_that_the_managers_ignore_is_an_error(
 async def test_a_new_daemon_takes_over_the_tasks_containers(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await damaged(node, monkeypatch)
-    monkeypatch.setattr(Damaged, "repair_names", repair := AsyncMock())
+    await plane_with_drift(node, monkeypatch)
+    monkeypatch.setattr(DriftingContainer, "repair_names", repair := AsyncMock())
 
     plane = await node.plane()
 
@@ -144,7 +144,7 @@ async def test_paths_are_probed_from_the_nodes_own_address_or_else_from_a_contai
 ) -> None:
     paths = [NodePath("there")]
     assert await (await node.plane()).probe_paths(paths) == {}
-    plane, table = await damaged(node, monkeypatch), make_table()
+    plane, table = await plane_with_drift(node, monkeypatch), make_table()
     table.nodes["here"].ingress_address = "10.0.1.201/24"
     table.services[0].endpoints.append(make_endpoint("t2", "here", str(ADDRESS.ip)))
     await plane.apply(replace(table, networks={"n1": make_network(ingress=is_ingress)}))
@@ -160,7 +160,7 @@ async def test_paths_are_probed_from_the_nodes_own_address_or_else_from_a_contai
 async def test_no_path_is_probed_from_a_container_that_other_nodes_cannot_answer(
     node: Node, monkeypatch: pytest.MonkeyPatch, is_ingress: bool
 ) -> None:
-    plane = await damaged(node, monkeypatch)
+    plane = await plane_with_drift(node, monkeypatch)
     await plane.apply(replace(make_table(), networks={"n1": make_network(ingress=is_ingress)}))
     monkeypatch.setattr(PathProbes, "probe", probe := AsyncMock())
 
@@ -181,8 +181,8 @@ async def test_the_spec_of_the_ipam_driver_goes_when_the_node_leaves(node: Node,
 async def test_a_table_waits_for_the_clients_of_a_draining_task_but_only_once(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plane = await damaged(node, monkeypatch)
-    monkeypatch.setattr(Damaged, "wait_for_connections", wait := AsyncMock())
+    plane = await plane_with_drift(node, monkeypatch)
+    monkeypatch.setattr(DriftingContainer, "wait_for_connections", wait := AsyncMock())
     began = asyncio.get_running_loop().time()
 
     for state in (pb.ENDPOINT_STATE_ACTIVE, pb.ENDPOINT_STATE_DRAINING, pb.ENDPOINT_STATE_DRAINING):

@@ -1,4 +1,4 @@
-"""From where, and at which addresses, a node asks whether the path to another one works."""
+"""The source and target addresses of the probes between nodes."""
 
 from dataclasses import replace
 from ipaddress import IPv4Address

@@ -1,4 +1,4 @@
-"""What a table and repairs make of the kernel, also while it refuses something."""
+"""How endpoint tables and repairs are applied to the kernel, including after kernel errors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,16 @@ from swarmlet.network.overlay_spec import EncryptionKeys, OverlayFailed
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.virtual_services import BalancerFailed
 from tests.unit.network.endpoints import make_network, make_service
-from tests.unit.network.overlaynode import ADDRESS, Container, Node, damaged, joined, make_table, node, until
+from tests.unit.network.overlaynode import (
+    ADDRESS,
+    Container,
+    Node,
+    make_table,
+    node,
+    plane_with_container,
+    plane_with_drift,
+    until,
+)
 
 __all__ = ["node"]
 
@@ -46,7 +55,7 @@ async def test_few_containers_are_synced_at_once_however_many_there_are(node, mo
             busy.discard(self)
             return {}
 
-    plane = await joined(node, monkeypatch, Counted)
+    plane = await plane_with_container(node, monkeypatch, Counted)
     containers = plane._sandboxes
     (first,) = containers.opened()
     containers._by_path.update({str(n): copy.copy(first) for n in range(99)})
@@ -102,7 +111,7 @@ async def test_a_kernel_error_is_reported_and_the_sync_retried(node: Node) -> No
 
 
 async def test_repairs_are_counted_by_kind(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    plane = await damaged(node, monkeypatch)
+    plane = await plane_with_drift(node, monkeypatch)
 
     await plane._reconciler.repair()
     await plane._reconciler.repair()
@@ -113,7 +122,7 @@ async def test_repairs_are_counted_by_kind(node: Node, monkeypatch: pytest.Monke
 async def test_a_balancer_failure_in_a_starting_container_does_not_fail_apply(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plane = await joined(node, monkeypatch, Container)
+    plane = await plane_with_container(node, monkeypatch, Container)
 
     await plane.apply(make_table())
 
@@ -125,7 +134,7 @@ async def test_a_balancer_failure_in_a_started_container_fails_apply_if_the_tabl
 ) -> None:
     monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
     monkeypatch.setattr(Container, "is_up", True)
-    plane = await joined(node, monkeypatch, Container)
+    plane = await plane_with_container(node, monkeypatch, Container)
     monkeypatch.setattr(Container, "is_up", False)
 
     # Only if the table concerns it.
@@ -158,7 +167,7 @@ async def test_a_container_whose_namespace_cannot_be_opened_at_first_has_names_l
 
     monkeypatch.setattr(sandboxes, "OPEN_AGAIN_SECONDS", 0.01)
 
-    plane = await joined(node, monkeypatch, Refused)
+    plane = await plane_with_container(node, monkeypatch, Refused)
 
     assert len(plane._sandboxes.opened()) == 1
 
@@ -175,7 +184,7 @@ async def test_names_lead_to_an_address_only_once_it_works(
             found.append(resolved(node.planes[-1], "shop"))
             return {}
 
-    plane = await joined(node, monkeypatch, Watched)
+    plane = await plane_with_container(node, monkeypatch, Watched)
     found.clear()
     table = make_table()
     shop = make_service(vip="10.0.1.3/24")
@@ -214,7 +223,7 @@ async def test_a_node_that_left_has_nothing_in_its_kernel(node: Node) -> None:
 
 
 async def test_waiting_tables_share_one_update_while_newer_ones_keep_arriving(node, monkeypatch) -> None:
-    plane = await damaged(node, monkeypatch)
+    plane = await plane_with_drift(node, monkeypatch)
     updated = []
 
     async def sync(table, *, verify):
@@ -244,7 +253,7 @@ def block(monkeypatch, owner: object, method: str) -> tuple[asyncio.Event, async
 
 @pytest.mark.parametrize(("part", "method"), [("_overlays", "sync"), ("_ports", "repair_host")])
 async def test_a_table_does_not_wait_for_a_repair(node, monkeypatch, part, method) -> None:
-    plane = await damaged(node, monkeypatch)
+    plane = await plane_with_drift(node, monkeypatch)
     node.overlays.updates_peers = True
     entered, resume = block(monkeypatch, getattr(plane, part), method)
     repair = asyncio.create_task(plane._reconciler.repair())
@@ -257,7 +266,7 @@ async def test_a_table_does_not_wait_for_a_repair(node, monkeypatch, part, metho
 
 
 async def test_only_its_containers_wait_for_a_new_network(node, monkeypatch) -> None:
-    plane, table = await damaged(node, monkeypatch), make_table()
+    plane, table = await plane_with_drift(node, monkeypatch), make_table()
     node.overlays.updates_peers = True
     _, resume = block(monkeypatch, node.overlays, "sync")
 
@@ -279,7 +288,7 @@ async def test_a_table_does_not_wait_for_a_starting_container_which_gets_it_late
             return {}
 
     monkeypatch.setattr(dataplane, "REPAIR_SECONDS", 1000.0)
-    plane = await joined(node, monkeypatch, Slow)
+    plane = await plane_with_container(node, monkeypatch, Slow)
 
     for vip in ("10.0.1.3/24", "10.0.1.4/24"):
         await asyncio.wait_for(plane.apply(replace(make_table(), services=[make_service(vip=vip)])), 20)
@@ -289,7 +298,7 @@ async def test_a_table_does_not_wait_for_a_starting_container_which_gets_it_late
 
 
 async def test_a_container_is_checked_only_after_a_change_in_it(node, monkeypatch) -> None:
-    plane = await damaged(node, monkeypatch)
+    plane = await plane_with_drift(node, monkeypatch)
     (sandbox,) = plane._sandboxes.opened()
     monkeypatch.setattr(sandbox.watch, "poll", iter([False, True]).__next__)
 
@@ -300,7 +309,7 @@ async def test_a_container_is_checked_only_after_a_change_in_it(node, monkeypatc
 
 @pytest.mark.parametrize("updates", [[3, 3, 0], [3] * reconciler.BURST_POLLS_MAX], ids=["ends", "lasts"])
 async def test_a_burst_of_updates_postpones_a_containers_check_only_for_a_while(node, monkeypatch, updates):
-    plane = await damaged(node, monkeypatch)
+    plane = await plane_with_drift(node, monkeypatch)
     monkeypatch.setattr(reconciler, "BURST_NAMESPACES_MIN", 1)
 
     for count in updates:

@@ -1,4 +1,4 @@
-"""Totals of what goes through published ports grow, whatever the kernel forgets."""
+"""Traffic totals of published ports survive resets of the kernel's counters."""
 
 from __future__ import annotations
 

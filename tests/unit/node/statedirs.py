@@ -1,4 +1,4 @@
-"""State directories as a manager leaves them behind."""
+"""Builders of a stopped manager's state directory."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ ADDRESS = "10.0.0.1:2377"
 
 
 @dataclass(frozen=True)
-class Left:
-    """A directory of a manager of a swarm of three, and what is in it."""
+class ManagerDir:
+    """The state directory of one of three managers, and the objects stored in it."""
 
     path: Path
     identity: Identity
@@ -43,7 +43,7 @@ class Left:
 
 
 def keys_of(path: Path) -> KeyRing:
-    """Of the manager whose state directory this is; made when there are none, and not locked."""
+    """Returns the key ring of a state directory, and creates an unlocked one if there is none."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     file = path / "keys"
     keys = ManagerKeys.load(file, "one") if file.exists() else ManagerKeys.create(file, "one")
@@ -60,7 +60,7 @@ def transaction(
     return made.SerializeToString()
 
 
-def a_state_directory(path: Path, lock: pb.ManagerLock | None = None) -> Left:
+def a_state_directory(path: Path, lock: pb.ManagerLock | None = None) -> ManagerDir:
     root = RootCA.create(NOW)
     key, csr = new_key_and_csr()
     pem = root.sign(csr, node_id="one", role=pb.NODE_ROLE_MANAGER, cluster_id="cluster", now=NOW)
@@ -85,11 +85,11 @@ def a_state_directory(path: Path, lock: pb.ManagerLock | None = None) -> Left:
         files.journal.sync()
     files.journal.close()
     state.close()
-    return Left(path, identity, service, task)
+    return ManagerDir(path, identity, service, task)
 
 
-def add_entry(left: Left, command: bytes, term: int = 1) -> None:
-    files = RaftFiles(left.path / "raft", left.keys)
+def add_entry(manager_dir: ManagerDir, command: bytes, term: int = 1) -> None:
+    files = RaftFiles(manager_dir.path / "raft", manager_dir.keys)
     files.journal.add(command, files.journal[-1][1] + 1, term)
     files.journal.setCurrentTerm(max(term, files.journal.term), None)
     files.journal.sync()

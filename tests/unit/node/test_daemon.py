@@ -1,4 +1,4 @@
-"""What a daemon that cannot continue leaves for the commands that look for it, and commands given up."""
+"""The daemon's life cycle: failures, runtime changes, and cancelled init, join and leave requests."""
 
 from __future__ import annotations
 

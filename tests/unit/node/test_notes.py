@@ -1,4 +1,4 @@
-"""What a node notes of its managers is the newest, whole, and no reason to stop."""
+"""A node saves its newest list of managers atomically, and survives a failed save."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A registry in memory, which answers as a test says."""
+"""A fake registry with scripted responses, and a CA for its certificate."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Answer = tuple[int, dict[str, str], bytes]
 def answering(
     response: Callable[[str, BaseHTTPRequestHandler], Answer], tls: ssl.SSLContext | None = None
 ) -> Iterator[str]:
-    """A server on loopback."""
+    """Runs an HTTP server on loopback that calls `response` for each request. Yields its address."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -40,7 +40,7 @@ def answering(
         do_HEAD = do_POST = do_GET  # noqa: N815
 
         def log_message(self, format: str, *args: Any) -> None:
-            """Nobody reads it."""
+            """Suppresses the access log."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         if tls is not None:
@@ -55,7 +55,11 @@ def answering(
 
 
 def authority(path: Path) -> Callable[[Path], ssl.SSLContext]:
-    """A new one, its certificate at `path`; it certifies a server on loopback, with files in a directory."""
+    """Creates a CA, and writes its certificate to `path`.
+
+    Returns a function that issues a certificate for 127.0.0.1 into a directory, and returns the server's TLS
+    context.
+    """
     now = datetime.now(UTC)
     key = ec.generate_private_key(ec.SECP256R1())
 

@@ -1,4 +1,4 @@
-"""Questions to a registry in memory that hands out tokens, and to some that misbehave."""
+"""Image lookups at a fake registry with token authentication, and at faulty registries."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ RESOURCES = TaskResources(
 
 
 def no_progress(_text: str) -> None:
-    """A progress callback for those who do not look."""
+    """Ignores a progress message."""
 
 
 def make_task(task_id: str = "task1", *command: str, slot: int = 1, **container: object) -> pb.Task:
@@ -29,7 +29,7 @@ def make_task(task_id: str = "task1", *command: str, slot: int = 1, **container:
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Waits for what real programs do in their own time."""
+    """Polls until `condition` holds, for at most 30 seconds."""
     async with asyncio.timeout(30):
         while True:
             if await condition():

@@ -1,4 +1,4 @@
-"""Daemons whose tasks are programs, and stand-ins for the host's memory."""
+"""Fixtures for process runtimes, a fake tmpfs, and fake kernel files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.runtime.processes import Daemon
 
 @pytest.fixture
 async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
-    """Makes runtimes on one directory, as a daemon and its successors do; kills every task at the end."""
+    """Yields a factory of runtimes on one directory, to simulate restarts. Kills all tasks at the end."""
     runtimes: list[ProcessRuntime] = []
 
     def start_daemon() -> ProcessRuntime:
@@ -35,7 +35,7 @@ async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
 
 @pytest.fixture
 def memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The only place for secrets and configs."""
+    """Returns a directory that acts as the only tmpfs for secrets and configs."""
     monkeypatch.setattr(task_files, "memory_directories", lambda: [tmp_path])
     monkeypatch.setattr(task_files, "is_in_memory", lambda path: True)
     return tmp_path

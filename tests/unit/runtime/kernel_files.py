@@ -1,4 +1,4 @@
-"""The kernel's files on memory, in a test's own directory."""
+"""Fake /proc and cgroup memory files in a test's directory."""
 
 MIB = 1 << 20
 
@@ -14,6 +14,6 @@ class KernelFiles:
 
 
 def meminfo(available, swap=0):
-    """The file of a host with 1,000 MiB."""
+    """Returns /proc/meminfo of a host with 1,000 MiB, for `KernelFiles.write`. Arguments are in MiB."""
     sizes = {"MemTotal": 1000, "MemFree": 10, "MemAvailable": available, "SwapFree": swap}
     return {"proc/meminfo": "".join(f"{name}:  {mib << 10} kB\n" for name, mib in sizes.items())}

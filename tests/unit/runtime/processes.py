@@ -1,4 +1,4 @@
-"""Tasks that are programs, for the tests of their runtime."""
+"""Starts and inspects tasks of the process runtime."""
 
 from __future__ import annotations
 

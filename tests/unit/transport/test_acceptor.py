@@ -1,4 +1,4 @@
-"""What happens when all nodes call at once."""
+"""The accept loop under bursts of connections and after errors."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ OTHERS = Cluster()
 
 
 class Echo(asyncio.Protocol):
-    """What is behind the door: it greets, and says everything back."""
+    """The server's protocol for admitted peers: sends a greeting, then echoes."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.WriteTransport, transport)
@@ -34,10 +34,10 @@ class Echo(asyncio.Protocol):
         self._transport.write(data)
 
 
-class Ear(asyncio.Protocol):
+class Recorder(asyncio.Protocol):
     def __init__(self) -> None:
-        self.heard = b""
-        self.news = asyncio.Event()
+        self.received = b""
+        self.changed = asyncio.Event()
         self.ended = asyncio.Event()
         self.transport: asyncio.WriteTransport | None = None
 
@@ -45,57 +45,57 @@ class Ear(asyncio.Protocol):
         self.transport = cast(asyncio.WriteTransport, transport)
 
     def data_received(self, data: bytes) -> None:
-        self.heard += data
-        self.news.set()
+        self.received += data
+        self.changed.set()
 
     def connection_lost(self, _error: Exception | None) -> None:
         self.ended.set()
-        self.news.set()
+        self.changed.set()
 
 
 @contextlib.asynccontextmanager
-async def door(
+async def bootstrap_server(
     *,
     identity_source: Callable[[], Identity] = lambda: SERVER,
     is_removed: Callable[[str], bool] = lambda _: False,
 ) -> AsyncIterator[tuple[str, list[str]]]:
-    """A manager's joining port; gives its cluster address, and who got in."""
-    let_in: list[str] = []
+    """Runs a manager's bootstrap server. Yields its cluster address and the ids of admitted nodes."""
+    admitted: list[str] = []
 
     def admit_peer(transport: asyncio.BaseTransport) -> asyncio.Protocol:
         caller = admit(transport, cluster_id=CLUSTER_ID, is_removed=lambda peer: is_removed(peer.node_id))
-        let_in.append(caller.node_id)
+        admitted.append(caller.node_id)
         return Echo()
 
     server = BootstrapServer(identity_source, Issuer(), admit={PEER_PROTOCOL: admit_peer})
     port = await server.start("127.0.0.1", 0)
     try:
-        yield f"127.0.0.1:{port - PORT_OFFSET}", let_in
+        yield f"127.0.0.1:{port - PORT_OFFSET}", admitted
     finally:
         await server.stop()
 
 
-async def heard_by(identity: Identity, address: str, target: str = "m1") -> bytes:
-    """What the door says to a manager that calls; empty when it hangs up."""
-    ear = Ear()
+async def greeting_for(identity: Identity, address: str, target: str = "m1") -> bytes:
+    """Dials as `identity`, and returns the server's greeting, or b"" if the server disconnects."""
+    recorder = Recorder()
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             try:
-                await Dialer(lambda: identity)(target, address, lambda: ear)
+                await Dialer(lambda: identity)(target, address, lambda: recorder)
             except ConnectionError:
                 return b""
-            await ear.news.wait()
-        return ear.heard
+            await recorder.changed.wait()
+        return recorder.received
     finally:
-        if ear.transport is not None:
-            ear.transport.abort()
+        if recorder.transport is not None:
+            recorder.transport.abort()
 
 
 async def test_a_manager_is_let_in_by_the_name_in_its_certificate() -> None:
-    async with door() as (address, let_in):
-        assert await heard_by(CLUSTER.manager("m2"), address) == b"hello"
+    async with bootstrap_server() as (address, admitted):
+        assert await greeting_for(CLUSTER.manager("m2"), address) == b"hello"
 
-    assert let_in == ["m2"]
+    assert admitted == ["m2"]
 
 
 @pytest.mark.parametrize(
@@ -107,10 +107,10 @@ async def test_a_manager_is_let_in_by_the_name_in_its_certificate() -> None:
     ],
 )
 async def test_a_caller_that_is_not_a_manager_of_this_swarm_is_refused(caller: Identity) -> None:
-    async with door(is_removed={"removed"}.__contains__) as (address, let_in):
-        assert await heard_by(caller, address) == b""
+    async with bootstrap_server(is_removed={"removed"}.__contains__) as (address, admitted):
+        assert await greeting_for(caller, address) == b""
 
-    assert let_in == []
+    assert admitted == []
 
 
 @pytest.mark.parametrize(
@@ -121,31 +121,31 @@ async def test_a_caller_that_is_not_a_manager_of_this_swarm_is_refused(caller: I
     ],
 )
 async def test_an_invalid_certificate_is_refused_in_the_handshake(caller: Identity) -> None:
-    ear = Ear()
-    async with door() as (address, let_in):
+    recorder = Recorder()
+    async with bootstrap_server() as (address, admitted):
         port = int(address.rpartition(":")[2]) + PORT_OFFSET
         with contextlib.suppress(OSError):
             await asyncio.get_running_loop().create_connection(
-                lambda: ear, "127.0.0.1", port, ssl=_context(caller), server_hostname="m1"
+                lambda: recorder, "127.0.0.1", port, ssl=_context(caller), server_hostname="m1"
             )
             async with asyncio.timeout(TIMEOUT_SECONDS):
-                await ear.ended.wait()
+                await recorder.ended.wait()
 
-    assert (let_in, ear.heard) == ([], b"")
+    assert (admitted, recorder.received) == ([], b"")
 
 
 async def test_a_raft_connection_without_a_client_certificate_is_refused() -> None:
-    ear = Ear()
-    async with door() as (address, let_in):
+    recorder = Recorder()
+    async with bootstrap_server() as (address, admitted):
         port = int(address.rpartition(":")[2]) + PORT_OFFSET
         with contextlib.suppress(OSError):
             await asyncio.get_running_loop().create_connection(
-                lambda: ear, "127.0.0.1", port, ssl=_context(None), server_hostname="m1"
+                lambda: recorder, "127.0.0.1", port, ssl=_context(None), server_hostname="m1"
             )
             async with asyncio.timeout(TIMEOUT_SECONDS):
-                await ear.ended.wait()
+                await recorder.ended.wait()
 
-    assert (let_in, ear.heard) == ([], b"")
+    assert (admitted, recorder.received) == ([], b"")
 
 
 def _context(identity: Identity | None) -> ssl.SSLContext:
@@ -161,27 +161,27 @@ def _context(identity: Identity | None) -> ssl.SSLContext:
 
 
 async def test_the_dialer_refuses_a_server_with_another_node_id() -> None:
-    async with door() as (address, let_in):
+    async with bootstrap_server() as (address, admitted):
         with pytest.raises(ssl.SSLCertVerificationError):
-            await heard_by(CLUSTER.manager("m2"), address, target="m3")
+            await greeting_for(CLUSTER.manager("m2"), address, target="m3")
 
-    assert let_in == []
+    assert admitted == []
 
 
 async def test_the_dialer_refuses_a_server_of_another_root() -> None:
-    async with door(identity_source=lambda: OTHERS.manager("m1")) as (address, let_in):
+    async with bootstrap_server(identity_source=lambda: OTHERS.manager("m1")) as (address, admitted):
         with pytest.raises(ssl.SSLCertVerificationError):
-            await heard_by(CLUSTER.manager("m2"), address)
+            await greeting_for(CLUSTER.manager("m2"), address)
 
-    assert let_in == []
+    assert admitted == []
 
 
 async def test_nodes_join_on_the_same_port_without_a_certificate() -> None:
-    async with door() as (address, let_in):
+    async with bootstrap_server() as (address, admitted):
         identity, _ = await join(address, TOKEN)
 
     assert identity.node_id == "n9"
-    assert let_in == []
+    assert admitted == []
 
 
 async def test_managers_connect_during_and_after_a_root_rotation() -> None:
@@ -196,19 +196,19 @@ async def test_managers_connect_during_and_after_a_root_rotation() -> None:
     ]
     shown = {"server": SERVER, "caller": SERVER}
     dialer = Dialer(lambda: shown["caller"])
-    async with door(identity_source=lambda: shown["server"]) as (address, let_in):
+    async with bootstrap_server(identity_source=lambda: shown["server"]) as (address, admitted):
         for shown["server"], shown["caller"] in stages:
-            ear = Ear()
-            await dialer("m1", address, lambda ear=ear: ear)  # type: ignore[misc]
+            recorder = Recorder()
+            await dialer("m1", address, lambda recorder=recorder: recorder)  # type: ignore[misc]
             async with asyncio.timeout(TIMEOUT_SECONDS):
-                await ear.news.wait()
-            assert ear.heard == b"hello"
-            assert ear.transport is not None
-            ear.transport.abort()
+                await recorder.changed.wait()
+            assert recorder.received == b"hello"
+            assert recorder.transport is not None
+            recorder.transport.abort()
 
-    assert let_in == ["m2"] * len(stages)
+    assert admitted == ["m2"] * len(stages)
 
 
 async def test_a_malformed_address_is_an_invalid_argument() -> None:
     with pytest.raises(InvalidArgument):
-        await Dialer(partial(CLUSTER.manager, "m2"))("m1", "not an address", Ear)
+        await Dialer(partial(CLUSTER.manager, "m2"))("m1", "not an address", Recorder)

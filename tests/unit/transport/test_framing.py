@@ -1,4 +1,4 @@
-"""Messages behind their lengths, however the connection cuts them up."""
+"""Length-prefixed messages are reassembled however the stream is split."""
 
 from __future__ import annotations
 

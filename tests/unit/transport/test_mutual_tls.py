@@ -31,7 +31,7 @@ from tests.unit.ca.mtls_server import (
     UNARY,
     UNARY_STREAM,
     UNLISTED,
-    Served,
+    RunningServer,
     call,
     refusal,
     serving,
@@ -51,7 +51,7 @@ ANSWERS = {
 
 @contextlib.asynccontextmanager
 async def connected(
-    served: Served, identity: Identity, *, target: str = MANAGER_NAME
+    served: RunningServer, identity: Identity, *, target: str = MANAGER_NAME
 ) -> AsyncIterator[grpc.aio.Channel]:
     async with channel(served.address, identity, target=target) as made:
         yield made

@@ -1,4 +1,4 @@
-"""What a node has under way when it is removed is ended at once, whatever kind of call it is."""
+"""Open calls of every kind end as soon as their node is removed."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ import pytest
 from swarmlet.transport.grpc_credentials import channel
 from swarmlet.transport.grpc_streams import CallStatus
 from tests.unit.ca.builders import Cluster
-from tests.unit.ca.mtls_server import FOREVER, PUBLISH, STREAM_STREAM, UNARY_STREAM, Served, serving
+from tests.unit.ca.mtls_server import FOREVER, PUBLISH, STREAM_STREAM, UNARY_STREAM, RunningServer, serving
 
 CLUSTER = Cluster()
 SERVER = CLUSTER.manager("server")
 TIMEOUT_SECONDS = 20.0
 
 
-async def _until_called(served: Served, calls: int) -> None:
+async def _until_called(served: RunningServer, calls: int) -> None:
     async with asyncio.timeout(TIMEOUT_SECONDS):
         await served.called(calls)
 

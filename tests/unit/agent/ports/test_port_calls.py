@@ -1,4 +1,4 @@
-"""Which calls of a task a node finds, how soon, and at what cost."""
+"""How a node discovers which service ports a task connects to, and how often it scans."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which flows to services' addresses begin anew, with nftables and conntrack replaced."""
+"""Which conntrack flows to virtual IPs are deleted, with fakes of nftables and conntrack."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ def test_udp_flows_to_a_task_that_ended_while_the_daemon_was_down_are_deleted(
 ) -> None:
     vip, caller, there, gone, other = (f"{network}{number}" for number in range(2, 7))
     conntrack = Conntrack()
-    conntrack.replaces_the_kernel(monkeypatch, tmp_path)
+    conntrack.install(monkeypatch, tmp_path)
     held, direct = Flow(vip, there), Flow(other, other, client_port=40001)
-    conntrack.there = {held, direct, Flow(vip, gone, client_port=40002)}
+    conntrack.flows = {held, direct, Flow(vip, gone, client_port=40002)}
     nft = MagicMock()
     backends = [[{"concat": [vip, turn]}, backend] for turn, backend in enumerate((there, gone))]
     nft.listed.return_value = [{"map": {"name": "backends_2", "elem": backends}}]
@@ -29,4 +29,4 @@ def test_udp_flows_to_a_task_that_ended_while_the_daemon_was_down_are_deleted(
 
     successor.sync([VirtualService(ip_address(vip), ip_address(caller), (ip_address(there),))])
 
-    assert conntrack.there == {held, direct}
+    assert conntrack.flows == {held, direct}

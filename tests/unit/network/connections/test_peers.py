@@ -5,7 +5,7 @@ from dataclasses import replace
 from swarmlet.api import pb
 from swarmlet.network.connections.peers import Peers, changed_peers, on_networks
 from swarmlet.network.table import Verdicts
-from tests.unit.network.connections.tables import HERE, ITS_NODE, LOCAL, TABLE, THERE
+from tests.unit.network.connections.tables import HERE, LOCAL, REMOTE_NODE, TABLE, THERE
 from tests.unit.network.endpoints import make_endpoint, make_service
 
 
@@ -28,7 +28,7 @@ def test_a_task_that_drains_is_not_lost():
 
 
 def test_the_ingress_address_of_a_removed_node_is_a_lost_caller():
-    assert peers(replace(TABLE, nodes={"here": TABLE.nodes["here"]})).lost_callers == {ITS_NODE}
+    assert peers(replace(TABLE, nodes={"here": TABLE.nodes["here"]})).lost_callers == {REMOTE_NODE}
 
 
 def test_only_a_new_verdict_marks_a_peer_as_a_lost_server_or_caller():
@@ -36,7 +36,7 @@ def test_only_a_new_verdict_marks_a_peer_as_a_lost_server_or_caller():
     as_both = replace(TABLE, verdicts=Verdicts(frozenset({"t2"}), frozenset({"t2", "there"})))
 
     assert peers(as_server) == Peers(lost_servers={THERE})
-    assert peers(as_both, before=as_server) == Peers(lost_callers={THERE, ITS_NODE})
+    assert peers(as_both, before=as_server) == Peers(lost_callers={THERE, REMOTE_NODE})
     assert peers(TABLE, before=as_both) == Peers()
 
 
@@ -44,7 +44,7 @@ def test_remote_addresses_are_marked_as_returned_once_after_either_node_returns(
     for node_id in ("there", "here"):
         returned = replace(TABLE, verdicts=Verdicts(returns={node_id: 1}))
 
-        assert peers(returned) == Peers(returned={THERE, ITS_NODE})
+        assert peers(returned) == Peers(returned={THERE, REMOTE_NODE})
         assert peers(replace(returned), before=returned) == Peers()
 
 

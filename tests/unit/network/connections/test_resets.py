@@ -14,7 +14,7 @@ from swarmlet.network.netlink.conntrack import Connection
 from swarmlet.network.netlink.sockets import Ends, TcpSocket
 from swarmlet.network.table import Verdicts
 from tests.sim.harness.world.clock import run_virtually
-from tests.unit.network.connections.tables import HERE, ITS_NODE, TABLE, THERE
+from tests.unit.network.connections.tables import HERE, REMOTE_NODE, TABLE, THERE
 
 VIP, OTHER, CLIENT, PUBLIC = (
     ip_address(a).packed for a in ("10.0.1.2", "10.0.1.9", "192.0.2.7", "192.0.2.1")
@@ -102,7 +102,10 @@ def test_only_callers_of_a_lost_server_are_reset_also_behind_a_virtual_ip(namesp
 
 
 def test_a_server_loses_a_lost_caller_and_the_clients_that_came_through_a_lost_node(namespace):
-    lost = [namespace.socket(THERE, is_server=True), namespace.socket(CLIENT, is_server=True, node=ITS_NODE)]
+    lost = [
+        namespace.socket(THERE, is_server=True),
+        namespace.socket(CLIENT, is_server=True, node=REMOTE_NODE),
+    ]
     namespace.socket(CLIENT, is_server=True, node=OTHER)
     namespace.socket(THERE)
 

@@ -1,4 +1,4 @@
-"""When a node gives up the connections with a task, and which tasks get its new ones."""
+"""When a node resets its connections with a task, and which tasks get new connections."""
 
 import asyncio
 

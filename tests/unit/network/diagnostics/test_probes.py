@@ -1,4 +1,4 @@
-"""What the probes make of answers, refusals and silence."""
+"""How ICMP and TCP probes interpret replies, refusals and timeouts."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""What a node reports of its networks: whom it asks, and what it makes of the answers."""
+"""A node's network report: which targets are probed, and how the results are reported."""
 
 from __future__ import annotations
 

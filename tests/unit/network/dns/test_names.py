@@ -1,4 +1,4 @@
-"""Which name leads where, on which network."""
+"""How service and task names resolve on each network."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One packet in, one packet out."""
+"""The DNS response to each kind of query packet, without sockets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asking others about names from sockets that somebody else makes."""
+"""Forwarding DNS queries upstream from sockets that the caller supplies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which UDP flows begin anew when published ports change, on the host and in the ingress namespace."""
+"""Which UDP flows are deleted when published ports change, on the host and in the ingress namespace."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Node:
                 self._conntrack = node.inside if path.name.endswith("-ingress") else node.host
 
             async def run(self, work: Callable[[], T]) -> T:
-                self._conntrack.replaces_the_kernel(monkeypatch, directory)
+                self._conntrack.install(monkeypatch, directory)
                 return work()
 
         monkeypatch.setattr(routing_mesh, "Namespace", Namespace)
@@ -68,37 +68,37 @@ def a_port(
 async def test_outbound_dns_flows_survive_publishing_and_unpublishing_port_53(node: Node) -> None:
     query, published = Flow(RESOLVER, RESOLVER), Flow(HOST, PLACE, client_port=40001)
     before = Flow(HOST, HOST, client_port=40002)
-    node.host.there = {query, published, before}
+    node.host.flows = {query, published, before}
 
     await node.publish(a_port(TASK))
 
-    assert node.host.there == {query, published}
+    assert node.host.flows == {query, published}
 
     await node.publish()
 
-    assert node.host.there == {query}
+    assert node.host.flows == {query}
 
 
 async def test_flows_are_deleted_when_their_port_moves_to_another_host_address(node: Node) -> None:
     await node.publish(a_port(TASK))
-    node.host.there = {Flow(HOST, PLACE)}
+    node.host.flows = {Flow(HOST, PLACE)}
 
     await node.publish(a_port(TASK, host_address="127.0.0.2"))
 
-    assert node.host.there == set()
+    assert node.host.flows == set()
 
 
 async def test_flows_to_a_task_are_kept_until_its_target_port_or_the_source_mode_changes(node: Node) -> None:
     flow = Flow(PLACE, str(TASK[0]))
     await node.publish(a_port(TASK))
-    node.inside.there = {flow}
+    node.inside.flows = {flow}
 
     await node.publish(a_port(TASK, OTHER))
-    assert node.inside.there == {flow}
+    assert node.inside.flows == {flow}
 
     await node.publish(a_port(TASK, OTHER, preserves_source=True))
-    assert node.inside.there == set()
+    assert node.inside.flows == set()
 
-    node.inside.there = {flow}
+    node.inside.flows = {flow}
     await node.publish(a_port((TASK[0], 54), preserves_source=True))
-    assert node.inside.there == set()
+    assert node.inside.flows == set()

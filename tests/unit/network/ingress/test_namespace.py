@@ -1,4 +1,4 @@
-"""What the host's firewall is told of the ingress, whenever the engine comes."""
+"""The host's firewall rules for the ingress when the engine starts after the daemon."""
 
 from __future__ import annotations
 

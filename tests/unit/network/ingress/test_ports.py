@@ -1,4 +1,4 @@
-"""What the endpoint table publishes, as the kernel's ingress is told."""
+"""How the endpoint table's published ports become ingress forwarding rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who publishes what, and when tasks need the ways back to their clients."""
+"""Whether the kernel or the proxy publishes a port, and when tasks need return paths."""
 
 from __future__ import annotations
 

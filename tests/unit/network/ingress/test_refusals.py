@@ -1,4 +1,4 @@
-"""A node publishes ports all the same where the kernel refuses one of the finer points."""
+"""A node still publishes ports if the kernel lacks an optional feature."""
 
 import socket
 from unittest import mock

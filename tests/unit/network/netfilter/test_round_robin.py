@@ -1,4 +1,4 @@
-"""Which chain counts the turns of each service."""
+"""How services are assigned to chains with round-robin counters."""
 
 import pytest
 from hypothesis import given, settings

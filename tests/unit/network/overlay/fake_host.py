@@ -13,7 +13,7 @@ ADDRESS, OTHER = IPv4Address("10.8.0.2"), IPv4Address("10.8.0.3")
 
 
 class Host:
-    """Has at most one interface."""
+    """A host with at most one interface."""
 
     link = TUNNEL
     addresses = ("fd00::2", ADDRESS)

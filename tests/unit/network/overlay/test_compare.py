@@ -1,4 +1,4 @@
-"""What is done about a difference, on tables that are plain values."""
+"""The changes that bring FDB and neighbour tables to their desired state, without a kernel."""
 
 from __future__ import annotations
 

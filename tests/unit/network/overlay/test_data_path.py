@@ -1,4 +1,4 @@
-"""A node keeps its data path's address while the interface is away, and sends nothing another way."""
+"""While its interface is unavailable, the data path keeps its address and uses no other route."""
 
 from dataclasses import replace
 from ipaddress import IPv4Address

@@ -1,4 +1,4 @@
-"""What encryption between nodes takes: whose key is where, and that everybody can always read everybody."""
+"""IPsec states and policies between nodes, and key rotation without interruption."""
 
 from __future__ import annotations
 

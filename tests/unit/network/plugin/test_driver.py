@@ -1,4 +1,4 @@
-"""Containers between an engine and a table: which are plugged in, when, and who is told of them."""
+"""How the network driver attaches containers to overlays, and what it saves and reports of them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Published ports that are asked by their node: the daemon's own, with real sockets."""
+"""A node's probes of the ports that its proxy publishes, with real sockets."""
 
 from __future__ import annotations
 

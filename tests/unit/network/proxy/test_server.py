@@ -351,7 +351,7 @@ async def test_tcp_keepalive_is_enabled_towards_both_client_and_task(
     await proxy.apply(a_table(port, server.endpoint()))
 
     async with connected(port):
-        await eventually(lambda: _are_asked(of_client=port, of_task=server.port))
+        await eventually(lambda: _have_keepalive(of_client=port, of_task=server.port))
     await server.kill()
 
 
@@ -483,7 +483,7 @@ async def _echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
         writer.write(data)
 
 
-def _are_asked(*, of_client: int, of_task: int) -> bool:
+def _have_keepalive(*, of_client: int, of_task: int) -> bool:
     """Whether the proxy's sockets have the kernel's timer for keepalive probes."""
     rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     waiting = [(local, remote) for _, local, remote, _, _, timer, *_ in rows if timer.startswith("02:")]

@@ -1,4 +1,4 @@
-"""Which first bytes of a connection may be said twice."""
+"""Which initial bytes of a connection may be replayed to another backend."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One manager goes on alone, from its files or from a backup: what is kept, and who is what afterwards."""
+"""Recovering a cluster with a single manager, from its Raft files or from a backup."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from swarmlet.raft.directory import RaftFiles
 from swarmlet.raft.node import bootstrap
 from swarmlet.raft.recovery import Replayed, replay
 from swarmlet.store.store import Store
-from tests.unit.node.statedirs import NOW, Left, a_state_directory, keys_of
+from tests.unit.node.statedirs import NOW, ManagerDir, a_state_directory, keys_of
 
 RNG = random.Random(1)
 
 
 @pytest.fixture
-def left(tmp_path: Path) -> Left:
+def manager_dir(tmp_path: Path) -> ManagerDir:
     return a_state_directory(tmp_path / "state")
 
 
@@ -38,25 +38,25 @@ def alone(raft: Path, address: str = "10.0.0.9:2377") -> None:
     )
 
 
-def backup_of(left: Left) -> tuple[pb.BackupHeader, bytes]:
-    done, store = replayed(left.path / "raft")
+def backup_of(manager_dir: ManagerDir) -> tuple[pb.BackupHeader, bytes]:
+    done, store = replayed(manager_dir.path / "raft")
     header = pb.BackupHeader(
         format=1, cluster_id="cluster", raft_index=done.last_index, raft_term=7, generation=done.generation
     )
     return header, b"".join(store.snapshot())
 
 
-def test_the_survivor_keeps_everything_and_is_the_only_manager(left: Left) -> None:
-    _, before = replayed(left.path / "raft")
+def test_the_survivor_keeps_everything_and_is_the_only_manager(manager_dir: ManagerDir) -> None:
+    _, before = replayed(manager_dir.path / "raft")
 
-    alone(left.path / "raft")
+    alone(manager_dir.path / "raft")
 
-    done, store = replayed(left.path / "raft")
+    done, store = replayed(manager_dir.path / "raft")
     assert done.members == {"one": "10.0.0.9:2377"}
     for table, former in zip(store.view.all_tables(), before.view.all_tables(), strict=True):
         assert {value.id for value in table} == {value.id for value in former}
     assert store.view.cluster() == before.view.cluster()
-    assert store.view.services.get(left.service.id) == before.view.services.get(left.service.id)
+    assert store.view.services.get(manager_dir.service.id) == before.view.services.get(manager_dir.service.id)
     roles = {node.id: node.spec.role for node in store.view.nodes}
     assert roles == {
         "one": pb.NODE_ROLE_MANAGER,
@@ -78,8 +78,8 @@ def test_recovery_is_refused_on_a_manager_that_has_not_received_the_state(tmp_pa
     assert (tmp_path / "journal").read_bytes() == before
 
 
-def test_a_restored_cluster_is_the_same_with_a_new_manager(left: Left, tmp_path: Path) -> None:
-    header, state = backup_of(left)
+def test_a_restored_cluster_is_the_same_with_a_new_manager(manager_dir: ManagerDir, tmp_path: Path) -> None:
+    header, state = backup_of(manager_dir)
     store = restored_store(header, state, now=NOW, rng=RNG)
     cluster = store.view.cluster()
     assert cluster is not None
@@ -107,8 +107,10 @@ def test_a_restored_cluster_is_the_same_with_a_new_manager(left: Left, tmp_path:
     assert {"one", "two", "three"} < roles.keys()
 
 
-def test_a_backup_with_a_wrong_cluster_id_newer_format_or_invalid_state_is_refused(left: Left) -> None:
-    header, state = backup_of(left)
+def test_a_backup_with_a_wrong_cluster_id_newer_format_or_invalid_state_is_refused(
+    manager_dir: ManagerDir,
+) -> None:
+    header, state = backup_of(manager_dir)
     other = pb.BackupHeader()
     other.CopyFrom(header)
     other.cluster_id = "other"

@@ -1,4 +1,4 @@
-"""Which address a node tells, at first and when its daemon is started again."""
+"""Which address a node advertises, initially and after a restart of its daemon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node does with the endpoint tables that it is told."""
+"""How a node sets up its network and applies endpoint tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A new leader knows for how long there was none."""
+"""A new leader knows how long the cluster had no leader."""
 
 import asyncio
 from collections import deque

@@ -1,4 +1,4 @@
-"""What the leader does about managers that are to be none, with a real group."""
+"""How the leader removes demoted managers, with a real Raft group."""
 
 from __future__ import annotations
 

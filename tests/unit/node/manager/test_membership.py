@@ -1,4 +1,4 @@
-"""A manager that asks the others to let it in: what it makes of their answers."""
+"""How a manager interprets the responses to its request to join the Raft group."""
 
 from __future__ import annotations
 

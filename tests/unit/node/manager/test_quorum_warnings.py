@@ -1,4 +1,4 @@
-"""What a manager that is asked to leave predicts."""
+"""The quorum warnings of a manager that is about to leave."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The alert rules against what the collectors tell: each fires for what it is about, and no other does."""
+"""Alert rules against the collected metrics: each fault fires its own alert and no other."""
 
 from __future__ import annotations
 

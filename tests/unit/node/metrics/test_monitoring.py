@@ -1,4 +1,4 @@
-"""The files for operators fit the metrics that there are."""
+"""The documentation, dashboards and alert rules match the exported metrics."""
 
 from __future__ import annotations
 

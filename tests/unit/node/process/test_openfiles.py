@@ -1,4 +1,4 @@
-"""Limits on open files, as systems have them."""
+"""Raising the daemon's limit on open files."""
 
 from __future__ import annotations
 

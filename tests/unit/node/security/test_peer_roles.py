@@ -1,4 +1,4 @@
-"""Who is still heard as a manager, by a store that may be behind."""
+"""Which peers are authorized as managers, given that the local store may be stale."""
 
 from __future__ import annotations
 

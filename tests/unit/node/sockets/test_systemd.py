@@ -1,4 +1,4 @@
-"""The daemon's words to whoever started it, received as systemd receives them."""
+"""The daemon's notifications to systemd through `NOTIFY_SOCKET`."""
 
 from __future__ import annotations
 

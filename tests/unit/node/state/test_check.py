@@ -24,29 +24,29 @@ from swarmlet.raft.snapshot import Snapshot, SnapshotFile
 from swarmlet.raft.state import DATA
 from swarmlet.raft.wal import Journal
 from tests.builders import a_service
-from tests.unit.node.statedirs import NOW, Left, a_state_directory, add_entry, transaction
+from tests.unit.node.statedirs import NOW, ManagerDir, a_state_directory, add_entry, transaction
 
 
 @pytest.fixture
-def left(tmp_path: Path) -> Left:
+def manager_dir(tmp_path: Path) -> ManagerDir:
     return a_state_directory(tmp_path / "state")
 
 
-def found(left: Left) -> list[Finding]:
-    return list(examine(left.path, NOW))
+def found(manager_dir: ManagerDir) -> list[Finding]:
+    return list(examine(manager_dir.path, NOW))
 
 
-def errors(left: Left) -> list[str]:
-    return [finding.text for finding in found(left) if finding.level == "error"]
+def errors(manager_dir: ManagerDir) -> list[str]:
+    return [finding.text for finding in found(manager_dir) if finding.level == "error"]
 
 
 def contents(path: Path) -> dict[str, bytes]:
     return {str(p.relative_to(path)): p.read_bytes() for p in path.rglob("*") if p.is_file()}
 
 
-def test_an_intact_directory_has_no_errors(left: Left) -> None:
-    assert {finding.level for finding in found(left)} <= {"ok", "note"}
-    assert any("1 service, 1 task" in finding.text for finding in found(left))
+def test_an_intact_directory_has_no_errors(manager_dir: ManagerDir) -> None:
+    assert {finding.level for finding in found(manager_dir)} <= {"ok", "note"}
+    assert any("1 service, 1 task" in finding.text for finding in found(manager_dir))
 
 
 def test_a_directory_without_a_swarm_has_no_errors(tmp_path: Path) -> None:
@@ -57,22 +57,22 @@ def test_a_directory_without_a_swarm_has_no_errors(tmp_path: Path) -> None:
 
 def test_checking_an_autolocked_manager_requires_its_unlock_key(tmp_path: Path) -> None:
     lock = pb.ManagerLock(unlock_key=bytes(range(32)))
-    left = a_state_directory(tmp_path / "state", lock)
+    manager_dir = a_state_directory(tmp_path / "state", lock)
     key = unlockkey.to_text(lock.unlock_key)
 
-    assert {f.level for f in examine(left.path, NOW, lambda: key)} <= {"ok", "note"}
+    assert {f.level for f in examine(manager_dir.path, NOW, lambda: key)} <= {"ok", "note"}
     with pytest.raises(FailedPrecondition, match="needs to be unlocked"):
-        list(examine(left.path, NOW))
+        list(examine(manager_dir.path, NOW))
     with pytest.raises(InvalidUnlockKey):
-        list(examine(left.path, NOW, lambda: key.replace("A", "B")))
+        list(examine(manager_dir.path, NOW, lambda: key.replace("A", "B")))
 
 
 def test_a_directory_that_is_in_use_empty_or_missing_is_refused_and_left_unchanged(
-    left: Left, tmp_path: Path
+    manager_dir: ManagerDir, tmp_path: Path
 ) -> None:
-    state = StateDir(left.path)
+    state = StateDir(manager_dir.path)
     with pytest.raises(FailedPrecondition, match="stop it first"):
-        found(left)
+        found(manager_dir)
     state.close()
     (tmp_path / "empty").mkdir()
 
@@ -88,66 +88,70 @@ def test_a_directory_that_is_in_use_empty_or_missing_is_refused_and_left_unchang
 @pytest.mark.integration
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.data())
-def test_any_flipped_bit_of_the_journal_is_found_and_stays(left: Left, data: st.DataObject) -> None:
-    whole = left.journal.read_bytes()
+def test_any_flipped_bit_of_the_journal_is_found_and_stays(
+    manager_dir: ManagerDir, data: st.DataObject
+) -> None:
+    whole = manager_dir.journal.read_bytes()
     content = bytearray(whole)
     bit = data.draw(st.integers(0, len(whole) * 8 - 1))
     content[bit // 8] ^= 1 << bit % 8
-    left.journal.write_bytes(content)
-    before = contents(left.path)
+    manager_dir.journal.write_bytes(content)
+    before = contents(manager_dir.path)
 
-    output = errors(left)
+    output = errors(manager_dir)
 
     assert any("journal" in text for text in output)
-    assert contents(left.path) == before
-    left.journal.write_bytes(whole)
+    assert contents(manager_dir.path) == before
+    manager_dir.journal.write_bytes(whole)
 
 
-def test_a_truncated_journal_is_reported_and_left_unchanged(left: Left) -> None:
-    content = left.journal.read_bytes().rstrip(b"\0")[:-5]
-    left.journal.write_bytes(content)
+def test_a_truncated_journal_is_reported_and_left_unchanged(manager_dir: ManagerDir) -> None:
+    content = manager_dir.journal.read_bytes().rstrip(b"\0")[:-5]
+    manager_dir.journal.write_bytes(content)
 
-    assert any("has lost writes" in text for text in errors(left))
-    left.journal.with_name("watermark").unlink()
-    assert any("not a whole frame" in text for text in errors(left))
-    assert left.journal.read_bytes() == content
+    assert any("has lost writes" in text for text in errors(manager_dir))
+    manager_dir.journal.with_name("watermark").unlink()
+    assert any("not a whole frame" in text for text in errors(manager_dir))
+    assert manager_dir.journal.read_bytes() == content
 
 
-def _cut_node_json(left: Left) -> None:
-    path = left.path / "node.json"
+def _cut_node_json(manager_dir: ManagerDir) -> None:
+    path = manager_dir.path / "node.json"
     path.write_bytes(path.read_bytes()[:20])
 
 
-def _of_another_cluster(left: Left) -> None:
-    path = left.path / "node.json"
+def _of_another_cluster(manager_dir: ManagerDir) -> None:
+    path = manager_dir.path / "node.json"
     values = json.loads(path.read_text())
     path.write_text(json.dumps({**values, "cluster_id": "other"}))
 
 
-def _no_identity(left: Left) -> None:
-    (left.path / "certificates" / FILE_NAME).unlink()
+def _no_identity(manager_dir: ManagerDir) -> None:
+    (manager_dir.path / "certificates" / FILE_NAME).unlink()
 
 
-def _another_key(left: Left) -> None:
-    other = a_state_directory(left.path.with_name("other"))
-    mine = left.path / "certificates" / FILE_NAME
-    mine.write_bytes(other.identity.key_pem + left.identity.certificate_pem + left.identity.root_pem)
+def _another_key(manager_dir: ManagerDir) -> None:
+    other = a_state_directory(manager_dir.path.with_name("other"))
+    mine = manager_dir.path / "certificates" / FILE_NAME
+    mine.write_bytes(
+        other.identity.key_pem + manager_dir.identity.certificate_pem + manager_dir.identity.root_pem
+    )
 
 
-def _no_raft(left: Left) -> None:
-    shutil.rmtree(left.path / "raft")
+def _no_raft(manager_dir: ManagerDir) -> None:
+    shutil.rmtree(manager_dir.path / "raft")
 
 
-def _damaged_snapshot(left: Left) -> None:
-    path = left.path / "raft" / "snapshot"
-    SnapshotFile(path, left.keys).write(Snapshot(3, 1, []), [b"state"])
+def _damaged_snapshot(manager_dir: ManagerDir) -> None:
+    path = manager_dir.path / "raft" / "snapshot"
+    SnapshotFile(path, manager_dir.keys).write(Snapshot(3, 1, []), [b"state"])
     content = bytearray(path.read_bytes())
     content[-40] ^= 1
     path.write_bytes(content)
 
 
-def _snapshot_is_missing(left: Left) -> None:
-    journal = Journal(left.journal, left.keys)
+def _snapshot_is_missing(manager_dir: ManagerDir) -> None:
+    journal = Journal(manager_dir.journal, manager_dir.keys)
     journal.forget_before(4)
     rewrite = journal.begin_rewrite()
     rewrite.write()
@@ -156,26 +160,26 @@ def _snapshot_is_missing(left: Left) -> None:
     journal.close()
 
 
-def _snapshot_of_something_else(left: Left) -> None:
-    file = SnapshotFile(left.path / "raft" / "snapshot", left.keys)
+def _snapshot_of_something_else(manager_dir: ManagerDir) -> None:
+    file = SnapshotFile(manager_dir.path / "raft" / "snapshot", manager_dir.keys)
     file.write(Snapshot(3, 1, []), [b"\xff\xff\xff"])
 
 
-def _another_ring(left: Left) -> None:
-    ManagerKeys.create(left.path / "keys", "one")
+def _another_ring(manager_dir: ManagerDir) -> None:
+    ManagerKeys.create(manager_dir.path / "keys", "one")
 
 
-def _no_keys(left: Left) -> None:
-    (left.path / "keys").unlink()
+def _no_keys(manager_dir: ManagerDir) -> None:
+    (manager_dir.path / "keys").unlink()
 
 
-def _terms_fall(left: Left) -> None:
-    add_entry(left, DATA + transaction(a_service("late")), term=4)
-    add_entry(left, DATA + transaction(a_service("later")), term=3)
+def _terms_fall(manager_dir: ManagerDir) -> None:
+    add_entry(manager_dir, DATA + transaction(a_service("late")), term=4)
+    add_entry(manager_dir, DATA + transaction(a_service("later")), term=3)
 
 
-def _entry_cannot_be_applied(left: Left) -> None:
-    add_entry(left, DATA + b"\xff\xff\xff")
+def _entry_cannot_be_applied(manager_dir: ManagerDir) -> None:
+    add_entry(manager_dir, DATA + b"\xff\xff\xff")
 
 
 @pytest.mark.parametrize(
@@ -196,35 +200,35 @@ def _entry_cannot_be_applied(left: Left) -> None:
     ],
 )
 def test_each_kind_of_damage_is_reported_as_an_error(
-    left: Left, damage: Callable[[Left], None], said: str
+    manager_dir: ManagerDir, damage: Callable[[ManagerDir], None], said: str
 ) -> None:
-    damage(left)
+    damage(manager_dir)
 
-    assert any(said in text for text in errors(left)), errors(left)
+    assert any(said in text for text in errors(manager_dir)), errors(manager_dir)
 
 
-def test_an_expired_certificate_and_a_wrong_clock_are_errors(left: Left) -> None:
+def test_an_expired_certificate_and_a_wrong_clock_are_errors(manager_dir: ManagerDir) -> None:
     for moment, output in ((timedelta(days=400), "expired"), (-timedelta(days=2), "not valid before")):
-        texts = [f.text for f in examine(left.path, NOW + moment) if f.level == "error"]
+        texts = [f.text for f in examine(manager_dir.path, NOW + moment) if f.level == "error"]
 
         assert len(texts) == 1 and output in texts[0]
 
 
-def test_a_version_from_the_future_is_an_error(left: Left) -> None:
+def test_a_version_from_the_future_is_an_error(manager_dir: ManagerDir) -> None:
     task = pb.Task()
-    task.CopyFrom(left.task)
+    task.CopyFrom(manager_dir.task)
     task.version.index = 1000
     state = pb.StoreSnapshot()
     state.objects.add().task.CopyFrom(task)
-    file = SnapshotFile(left.path / "raft" / "snapshot", left.keys)
+    file = SnapshotFile(manager_dir.path / "raft" / "snapshot", manager_dir.keys)
     file.write(Snapshot(5, 1, []), [state.SerializeToString()])
 
-    assert any("has version 1000, but the state is at index 5" in text for text in errors(left))
+    assert any("has version 1000, but the state is at index 5" in text for text in errors(manager_dir))
 
 
-def test_a_task_of_a_removed_service_is_a_note_and_not_an_error(left: Left) -> None:
-    service = pb.Service(id=left.service.id)
-    add_entry(left, DATA + transaction(service, kind=pb.CHANGE_KIND_DELETE, expected=4))
+def test_a_task_of_a_removed_service_is_a_note_and_not_an_error(manager_dir: ManagerDir) -> None:
+    service = pb.Service(id=manager_dir.service.id)
+    add_entry(manager_dir, DATA + transaction(service, kind=pb.CHANGE_KIND_DELETE, expected=4))
 
-    assert errors(left) == []
-    assert any(f.level == "note" and "which was removed" in f.text for f in found(left))
+    assert errors(manager_dir) == []
+    assert any(f.level == "note" and "which was removed" in f.text for f in found(manager_dir))

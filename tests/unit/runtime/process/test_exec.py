@@ -1,4 +1,4 @@
-"""Commands in tasks that are programs."""
+"""Executing commands in tasks of the process runtime."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How an engine is spoken with that is old, new, slow, in trouble, or not for this user."""
+"""The Docker Engine client against engines that are old, new, slow, failing or inaccessible."""
 
 from __future__ import annotations
 

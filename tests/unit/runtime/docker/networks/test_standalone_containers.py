@@ -1,4 +1,4 @@
-"""The networks that containers of users may join, and who has: with an engine that is a few dicts."""
+"""Attachable networks and the standalone containers on them, with a fake engine."""
 
 from __future__ import annotations
 
