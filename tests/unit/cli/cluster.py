@@ -1,4 +1,4 @@
-"""A daemon with the real Control upon a store in memory, whose services run as soon as they are there."""
+"""A daemon with the real Control and an in-memory store. Its services get running tasks at once."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class _Node(LocalSwarmServicer):
 
 
 class Cluster:
-    """What a command finds behind the socket."""
+    """The swarm behind the daemon's socket. Tests run commands against it and inspect its store."""
 
     def __init__(self, socket: Path, fixture: ControlFixture) -> None:
         self.socket = socket
@@ -54,7 +54,7 @@ class Cluster:
         self.stuck: set[str] = set()
         """Services whose tasks no node can take."""
         self.ends_slowly = False
-        """Whether the tasks of a removed service go on until `end_tasks`."""
+        """Whether the tasks of a removed service keep running until `end_tasks`."""
 
     @property
     def view(self) -> Tables:
@@ -69,7 +69,7 @@ class Cluster:
         return found
 
     def versions(self) -> dict[str, int]:
-        """Of all that a stack is made of: equal where nothing has changed."""
+        """Returns the version of each service, network, secret and config by id, to detect changes."""
         tables = (self.view.services, self.view.networks, self.view.secrets, self.view.configs)
         return {found.id: found.version.index for table in tables for found in table}
 
@@ -77,6 +77,8 @@ class Cluster:
         asyncio.run_coroutine_threadsafe(self.fixture.store.update(edit), self.loop).result()
 
     def end_tasks(self) -> None:
+        """Deletes the tasks of removed services."""
+
         def end(transaction: Transaction) -> None:
             for task in transaction.view.tasks:
                 if transaction.view.services.get(task.service_id) is None:
@@ -85,7 +87,7 @@ class Cluster:
         self.change(end)
 
     def lose_node(self, service: str = "") -> None:
-        """All tasks, or those of one service, turn out to be on a node that is down."""
+        """Assigns all tasks, or those of one service, to a new node that is Down."""
 
         def lose(transaction: Transaction) -> None:
             transaction.create(a_node("lost", id="lost", state=pb.NODE_STATE_DOWN))
@@ -101,15 +103,15 @@ class Cluster:
         self.change(lose)
 
     async def work(self) -> None:
-        """Gives every service the tasks that it should have, at every change."""
+        """Replaces a service's tasks whenever the service changes, in place of the orchestrator."""
         store = self.fixture.store
         with store.watching(lambda change: isinstance(change.current, pb.Service)) as watcher:
             while True:
                 for change in await watcher.next():
                     service = cast(pb.Service, change.current)
-                    await store.update(lambda tx, s=service: self._renew(tx, s))  # type: ignore[misc]
+                    await store.update(lambda tx, s=service: self._replace_tasks(tx, s))  # type: ignore[misc]
 
-    def _renew(self, transaction: Transaction, service: pb.Service) -> None:
+    def _replace_tasks(self, transaction: Transaction, service: pb.Service) -> None:
         is_gone = transaction.view.services.get(service.id) is None
         if is_gone and self.ends_slowly:
             return
@@ -134,13 +136,13 @@ class Cluster:
 
 @contextmanager
 def served(cluster: Cluster) -> Iterator[None]:
-    """On a thread of its own: commands block."""
+    """Serves the cluster on its socket from another thread, because commands block."""
     loop = cluster.loop
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     server = Server()
     add_control_to_server(lambda _options: cluster.fixture.control, cast(grpc.aio.Server, server))
-    # Of what is there for the daemon alone, only what it is.
+    # LocalSwarm implements only Info and the config networks.
     node = _Node(cluster)  # type: ignore[abstract]
     add_LocalSwarmServicer_to_server(node, cast(grpc.aio.Server, server))
     worker = asyncio.run_coroutine_threadsafe(cluster.work(), loop)

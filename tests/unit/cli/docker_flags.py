@@ -1,11 +1,11 @@
-"""What Docker's flags come to."""
+"""Sample command lines that cover the flags of `docker service create`."""
 
 from __future__ import annotations
 
 OBJECTS = {"networks": ["back", "front", "middle"], "secrets": ["key", "other"], "configs": ["conf", "other"]}
 
 
-# What does not end in the spec, or is refused; each has a test of its own.
+# Flags that do not reach the spec, or are refused; each has a test of its own.
 NOT_IN_THE_SPEC = {
     *("--detach", "--quiet", "--no-resolve-image", "--with-registry-auth", "--rollback"),
     *("--credential-spec", "--name", "--env-file"),

@@ -39,7 +39,7 @@ class FakeDaemon:
     def __init__(self, socket: Path) -> None:
         self.socket = socket
         self.commands: CommandsServicer | None = None
-        """Runs commands for programs, if the daemon is one that can."""
+        """Runs delegated commands. None imitates a daemon without delegation."""
         self.services: dict[str, pb.Service] = {}
         self.tasks: list[pb.Task] = []
         self.nodes: list[pb.Node] = []
@@ -52,7 +52,7 @@ class FakeDaemon:
         self.info = pb.SwarmInfoResponse(node_id=NODE_IDS[0])
         self.watch: list[pb.WatchResponse] = []
         self.ends_in_stream = False
-        """Whether the daemon is gone, socket and all, once it has said what it has to say in a stream."""
+        """Whether the daemon removes its socket and aborts after a stream's last response."""
         self.logs: list[pb.ServiceLogsResponse] = []
         self.stats: list[pb.ServiceStatsResponse] = []
         self.events: list[pb.EventsResponse] = []
@@ -63,16 +63,17 @@ class FakeDaemon:
         self.diagnosis: list[pb.DiagnoseNetworksResponse] = []
         self.requests: list[Any] = []
         self.metadata: list[dict[str, Any]] = []
-        """What came along with each of the requests."""
+        """The gRPC metadata of each request."""
         self.majority_is_lost = False
         """Whether failures are marked as those of a manager that cannot reach a majority."""
         self.failures: dict[str, list[tuple[grpc.StatusCode, str]]] = {}
 
     def asked(self, kind: type[Any]) -> list[Any]:
+        """Returns the received requests of one type, in order."""
         return [request for request in self.requests if isinstance(request, kind)]
 
     def fail(self, method: str, *failures: tuple[grpc.StatusCode, str]) -> None:
-        """The next calls of `method` fail so, one after the other."""
+        """Makes the next calls of `method` fail, each with the next status and message."""
         self.failures[method] = list(failures)
 
     def find(self, reference: str) -> pb.Service | None:
@@ -88,6 +89,7 @@ class _Servicer(ControlServicer, LocalSwarmServicer):
         self._daemon = daemon
 
     async def _take(self, method: str, request: Any, context: Any) -> None:
+        """Records the request, and aborts the call if a failure is scripted for `method`."""
         self._daemon.requests.append(request)
         self._daemon.metadata.append(dict(context.invocation_metadata()))
         failures = self._daemon.failures.get(method)
@@ -310,7 +312,7 @@ class _Servicer(ControlServicer, LocalSwarmServicer):
     async def _stream(
         self, method: str, request: Any, context: Any, responses: Sequence[Any]
     ) -> AsyncIterator[Any]:
-        """The manager is lost after them as often as `lost_streams` says."""
+        """Yields the responses, then aborts with UNAVAILABLE while `lost_streams` is above zero."""
         await self._take(method, request, context)
         for response in responses:
             yield response
@@ -359,7 +361,7 @@ async def _named(objects: Sequence[Any], reference: str, word: str, context: Any
 
 @contextmanager
 def serving(daemon: FakeDaemon) -> Iterator[None]:
-    """On a thread of its own: commands block."""
+    """Serves the daemon on its socket from another thread, because commands block."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -444,7 +446,7 @@ def network(
 
 
 def seen(*objects: pb.Service | pb.Task, snapshot: bool = False) -> pb.WatchResponse:
-    """A watch response with the objects as they are now."""
+    """Builds a watch response with an update event for each object."""
     response = pb.WatchResponse(snapshot=snapshot)
     for item in objects:
         event = response.events.add(kind=pb.CHANGE_KIND_UPDATE)

@@ -19,6 +19,7 @@ from tests.unit.control.fakes import make_fixture
 
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[FakeDaemon]:
+    """A fake daemon that records requests and sends scripted responses."""
     fake = FakeDaemon(tmp_path / "s.sock")
     with serving(fake):
         yield fake
@@ -26,7 +27,7 @@ def daemon(tmp_path: Path) -> Iterator[FakeDaemon]:
 
 @pytest.fixture
 def objects() -> Sequence[StoredObject]:
-    """What is in the `cluster` from the start: for test files to say."""
+    """The objects that `cluster` starts with. Test files override this fixture."""
     return ()
 
 
@@ -34,6 +35,7 @@ def objects() -> Sequence[StoredObject]:
 def cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, objects: Sequence[StoredObject]
 ) -> Iterator[Cluster]:
+    """A daemon with the real Control. Commands skip the monitor period and run in `tmp_path`."""
     monkeypatch.setattr(convergence, "UPDATE_MONITOR_NS", 0)
     monkeypatch.setattr(convergence, "SETTLING_SECONDS", 0.0)
     monkeypatch.chdir(tmp_path)
@@ -44,4 +46,5 @@ def cluster(
 
 @pytest.fixture
 def servers(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Servers:
+    """Fake ssh hosts that can join and leave `cluster`."""
     return Servers(cluster, monkeypatch, tmp_path)

@@ -1,4 +1,4 @@
-"""Hosts that do the steps of ssh in memory, and the leader's part in joins, drains and demotions.
+"""Fakes the hosts behind ssh, and the leader's part in joins, drains and demotions.
 
 The commands, their client and the swarm's Control are real.
 """
@@ -27,7 +27,7 @@ DOWN = pb.NODE_STATE_DOWN
 
 
 class Interrupted(BaseException):
-    """The command is killed."""
+    """Simulates that the command is killed."""
 
 
 @dataclass
@@ -41,7 +41,7 @@ class Server:
 
 
 class Servers:
-    """The laptop's context has the managers that are added with `node`."""
+    """Fake hosts by address. Managers that `node` adds also enter the client's context "prod"."""
 
     def __init__(self, cluster, monkeypatch, directory):
         self.cluster = cluster
@@ -49,7 +49,7 @@ class Servers:
         self.consensus.members, self.consensus.reached = [], set()
         self.by_address = {}
         self.changes_left = None
-        """The command is interrupted after so many changes."""
+        """The number of changes after which the command is interrupted."""
         self.voters_at_join = []
         self.on_install = lambda: None
         self.change(_set_tokens)
@@ -84,14 +84,14 @@ class Servers:
         return node
 
     def create(self, *objects):
-        self.change(lambda transaction: [transaction.create(each) for each in objects])
+        self.change(lambda transaction: [transaction.create(stored) for stored in objects])
 
     def change(self, edit):
         asyncio.run_coroutine_threadsafe(self.cluster.fixture.store.update(edit), self.cluster.loop).result()
 
     def nodes(self):
-        """Returns a line for each: its name, its address, and the words that apply to it."""
-        voters = {each.node_id for each in self.consensus.members}
+        """Returns a line per node: its name, its address, and whether it is down, unavailable or a voter."""
+        voters = {voter.node_id for voter in self.consensus.members}
         return sorted(
             f"{node.description.hostname} {node.status.addr}"
             + " down" * (node.status.state == DOWN)
@@ -104,7 +104,7 @@ class Servers:
         return [url.removeprefix("ssh://root@") for url in contexts.hosts_of("prod")]
 
     def changed(self):
-        """Does what the leader would after a change."""
+        """Reconciles as the leader would, and raises `Interrupted` when `changes_left` runs out."""
         self.change(self._reconcile)
         if self.changes_left is not None:
             self.changes_left -= 1
@@ -130,7 +130,7 @@ class Servers:
 
     def leave(self, address):
         server = self.by_address[address]
-        assert server.node_id not in {each.node_id for each in self.consensus.members}
+        assert server.node_id not in {voter.node_id for voter in self.consensus.members}
 
         def lose(transaction):
             if node := transaction.get(pb.Node, server.node_id):
@@ -201,7 +201,7 @@ class _Client(Client):
         super().__init__(str(servers.cluster.socket), 5, is_patient=False, stale=False, answer_bytes_max=None)
         self._servers = servers
         destinations = map(session.parse, options.choose()[0].split(","))
-        self._destinations = [each for each in destinations if each.host in servers.by_address]
+        self._destinations = [target for target in destinations if target.host in servers.by_address]
         if not self._destinations:
             raise CannotConnect("No route to host")
         self.local = SimpleNamespace(
@@ -216,7 +216,7 @@ class _Client(Client):
 
     @property
     def remote(self):
-        voters = {each.node_id for each in self._servers.consensus.members}
+        voters = {voter.node_id for voter in self._servers.consensus.members}
         return min(self._destinations, key=lambda d: self._servers.by_address[d.host].node_id not in voters)
 
     @property
@@ -225,7 +225,7 @@ class _Client(Client):
 
     @property
     def _votes(self):
-        return self._node_id in {each.node_id for each in self._servers.consensus.members}
+        return self._node_id in {voter.node_id for voter in self._servers.consensus.members}
 
     def _send_request(self, way, method, **fields):
         if not self._votes:

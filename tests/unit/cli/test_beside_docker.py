@@ -1,4 +1,4 @@
-"""The command line beside Docker's client: the same flags make the same spec, mistakes end the same."""
+"""Compares the command line with Docker's: the same flags give the same specs and errors."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_created_service_has_the_spec_that_docker_sends(client: Client, swarm: F
 
 
 @pytest.mark.skipif(client_version() < 28, reason="no docker client of today")
-def test_options_of_mounts_are_those_of_today(client: Client, swarm: FakeDaemon) -> None:
+def test_newer_mount_options_give_the_spec_that_docker_sends(client: Client, swarm: FakeDaemon) -> None:
     check_created(client, swarm, SINCE_DOCKER_28)
 
 
@@ -150,7 +150,7 @@ def test_updated_service_has_the_spec_that_docker_sends(
 @pytest.mark.parametrize(
     ("command", "texts"), [("create", CREATED), ("update", [text for _, text in UPDATED])]
 )
-def test_no_flag_of_docker_is_left_out_here(command: str, texts: list[str]) -> None:
+def test_the_comparison_covers_every_flag_of_docker(command: str, texts: list[str]) -> None:
     used = {word.partition("=")[0] for text in texts for word in text.split() if word.startswith("--")}
 
     assert flags_of("service", command) - used - NOT_IN_THE_SPEC <= WITHOUT_EFFECT_ON_UPDATES
@@ -178,7 +178,7 @@ def test_no_flag_of_docker_is_left_out_here(command: str, texts: list[str]) -> N
         ),
     ],
 )
-def test_mistakes_end_as_dockers_do(line: str, tmp_path: Path) -> None:
+def test_usage_errors_have_dockers_exit_code_and_message(line: str, tmp_path: Path) -> None:
     host = f"unix://{tmp_path / 'none.sock'}"
     theirs = subprocess.run([DOCKER, "-H", host, *line.split()], capture_output=True, text=True, check=False)
 

@@ -1,4 +1,4 @@
-"""Commands that the daemon runs for the program."""
+"""Commands that the client delegates to the daemon, and those that it runs itself."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_a_delegated_completion_offers_what_the_program_itself_offers(
         "service ls --format {{range .}}{{end}}",
     ],
 )
-def test_what_fails_or_may_take_long_is_left_to_the_program(
+def test_failing_or_slow_commands_are_not_delegated_to_the_daemon(
     daemon: FakeDaemon, line: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert not ran(line.split(" ", 4), environment(daemon))
@@ -151,25 +151,25 @@ def test_what_fails_or_may_take_long_is_left_to_the_program(
 
 
 @pytest.mark.parametrize("line", ["swarmlet lab kill ", "swarmlet -H other service rm "])
-def test_what_only_the_program_knows_is_completed_by_it(daemon: FakeDaemon, line: str) -> None:
+def test_completions_that_only_the_client_knows_are_not_delegated(daemon: FakeDaemon, line: str) -> None:
     words = {"COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
 
     assert not ran([], environment(daemon, _SWARMLET_COMPLETE="bash_complete", **words))
 
 
-def test_what_only_terminals_are_to_get_is_left_to_the_program(daemon: FakeDaemon) -> None:
+def test_output_with_escape_sequences_is_not_delegated(daemon: FakeDaemon) -> None:
     daemon.nodes[0].description.hostname = "\x1b[1mone"
 
     assert not ran(["node", "ls", "--format", "{{.Hostname}}"], environment(daemon))
 
 
-def test_a_long_list_is_left_to_the_program(daemon: FakeDaemon) -> None:
+def test_a_long_listing_is_not_delegated(daemon: FakeDaemon) -> None:
     daemon.tasks = [task(slot, err="e" * 1000) for slot in range(1000)]
 
     assert not ran(["service", "ps", "shop_web"], environment(daemon))
 
 
-def test_many_names_are_left_to_the_program_too(daemon: FakeDaemon) -> None:
+def test_a_very_large_completion_is_not_delegated(daemon: FakeDaemon) -> None:
     line = {"COMP_WORDS": "swarmlet node rm ", "COMP_CWORD": "3", "_SWARMLET_COMPLETE": "bash_complete"}
     daemon.nodes[0].description.hostname = "n" * 600_000
 
@@ -212,9 +212,7 @@ MAY_BE_IMPORTED = (
 
 
 @pytest.mark.parametrize("completed", ["", "swarmlet service rm "])
-def test_a_listing_and_a_completion_import_nothing_but_how_to_delegate_them(
-    daemon: FakeDaemon, completed: str
-) -> None:
+def test_delegated_commands_import_only_the_delegation_modules(daemon: FakeDaemon, completed: str) -> None:
     shell = {"_SWARMLET_COMPLETE": "bash_complete", "COMP_WORDS": completed, "COMP_CWORD": "3"}
 
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""What docs/reference/parity.md lists as working or refused, asked of the real Control."""
+"""Checks what docs/reference/parity.md lists as working or refused against the real Control."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_there_is_a_value_for_every_flag_with_which_an_object_is_created(cluster
     assert {f"--{flag}" for flag in parity.taken(path)} - NOT_IN_THE_SPEC <= given
 
 
-def test_every_key_of_deploy_is_taken(cluster: Cluster) -> None:
+def test_a_stack_with_every_deploy_key_is_accepted(cluster: Cluster) -> None:
     result = cluster.run("stack", "deploy", "--detach", "-c", "-", "shop", input=parity.PROJECT)
 
     assert result.exit_code == 0, result.output
@@ -62,7 +62,7 @@ def test_every_key_of_deploy_is_taken(cluster: Cluster) -> None:
         ("service update --credential-spec file://web.json web", "for containers of Windows"),
     ],
 )
-def test_what_is_refused_is_told_why(cluster: Cluster, line: str, reason: str) -> None:
+def test_unsupported_options_are_refused_with_a_reason(cluster: Cluster, line: str, reason: str) -> None:
     cluster.run("service", "create", "--detach", "--name", "web", "nginx")
 
     result = cluster.run(*line.split())

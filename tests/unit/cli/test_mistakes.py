@@ -1,4 +1,4 @@
-"""What people mistype, and what they are told: the words stay as they are."""
+"""The error messages and suggestions for mistyped commands."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def populated(daemon: FakeDaemon) -> FakeDaemon:
 
 
 @pytest.mark.parametrize(("line", "answer"), COMMONEST)
-def test_the_commonest_mistakes_are_answered(populated: FakeDaemon, line: str, answer: str) -> None:
+def test_common_mistakes_get_a_helpful_error(populated: FakeDaemon, line: str, answer: str) -> None:
     result = populated.run(*line.split())
 
     assert result.exit_code != 0
@@ -75,7 +75,7 @@ def test_the_commonest_mistakes_are_answered(populated: FakeDaemon, line: str, a
         ("service logs wbe", 'Did you mean "web"?'),
     ],
 )
-def test_names_that_nearly_are_there_are_told(populated: FakeDaemon, line: str, answer: str) -> None:
+def test_a_mistyped_name_gets_a_suggestion(populated: FakeDaemon, line: str, answer: str) -> None:
     assert answer in populated.run(*line.split()).stderr
 
 
@@ -90,7 +90,7 @@ def test_names_that_resemble_nothing_get_no_guess(populated: FakeDaemon) -> None
         *("help", "help service create", "service help ls"),
     ],
 )
-def test_other_spellings_simply_work(populated: FakeDaemon, line: str) -> None:
+def test_alternative_spellings_of_commands_are_accepted(populated: FakeDaemon, line: str) -> None:
     assert populated.run(*line.split()).exit_code == 0
 
 
@@ -113,7 +113,7 @@ def test_numbers_are_refused_in_plain_words(daemon: FakeDaemon, flag: str, value
     assert result.stderr.startswith(f'{flag} must be {wanted}, not "{value}"\n')
 
 
-def test_docker_without_a_noun_works_here_too(populated: FakeDaemon) -> None:
+def test_top_level_version_info_inspect_and_events_work_as_in_docker(populated: FakeDaemon) -> None:
     populated.info.version = "1.2.3"
 
     shown = populated.run("version", "--format", "{{.Server.Version}}")
@@ -152,7 +152,7 @@ def test_restart_replaces_the_tasks(populated: FakeDaemon) -> None:
     assert request.spec.task_template.force_update == 1
 
 
-def test_flags_behind_the_image_are_told_to_be_the_containers(daemon: FakeDaemon) -> None:
+def test_a_flag_after_the_image_warns_that_it_goes_to_the_container(daemon: FakeDaemon) -> None:
     result = daemon.run("service", "create", "--detach", "nginx", "--replicas", "3")
 
     assert "WARNING: --replicas comes after the image, so it is passed to the container" in result.stderr

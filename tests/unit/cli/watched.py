@@ -1,4 +1,4 @@
-"""What commands that wait see of a service, without a daemon."""
+"""Feeds watch events to a `Convergence` as a waiting command does, without a daemon."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Watched:
         self.now = 1000.0
 
     def see(self, *objects: pb.Service | pb.Task, after: float = 0) -> bool:
-        """Whether the service has converged, some seconds later and with these changes."""
+        """Applies the changes `after` seconds later, and returns whether the wait is over."""
         self.now += after
         for event in seen(*objects).events:
             self.convergence.take(event)

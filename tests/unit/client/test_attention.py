@@ -1,4 +1,4 @@
-"""The block of what needs attention."""
+"""The summary of notices that a command prints last."""
 
 import click
 from click.testing import CliRunner

@@ -1,4 +1,4 @@
-"""Reads that ask the leader or, with --stale, nobody; and how long a command waits for a majority."""
+"""Consistent and --stale reads, and how long a command waits for a majority."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_stale_reads_say_so(daemon: FakeDaemon, command: tuple[str, ...]) -> Non
     assert all(STALE_METADATA in metadata for metadata in daemon.metadata)
 
 
-def test_a_change_is_not_made_from_a_stale_view(daemon: FakeDaemon) -> None:
+def test_stale_is_refused_for_commands_that_write(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = pb.Service(id=SERVICE_ID, spec=pb.ServiceSpec(name="web"))
 
     result = daemon.run("--stale", "service", "rm", "web")
@@ -65,7 +65,7 @@ def test_a_node_neither_joins_nor_leaves_with_stale(daemon: FakeDaemon, command:
     ],
     ids=lambda value: value[1] if isinstance(value, tuple) else "",
 )
-def test_what_only_the_leader_can_collect_is_not_to_be_had_stale(
+def test_stale_is_refused_for_commands_that_need_the_leader_to_query_nodes(
     daemon: FakeDaemon, command: tuple[str, ...], kind: type[Any]
 ) -> None:
     daemon.services[SERVICE_ID] = pb.Service(id=SERVICE_ID, spec=pb.ServiceSpec(name="web"))
@@ -88,7 +88,7 @@ def test_a_lost_majority_is_not_waited_for(daemon: FakeDaemon) -> None:
     assert len(daemon.asked(pb.ListServicesRequest)) == 1
 
 
-def test_a_lost_majority_is_waited_for_when_the_user_asks_for_patience(daemon: FakeDaemon) -> None:
+def test_a_lost_majority_is_waited_for_if_a_timeout_is_given(daemon: FakeDaemon) -> None:
     daemon.majority_is_lost = True
     daemon.fail("ListServices", GONE, GONE)
 
@@ -111,7 +111,7 @@ def test_only_a_write_that_times_out_may_have_changed_something(daemon, method, 
     assert ("the change may or may not have been made" in result.stderr) == may_be_done
 
 
-def test_a_write_that_may_be_done_is_never_called_undone(daemon: FakeDaemon) -> None:
+def test_a_write_with_an_unknown_outcome_is_reported_as_unknown(daemon: FakeDaemon) -> None:
     daemon.fail("CreateService", UNKNOWN, *[GONE] * 1000)
 
     result = daemon.run("--timeout", "300ms", "service", "create", "-d", "nginx")

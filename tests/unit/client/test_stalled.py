@@ -27,7 +27,7 @@ def an_ended_task(service, slot, state, at):
         ([(1, DONE), (2, FAILED)], True),
     ],
 )
-def test_a_service_that_runs_once_is_missed_unless_each_slot_has_ended_well(ends, is_missed):
+def test_a_run_once_service_counts_as_not_running_unless_every_slot_has_completed(ends, is_missed):
     service = a_service("migrate")
     service.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
     service.service_status.desired_tasks = len(dict(ends))

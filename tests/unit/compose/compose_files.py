@@ -15,7 +15,7 @@ from swarmlet.compose.project import Project, Source, read
 DIRECTORY = Path("/home/me/shop")
 
 STACKS = sorted((Path(__file__).parent / "stacks").iterdir())
-"""Realistic ones, a directory each."""
+"""The directories of the realistic sample stacks."""
 WINDOWS = "windows.yml"
 VARIABLES = {
     "FROM_SHELL": "shell",
@@ -40,7 +40,7 @@ def files_of(stack: Path) -> list[Path]:
 
 
 def a_project(*texts: str, files: Mapping[str, str] | None = None, **variables: str) -> Project:
-    """Of the files stack.yml, second.yml and third.yml in DIRECTORY; `variables` are the environment."""
+    """Reads the texts as stack.yml, second.yml and third.yml, with `variables` as the environment."""
     found = _read(texts, files, variables)
     found.findings.check()
     return found

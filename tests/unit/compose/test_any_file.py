@@ -1,4 +1,4 @@
-"""Whatever stands in a Compose file, the user gets a stack or is told what is wrong."""
+"""Any Compose file gives a stack or an error message, never a crash."""
 
 from __future__ import annotations
 

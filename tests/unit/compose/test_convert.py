@@ -1,4 +1,4 @@
-"""What of a Compose file depends on more than one place in it."""
+"""Conversion of Compose settings that depend on several parts of a file."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_migration_waits_for_its_database_also_without_a_condition() -> None:
     assert stack.needs == {"api": ["db"], "db": [], "web": ["db"], "worker": ["api", "web"]}
 
 
-def test_what_dockers_client_forgets_is_sent() -> None:
+def test_oom_score_adj_dns_opt_and_group_add_reach_the_spec() -> None:
     stack = a_stack(
         """
         services:
@@ -60,7 +60,7 @@ def test_what_dockers_client_forgets_is_sent() -> None:
     assert container.groups == ["5", "audio"]
 
 
-def test_what_docker_has_no_key_for_is_asked_for_beside_its_keys() -> None:
+def test_x_swarmlet_keys_reach_the_spec_together_with_dockers_keys() -> None:
     stack = a_stack(
         """
         services:

@@ -137,7 +137,7 @@ def in_effect(spec):
     return set(settings_of(with_defaults(pb.Service(spec=spec)).spec))
 
 
-def test_the_settings_have_every_flag_and_every_field():
+def test_the_test_cases_cover_every_flag_and_spec_field():
     flags = {max(option.opts, key=len) for option in create.params if option.opts[0].startswith("-")}
     given = {word.partition("=")[0] for each in SETTINGS for word in shlex.split(each)}
     reached = {name for each in SETTINGS for name, _ in settings_of(spec_of(each))}

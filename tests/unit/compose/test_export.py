@@ -1,4 +1,4 @@
-"""Stacks that run, described as the Compose files that they could have come from."""
+"""The export of running stacks as Compose files."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def described(stack: Stack) -> str:
     return describe("shop", services, networks, [pb.Config(spec=spec) for spec in stack.configs])
 
 
-def test_a_described_stack_is_the_one_that_it_describes() -> None:
+def test_an_exported_stack_converts_back_to_the_same_stack() -> None:
     stack = converted(FILE)
 
     again = converted(described(stack))
@@ -98,7 +98,7 @@ def test_a_volume_for_each_task_is_described_under_a_name_that_a_file_may_have()
     assert dict(again.services) == dict(stack.services)
 
 
-def test_only_what_was_changed_is_and_what_no_file_can_say_stays() -> None:
+def test_an_edit_changes_only_edited_fields_and_keeps_those_without_a_compose_key() -> None:
     before = {"Image": "a", "Env": ["A=1"], "Limits": {"Memory": 1, "CPU": 1}}
     after = {"Image": "b", "Env": ["A=1"], "Limits": {"Memory": 2, "CPU": 1}, "User": "web"}
     limits = {"Memory": 1, "CPU": 1, "Swap": 3}
@@ -113,7 +113,7 @@ def test_only_what_was_changed_is_and_what_no_file_can_say_stays() -> None:
     }
 
 
-def test_an_entry_beside_a_new_one_keeps_what_no_file_can_say() -> None:
+def test_adding_a_port_keeps_the_unexported_fields_of_the_other_ports() -> None:
     http, https = {"TargetPort": 80, "PublishedPort": 80}, {"TargetPort": 443, "PublishedPort": 443}
     present = {"Ports": [{**http, "Source": "preserve"}]}
 

@@ -75,7 +75,7 @@ def test_extension_at_the_top_of_a_stack_is_named():
     assert warning.endswith("move pin_volumes to services.NAME.x-swarmlet")
 
 
-def test_extension_below_another_extension_is_the_home_of_an_anchor():
+def test_x_swarmlet_inside_another_extension_gets_no_warning_and_works_as_an_anchor():
     text = """
         x-shared: &shared {x-swarmlet: {pin_volumes: true}}
         services: {web: {<<: *shared, image: web, deploy: {x-notes: {x-swarmlet: {a: b}}}}}
@@ -97,7 +97,7 @@ def test_port_keeps_the_clients_address_which_host_mode_does_anyway(deploy):
     assert (kept, warnings) == ([80, 81], [])
 
 
-def test_keys_that_agree_get_no_warning(deploy):
+def test_service_keys_that_agree_with_their_deploy_equivalents_get_no_warning(deploy):
     resources = "resources: {limits: {cpus: '0.50', memory: 8192k}}"
     keys = (
         f"cpus: 0.5, mem_limit: 8m, restart: always, deploy: {{{resources}, restart_policy: {{delay: 1s}}}}"

@@ -31,7 +31,7 @@ def test_an_included_file_has_its_own_directory_and_variables() -> None:
     assert "include" not in project.content
 
 
-def test_the_including_project_has_the_last_word_on_variables() -> None:
+def test_variables_of_the_including_project_override_those_of_the_included_one() -> None:
     files = {**FILES, ".env": "TAG=8"}
 
     project = a_project("include: [{path: db/stack.yml}]", files=files)

@@ -33,7 +33,7 @@ KNOWN = {"FULL": "value", "EMPTY": ""}
         ("${NONE:-{} ${FULL:-{}", "{ value"),
     ],
 )
-def test_every_form_of_a_variable(text: str, result: str) -> None:
+def test_every_form_of_variable_is_substituted(text: str, result: str) -> None:
     assert substitute(text, Variables(KNOWN)) == result
 
 

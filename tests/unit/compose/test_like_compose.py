@@ -1,4 +1,4 @@
-"""Where `docker stack` has no opinion, files mean what `docker compose config` makes of them."""
+"""Features that `docker stack` lacks are read as by `docker compose config`."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def with_dotenv(text):
         ("H=mine\nA=$H", "host"),
     ],
 )
-def test_values_of_dotenv(text, value):
+def test_dotenv_values_are_parsed_as_by_docker_compose(text, value):
     assert with_dotenv(text).section("services")["web"]["user"] == value
 
 
@@ -55,7 +55,7 @@ def test_a_value_of_dotenv_that_cannot_be_expanded_is_refused(text, message):
     ("text", "warning"),
     [("A=pa$word", 'The "word" variable is not set'), ("A= # set me", envfile.NO_COMMENT)],
 )
-def test_values_of_dotenv_that_were_hardly_meant_get_a_warning(text, warning):
+def test_suspicious_dotenv_values_get_a_warning(text, warning):
     (found,) = with_dotenv(text).warnings
 
     assert warning in found
@@ -94,7 +94,7 @@ def test_values_of_dotenv_that_were_hardly_meant_get_a_warning(text, warning):
         ),
     ],
 )
-def test_the_service_that_extends_wins(base, own, result):
+def test_an_extending_service_overrides_its_base(base, own, result):
     text = f"""
     services:
       base: {{image: a, {base}}}

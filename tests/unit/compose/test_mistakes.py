@@ -1,4 +1,4 @@
-"""What is no key of a Compose file is refused, with what was meant; all mistakes are told at once."""
+"""Unknown Compose keys are refused with a suggestion, and all mistakes are reported at once."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ networks: {default: {enable_ipv4: true}}
 """All that the Compose specification has and a swarm does not."""
 
 
-def test_files_for_docker_compose_go_on() -> None:
+def test_keys_for_docker_compose_only_are_accepted_with_warnings() -> None:
     (unused, ignored, deprecated) = a_project(EVERY_KEY).warnings
 
     assert "restart below depends_on" in unused
@@ -89,7 +89,7 @@ def test_files_for_docker_compose_go_on() -> None:
     assert "expose" in deprecated
 
 
-def test_amounts_outside_of_deploy_are_the_same_as_inside() -> None:
+def test_service_level_resource_keys_equal_those_under_deploy() -> None:
     outside = "{image: a, cpus: 0.5, mem_limit: 5m, mem_reservation: 1m, pids_limit: 7, scale: 3}"
     amounts = "limits: {cpus: 0.5, memory: 5m, pids: 7}, reservations: {memory: 1m}"
     inside = f"{{image: a, deploy: {{replicas: 3, resources: {{{amounts}}}}}}}"

@@ -1,4 +1,4 @@
-"""What `stack config` writes is a Compose file that says the same."""
+"""The output of `stack config` is an equivalent Compose file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def read_again(text: str, *, interpolated: bool = True) -> Project:
     return read([Source("final.yml", text)], VARIABLES, Path("/"), Path.read_bytes, interpolated=interpolated)
 
 
-def test_it_is_read_back_as_it_was() -> None:
+def test_written_config_reads_back_with_the_same_content() -> None:
     for stack in STACKS:
         sources = [Source(str(path), path.read_text()) for path in files_of(stack)]
         first = read(sources, VARIABLES, stack, Path.read_bytes)
@@ -28,7 +28,7 @@ def test_it_is_read_back_as_it_was() -> None:
         assert [text for text in again.warnings if "variable is not set" in text] == []
 
 
-def test_a_dollar_stays_one() -> None:
+def test_an_escaped_dollar_stays_escaped() -> None:
     first = a_project('services: {db: {image: a, healthcheck: {test: "pg_isready -U $$PGUSER"}}}')
 
     text = write(first)
@@ -37,7 +37,7 @@ def test_a_dollar_stays_one() -> None:
     assert read_again(text).content == first.content
 
 
-def test_variables_that_were_not_replaced_are_as_they_were() -> None:
+def test_variables_are_written_verbatim_without_interpolation() -> None:
     text = """
 services:
   db:

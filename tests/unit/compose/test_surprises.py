@@ -1,4 +1,4 @@
-"""What Docker's way of reading makes of a file, and hardly anybody means, is said once."""
+"""Warnings for values that Docker's parsing rules read differently than most users intend."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from swarmlet.compose import envfile, field_types, project, service, syntax
 from tests.unit.compose.compose_files import a_project
 
 
-def test_what_an_env_file_keeps_is_said_with_its_lines() -> None:
+def test_literal_quotes_comments_and_blanks_in_an_env_file_get_warnings_with_line_numbers() -> None:
     text = "A='one'\nB=\"two\"\nC=three # last\nD=four \nE=${HOME}/five\nF=plain#6 $7\nNOWHERE\nHERE\n"
 
     found = a_project("services: {web: {env_file: a.env}}", files={"a.env": text}, HERE="8")
@@ -55,7 +55,7 @@ def test_what_an_env_file_keeps_is_said_with_its_lines() -> None:
         ('restart: "no"', service.RESTARTED_ANYWAY),
     ],
 )
-def test_a_value_that_is_taken_for_another_is_said_with_its_line(line: str, surprise: str) -> None:
+def test_a_value_that_is_parsed_surprisingly_gets_a_warning_with_its_line(line: str, surprise: str) -> None:
     stack = a_project(f"services:\n  web:\n    image: a\n    {line}\nsecrets: {{a: {{external: true}}}}\n")
     service.ServiceConverter(stack, "web").spec()
 
@@ -73,7 +73,7 @@ def test_a_value_that_is_taken_for_another_is_said_with_its_line(line: str, surp
         "restart: no\n    deploy: {restart_policy: {condition: none}}",
     ],
 )
-def test_what_is_meant_needs_no_warning(line: str) -> None:
+def test_unambiguous_values_get_no_warning(line: str) -> None:
     stack = a_project(
         f"version: 3.0\nservices:\n  web:\n    image: a\n    {line}\nsecrets: {{a: {{external: true}}}}\n"
     )
@@ -82,7 +82,7 @@ def test_what_is_meant_needs_no_warning(line: str) -> None:
     assert stack.warnings == []
 
 
-def test_a_value_in_the_place_of_a_merged_one_needs_no_warning() -> None:
+def test_overriding_a_value_from_a_merge_key_gets_no_warning() -> None:
     text = """
     x-common: &common {A: 1, B: 2}
     services:

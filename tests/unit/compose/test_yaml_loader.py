@@ -40,13 +40,13 @@ def test_scalars_are_what_dockers_client_takes_them_for(text: str, value: object
     assert type(found) is type(value)
 
 
-def test_a_merged_mapping_gives_what_is_not_said() -> None:
+def test_a_merge_key_supplies_only_the_missing_keys() -> None:
     merged = parse("a: &a {x: 1, y: 1}\nb: &b {z: 3}\nc:\n  <<: [*a, *b]\n  y: 2\n", "stack.yml")
 
     assert merged.content["c"] == {"x": 1, "y": 2, "z": 3}
 
 
-def test_what_is_tagged_reset_is_not_there_and_override_is_as_without() -> None:
+def test_the_reset_tag_drops_a_value_and_the_override_tag_keeps_it() -> None:
     text = """
 a: &a {x: 1, y: 1}
 b: {<<: *a, x: !reset 2, z: !override 3}
@@ -102,7 +102,7 @@ def test_tabs_may_be_anywhere_but_in_indentation() -> None:
         ("a:\n\u00a0 b\nc: 1\n", "stack.yml:2: indented with U+00A0, which only looks like a space"),
     ],
 )
-def test_what_people_get_wrong_is_named(text: str, message: str) -> None:
+def test_common_yaml_mistakes_get_a_specific_message(text: str, message: str) -> None:
     with pytest.raises(ComposeError) as raised:
         parse(text, "stack.yml")
 

@@ -1,4 +1,4 @@
-"""The dashboard before a real Control on a store in memory, as a browser asks it."""
+"""Serves the dashboard with the real Control and an in-memory store, and calls it as a browser does."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ASSETS = Assets()
 
 
 class Manager(FakeNode):
-    """Of the group that the fixture agrees with. Its id is its name."""
+    """A fake manager that reports the leader of the fixture's consensus. Its id is its hostname."""
 
     def info(self) -> pb.SwarmInfoResponse:
         found, leader = super().info(), self.fixture.consensus.leader
@@ -38,6 +38,8 @@ class Manager(FakeNode):
 
 @dataclass
 class Pages:
+    """A running dashboard, and an HTTP client that keeps its cookies."""
+
     node: FakeNode
     authenticator: Authenticator
     application: web.Application
@@ -49,7 +51,7 @@ class Pages:
 
     @property
     def tabs(self) -> set[web.WebSocketResponse]:
-        """That are open."""
+        """The server's WebSockets of the open tabs."""
         return self.application[PARTS].tabs
 
     @property
@@ -67,7 +69,7 @@ class Pages:
             return response.status, _read(await response.text())
 
     async def post(self, path: str, body: object, **headers: str) -> tuple[int, Any]:
-        """As the dashboard's own pages do, but for what the headers say."""
+        """Posts JSON with the dashboard's own Origin, unless `headers` has another."""
         headers = {"Origin": self.origin, **headers}
         async with self.client.post(path, json=body, headers=headers) as response:
             return response.status, _read(await response.text())
@@ -89,11 +91,13 @@ def _read(text: str) -> Any:
 
 
 class Tab:
+    """The browser's end of a tab's WebSocket."""
+
     def __init__(self, socket: ClientWebSocketResponse) -> None:
         self.socket = socket
 
     async def next(self) -> dict[str, Any]:
-        """The next message that is not the tab's pass."""
+        """Returns the next message, skipping handoff tokens."""
         while "pass" in (found := await self._next()):
             pass
         return found
@@ -114,11 +118,11 @@ class Tab:
 
 @dataclass
 class Torrent:
-    """Says more than anybody reads: a thousand lines at a time."""
+    """A log source that floods its reader with batches of a thousand lines."""
 
     batches: int
     letters: int
-    """Of each line but the last of a batch, which has its number."""
+    """The length of each line, except a batch's last, which has the batch number."""
     pause_seconds: float
 
     LINES = 1_000
@@ -144,7 +148,7 @@ async def the_pages(
     host: str = "127.0.0.1",
     port: int | None = None,
 ) -> AsyncIterator[Pages]:
-    """Nobody is logged in yet. Managers of one swarm are given one fixture."""
+    """Starts a dashboard with nobody logged in. Pass the same `fixture` for managers of one swarm."""
     node = Manager(fixture or make_fixture(*objects), hostname)
     authenticator = Authenticator(node, lambda: b"a key of all managers")
     application = make_application(node, authenticator, ASSETS, names)

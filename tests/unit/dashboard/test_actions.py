@@ -1,4 +1,4 @@
-"""Changes as pages ask for them, each as the command line makes it."""
+"""The dashboard's actions make the same changes as the command line."""
 
 from __future__ import annotations
 
@@ -193,7 +193,7 @@ async def test_the_removal_of_a_stack_does_not_wait_for_a_node_that_is_down():
         assert await asyncio.wait_for(pages.act("stack rm", id="shop"), 10) == (200, {"warnings": []})
 
 
-async def test_a_removal_overtakes_a_command_on_the_same_stack() -> None:
+async def test_a_stack_removal_supersedes_a_running_command_on_the_same_stack() -> None:
     service = a_service("shop_web")
     service.spec.labels[STACK_LABEL] = "shop"
     async with the_pages(a_cluster(feature_level=WORK_LEVEL), service) as pages:

@@ -1,4 +1,4 @@
-"""Who gets in, from where, and what he may do there."""
+"""The dashboard's login, origin checks and roles."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.dashboard.pages import the_pages
 OPERATOR = {"role": pb.ACCESS_ROLE_OPERATOR, "name": "ann"}
 
 
-async def test_a_link_lets_in_once_and_its_cookie_is_out_of_reach_of_scripts_and_other_sites() -> None:
+async def test_a_login_link_works_once_and_its_cookie_is_hidden_from_scripts_and_other_sites() -> None:
     async with the_pages(a_cluster()) as pages:
         secret = pages.authenticator.link(pb.AccessToken(name="ann"))
         body = {"secret": secret}
@@ -66,7 +66,7 @@ async def test_nobody_reads_or_changes_anything_without_logging_in() -> None:
         ("[", False),
     ],
 )
-async def test_only_names_that_it_is_known_by_are_answered(host: str, is_known: bool) -> None:
+async def test_requests_with_an_unknown_host_header_are_refused(host: str, is_known: bool) -> None:
     async with the_pages(names=("one", "swarm.example.com")) as pages:
         status, _ = await pages.get("/", Host=host)
 
@@ -74,7 +74,7 @@ async def test_only_names_that_it_is_known_by_are_answered(host: str, is_known: 
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example.com", "null", "", "http://127.0.0.1:1"])
-async def test_pages_of_other_sites_change_nothing_and_see_nothing(origin: str) -> None:
+async def test_cross_origin_actions_and_websockets_are_forbidden(origin: str) -> None:
     async with the_pages(a_service("web")) as pages:
         await pages.log_in(**OPERATOR)
 
@@ -87,7 +87,7 @@ async def test_pages_of_other_sites_change_nothing_and_see_nothing(origin: str) 
             await pages.client.ws_connect("/api/tab", origin=origin)
 
 
-async def test_every_answer_forbids_what_is_not_its_own() -> None:
+async def test_every_response_has_a_strict_content_security_policy() -> None:
     async with the_pages() as pages:
         for path in ("/", "/services/web", "/api/who", "/api/nothing", "/static/nothing"):
             async with pages.client.get(path) as response:
@@ -98,7 +98,7 @@ async def test_every_answer_forbids_what_is_not_its_own() -> None:
             assert "script-src 'self';" in response.headers["Content-Security-Policy"]
 
 
-async def test_a_viewer_sees_no_values_and_changes_nothing() -> None:
+async def test_a_viewer_sees_no_environment_values_or_config_data_and_cannot_act() -> None:
     service = a_service("web")
     service.spec.task_template.container_spec.env.append("PASSWORD=hunter2")
     async with the_pages(service, a_config("nginx.conf")) as pages:
@@ -137,7 +137,7 @@ async def test_only_operators_see_the_options_of_volumes_and_logs(role):
             assert ("hunter" in shown) == (role == pb.ACCESS_ROLE_OPERATOR)
 
 
-async def test_a_shell_takes_a_right_of_its_own() -> None:
+async def test_an_operator_needs_a_separate_permission_for_a_shell() -> None:
     async with the_pages(a_service("web")) as pages:
         await pages.log_in(**OPERATOR)
         socket = await pages.client.ws_connect("/api/shell?of=web&rows=24&columns=80", origin=pages.origin)
@@ -145,7 +145,7 @@ async def test_a_shell_takes_a_right_of_its_own() -> None:
         assert "the right to a shell" in (await socket.receive_json())["error"]
 
 
-async def test_a_shell_ends_with_the_right_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_logging_out_closes_an_open_shell(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell, "_CHECK_SECONDS", 0.05)
     has_ended = asyncio.Event()
 
@@ -193,7 +193,7 @@ async def test_a_token_works_until_it_is_removed_or_expires() -> None:
         assert [(each.name, each.digest) for each in listed] == [("old", b"")]
 
 
-async def test_scripts_may_be_kept_for_good_and_documents_may_not() -> None:
+async def test_scripts_are_cached_as_immutable_and_html_is_not_cached() -> None:
     async with the_pages() as pages:
         async with pages.client.get("/") as response:
             text = await response.text()
@@ -205,7 +205,7 @@ async def test_scripts_may_be_kept_for_good_and_documents_may_not() -> None:
             assert response.headers["Content-Type"].startswith("text/javascript")
 
 
-async def test_a_tokens_cookie_works_on_every_manager_for_scripts_and_with_its_key_for_pages() -> None:
+async def test_a_token_cookie_works_on_every_manager_and_an_encrypted_one_needs_the_pages_key() -> None:
     token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"secret").digest())
     key, login = {"Swarmlet-Key": "1-2-3"}, {"secret": "secret"}
     async with the_pages(a_cluster()) as one, the_pages(fixture=one.fixture) as two:

@@ -1,4 +1,4 @@
-"""How a page is let in by another manager when its own is lost, and who is not."""
+"""Handoff tokens, with which a session continues on another manager when its own is lost."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def authenticators(fixture: ControlFixture) -> tuple[Authenticator, Authenticato
     return one, two
 
 
-async def test_a_session_goes_on_elsewhere_with_the_same_rights_and_no_longer_than_it_would_have() -> None:
+async def test_a_handed_off_session_keeps_its_role_and_expiry() -> None:
     one, two = authenticators(make_fixture(a_cluster()))
     cookie = await one.enter(one.link(VIEWER))
 
@@ -37,7 +37,7 @@ async def test_a_session_goes_on_elsewhere_with_the_same_rights_and_no_longer_th
     assert found.session_ends == pytest.approx(time.time() + SESSION_SECONDS, abs=5)
 
 
-async def test_a_pass_lets_in_once_and_not_after_logging_out(monkeypatch) -> None:
+async def test_a_handoff_token_works_once_and_not_after_logout(monkeypatch) -> None:
     one, two = authenticators(make_fixture(a_cluster()))
     cookie = await one.enter(one.link(VIEWER))
     first, second = await one.pass_on(cookie), await one.pass_on(cookie)
@@ -54,7 +54,7 @@ async def test_a_pass_lets_in_once_and_not_after_logging_out(monkeypatch) -> Non
         await two.enter(second)
 
 
-async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
+async def test_a_handoff_token_cannot_be_forged_without_the_managers_key() -> None:
     one, two = authenticators(make_fixture(a_cluster()))
     found = handoff_tokens.read(await one.pass_on(await one.enter(one.link(VIEWER))), KEY)
     assert found is not None
@@ -76,7 +76,7 @@ async def test_whoever_has_not_the_managers_key_makes_no_pass() -> None:
         await keyless.enter(handoff_tokens.write(operator, b""))
 
 
-async def test_who_came_by_a_token_is_out_everywhere_when_it_is_removed() -> None:
+async def test_removing_an_access_token_ends_its_handed_off_sessions() -> None:
     fixture = make_fixture(a_cluster())
     one, two = authenticators(fixture)
     token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"a secret").digest())
@@ -93,7 +93,7 @@ async def test_who_came_by_a_token_is_out_everywhere_when_it_is_removed() -> Non
         await two.enter(later)
 
 
-async def test_pages_may_ask_the_other_managers_and_nobody_else() -> None:
+async def test_the_content_security_policy_allows_connections_only_to_managers() -> None:
     consensus = FakeConsensus("one", ["one", "two", "three"])
     for member, address in zip(consensus.members, ("127.0.0.2", "127.0.0.3", "192.0.2.7"), strict=True):
         member.address = f"{address}:2377"

@@ -53,7 +53,7 @@ def test_the_link_of_a_node_leads_to_it_also_where_another_one_has_its_name(tmp_
 
 
 @pytest.mark.integration
-def test_a_services_variables_are_set_as_they_are_meant(tmp_path: Path) -> None:
+def test_the_update_dialog_turns_edited_variables_into_additions_and_removals(tmp_path: Path) -> None:
     script = """
         const service = { id: "s1", name: "web", image: "nginx" };
         const Env = ["OLD=1", "GONE=1", "KEY=one\\ntwo", "DOS=1\\r"];

@@ -45,7 +45,7 @@ async def test_nothing_listens_until_somebody_asks_and_then_on_loopback(port: in
     await dashboard.stop()
 
 
-async def test_another_port_is_found_where_that_one_is_taken_but_not_where_it_was_chosen(port: int) -> None:
+async def test_a_taken_default_port_is_replaced_but_a_taken_explicit_port_is_an_error(port: int) -> None:
     with socket.create_server(("127.0.0.1", port)):
         dashboard = Dashboard(FakeNode(make_fixture()))
         response = await dashboard.open(pb.OpenDashboardRequest())
@@ -66,7 +66,7 @@ async def test_two_daemons_that_are_asked_at_once_have_a_port_each(port: int) ->
         await each.stop()
 
 
-async def test_it_is_served_with_a_certificate_that_the_swarm_vouches_for(port: int) -> None:
+async def test_the_dashboards_certificate_is_signed_by_the_swarms_ca(port: int) -> None:
     root = RootCA.create(datetime.now(UTC))
     certificate = Certificate(*root.sign_pages(["localhost", "127.0.0.1"], datetime.now(UTC)))
     dashboard = Dashboard(
@@ -125,7 +125,9 @@ async def test_a_certificate_that_is_none_is_refused(port: int) -> None:
     await dashboard.stop()
 
 
-async def test_a_renewed_certificate_without_its_key_does_not_end_the_service(port: int, monkeypatch) -> None:
+async def test_a_renewed_certificate_with_a_mismatched_key_leaves_the_old_one_in_use(
+    port: int, monkeypatch
+) -> None:
     monkeypatch.setattr(server, "_RENEW_SECONDS", 0.01)
     root, has_tried = RootCA.create(datetime.now(UTC)), asyncio.Event()
     (chain, key), (renewed, _) = [root.sign_pages(["localhost"], datetime.now(UTC)) for _ in range(2)]

@@ -151,7 +151,7 @@ async def test_a_file_cannot_name_files_of_the_manager_and_viewers_do_not_see_it
         assert (await pages.act("stack deploy", id="shop", base=base, file=edited))[0] == 403
 
 
-async def test_what_depends_on_others_waits_until_they_are_up_and_stays_as_it_is_if_they_never_are() -> None:
+async def test_a_dependent_service_is_updated_only_after_its_dependency_is_up() -> None:
     web, db = in_stack(a_service("shop_web")), in_stack(a_service("shop_db"))
     async with the_pages(web, db, a_node("one", id="one")) as pages:
         await pages.log_in(**OPERATOR)
@@ -196,7 +196,7 @@ async def test_a_stack_is_deployed_to_the_end_although_its_page_is_closed() -> N
         assert "shop_web" in specs(pages)
 
 
-async def test_what_depends_on_a_service_that_was_scaled_is_deployed(monkeypatch) -> None:
+async def test_a_dependency_that_was_scaled_does_not_block_a_deployment(monkeypatch) -> None:
     monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 10)
     db = in_stack(a_service("shop_db", replicas=2))
     db.spec_version.index = 2
@@ -214,7 +214,7 @@ async def test_what_depends_on_a_service_that_was_scaled_is_deployed(monkeypatch
         assert "shop_web" in specs(pages)
 
 
-async def test_what_depends_on_a_service_whose_last_update_was_rolled_back_is_deployed() -> None:
+async def test_a_dependency_whose_last_update_was_rolled_back_does_not_block_a_deployment() -> None:
     db = in_stack(a_service("shop_db"))
     db.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
     async with the_pages(db, a_task(db)) as pages:
@@ -227,7 +227,7 @@ async def test_what_depends_on_a_service_whose_last_update_was_rolled_back_is_de
         assert response == (200, {"warnings": []})
 
 
-async def test_what_depends_on_a_service_that_does_not_come_up_is_not_deployed(monkeypatch) -> None:
+async def test_a_service_is_not_deployed_if_its_dependency_does_not_come_up(monkeypatch) -> None:
     monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 0.1)
     async with the_pages(in_stack(a_service("shop_db"))) as pages:
         await pages.log_in(**OPERATOR)
@@ -243,7 +243,7 @@ async def test_what_depends_on_a_service_that_does_not_come_up_is_not_deployed(m
         assert "shop_web" not in specs(pages)
 
 
-async def test_what_depends_on_a_global_service_waits_until_it_runs_on_every_node(monkeypatch) -> None:
+async def test_a_service_waits_until_its_global_dependency_runs_on_every_node(monkeypatch) -> None:
     monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 0.1)
     agent = in_stack(a_service("shop_agent", mode=pb.ServiceMode(**{"global": pb.GlobalMode()})))
     paused = a_node("three", availability=pb.NODE_AVAILABILITY_PAUSE)
@@ -384,7 +384,7 @@ def image_of(pages: Pages, name: str) -> str:
     return specs(pages)[name].task_template.container_spec.image
 
 
-async def test_a_stack_is_rolled_back_after_showing_what_stays() -> None:
+async def test_a_stack_rollback_first_lists_the_added_services_that_will_stay() -> None:
     async with the_pages(in_stack(a_service("shop_web"))) as pages:
         await pages.log_in(**OPERATOR)
         pages.node.control = lambda *_: pages.fixture.control.by(pb.Author(kind="token", name="ann"))

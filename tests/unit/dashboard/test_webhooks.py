@@ -1,4 +1,4 @@
-"""Hooks as their senders call them."""
+"""Webhooks that trigger a check of a followed image."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def pending(pages):
     return sum(tag.pending_calls for tag in pages.fixture.store.view.followed_tags)
 
 
-async def test_any_sender_with_the_secret_may_call_under_any_name(pages):
+async def test_a_hook_accepts_any_host_header_and_body_but_needs_its_secret(pages):
     assert await call(pages, data=b"\xff no JSON", headers={"Host": "deploy.example.com"}) == 202
     assert await call(pages, "guess") == 404
     assert pending(pages) == 1

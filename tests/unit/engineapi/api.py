@@ -1,4 +1,4 @@
-"""The Engine API before a real Control on a store in memory."""
+"""Serves the Engine API with the real Control and an in-memory store."""
 
 from __future__ import annotations
 
@@ -28,28 +28,28 @@ class FakeNode:
     engine_url: str = ""
     state: pb.LocalNodeState.ValueType = pb.LOCAL_NODE_STATE_ACTIVE
     asked: list[Any] = field(default_factory=list)
-    """To become or cease to be part of a swarm."""
+    """The init, join, leave and unlock requests that the node has received."""
     refusals: list[Exception] = field(default_factory=list)
 
     def known_networks(self) -> dict[str, pb.Network]:
         return {}
 
     async def init(self, request: pb.SwarmInitRequest) -> pb.SwarmInitResponse:
-        self._note(request)
+        self._record(request)
         return pb.SwarmInitResponse(node_id="one")
 
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse:
-        self._note(request)
+        self._record(request)
         return pb.SwarmJoinResponse(node_id="one")
 
     async def leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse:
-        self._note(request)
+        self._record(request)
         return pb.SwarmLeaveResponse()
 
     async def unlock(self, request: pb.SwarmUnlockRequest) -> None:
-        self._note(request)
+        self._record(request)
 
-    def _note(self, request: Any) -> None:
+    def _record(self, request: Any) -> None:
         self.asked.append(request)
         if self.refusals:
             raise self.refusals.pop(0)
@@ -81,7 +81,7 @@ class Api:
     async def send_request(
         self, method: str, path: str, body: object = None, **options: Any
     ) -> tuple[int, Any]:
-        """The status, and what the answer's JSON says; None without any."""
+        """Returns the response's status and its parsed JSON, which is None for an empty body."""
         if body is not None:
             options["data"] = json.dumps(body)
             options.setdefault("headers", {})["Content-Type"] = "application/json"
@@ -103,7 +103,7 @@ async def _read(response: ClientResponse) -> Any:
     text = await response.read()
     if not text:
         return None
-    # Go's client takes no other.
+    # Go's client accepts no other content type.
     assert response.headers["Content-Type"] == "application/json", text
     return json.loads(text)
 

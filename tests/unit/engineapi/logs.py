@@ -1,4 +1,4 @@
-"""A source of logs that says what a test tells it, and what clients read of it."""
+"""A scripted log source, and functions that read and decode log responses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarmlet.control.streams.logs import LogSubject
 from tests.unit.engineapi.api import Api
 
 
-class Told:
+class ScriptedLogs:
     """Sends these responses, then keeps followers waiting. `closed` is set when nobody reads any more."""
 
     def __init__(self, *responses: pb.ServiceLogsResponse, failure: Exception | None = None) -> None:

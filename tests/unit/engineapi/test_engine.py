@@ -1,4 +1,4 @@
-"""What belongs to the node's engine: passed to it as it is, or put together with the swarm's."""
+"""Requests that are proxied to the node's engine, or merge its data with the swarm's."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ async def test_large_bodies_pass_both_ways_without_a_limit(engine: MockEngine, a
         assert await response.read() == image
 
 
-async def test_refusals_are_the_engines(engine: MockEngine, api: Api) -> None:
+async def test_engine_errors_are_passed_through_unchanged(engine: MockEngine, api: Api) -> None:
     engine.answers["DELETE /containers/box"] = lambda request: request.refuse(409, "it runs")
 
     async with api.client.delete("/v1.41/containers/box") as response:
         assert (response.status, json.loads(await response.read())) == (409, {"message": "it runs"})
 
 
-async def test_half_an_answer_is_not_taken_for_a_whole_one(engine: MockEngine, api: Api) -> None:
+async def test_a_truncated_engine_response_is_an_error_for_the_client(engine: MockEngine, api: Api) -> None:
     engine.answers["GET /images/get"] = lambda request: request.stream(b"half", is_whole=False)
 
     response = await api.client.get("/images/get")
@@ -80,7 +80,7 @@ async def test_half_an_answer_is_not_taken_for_a_whole_one(engine: MockEngine, a
         await response.read()
 
 
-async def test_a_client_that_goes_away_takes_its_request_along(
+async def test_a_client_disconnect_closes_the_request_to_the_engine(
     engine: MockEngine, api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
     gone = threading.Event()
@@ -140,7 +140,7 @@ async def test_hijacked_connections_carry_both_ways_until_both_sides_are_done(
     assert caplog.records == []
 
 
-async def test_last_words_arrive_from_a_program_that_left_its_input_unread(tmp_path: Path) -> None:
+async def test_final_output_arrives_from_a_program_that_left_its_input_unread(tmp_path: Path) -> None:
     path = tmp_path / "engine.sock"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(path))
@@ -160,7 +160,9 @@ async def test_last_words_arrive_from_a_program_that_left_its_input_unread(tmp_p
     await engine.close()
 
 
-async def test_refused_hijacking_is_an_answer_that_ends_the_connection(engine: MockEngine, api: Api) -> None:
+async def test_a_refused_hijack_returns_the_error_and_closes_the_connection(
+    engine: MockEngine, api: Api
+) -> None:
     engine.answers["POST /exec/1/start"] = lambda request: request.refuse(409, "not running")
     reader, writer = await connect(api)
 
@@ -172,7 +174,9 @@ async def test_refused_hijacking_is_an_answer_that_ends_the_connection(engine: M
     writer.close()
 
 
-async def test_who_answers_is_the_engine_in_its_swarm(engine: MockEngine, api: Api) -> None:
+async def test_info_and_version_combine_the_engines_data_with_the_swarms(
+    engine: MockEngine, api: Api
+) -> None:
     info, version = await api.get("/info"), await api.get("/version")
 
     assert info["ServerVersion"] == "20.10.24"
@@ -184,7 +188,7 @@ async def test_who_answers_is_the_engine_in_its_swarm(engine: MockEngine, api: A
         assert pong.headers["Api-Version"] == "1.44"
 
 
-async def test_the_swarms_part_goes_on_without_an_answer_of_the_engine(tmp_path: Path) -> None:
+async def test_swarm_endpoints_work_while_the_engine_is_unreachable(tmp_path: Path) -> None:
     url = f"unix://{tmp_path}/nobody.sock"
     async with an_api(a_service("web"), a_network("front"), runtime="docker", engine_url=url) as api:
         assert [service["Spec"]["Name"] for service in await api.get("/services")] == ["web"]
@@ -197,7 +201,7 @@ async def test_the_swarms_part_goes_on_without_an_answer_of_the_engine(tmp_path:
 
 
 @pytest.mark.integration
-async def test_clients_wait_for_an_engine_that_hangs_together_and_not_one_after_the_other(
+async def test_concurrent_requests_share_one_timeout_when_the_engine_hangs(
     engine: MockEngine, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(docker_connection, "REQUEST_TIMEOUT_SECONDS", 2)
@@ -275,7 +279,7 @@ async def test_a_worker_filters_the_swarms_networks_by_what_it_shows(engine: Moc
             assert found == [shown]
 
 
-async def test_a_network_goes_with_its_last_container(engine: MockEngine) -> None:
+async def test_a_network_can_be_removed_as_soon_as_its_last_container_is_gone(engine: MockEngine) -> None:
     front, node = a_network("front", attachable=True), a_node("one", id="one")
     node.description.guests.add(endpoint_id="e1", network_id=front.id, name="box")
     local_network = twin_of(front.id, "front")
@@ -304,7 +308,7 @@ def forget_guests(transaction: Transaction) -> None:
         del node.description.guests[:]
 
 
-async def test_a_name_is_that_of_one_network(engine: MockEngine) -> None:
+async def test_network_names_are_unique_across_the_swarm_and_the_engine(engine: MockEngine) -> None:
     bodies: list[Any] = []
 
     def make(request: Request) -> None:
@@ -400,7 +404,7 @@ async def test_a_prune_says_why_the_engine_cannot_count_its_volumes(engine: Mock
     assert await api.send_request("POST", "/v1.44/volumes/prune") == (500, {"message": words})
 
 
-async def test_containers_are_on_the_swarms_networks_and_not_on_their_twins(
+async def test_containers_show_the_swarms_network_id_instead_of_the_local_one(
     engine: MockEngine, api: Api
 ) -> None:
     front = a_network("front")
@@ -438,7 +442,7 @@ async def test_a_container_is_told_why_it_may_not_join_a_network_of_the_swarm(en
         assert await api.post("/containers/create", later) == {"Id": "c1"}
 
 
-async def test_tasks_are_told_from_other_containers(engine: MockEngine, api: Api) -> None:
+async def test_the_is_task_filter_separates_tasks_from_other_containers(engine: MockEngine, api: Api) -> None:
     task = {"Id": "c1", "Labels": {"com.docker.swarm.task.id": "t1"}}
     box = {"Id": "c2", "Labels": None}
 
@@ -452,7 +456,7 @@ async def test_tasks_are_told_from_other_containers(engine: MockEngine, api: Api
 
 
 @pytest.mark.integration
-async def test_a_client_that_went_away_before_it_read_all_events_ends_the_engines(
+async def test_a_client_disconnect_with_unread_events_closes_the_engines_event_stream(
     engine: MockEngine, api: Api
 ) -> None:
     is_held, gone = threading.Event(), threading.Event()
@@ -504,7 +508,7 @@ async def test_events_go_on_when_the_engine_is_back(
     assert requested[:2] == ["", "7.000000001"]
 
 
-async def test_events_of_both_come_in_their_order(engine: MockEngine) -> None:
+async def test_engine_and_swarm_events_are_merged_in_time_order(engine: MockEngine) -> None:
     def tell(request: Request) -> None:
         local_network = {"Type": "network", "Actor": {"ID": "e" * 64, "Attributes": {"type": "swarmlet"}}}
         reported = [

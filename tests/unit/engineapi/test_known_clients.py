@@ -1,4 +1,4 @@
-"""What Traefik and Portainer ask, in their versions and forms, and the values that they use unseen."""
+"""The requests that Traefik and Portainer send, and the response fields that they rely on."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from swarmlet.api import pb
 from tests.builders import a_cluster, a_config, a_network, a_node, a_secret, a_service, a_task
 from tests.unit.engineapi.api import an_api
-from tests.unit.engineapi.logs import Told, a_line, frames, read
+from tests.unit.engineapi.logs import ScriptedLogs, a_line, frames, read
 
 FRONT = a_network("front", id="front1", scope="swarm")
 NODE = a_node("one", id="one", role=pb.NODE_ROLE_MANAGER)
@@ -60,7 +60,7 @@ async def test_traefik_finds_the_servers_of_a_service(version: str) -> None:
 
 
 @pytest.mark.parametrize("version", ["/v1.41", "/v1.44", ""])
-async def test_portainers_pages_have_what_they_show(version: str) -> None:
+async def test_responses_have_the_fields_that_portainer_reads(version: str) -> None:
     """In the browser it rewrites paths to the newest version that it knows itself."""
     service = a_web_service()
     objects = [
@@ -100,10 +100,12 @@ def _ids(found: list[dict[str, Any]]) -> list[str]:
     return [key for each in found for key in each if key.casefold() == "id"]
 
 
-async def test_portainer_cuts_a_head_off_every_line_of_a_log() -> None:
+async def test_every_log_line_has_the_frame_header_that_portainer_strips() -> None:
     service = a_web_service()
     async with an_api(FRONT, NODE, service) as api:
-        api.fixture.control.log_source = Told(pb.ServiceLogsResponse(lines=[a_line("one"), a_line("two")]))
+        api.fixture.control.log_source = ScriptedLogs(
+            pb.ServiceLogsResponse(lines=[a_line("one"), a_line("two")])
+        )
 
         requested = "stdout=1&stderr=1&since=0&tail=100&timestamps=0"
         _, output = await read(api, f"/v1.41/services/{service.id}/logs?{requested}")

@@ -15,14 +15,14 @@ from swarmlet.engineapi.server import EngineAPI
 from tests.builders import a_service, a_task
 from tests.unit.control.fakes import make_fixture
 from tests.unit.engineapi.api import FakeNode, an_api
-from tests.unit.engineapi.logs import Told, a_line, frames, read
+from tests.unit.engineapi.logs import ScriptedLogs, a_line, frames, read
 
 
 async def test_every_line_is_a_frame_that_says_its_stream() -> None:
     service = a_service("web")
     lines = [a_line("one"), a_line("two", pb.LOG_STREAM_STDERR, 1)]
     async with an_api(service, a_task(service)) as api:
-        api.fixture.control.log_source = Told(
+        api.fixture.control.log_source = ScriptedLogs(
             pb.ServiceLogsResponse(lines=lines, warnings=["node n2 is away"])
         )
 
@@ -44,7 +44,7 @@ async def test_a_terminals_log_has_no_frames() -> None:
     async with an_api(service, task) as api:
         line = a_line("one")
         line.has_carriage_return = True
-        api.fixture.control.log_source = Told(pb.ServiceLogsResponse(lines=[line]))
+        api.fixture.control.log_source = ScriptedLogs(pb.ServiceLogsResponse(lines=[line]))
 
         assert await read(api, f"/tasks/{task.id}/logs?stdout=1") == (
             "application/vnd.docker.raw-stream",
@@ -56,7 +56,7 @@ async def test_a_terminals_log_says_what_went_wrong_while_it_was_sent() -> None:
     service = a_service("web")
     service.spec.task_template.container_spec.tty = True
     async with an_api(service, a_task(service)) as api:
-        api.fixture.control.log_source = Told(
+        api.fixture.control.log_source = ScriptedLogs(
             pb.ServiceLogsResponse(lines=[a_line("one")], warnings=["node n2 is away"]),
             failure=FailedPrecondition("node n3 has no logs"),
         )
@@ -68,11 +68,11 @@ async def test_a_terminals_log_says_what_went_wrong_while_it_was_sent() -> None:
         )
 
 
-async def test_half_a_log_is_not_taken_for_a_whole_one() -> None:
+async def test_a_truncated_log_stream_is_an_error_for_the_client() -> None:
     service = a_service("web")
     async with an_api(service, a_task(service)) as api:
         output = pb.ServiceLogsResponse(lines=[a_line("one")])
-        api.fixture.control.log_source = Told(output, failure=RuntimeError("a fault of the program"))
+        api.fixture.control.log_source = ScriptedLogs(output, failure=RuntimeError("a fault of the program"))
 
         with pytest.raises(aiohttp.ClientPayloadError):
             await read(api, "/services/web/logs?stdout=1")
@@ -97,7 +97,7 @@ async def test_a_request_for_logs_that_makes_no_sense_is_refused(path: str, stat
 
 async def test_a_reader_who_vanishes_is_noticed_without_a_new_line(tmp_path: Path) -> None:
     fixture = make_fixture(a_service("web"))
-    fixture.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
+    fixture.control.log_source = source = ScriptedLogs(pb.ServiceLogsResponse(lines=[a_line("one")]))
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(tmp_path / "s"))
     api = EngineAPI([listener], FakeNode(fixture))

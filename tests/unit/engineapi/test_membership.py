@@ -47,7 +47,7 @@ async def test_the_nodes_own_address_may_be_named_for_data_too(advertised: str) 
         assert await api.post("/swarm/init", {"AdvertiseAddr": advertised, "DataPathAddr": data}) == "one"
 
 
-async def test_what_a_swarm_cannot_be_made_with_leaves_none_behind() -> None:
+async def test_init_with_an_invalid_spec_leaves_the_new_swarm_again() -> None:
     async with an_api(a_cluster()) as api:
         status, found = await api.send_request("POST", "/swarm/init", {"Spec": {"Name": "mine"}})
 
@@ -75,7 +75,7 @@ async def test_manager_leaves_only_by_force_and_says_so_with_dockers_status() ->
         assert api.node.asked[-1].force
 
 
-async def test_who_unlocks_what_is_open_is_told_of_a_conflict() -> None:
+async def test_unlocking_an_unlocked_swarm_is_a_conflict() -> None:
     async with an_api() as api:
         api.node.refusals = [FailedPrecondition("swarm is not locked")]
 
@@ -107,7 +107,9 @@ async def test_errors_recommend_the_commands_that_the_client_has() -> None:
         ("init", {"Spec": "none"}, ""),
     ],
 )
-async def test_what_makes_no_sense_is_refused(path: str, given: dict[str, Any], words: str) -> None:
+async def test_invalid_membership_requests_get_status_400(
+    path: str, given: dict[str, Any], words: str
+) -> None:
     async with an_api() as api:
         status, found = await api.send_request("POST", f"/swarm/{path}", given)
 

@@ -57,7 +57,7 @@ async def test_node_keeps_what_an_update_does_not_say(missing: str) -> None:
 
 
 @pytest.mark.parametrize("noun", ["secret", "config"])
-async def test_secrets_and_configs(noun: str) -> None:
+async def test_secrets_and_configs_are_created_listed_updated_and_removed(noun: str) -> None:
     data = base64.b64encode(b"data").decode()
     async with an_api() as api:
         made = await api.post(f"/{noun}s/create", {"Name": "key", "Labels": {}, "Data": data})

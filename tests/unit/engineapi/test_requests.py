@@ -1,4 +1,4 @@
-"""What holds for every request: versions, errors, filters, bodies; and who answers."""
+"""Behaviour common to all endpoints: versions, errors, filters, bodies and the node's role."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_info_tells_the_nodes_part_in_the_swarm() -> None:
         assert info["Swarm"]["RemoteManagers"] == [{"NodeID": "one", "Addr": "10.0.0.1:2377"}]
 
 
-async def test_a_worker_answers_as_docker_does_and_not_for_the_cluster() -> None:
+async def test_a_worker_refuses_cluster_requests_with_dockers_503() -> None:
     async with an_api(is_manager=False) as api:
         status, found = await api.send_request("GET", "/services")
         info = await api.get("/info")
@@ -139,7 +139,7 @@ async def test_a_body_too_large_is_refused_also_where_its_length_is_not_told() -
         assert "may have 2097152 bytes" in found["message"]
 
 
-async def test_what_is_an_engines_is_refused_on_a_node_without_one() -> None:
+async def test_container_endpoints_return_501_on_a_node_without_an_engine() -> None:
     async with an_api() as api:
         for method, path in (("GET", "/v1.41/containers/json"), ("POST", "/containers/create")):
             status, found = await api.send_request(method, path, {} if method == "POST" else None)
@@ -154,7 +154,7 @@ async def test_what_docker_does_not_have_either_is_not_found() -> None:
         assert await api.send_request("PUT", "/services") == (404, {"message": "page not found"})
 
 
-async def test_a_failure_of_ours_is_told_without_its_details(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_internal_error_returns_500_without_details(monkeypatch: pytest.MonkeyPatch) -> None:
     async with an_api() as api:
         monkeypatch.setattr(api.fixture.control, "list_services", None)
 
@@ -163,7 +163,7 @@ async def test_a_failure_of_ours_is_told_without_its_details(monkeypatch: pytest
         assert (status, found) == (500, {"message": "internal error; see the daemon's log"})
 
 
-async def test_long_lists_are_written_as_short_ones() -> None:
+async def test_a_long_service_list_is_returned_complete() -> None:
     async with an_api(*(a_service(f"web{number}") for number in range(120))) as api:
         found = await api.get("/services", status="1")
 

@@ -56,7 +56,7 @@ async def test_a_large_spec_may_be_repeated_in_the_url_and_in_a_header(path: Pat
             assert response.status == 200
 
 
-async def test_python_programs_use_it_as_an_engines(path: Path) -> None:
+async def test_dockers_python_sdk_manages_services_through_the_socket(path: Path) -> None:
     def use() -> list[object]:
         client = docker.DockerClient(f"unix://{path}", version="auto")
         try:
@@ -75,12 +75,12 @@ async def test_a_socket_that_somebody_serves_is_not_taken(path: Path) -> None:
         open_socket(path, group="", flag="--docker-socket")
 
 
-async def test_no_node_takes_a_swarm_for_its_engine(path: Path) -> None:
+async def test_a_swarmlet_socket_is_refused_as_a_nodes_engine(path: Path) -> None:
     with pytest.raises(EngineUnusable, match="is a swarmlet daemon, not a Docker Engine; unset DOCKER_HOST"):
         await agreed_version(f"unix://{path}")
 
 
-def test_the_name_of_an_engines_socket_is_left_to_engines() -> None:
+def test_the_docker_socket_avoids_the_paths_that_engines_use() -> None:
     assert docker_socket_beside(Path("/run/swarmlet/swarmlet.sock")) == Path("/run/swarmlet/docker.sock")
     assert docker_socket_beside(Path("/run/swarmlet.sock")) == Path("/run/swarmlet-docker.sock")
     assert docker_socket_beside(Path("/run/user/1/swarmlet.sock")) == Path("/run/user/1/swarmlet-docker.sock")

@@ -92,7 +92,7 @@ async def test_update_that_sends_back_what_was_read_changes_nothing(defaults: st
         assert stored(api) == before
 
 
-async def test_after_an_update_without_changes_the_spec_before_it_is_the_same() -> None:
+async def test_after_an_update_without_changes_the_previous_spec_equals_the_spec() -> None:
     async with an_api() as api:
         await api.post("/services/create", SPEC)
         await change(api, {**SPEC, "Labels": {"a": "c"}})
@@ -109,7 +109,7 @@ async def test_after_an_update_without_changes_the_spec_before_it_is_the_same() 
         assert (await api.get("/services/web"))["Spec"]["Labels"] == {"a": "b"}
 
 
-async def test_an_update_without_changes_does_not_end_as_the_one_before() -> None:
+async def test_an_update_without_changes_hides_the_previous_update_status() -> None:
     service = a_service("web")
     service.update_status.state = pb.UPDATE_STATE_ROLLBACK_COMPLETED
     async with an_api(service) as api:
@@ -121,7 +121,9 @@ async def test_an_update_without_changes_does_not_end_as_the_one_before() -> Non
         assert "UpdateStatus" not in await api.get("/services/web")
 
 
-async def test_progress_is_told_when_there_is_news(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_repeated_progress_poll_is_held_until_the_service_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(tasks, "HOLD_TIMEOUT_SECONDS", 1000.0)
     async with an_api() as api:
         made = await api.post("/services/create", SPEC)
@@ -138,7 +140,7 @@ async def test_progress_is_told_when_there_is_news(monkeypatch: pytest.MonkeyPat
         assert await requested == []
 
 
-async def test_a_progress_display_ends_when_the_service_was_monitored(
+async def test_progress_polls_are_not_held_beyond_the_monitor_period(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tasks, "HOLD_TIMEOUT_SECONDS", 1000.0)
@@ -160,7 +162,7 @@ async def test_progress_of_a_job_counts_its_tasks_from_0() -> None:
         assert (shown["Slot"], followed.get("Slot", 0)) == (1, 0)
 
 
-async def test_update_and_rollback() -> None:
+async def test_a_rollback_restores_the_spec_from_before_the_update() -> None:
     async with an_api() as api:
         await api.post("/services/create", SPEC)
         await change(api, {**SPEC, "Mode": {"Replicated": {"Replicas": 5}}})
@@ -179,7 +181,7 @@ async def test_update_and_rollback() -> None:
         ({"Mode": {"Global": {}}}, "service mode change is not allowed"),
     ],
 )
-async def test_what_no_update_can_do_is_not_implemented(changed: dict[str, Any], words: str) -> None:
+async def test_unsupported_changes_in_an_update_return_501(changed: dict[str, Any], words: str) -> None:
     async with an_api() as api:
         await api.post("/services/create", SPEC)
         version = str(stored(api).version.index)
@@ -254,7 +256,7 @@ async def test_an_update_by_dockers_client_keeps_a_disruption_budget() -> None:
         assert stored(api).spec.disruption_budget == budget
 
 
-def test_a_client_that_knows_a_key_and_leaves_it_out_wants_it_gone() -> None:
+def test_an_omitted_field_is_cleared_if_the_clients_api_version_knows_it() -> None:
     requested = a_service("web").spec
 
     preserve_fields(requested, a_richer_service().spec, (1, 52))
@@ -262,7 +264,7 @@ def test_a_client_that_knows_a_key_and_leaves_it_out_wants_it_gone() -> None:
     assert not requested.task_template.resources.HasField("swap_bytes")
 
 
-def test_what_is_of_another_mode_is_not_kept() -> None:
+def test_fields_of_the_old_mode_are_not_preserved_when_the_mode_changes() -> None:
     requested = a_job("web").spec
 
     preserve_fields(requested, a_richer_service().spec, (1, 50))

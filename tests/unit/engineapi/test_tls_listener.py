@@ -22,7 +22,7 @@ from tests.docker_recorder import DOCKER
 from tests.mockengine import MockEngine, Request, mock_engine
 from tests.unit.control.fakes import make_fixture
 from tests.unit.engineapi.api import FakeNode
-from tests.unit.engineapi.logs import Told, a_line
+from tests.unit.engineapi.logs import ScriptedLogs, a_line
 from tests.unit.engineapi.tls_clients import certificates, services_at
 from tests.unit.network.servers import eventually, reset
 
@@ -73,7 +73,7 @@ def count_input(request: Request) -> None:
 
 
 @pytest.mark.skipif(not DOCKER, reason="needs the docker command line")
-async def test_a_client_that_has_said_all_still_gets_its_answer(
+async def test_a_client_that_half_closes_its_connection_still_gets_the_response(
     url: str, known: Path, engine: MockEngine
 ) -> None:
     engine.answers |= {
@@ -109,7 +109,7 @@ def is_probed(port: int) -> bool:
 
 async def test_a_client_whose_connection_breaks_is_noticed_without_a_new_line(known: Path) -> None:
     fixture = make_fixture(a_service("web"))
-    fixture.control.log_source = source = Told(pb.ServiceLogsResponse(lines=[a_line("one")]))
+    fixture.control.log_source = source = ScriptedLogs(pb.ServiceLogsResponse(lines=[a_line("one")]))
     api = EngineAPI([], FakeNode(fixture))
     listener = TlsListener(server_context(known), api.connect)
     await listener.start("127.0.0.1", 0)

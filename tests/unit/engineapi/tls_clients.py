@@ -12,7 +12,7 @@ from tests.unit.registry.memory_registry import authority
 
 
 def certificates(directory: Path, name: str) -> Path:
-    """As Docker's clients and servers keep theirs: ca.pem, cert.pem and key.pem."""
+    """Creates a directory with ca.pem, cert.pem and key.pem, as Docker expects them, and returns it."""
     place = directory / name
     place.mkdir(parents=True)
     authority(place / "ca.pem")(place)

@@ -65,7 +65,7 @@ def test_a_release_starts_is_compiled_and_has_pip(step, tmp_path, has_all):
     assert (release / "source" / name).exists() and "complete=yes" in step("prepare", "1").stdout
 
 
-def test_a_host_without_internet_is_told_that_first(step, tmp_path):
+def test_a_package_failure_without_internet_names_that_cause_first(step, tmp_path):
     (tmp_path / "apt-get").write_text(APT_WITHOUT_INTERNET)
     (tmp_path / "apt-get").chmod(0o755)
 

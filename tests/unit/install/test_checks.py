@@ -76,7 +76,7 @@ def test_podman_is_known_by_its_version_too(engine):
 
 
 @pytest.mark.parametrize(("info", "name"), UNSUPPORTED)
-async def test_a_node_on_such_an_engine_offers_no_overlays_and_says_why(engine, info, name):
+async def test_a_node_on_an_unsupported_engine_offers_no_overlays_and_says_why(engine, info, name):
     engine.info.update(info)
     runtime = DockerRuntime(engine.url, owner="node", hostname="host")
     runtime.set_overlay_support("", "ipvs", "")
@@ -99,7 +99,7 @@ def test_only_an_engine_with_the_backend_nftables_needs_forwarding_turned_on(eng
     assert checks.check_engine(FLAGS, engine.url).needs_forwarding
 
 
-def test_an_engine_in_a_docker_swarm_is_not_moved_aside(engine):
+def test_the_check_for_moving_an_engine_fails_while_it_is_in_a_docker_swarm(engine):
     engine.info["Swarm"] = {"LocalNodeState": "active"}
 
     with pytest.raises(FailedPrecondition, match="docker swarm leave"):

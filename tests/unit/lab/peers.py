@@ -14,7 +14,7 @@ import pytest
 from swarmlet.lab import partitions, processes
 
 LAB = f"unit{os.getpid()}"
-"""Of this process: others test labs at the same time."""
+"""The lab's name. It has the pid, because other processes test labs at the same time."""
 
 
 def own_address(number: int) -> str:
@@ -52,7 +52,7 @@ for line in sys.stdin:
 
 
 class Peer:
-    """A node as far as cuts can tell: a process in a group, with an address."""
+    """Stands in for a node in partition tests: an echo server with its own cgroup and address."""
 
     def __init__(self, name: str, address: str, log: Path) -> None:
         self.name, self.address = name, address

@@ -30,7 +30,7 @@ def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MockEngi
         yield engine
 
 
-def test_only_what_lives_is_killed_and_what_ended_meanwhile_is_no_error(engine: MockEngine) -> None:
+def test_kill_skips_ended_containers_and_tolerates_those_that_end_meanwhile(engine: MockEngine) -> None:
     engine.answers["POST /containers/runs/kill"] = lambda request: request.say(204, b"")
     engine.answers["POST /containers/waits/kill"] = lambda request: request.refuse(409, "is not running")
 
@@ -42,7 +42,7 @@ def test_only_what_lives_is_killed_and_what_ended_meanwhile_is_no_error(engine: 
     assert containers.addresses("node1") == ["172.17.0.3"]
 
 
-def test_engine_that_has_gone_is_told_as_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreachable_engine_raises_unavailable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none.sock")
 
     with pytest.raises(Unavailable, match="Is the docker daemon running"):

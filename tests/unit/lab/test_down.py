@@ -1,4 +1,4 @@
-"""What the end of a lab takes with it beside its own directory."""
+"""`lab down` also removes the tasks' secrets, which are outside the lab's directory."""
 
 from __future__ import annotations
 

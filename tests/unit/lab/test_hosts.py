@@ -121,7 +121,7 @@ def test_an_image_without_a_tag_is_the_latest(engine: Engine, tmp_path: Path) ->
     assert engine.taken[0][0].endswith("repo=localhost%3A5000%2Fweb&tag=latest&fromSrc=-")
 
 
-def test_what_the_engine_refuses_is_told_and_keeps_nothing_else_back(engine: Engine, tmp_path: Path) -> None:
+def test_a_refused_image_is_reported_and_the_others_are_still_loaded(engine: Engine, tmp_path: Path) -> None:
     file = tar(tmp_path / "fs.tar", "bin/sh")
     images.keep(file, "bad:1", tmp_path / "images")
     images.keep(file, "good:1", tmp_path / "images")

@@ -65,7 +65,7 @@ def test_a_machine_that_has_not_changed_its_root_runs_nothing(machines, tmp_path
 
 
 @pytest.mark.root
-def test_a_greeting_alone_does_not_end_a_boot(machines):
+def test_an_ssh_greeting_alone_does_not_count_as_booted(machines):
     with pytest.raises(AssertionError, match="node1 does not boot"):
         machines.boot("node1")
 
@@ -102,7 +102,7 @@ def test_a_process_of_this_machine_is_not_taken_for_a_host(tmp_path):
 
 
 @pytest.mark.root
-def test_a_host_on_this_disk_cannot_change_the_system_and_is_not_taken_for_another(tmp_path):
+def test_a_host_cannot_write_system_paths_or_be_entered_as_another_node(tmp_path):
     writable = 'for each; do [ ! -w "$each" ] || echo "$each"; done'
     paths = ["/etc", "/etc/resolv.conf", "/usr/bin", "/var/lib", "/etc/docker", str(tmp_path)]
 

@@ -1,4 +1,4 @@
-"""What a lab is made of, and what of a directory is its own."""
+"""A lab's nodes and addresses, and which entries of its directory it owns."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_lab_keeps_away_from_the_addresses_of_tasks(tmp_path: Path) -> None:
     assert not networks & set(range(64, 128))
 
 
-def test_labs_that_are_laid_out_at_one_instant_do_not_meet(tmp_path: Path) -> None:
+def test_labs_planned_at_the_same_time_rarely_share_addresses(tmp_path: Path) -> None:
     first_addresses = {planned(tmp_path / str(i)).nodes[0].address for i in range(100)}
 
     assert len(first_addresses) >= 98
@@ -97,7 +97,7 @@ def test_a_damaged_layout_is_named_as_such(tmp_path: Path, text: str) -> None:
         layouts.load(tmp_path)
 
 
-def test_a_node_that_is_not_there_is_answered_with_those_that_are(tmp_path: Path) -> None:
+def test_the_error_for_an_unknown_node_lists_the_existing_nodes(tmp_path: Path) -> None:
     with pytest.raises(NotFound, match="manager1, manager2, manager3"):
         planned(tmp_path).node("manager9")
 
@@ -113,7 +113,7 @@ def test_a_directory_too_deep_for_unix_sockets_is_refused(tmp_path: Path) -> Non
         planned(tmp_path / ("x" * 90))
 
 
-def test_files_of_others_are_not_the_labs(tmp_path: Path) -> None:
+def test_unrelated_files_are_not_owned_by_the_lab(tmp_path: Path) -> None:
     (tmp_path / "lock").touch()
     (tmp_path / "web.py").touch()
     (tmp_path / "manager1").mkdir()
@@ -121,7 +121,7 @@ def test_files_of_others_are_not_the_labs(tmp_path: Path) -> None:
     assert layouts.owned_entries(tmp_path) == []
 
 
-def test_a_lab_without_its_layout_file_still_knows_its_own(tmp_path: Path) -> None:
+def test_a_node_directory_with_a_daemon_log_is_owned_even_without_the_layout_file(tmp_path: Path) -> None:
     (tmp_path / "manager1").mkdir()
     (tmp_path / "manager1" / "daemon.log").touch()
     (tmp_path / "notes.txt").touch()
@@ -129,7 +129,7 @@ def test_a_lab_without_its_layout_file_still_knows_its_own(tmp_path: Path) -> No
     assert layouts.owned_entries(tmp_path) == [tmp_path / "manager1"]
 
 
-def test_a_node_that_was_hardly_begun_is_the_labs(tmp_path: Path) -> None:
+def test_an_empty_directory_of_a_planned_node_is_owned_by_the_lab(tmp_path: Path) -> None:
     planned(tmp_path).save()
     (tmp_path / "manager1").mkdir()
 

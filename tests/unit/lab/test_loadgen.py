@@ -1,4 +1,4 @@
-"""The load counts what really happened to its requests."""
+"""How the load generator sends requests and counts successes and failures."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def until(true: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_whole_answers_count_with_what_they_said() -> None:
+async def test_a_complete_response_counts_as_a_success_with_its_body() -> None:
     async with serving(answering(HELLO)) as url:
         outcome = await fetch(url)
 
@@ -107,7 +107,7 @@ async def test_a_request_that_is_sent_late_has_as_much_time_as_others(
 
 
 @pytest.mark.integration
-async def test_while_this_process_stands_still_no_time_passes_for_requests() -> None:
+async def test_a_pause_of_the_load_generator_does_not_time_requests_out() -> None:
     requested, may_answer = asyncio.Event(), asyncio.Event()
 
     async def late(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -160,7 +160,7 @@ async def test_a_connection_closed_while_idle_is_replaced_and_not_a_failure() ->
     assert load.outcome.failed == 0
 
 
-async def test_a_target_that_was_left_counts_no_failures() -> None:
+async def test_a_target_that_was_removed_from_the_load_causes_no_failures() -> None:
     async with serving(answering(HELLO)) as alive:
         async with serving(answering(HELLO)) as dying:
             async with LoadGenerator([alive, dying], rate=200) as load:
@@ -172,7 +172,7 @@ async def test_a_target_that_was_left_counts_no_failures() -> None:
     assert load.outcome.failed == 0
 
 
-async def test_a_load_needs_something_to_do() -> None:
+async def test_a_load_generator_requires_http_targets() -> None:
     with pytest.raises(ValueError, match="targets"):
         LoadGenerator([], rate=1)
     with pytest.raises(ValueError, match="http"):

@@ -107,7 +107,7 @@ async def test_the_end_of_a_daemon_is_noticed_with_its_status(tmp_path: Path) ->
     assert processes.log_tail(tmp_path / "log", 5) == ["broken"]
 
 
-def test_what_a_killed_up_left_is_cleared_by_its_marker_alone(tmp_path: Path) -> None:
+def test_down_kills_leftover_processes_by_their_marker_without_a_layout_file(tmp_path: Path) -> None:
     directory = tmp_path / "lab"
     (directory / "manager1").mkdir(parents=True)
     (directory / "manager1" / "daemon.log").touch()

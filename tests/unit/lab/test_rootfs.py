@@ -27,13 +27,13 @@ def add(root: Path, *programs: str) -> None:
         (root / "usr/sbin" / program).symlink_to(f"/etc/alternatives/none-{program}")
 
 
-def test_a_directory_of_something_else_is_no_root(tmp_path: Path) -> None:
+def test_a_directory_that_is_no_root_file_system_is_refused(tmp_path: Path) -> None:
     for directory in (tmp_path, tmp_path / "none", Path(__file__)):
         with pytest.raises(FailedPrecondition, match=r"is not a root file system.*debootstrap"):
             rootfs.has_engine(directory)
 
 
-def test_a_root_has_an_engine_with_all_that_it_needs(made: Path) -> None:
+def test_a_root_file_system_with_an_engine_also_needs_iptables(made: Path) -> None:
     assert not rootfs.has_engine(made)
     add(made, "dockerd", "containerd")
     with pytest.raises(FailedPrecondition, match=r"not iptables.*apt-get install iptables"):
@@ -42,7 +42,9 @@ def test_a_root_has_an_engine_with_all_that_it_needs(made: Path) -> None:
     assert rootfs.has_engine(made)
 
 
-def test_how_tasks_run_follows_what_the_root_has(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_runtime_depends_on_whether_the_root_file_system_has_an_engine(
+    made: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(hosts, "require", lambda *, engine: None)
 
     assert backends.runtime_of_hosts("auto", made) == "process"
@@ -82,7 +84,9 @@ def test_a_root_whose_python_does_not_do_is_refused(made: Path, program: str, sa
         rootfs.prepare(made)
 
 
-def test_a_lab_knows_the_root_of_its_hosts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_saved_layout_keeps_the_path_of_the_root_file_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(layout, "machine_routes", list)
     planned = layout.plan(
         tmp_path, managers=1, workers=0, runtime="docker", hosts=True, root=Path("/srv/sid")
@@ -93,7 +97,7 @@ def test_a_lab_knows_the_root_of_its_hosts_again(tmp_path: Path, monkeypatch: py
     assert layout.load(tmp_path) == planned
 
 
-def test_only_hosts_have_a_root(made: Path) -> None:
+def test_the_root_flag_requires_the_hosts_flag(made: Path) -> None:
     output = CliRunner().invoke(lab, ["up", "--root", str(made)])
 
     assert output.exit_code == 2

@@ -1,4 +1,4 @@
-"""What a lab says of its nodes."""
+"""How a lab determines its leader and chooses a manager."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from swarmlet.lab.cluster import Lab
 from swarmlet.lab.layout import NodeLayout
 
 
-async def test_a_dead_node_does_not_lead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_dead_node_is_not_reported_as_the_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plan = layout.plan(tmp_path, managers=3, workers=0, runtime="process")
     for node in plan.nodes:
         node.node_id = f"id-of-{node.name}"
@@ -40,7 +42,7 @@ async def test_a_dead_node_does_not_lead(tmp_path: Path, monkeypatch: pytest.Mon
         (["", "", None], "manager1", "manager2"),
     ],
 )
-async def test_the_best_manager_has_a_leader_that_lives(tmp_path, monkeypatch, leaders, cut, best):
+async def test_best_manager_prefers_one_whose_leader_is_alive(tmp_path, monkeypatch, leaders, cut, best):
     """`leaders` are the ids that each manager names; None for a dead manager."""
     plan = layout.plan(tmp_path, managers=3, workers=0, runtime="process")
     for node in plan.nodes:

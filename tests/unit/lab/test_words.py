@@ -1,4 +1,4 @@
-"""What the commands of a lab print for people to go on with."""
+"""The hints and errors that lab commands print."""
 
 from __future__ import annotations
 

@@ -114,7 +114,7 @@ def test_an_archive_that_ends_between_two_files_is_refused():
         list(repack(io.BytesIO(cut), None, Contents()))
 
 
-def test_a_folder_brings_what_no_commit_has_and_then_takes_the_project_s_files(tmp_path, monkeypatch):
+def test_an_imported_folder_keeps_files_changed_on_the_server_and_updates_the_rest(tmp_path, monkeypatch):
     project, volume = tmp_path / "shop", tmp_path / "volume/_data"
     for files in ({"index": "1", "flows": "shipped", "once": "upload"}, {"index": "2"}):
         write(project / "site", files)
@@ -309,7 +309,7 @@ def test_the_old_container_says_where_the_data_really_was(tmp_path):
         ('volumes: ["./acme.json:/acme.json"]', "path /opt/shop/acme.json: it is a file there"),
     ],
 )
-def test_what_cannot_be_brought_is_named(tmp_path, keys, omission):
+def test_data_that_cannot_be_imported_is_listed_as_omitted(tmp_path, keys, omission):
     found = discovered(tmp_path, keys, Server(volumes=["shop_data"]), directory="/opt/shop")
 
     assert found.items == []
@@ -317,7 +317,7 @@ def test_what_cannot_be_brought_is_named(tmp_path, keys, omission):
 
 
 @pytest.mark.parametrize("source", ["./data", "."])
-def test_only_a_first_up_that_leaves_data_behind_names_the_command(tmp_path, source):
+def test_up_suggests_compose_import_only_if_it_leaves_local_data_behind(tmp_path, source):
     text = f'services: {{web: {{image: web, volumes: ["{source}:/app"]}}}}'
 
     def words(files):

@@ -9,10 +9,12 @@ from tests.builders import NOW, a_task
 
 
 def titles(problems):
-    return {problem.title: [each.title for each in problem.consequences] for problem in problems}
+    """Maps each problem's title to the titles of its consequences."""
+    return {problem.title: [effect.title for effect in problem.consequences] for problem in problems}
 
 
-def of(service, task, *, seconds, error="", waits_for=""):
+def with_status(service, task, *, seconds, error="", waits_for=""):
+    """Sets the task's spec version to the service's, its times to NOW plus `seconds`, and its error."""
     task.spec_version.CopyFrom(service.spec_version)
     task.created_at.FromDatetime(NOW + timedelta(seconds=seconds))
     task.status.timestamp.CopyFrom(task.created_at)
@@ -22,9 +24,9 @@ def of(service, task, *, seconds, error="", waits_for=""):
 
 def ended(service, node, state=pb.TASK_STATE_RUNNING, *, slot=1, error="node down: heartbeat failure"):
     task = a_task(service, slot, state, desired=pb.TASK_STATE_SHUTDOWN, node_id=node.id)
-    return of(service, task, seconds=1, error=error)
+    return with_status(service, task, seconds=1, error=error)
 
 
 def pending(service, *, slot=1, error="no suitable node", waits_for="constraints"):
     task = a_task(service, slot, pb.TASK_STATE_PENDING)
-    return of(service, task, seconds=2, error=error, waits_for=waits_for)
+    return with_status(service, task, seconds=2, error=error, waits_for=waits_for)

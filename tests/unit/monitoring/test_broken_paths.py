@@ -33,7 +33,7 @@ def test_a_node_that_nobody_reaches_is_one_problem_with_all_nodes_and_the_port()
     assert found.advice.startswith("Allow UDP port 4790 in both directions") and "VMware" not in found.advice
 
 
-def test_two_such_nodes_are_two_problems():
+def test_two_unreachable_nodes_are_two_problems():
     found = listed("ad", "bd", "cd", "ae", "be", "ce", "de", "da", "ea", names="abcde")
 
     assert sorted(problem.title.split()[1] for problem in found) == ["d", "e"]

@@ -26,7 +26,7 @@ FAILURE = pb.CertificateFailure(message="it limits the rate")
         ({"days_left": -1, "unused_since": {"seconds": 1}}, 900, "", ""),
     ],
 )
-def test_problem(fields, age, severity, text):
+def test_a_certificates_state_decides_the_severity_and_text_of_its_problem(fields, age, severity, text):
     certificate = a_certificate(created_at={"seconds": int(time.time()) - age}, **fields)
     view_model = ViewModel({**NO_STANDING, "leader": "a"})
 

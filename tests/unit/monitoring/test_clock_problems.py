@@ -46,13 +46,13 @@ def test_certificates_of_ready_nodes_that_are_not_valid_now_are_listed():
     assert f"The clock of a shows {NOW:%Y-%m-%d %H:%M} UTC" in problem.advice
 
 
-def test_an_old_state_says_nothing_about_clocks():
+def test_clock_problems_are_not_listed_without_a_majority():
     found = problems(node("b", offset=600, valid_days=(1, 91)), standing=NO_STANDING)
 
     assert [problem.kind for problem in found] == ["majority"]
 
 
-def test_a_node_that_dates_keep_out_is_not_called_unresponsive():
+def test_a_node_that_is_down_because_of_certificate_dates_gets_clock_advice():
     down = pb.NODE_STATE_DOWN
     nodes = (node("a"), node("b", valid_days=(1, 91), state=down), node("c", state=down))
 

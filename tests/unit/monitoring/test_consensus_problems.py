@@ -12,7 +12,7 @@ def problems(timeout_seconds=1.0, **fields):
     return list(consensus_problems(conditions_row(conditions), NAMES))
 
 
-def test_what_happens_once_or_twice_is_no_problem():
+def test_two_slow_syncs_or_elections_are_no_problem():
     disk = pb.SlowDisk(node_id="a", slow_syncs=2, longest_seconds=3)
 
     assert not problems(slow_disks=[disk], silent_leader_ids=["a", "b"])
@@ -48,7 +48,7 @@ def test_no_timeout_is_advised_that_would_be_refused():
     assert "--election-timeout" not in longest.advice
 
 
-def test_they_are_among_the_problems_of_the_swarm():
+def test_repeated_elections_appear_in_the_swarms_problem_list():
     row = conditions_row(pb.RaftConditions(silent_leader_ids=["a"] * 3))
     view_model = ViewModel({**NO_STANDING, "leader": "a", **row})
 

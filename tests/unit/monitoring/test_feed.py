@@ -1,4 +1,4 @@
-"""What open tabs are told: everything once, then changes, and nothing that waits for a slow one."""
+"""The feed for dashboard tabs: a snapshot, then changes, with no queue for slow readers."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_a_tab_gets_everything_and_then_what_changes() -> None:
             assert [row["image"] for row in change["set"]["service"]] == ["image:2"]
 
 
-async def test_who_comes_back_gets_what_he_missed_and_who_was_away_for_long_starts_over() -> None:
+async def test_a_tab_resumes_from_a_known_mark_and_otherwise_gets_a_snapshot() -> None:
     service = a_service("web", replicas=0)
     async with the_pages(service) as pages:
         await pages.log_in()
@@ -94,7 +94,7 @@ async def test_the_first_frame_has_the_whole_cluster(monkeypatch) -> None:
         await source.stop()
 
 
-async def test_a_report_judges_the_whole_cluster_also_if_that_comes_in_parts(monkeypatch) -> None:
+async def test_a_report_covers_the_whole_cluster_even_if_the_snapshot_arrives_in_parts(monkeypatch) -> None:
     monkeypatch.setattr(watch, "RESPONSE_BYTES_MAX", 1)
     service = a_service("web", replicas=20)
     tasks = [a_task(service, slot, pb.TASK_STATE_RUNNING, node_id="one") for slot in range(1, 21)]
@@ -129,7 +129,7 @@ async def test_markup_in_names_and_errors_stays_text() -> None:
     assert [found["reason"] for found in first["problems"] if found["kind"] == "service"] == [hostile]
 
 
-def test_all_lost_nodes_together_have_the_tasks_counted_once() -> None:
+def test_tasks_are_scanned_only_once_for_all_down_nodes() -> None:
     class Counted(dict[str, Any]):
         reads = 0
 
@@ -238,7 +238,7 @@ async def test_a_log_may_end_while_its_tab_is_being_closed() -> None:
             assert sending.exception() is None
 
 
-async def test_what_makes_no_sense_ends_the_tab_and_nothing_else() -> None:
+async def test_a_malformed_message_closes_only_that_websocket() -> None:
     async with the_pages(a_service("web")) as pages:
         await pages.log_in()
         for nonsense in (

@@ -12,7 +12,7 @@ from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
-from tests.unit.monitoring.builders import ended, of, pending, titles
+from tests.unit.monitoring.builders import ended, pending, titles, with_status
 
 LATER = NOW + timedelta(seconds=60)
 DOWN, UP = a_node("down", state=pb.NODE_STATE_DOWN), a_node("up")
@@ -101,7 +101,7 @@ def test_a_disk_that_cannot_be_written_is_listed_under_its_nodes_name(broken_dis
 
 def test_a_task_that_is_late_is_listed_with_what_it_waits_for():
     web = a_service("web")
-    task = of(web, a_task(web, 1, pb.TASK_STATE_STARTING, node_id=UP.id), seconds=1)
+    task = with_status(web, a_task(web, 1, pb.TASK_STATE_STARTING, node_id=UP.id), seconds=1)
     task.status.wait_reason = "waits for its health check to pass"
 
     (late,) = (each for each in listed(web, task) if each.kind == "service")

@@ -1,4 +1,4 @@
-"""OOM kills and nearly full nodes are named, and explain what the managers suffer there."""
+"""OOM kills and nearly full nodes are listed, and explain the stalls of managers on them."""
 
 from datetime import timedelta
 
@@ -9,7 +9,7 @@ from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.rules.nodes.memory import NODE_OUT_OF_MEMORY, OUT_OF_MEMORY
 from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node, a_service, a_task
-from tests.unit.monitoring.builders import ended, of, pending, titles
+from tests.unit.monitoring.builders import ended, pending, titles, with_status
 
 NODE = a_node("n1")
 KILLED = f"task: non-zero exit (137): {NODE_OUT_OF_MEMORY}"
@@ -35,7 +35,7 @@ def viewed(*objects, minutes=1, **standing):
 
 def restarted(error=KILLED):
     shop = a_service("shop")
-    running = of(shop, a_task(shop, 1, pb.TASK_STATE_RUNNING, node_id=NODE.id), seconds=9)
+    running = with_status(shop, a_task(shop, 1, pb.TASK_STATE_RUNNING, node_id=NODE.id), seconds=9)
     return shop, ended(shop, NODE, pb.TASK_STATE_FAILED, error=error), running
 
 
@@ -75,7 +75,7 @@ def test_the_output_of_a_health_check_is_no_kill():
     assert not listed(*restarted(f"task: unhealthy: {KILLED}"))
 
 
-def test_a_service_that_does_not_run_keeps_its_one_problem():
+def test_an_oom_kill_is_folded_into_the_problem_of_a_service_that_does_not_run():
     shop, killed, _ = restarted()
 
     (found,) = listed(shop, killed, pending(shop))
@@ -120,7 +120,7 @@ def killed_at(used_mib, *, limit_mib=0, error=KILLED):
 
 
 @pytest.mark.parametrize("limit_mib", [0, 64])
-def test_a_small_victim_is_not_suspected(limit_mib):
+def test_an_oom_kill_of_a_small_task_blames_the_nodes_memory(limit_mib):
     (found,) = listed(host(), *killed_at(2, limit_mib=limit_mib))
 
     assert found.title == "shop was killed because its node ran out of memory"

@@ -85,7 +85,7 @@ def test_a_problem_that_becomes_a_consequence_is_not_called_resolved() -> None:
     assert stored.reason == "Silent.\nAs a result: web does not run"
 
 
-def test_a_service_that_a_known_cause_takes_down_later_is_news() -> None:
+def test_a_posted_problem_is_posted_again_when_it_takes_a_service_down() -> None:
     node = Problem(CRITICAL, "node", "one", "Node one is down")
 
     posts, stored = posts_of(lambda now: [replace(node, consequences=(DOWN,) * (now >= 60))], 200)
@@ -199,7 +199,7 @@ async def stored(fixture, is_so) -> None:
             await watcher.next()
 
 
-async def test_a_post_is_retried_and_the_next_leader_only_tells_the_end(quick) -> None:
+async def test_a_post_is_retried_and_the_next_leader_posts_only_the_resolution(quick) -> None:
     fixture = make_fixture(a_cluster(feature_level=3), a_node("lost", id="lost", state=pb.NODE_STATE_DOWN))
     statuses, received = [500, 429], asyncio.Queue()
 
@@ -265,7 +265,7 @@ async def test_the_url_is_in_no_log_error_or_response(quick) -> None:
     assert not (await set_url(fixture, "")).HasField("notifications")
 
 
-async def test_older_managers_would_show_the_url_so_it_is_refused() -> None:
+async def test_a_notification_url_is_refused_below_feature_level_3() -> None:
     with pytest.raises(FailedPrecondition, match="feature level 3"):
         await set_url(make_fixture(a_cluster(feature_level=2)), "https://example.test/hook")
 

@@ -79,7 +79,7 @@ def test_a_drain_is_under_way_until_all_tasks_but_the_router_have_ended(
     assert lines == (["the drain of node2, where web still runs"] if is_under_way else [])
 
 
-def test_what_is_no_problem_but_not_at_rest_is_under_way():
+def test_starts_and_rollbacks_are_listed_as_under_way_and_not_as_problems():
     service = a_service("web")
     running, starting = task_of(service, "running"), task_of(service, "preparing")
 
@@ -113,7 +113,7 @@ def test_a_service_on_a_silent_node_is_not_said_to_have_stopped():
 
 
 @pytest.mark.parametrize("age", [72, 600])
-def test_the_replacement_of_a_lost_task_has_its_time_to_start_however_old_that_was(age):
+def test_the_replacement_of_a_lost_task_of_any_age_gets_time_to_start(age):
     service = a_service("web")
     lost = task_of(service, "running", desired="shutdown", ago=age, error="node down", node_lost_at=NOW)
 
@@ -130,14 +130,14 @@ def test_a_service_is_down_as_soon_as_it_loses_its_last_task_but_not_during_its_
     assert shown(service, lost, new, task_of(service, "running", slot=2)).down_services() == []
 
 
-def test_a_lost_task_whose_replacement_is_slow_leaves_no_doubt():
+def test_a_service_is_reported_down_if_the_replacement_of_its_lost_task_is_slow():
     service = a_service("db")
     lost = task_of(service, "running", desired="shutdown", ago=600, node_lost_at=NOW)
 
     assert problem_of(service, lost, task_of(service, "starting", ago=41)).title == "db does not run"
 
 
-def test_what_does_not_run_says_why_in_full() -> None:
+def test_a_service_problem_has_the_full_task_error_as_its_reason() -> None:
     service = a_service("web", replicas=2)
     reason = "No such image: web:typo " * 50
     failed = task_of(service, "rejected", error=reason, desired="shutdown")
@@ -182,7 +182,7 @@ def test_an_earlier_success_does_not_excuse_the_next_migration(state, desired):
     assert found == (CRITICAL, "migrate does not run", "why")
 
 
-def test_a_server_is_missed_although_it_has_ended_with_success():
+def test_a_long_running_service_that_exits_successfully_is_reported_down():
     server, restarted = a_migration(), a_migration(pb.RESTART_CONDITION_ANY)
     server.spec.endpoint_spec.routes.add()
 
@@ -191,7 +191,7 @@ def test_a_server_is_missed_although_it_has_ended_with_success():
         assert judged(service, a_success(service)) == (CRITICAL, "migrate does not run", ENDED)
 
 
-def test_a_service_fails_since_the_first_of_its_failures_in_task_of():
+def test_a_problem_dates_from_the_first_of_the_recent_task_failures():
     service = a_service("web")
     tasks = [
         task_of(service, "failed", error="exit 1", ago=ago, desired="shutdown") for ago in (7, 60, 120, 9000)
@@ -211,7 +211,7 @@ def a_nightly_run(service, *, ago):
     ("ago", "state", "is_missed"),
     [(3600, "ready", False), (86_402, "starting", False), (86_500, "pending", True)],
 )
-def test_a_command_that_a_restart_delay_repeats_is_missed_only_after_its_time(ago, state, is_missed):
+def test_a_command_repeated_by_its_restart_delay_is_a_problem_only_when_overdue(ago, state, is_missed):
     service = a_service("dump")
 
     found = judged(service, a_nightly_run(service, ago=ago), task_of(service, state, ago=ago))
@@ -229,7 +229,7 @@ def test_a_repeated_command_whose_last_run_has_failed_is_a_problem():
 
 
 @pytest.mark.parametrize("kind", ["ports", "routes"])
-def test_a_server_that_has_ended_is_missed_whatever_its_restart_delay(kind):
+def test_a_server_that_has_exited_is_a_problem_whatever_its_restart_delay(kind):
     service = a_service("web")
     getattr(service.spec.endpoint_spec, kind).add()
 
@@ -238,7 +238,7 @@ def test_a_server_that_has_ended_is_missed_whatever_its_restart_delay(kind):
     assert found == (CRITICAL, "web does not run", LATE)
 
 
-def test_a_task_that_starts_for_long_is_missed() -> None:
+def test_a_task_that_is_pending_for_too_long_is_a_problem() -> None:
     service = a_service("web")
 
     assert judged(service, task_of(service, "pending", ago=31)) == (CRITICAL, "web does not run", LATE)
@@ -253,7 +253,7 @@ def test_a_service_that_was_just_scaled_is_given_time_to_get_its_tasks() -> None
     assert judged(service, task_of(service, "running", ago=600)) == (WARNING, "web has 1 of 2 running", ENDED)
 
 
-def test_a_failure_of_long_ago_is_not_why_a_task_starts_now() -> None:
+def test_an_old_failure_is_not_given_as_the_reason_for_a_starting_task() -> None:
     service = a_service("web", replicas=2)
     service.updated_at.FromDatetime(NOW - timedelta(days=2))
     before = [
@@ -344,7 +344,7 @@ def test_a_job_on_every_node_counts_the_nodes_where_it_is_done_or_has_failed() -
     assert judged(job, *tasks) == (WARNING, "Job backup fails", "exit 2")
 
 
-def test_a_node_that_is_down_is_critical_and_one_just_not_heard_of_is_waited_for() -> None:
+def test_a_down_node_is_critical_and_a_briefly_unknown_one_is_no_problem() -> None:
     row = node_row(a_node("one"))
 
     assert node_problem({**row, "state": "ready"}, 0, NOW_SECONDS) is None
@@ -359,7 +359,7 @@ def standing_of(count, lost):
 
 
 @pytest.mark.parametrize(("count", "lost"), [(3, 1), (4, 1), (5, 2)])
-def test_lost_managers_that_leave_no_margin_are_one_problem_with_the_way_out(count, lost):
+def test_lost_managers_that_leave_no_quorum_margin_are_one_problem_with_advice(count, lost):
     (found,) = manager_problems(standing_of(count, lost), {"0": "node1"})
 
     assert found.title == "The swarm cannot lose another manager"
@@ -374,7 +374,7 @@ def test_a_lost_manager_that_leaves_a_margin_is_named_once():
     assert not list(manager_problems(standing_of(3, 0), {}))
 
 
-def test_without_a_majority_the_way_out_comes_first() -> None:
+def test_a_lost_majority_is_one_critical_problem_with_recovery_advice() -> None:
     standing = {**NO_STANDING, "warnings": ["2 of 3 managers are unreachable; bring one back"], "lost": 5}
 
     (found,) = manager_problems(standing, {})
@@ -461,7 +461,7 @@ def a_node_with_gaps(name, *gaps):
     return node_row(node)
 
 
-def test_three_gaps_in_an_hour_are_a_problem_that_names_the_heartbeat_period_for_them() -> None:
+def test_three_heartbeat_gaps_in_an_hour_are_a_problem_that_advises_a_longer_period() -> None:
     nodes = [a_node_with_gaps("w1", (50, 3.4), (20, 6.2), (1, 4)), a_node_with_gaps("w2", (2, 9), (1, 9))]
 
     problem = gap_problem(nodes, NOW_SECONDS)

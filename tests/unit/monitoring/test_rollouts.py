@@ -1,4 +1,4 @@
-"""What pages are told of a rolling update."""
+"""The progress of a rolling update as the dashboard shows it."""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ def test_ansible_is_allowed_and_locked_in_a_version_that_runs_on_that_python(pyt
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
-def test_an_intel_mac_compiles_nothing(python, tmp_path):
+def test_dependencies_have_wheels_for_intel_macs(python, tmp_path):
     # pip evaluates markers for this machine. PySyncObj has no wheel, but is plain Python.
     needed = [f"{each.name}{each.specifier}" for each in on(INTEL_MAC, RUNNING) if each.name != "pysyncobj"]
     pip = [sys.executable, "-m", "pip", "download", "-q", f"--dest={tmp_path}", f"--python-version={python}"]

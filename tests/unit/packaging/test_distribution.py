@@ -1,4 +1,4 @@
-"""What is uploaded and installed: made from the checkout, and nothing but it."""
+"""The source distribution and the wheel are built from the checkout, and work."""
 
 from __future__ import annotations
 

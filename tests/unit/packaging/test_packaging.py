@@ -1,4 +1,4 @@
-"""What is installed beside the program: checked with the tools that will read it."""
+"""Checks the systemd units, man pages and completions with the tools that read them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_systemd_understands_the_units(tmp_path: Path) -> None:
 
 
 @needs_systemd
-def test_unit_is_no_more_exposed_than_its_work_needs() -> None:
+def test_the_unit_passes_systemds_security_analysis() -> None:
     command = ["systemd-analyze", "security", "--offline=true", "--threshold=50", str(UNIT)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
 

@@ -1,4 +1,4 @@
-"""Three managers and a worker behind the real Control, whose hosts answer in place of ssh."""
+"""Three managers and a worker with the real Control, and fake hosts in place of ssh."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class Hosts:
         self.restarted = []
         self.after_restart = lambda name: None
         self.broken = {}
-        """By name, the releases that do not start."""
+        """The installed release of each host on which it does not start, by hostname."""
         self.logins = []
-        """Those that were tried."""
+        """The ssh destinations that were tried."""
         self.refuses = lambda login: False
         monkeypatch.setattr("swarmlet.client.remote.session.run", self._log_in)
         monkeypatch.setattr(Host, "_run", lambda host, *words: self._step(host.destination.host, *words))
@@ -59,9 +59,9 @@ class Hosts:
         self.edit(node, lambda node: setattr(node.description, "swarmlet_version", text))
 
     def labels(self):
-        """Those of all nodes and of the swarm, except the logins."""
+        """Returns the label keys of all nodes and of the swarm, except the ssh label."""
         view = self.cluster.view
-        return {key for each in (*view.nodes, view.cluster()) for key in each.spec.labels} - {SSH_LABEL}
+        return {key for owner in (*view.nodes, view.cluster()) for key in owner.spec.labels} - {SSH_LABEL}
 
     def _log_in(self, destination, command, stdin=b""):
         self.logins.append(str(destination))

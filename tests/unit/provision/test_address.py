@@ -13,7 +13,7 @@ from swarmlet.provision.enroll import _with_address
 from tests.unit.cli import fakes
 
 
-def test_the_address_of_ssh_is_chosen_only_among_several(tmp_path, monkeypatch):
+def test_the_ssh_address_is_advertised_only_if_the_host_has_several_addresses(tmp_path, monkeypatch):
     async def init(self, request, context):
         async with reporting_errors(context):
             advertise.advertise_address(request.advertise_addr, "0.0.0.0:2377")

@@ -60,7 +60,7 @@ def test_a_second_run_finishes_and_reboots_no_host_twice(cluster, hosts, name):
     assert hosts.restarted == IN_ORDER and hosts.labels() == set()
 
 
-def test_a_run_that_was_given_up_days_ago_spares_no_host(cluster, hosts):
+def test_a_reboot_label_from_days_ago_does_not_skip_its_host(cluster, hosts):
     label = f"swarmlet.reboot={time.time() - 2 * 86400:.0f} older-boot"
     cluster.run("node", "update", "--label-add", label, "two")
 

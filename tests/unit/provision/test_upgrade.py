@@ -93,7 +93,7 @@ def test_a_node_that_stays_away_stops_runs_for_other_nodes_until_the_advice_is_f
     assert cluster.view.nodes.get("worker").spec.availability == pb.NODE_AVAILABILITY_ACTIVE
 
 
-def test_the_playbook_keeps_its_turn_between_its_steps(cluster, hosts, step):
+def test_an_unfinished_playbook_upgrade_blocks_upgrades_of_other_nodes(cluster, hosts, step):
     step("begin", "two", "--drain=False")
 
     assert "it is the turn of two" in cluster.run(*UPGRADE, "three").stderr and hosts.restarted == []
@@ -101,7 +101,7 @@ def test_the_playbook_keeps_its_turn_between_its_steps(cluster, hosts, step):
     assert cluster.run(*UPGRADE, "three").exit_code == 0
 
 
-def test_both_ways_refuse_a_downgrade_unless_it_is_allowed(cluster, hosts, step):
+def test_command_and_playbook_refuse_a_downgrade_unless_it_is_allowed(cluster, hosts, step):
     hosts.set_version("two", "0.10.0")
 
     assert "two has the newer version 0.10.0" in cluster.run(*UPGRADE).stderr and hosts.restarted == []
@@ -111,7 +111,7 @@ def test_both_ways_refuse_a_downgrade_unless_it_is_allowed(cluster, hosts, step)
 
 
 @pytest.mark.integration
-def test_both_ways_restart_no_manager_while_another_is_down(cluster, hosts, step):
+def test_command_and_playbook_restart_no_manager_while_another_is_down(cluster, hosts, step):
     hosts.set_state("three", pb.NODE_STATE_DOWN)
 
     assert "three is not Ready" in cluster.run(*UPGRADE, "two").stderr and hosts.restarted == []
@@ -119,7 +119,7 @@ def test_both_ways_restart_no_manager_while_another_is_down(cluster, hosts, step
     assert hosts.labels() == set()
 
 
-def test_both_ways_lengthen_the_heartbeat_for_0_1_and_restore_it(cluster, hosts, step):
+def test_command_and_playbook_lengthen_the_heartbeat_for_release_0_1_and_restore_it(cluster, hosts, step):
     cluster.run("swarm", "update", "--dispatcher-heartbeat", "2s")
     hosts.set_version("one", "0.1.0")
     seen = []
@@ -134,7 +134,7 @@ def test_both_ways_lengthen_the_heartbeat_for_0_1_and_restore_it(cluster, hosts,
     assert seen == [10, 2, 10, 10, 2] and hosts.labels() == set()
 
 
-def test_the_playbook_takes_up_an_interrupted_node_that_has_the_release(hosts, step):
+def test_the_playbook_resumes_an_interrupted_node_that_already_has_the_release(hosts, step):
     assert step(*plan_of(is_current=True)) == "[]"
 
     step("begin", "two", "--drain=False")
@@ -182,7 +182,7 @@ def test_a_node_is_reached_as_the_user_reaches_the_manager(cluster, hosts, monke
 
 
 @pytest.mark.parametrize("named", [(), ("two",), ("root@two",)])
-def test_a_silent_node_whose_python_has_changed_comes_back_first(cluster, hosts, named):
+def test_a_down_node_whose_python_has_changed_is_repaired_first(cluster, hosts, named):
     hosts.broken["two"] = "0.2.0-0123abcd"
     hosts.set_state("two", pb.NODE_STATE_DOWN)
 

@@ -39,7 +39,7 @@ _LABEL = re.compile(r"node\.labels\.(\S+?)\s*==\s*([^\s'\"]+)")
 
 
 def check_stack(file: Path, variables: Mapping[str, str], seed: int) -> Counter[str]:
-    """Raises AssertionError; returns how much of each kind was compared."""
+    """Asserts that previews match deployments of a file and its edits; returns comparison counts."""
     rng, counts = random.Random(f"{file.parent.name}/{file.name}/{seed}"), Counter[str]()
     project = read([Source(str(file), file.read_text())], variables, file.parent, Path.read_bytes)
     text = write(project, interpolated=True)
@@ -77,6 +77,7 @@ def check_stack(file: Path, variables: Mapping[str, str], seed: int) -> Counter[
 
 
 def _prerequisites(text: str) -> list[Any]:
+    """Returns the nodes and the external networks, secrets and configs that the stack needs."""
     labels = dict(_LABEL.findall(text))
     roles = (pb.NODE_ROLE_MANAGER, pb.NODE_ROLE_WORKER, pb.NODE_ROLE_WORKER)
     found: list[Any] = [
@@ -93,13 +94,15 @@ def _prerequisites(text: str) -> list[Any]:
         "configs": a_config,
     }
     for part, build in builders.items():
-        declared = {key: each or {} for key, each in document.get(part, {}).items()}
-        found += map(build, {each.get("name", key) for key, each in declared.items() if each.get("external")})
+        declared = {key: entry or {} for key, entry in document.get(part, {}).items()}
+        found += map(
+            build, {entry.get("name", key) for key, entry in declared.items() if entry.get("external")}
+        )
     return found
 
 
 def _compare(swarm: Swarm, stack: Stack, counts: Counter[str]) -> bool:
-    """Previews and deploys. False if an update is stuck, because tasks find no node."""
+    """Asserts that the preview matches the deployment. Returns False if unplaced tasks stall an update."""
     changes = swarm.preview(stack).changes
     before, tasks_before = _specs(swarm), _wanted(swarm)
     known = {task.id for task in swarm.view.tasks}
@@ -136,14 +139,14 @@ def _compare(swarm: Swarm, stack: Stack, counts: Counter[str]) -> bool:
 
 def _specs(swarm: Swarm) -> dict[tuple[str, str], Any]:
     view = swarm.view
-    files = [each for table in (view.secrets, view.configs) for each in table if not each.replaced_by]
+    files = [stored for table in (view.secrets, view.configs) for stored in table if not stored.replaced_by]
     networks = [network for network in view.networks if not network.spec.ingress]
     return {
         (
-            "router" if each.spec.name == ROUTER_NAME else type(each).__name__.lower(),
-            each.spec.name,
-        ): each.spec
-        for each in (*view.services, *networks, *files)
+            "router" if stored.spec.name == ROUTER_NAME else type(stored).__name__.lower(),
+            stored.spec.name,
+        ): stored.spec
+        for stored in (*view.services, *networks, *files)
     }
 
 
@@ -152,20 +155,20 @@ def _wanted(swarm: Swarm) -> dict[str, set[str]]:
 
 
 def _compare_settings(change: PreviewedChange, before: Any, after: Any) -> None:
-    """Against the stored JSON, down to its lists and maps."""
+    """Asserts that the previewed settings are exactly those that differ in the stored JSON."""
     differing = dict(_differing(before, after, ""))
-    named = {re.split(r"[\[ ]", each.path)[0] for each in change.settings} | (
+    named = {re.split(r"[\[ ]", setting.path)[0] for setting in change.settings} | (
         {"Data"} if change.lines else set()
     )
     for path in differing:
         assert any(f"{path}.".startswith(f"{name}.") for name in named), (change.name, path, named)
     for name in named:
         assert any(f"{path}.".startswith(f"{name}.") for path in differing), (change.name, name, differing)
-    for each in change.settings:
-        if each.path in differing and not each.is_hidden:
-            assert (each.old, each.new) == differing[each.path], (change.name, each)
-        elif isinstance(each.new, str) and each.new != NEW_VERSION and ".Networks[" not in each.path:
-            assert repr(each.new)[1:-1] in repr(after), (change.name, each)
+    for setting in change.settings:
+        if setting.path in differing and not setting.is_hidden:
+            assert (setting.old, setting.new) == differing[setting.path], (change.name, setting)
+        elif isinstance(setting.new, str) and setting.new != NEW_VERSION and ".Networks[" not in setting.path:
+            assert repr(setting.new)[1:-1] in repr(after), (change.name, setting)
 
 
 def _differing(before: Any, after: Any, path: str) -> Any:
@@ -189,14 +192,14 @@ def _compare_tasks(
         pb.UPDATE_STATE_NONE,
         pb.UPDATE_STATE_COMPLETED,
     )
-    predicted = sum(each.tasks for each in change.unplaced)
+    predicted = sum(group.tasks for group in change.unplaced)
     counts["unplaced tasks"] += predicted
     if is_paused:
         assert predicted, (change.name, service.update_status)
         return False
     waiting = [t for t in swarm.tasks(change.name) if is_desired_up(t) and t.status.err] if service else []
     assert predicted == len(waiting), (change.name, change.unplaced, [task.status for task in waiting])
-    assert {each.reason for each in change.unplaced if each.tasks} == {task.status.err for task in waiting}
+    assert {group.reason for group in change.unplaced if group.tasks} == {task.status.err for task in waiting}
     assert {task.id for task in (*tasks.replaced, *tasks.removed)} == old - new, change.name
     assert len(tasks.replaced) + len(tasks.created) == len(new - old), change.name
     counts["replaced tasks"] += len(tasks.replaced)

@@ -15,8 +15,8 @@ def edit(document: Document, salts: dict[str, bytes], rng: random.Random) -> str
     deploy = service.setdefault("deploy", {})
     name = rng.choice(sorted(_EDITS))
     if name == "file":
-        files = [each or {} for part in ("secrets", "configs") for each in document.get(part, {}).values()]
-        if paths := sorted(each["file"] for each in files if "file" in each):
+        files = [entry or {} for part in ("secrets", "configs") for entry in document.get(part, {}).values()]
+        if paths := sorted(entry["file"] for entry in files if "file" in entry):
             salts[rng.choice(paths)] = b"\n# %d\n" % rng.randrange(3)
     elif name == "remove" and len(document["services"]) > 1:
         del document["services"][key]

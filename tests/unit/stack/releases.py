@@ -49,19 +49,20 @@ class RecordingSwarm(Swarm):
                 self._given[task.id] = name, self.given_to(task)
 
     def given_to(self, task: pb.Task) -> str:
-        """Its image, and the data of its configs and secrets."""
+        """Returns the task's image and the data of its configs and secrets, as one string."""
         container = task.spec.container_spec
-        files = [self.view.configs.get(each.config_id) for each in container.configs]
-        files += [self.view.secrets.get(each.secret_id) for each in container.secrets]
-        return " ".join([container.image, *(each.spec.data.decode() for each in files)])
+        files = [self.view.configs.get(config.config_id) for config in container.configs]
+        files += [self.view.secrets.get(secret.secret_id) for secret in container.secrets]
+        return " ".join([container.image, *(file.spec.data.decode() for file in files)])
 
     def new_tasks(self) -> list[tuple[str, str]]:
-        """Those created since the last call, in order."""
+        """Returns the service key and `given_to` of each task created since the last call, in order."""
         found = list(self._given.values())[self._taken :]
         self._taken = len(self._given)
         return found
 
     def runs(self, key: str) -> list[str]:
+        """Returns `given_to` of each running task of a service, sorted."""
         return sorted(map(self.given_to, self.running(f"shop_{key}")))
 
     def update(self, key: str, **fields):

@@ -1,4 +1,4 @@
-"""The real Control before all of the leader's controllers, with agents that do as they are told."""
+"""A swarm with the real Control, all of the leader's controllers, and fake agents."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ class _Waiting(_AllUp):
         if self._is_interrupted:
             raise InterruptedError
         self._swarm.run(SETTLE_SECONDS)
-        for key, asked in self._followed.items():
-            now = self._swarm.service(asked.spec.name)
-            is_paused = now.update_status.state == pb.UPDATE_STATE_PAUSED
-            self._settled[key] = now.spec_version == asked.spec_version and not is_paused
+        for key, deployed in self._followed.items():
+            current = self._swarm.service(deployed.spec.name)
+            is_paused = current.update_status.state == pb.UPDATE_STATE_PAUSED
+            self._settled[key] = current.spec_version == deployed.spec_version and not is_paused

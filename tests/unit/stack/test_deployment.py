@@ -136,7 +136,7 @@ def test_dockers_client_which_stores_data_first_changes_no_service_with_it(swarm
     assert swarm.new_tasks() == []
 
 
-def test_below_the_feature_level_a_deployment_warns_and_a_new_leader_still_changes_once(swarm) -> None:
+def test_at_a_low_feature_level_a_deployment_warns_and_still_updates_each_service_once(swarm) -> None:
     def lower(transaction) -> None:
         with transaction.edit(transaction.view.cluster()) as cluster:
             cluster.feature_level = 3
@@ -218,7 +218,7 @@ def test_replicas_that_a_deployment_adds_wait_for_its_steps(swarm) -> None:
 @pytest.mark.parametrize(
     ("before", "started"), [(1, ["app:1", "app:1", "app:2"]), (0, ["app:2", "app:2", "app:2"])]
 )
-def test_a_deployment_that_also_scales_up_is_held_if_there_were_old_tasks(before, started) -> None:
+def test_a_deployment_that_scales_up_holds_its_canary_only_if_there_were_old_tasks(before, started) -> None:
     with RecordingSwarm() as swarm:
         swarm.deploy_in_order(shop(1, SHOP.replace("replicas: 3", f"replicas: {before}"), CANARY="1"))
         swarm.new_tasks()

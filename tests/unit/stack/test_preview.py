@@ -59,7 +59,7 @@ def test_a_global_service_without_a_node_is_named() -> None:
     assert "    It would find no node: no suitable node (scheduling constraints not satisfied on 1 node: node.labels.a==b)" in text  # fmt: skip  # noqa: E501
 
 
-def test_too_many_tasks_are_not_tried(monkeypatch) -> None:
+def test_trial_placement_is_skipped_with_a_warning_for_too_many_tasks(monkeypatch) -> None:
     monkeypatch.setattr(trial, "TASKS_MAX", 5)
     with Swarm(a_node()) as swarm:
         preview = swarm.preview(web("replicas: 6"))

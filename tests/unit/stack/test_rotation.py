@@ -84,7 +84,9 @@ def test_all_tasks_get_the_secret_and_the_canary_stays_held(held, way: str) -> N
     ("request_", "given"),
     [({"promote": True}, "app:2 site2 pw3"), ({"rollback": "previous"}, "app:1 site1 pw3")],
 )
-def test_after_rotations_the_hold_ends_either_way_with_the_new_secret(held, request_, given: str) -> None:
+def test_ending_a_canary_hold_after_rotations_gives_all_tasks_the_newest_secret(
+    held, request_, given: str
+) -> None:
     held.update_data("secret", "shop_pw", "pw2")
     held.change_leader()
     held.update_data("secret", "shop_pw", "pw3")

@@ -102,7 +102,7 @@ def test_service_with_an_impossible_backup_is_refused(run, repository, line, err
     assert error in run(f"{line} postgres", fails=True)
 
 
-def test_what_backups_need_cannot_be_taken_away(run, repository):
+def test_the_secret_and_repository_cannot_be_removed_while_backups_use_them(run, repository):
     run(f"{CREATE} {DAILY} postgres")
 
     assert "in use by the swarm's backups" in run("secret rm backups", fails=True)

@@ -171,7 +171,7 @@ def test_keys_are_in_nothing_that_users_can_read(cluster):
     assert (shown["Issued"]["Chain"], shown["Spec"]["Source"]) == (CHAIN.decode(), "user")
 
 
-def test_replacement_must_serve_the_routes_of_the_one_before(cluster):
+def test_a_replacement_certificate_must_cover_the_routes_of_the_old_one(cluster):
     add(cluster, with_key("example.com", "shop.example.com"))
 
     assert "serves shop.example.com, and the new one does not" in add(cluster, with_key("example.com")).stderr
@@ -250,7 +250,7 @@ EAB = ("--acme-eab-kid", "ann", "--acme-eab-secret", "key")
     ("flags", "data"),
     [(DNS, b'\xef\xbb\xbf# Zone:DNS\r\nexport AUTH_TOKEN="hush"\r\n'), (EAB, b"hush-_hush" * 4 + b"\n")],
 )
-def test_secret_of_a_setting_stays_usable_until_that_is_off(cluster, flags, data):
+def test_an_acme_secret_cannot_be_removed_or_made_invalid_while_in_use(cluster, flags, data):
     assert with_secret(cluster, data, *flags).exit_code == 0
     Path("data").write_text("hush hush")
 

@@ -116,7 +116,7 @@ def test_ps_and_down_need_no_file_with_a_name(shop):
     assert not shop.versions()
 
 
-def test_stack_deploy_names_what_compose_up_would_carry_out(cluster):
+def test_stack_deploy_names_ignored_keys_that_compose_up_supports(cluster):
     write(Path(), {"compose.yaml": SHOP})
 
     result = cluster.run("stack", "deploy", "-c", "compose.yaml", "shop")
@@ -226,7 +226,7 @@ def test_an_included_file_builds_its_own_folder(cluster):
     assert f"context: {Path('api').resolve()}\n" in cluster.run("compose", "config").stdout
 
 
-def test_pull_policy_never_is_said_to_hold_only_in_part(cluster):
+def test_pull_policy_never_warns_that_nodes_still_try_to_pull(cluster):
     write(Path(), {"compose.yaml": "services: {web: {image: web, pull_policy: never}}"})
 
     assert "nodes still try to pull" in cluster.run("compose", "up").stderr

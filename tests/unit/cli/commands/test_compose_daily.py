@@ -1,4 +1,4 @@
-"""The commands of `compose` beside `up`, against the real Control."""
+"""The `compose` commands other than `up`, against the real Control."""
 
 import contextlib
 import io
@@ -132,7 +132,7 @@ def test_down_deletes_only_the_projects_own_volumes_and_only_when_allowed(shop):
         ("kill", "swarmlet compose stop"),
     ],
 )
-def test_what_has_no_meaning_here_gets_a_hint(cluster, line, hint):
+def test_unsupported_compose_usage_gets_a_hint(cluster, line, hint):
     assert hint in cluster.run("compose", *line.split()).stderr
 
 

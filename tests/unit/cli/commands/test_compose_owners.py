@@ -49,7 +49,7 @@ def up_at_a_terminal(cluster, answers):
 
 
 @pytest.mark.parametrize("is_added", [True, False])
-def test_a_new_project_answers_once_at_a_terminal(cluster, is_added):
+def test_up_asks_who_owns_mounted_paths_and_offers_to_save_the_answers(cluster, is_added):
     write(Path(), {"site/index": ""})
     before = SHOP + "x-swarmlet:\n  data:  # so far\n  - ./site/cache/*\n"
     Path("compose.yaml").write_bytes(before.replace("\n", "\r\n").encode("utf-16"))
@@ -88,7 +88,7 @@ def test_a_script_is_warned_until_the_printed_lines_are_pasted(cluster, present)
     assert cluster.versions() == versions
 
 
-def test_the_lines_belong_into_the_file_that_has_the_mount(cluster):
+def test_proposed_ownership_lines_name_the_compose_file_that_has_the_mount(cluster):
     more = 'services: {web: {volumes: ["./logs/:/logs"]}}\n'
     write(Path(), {"compose.yaml": SHOP + "x-swarmlet: {data: [./site, ./dist]}", "live.yaml": more})
     words = ("compose", "-f", "compose.yaml", "-f", "live.yaml", "up")

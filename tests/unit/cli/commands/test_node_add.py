@@ -1,4 +1,4 @@
-"""`node add` beside nodes that are Down."""
+"""`node add` in a swarm with nodes that are Down."""
 
 import itertools
 import threading
@@ -131,7 +131,7 @@ def test_a_member_whose_former_node_still_votes_replaces_it(servers, lost):
         ("node3", ["data", "cache"], []),
     ],
 )
-def test_the_volumes_of_the_former_node_are_named_with_the_way_to_their_data(servers, name, volumes, advice):
+def test_replacing_a_node_lists_its_volumes_with_recovery_advice(servers, name, volumes, advice):
     servers.node(1)
     inventory = pb.NodeDescription(volumes=pb.VolumeInventory(names=["cache", "data"]))
     lost = servers.node(3, WORKER, is_down=True, description=inventory)

@@ -1,4 +1,4 @@
-"""What people do with running tasks: exec, stats, events, df and prune, against a daemon in memory."""
+"""The commands exec, stats, events, df and prune, against a fake daemon."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_exec_passes_streams_and_exit_code_through(daemon: FakeDaemon) -> None:
     assert requested.spec == pb.ExecSpec(command=["ls", "-l"], env=["A=b"], user="me", dir="/tmp")
 
 
-def test_a_detached_command_is_left_to_itself(daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_detached_exec_sends_its_flags_and_attaches_no_streams(daemon: FakeDaemon, tmp_path: Path) -> None:
     daemon.outputs = [STARTED, pb.ExecOutput(exit_code=0)]
     variables = tmp_path / "variables"
     variables.write_text("A=file\nB=file\n")
@@ -46,7 +46,7 @@ def test_a_detached_command_is_left_to_itself(daemon: FakeDaemon, tmp_path: Path
     assert list(requested.spec.env) == ["B=file", "A=flag"]
 
 
-def test_a_command_is_asked_for_again_only_before_it_began(daemon: FakeDaemon) -> None:
+def test_exec_is_retried_only_if_the_command_has_not_started(daemon: FakeDaemon) -> None:
     daemon.outputs, daemon.lost_streams = [STARTED], 1
     lost = daemon.run("service", "exec", "web", "true")
 
@@ -59,7 +59,7 @@ def test_a_command_is_asked_for_again_only_before_it_began(daemon: FakeDaemon) -
     assert len(daemon.asked(pb.ExecRequest)) == 3
 
 
-def test_a_terminal_needs_a_terminal(daemon: FakeDaemon) -> None:
+def test_interactive_exec_with_a_tty_fails_if_stdin_is_no_terminal(daemon: FakeDaemon) -> None:
     result = daemon.run("service", "exec", "-it", "web", "sh")
 
     assert (result.exit_code, result.stderr) == (1, "the input device is not a TTY\n")
@@ -133,7 +133,7 @@ def an_event(index: int, name: str) -> pb.Event:
     return event
 
 
-def test_events_are_dockers_lines_and_go_on_where_they_were(daemon: FakeDaemon) -> None:
+def test_events_use_dockers_format_and_resume_after_a_lost_stream(daemon: FakeDaemon) -> None:
     daemon.events = [pb.EventsResponse(events=[an_event(7, "web")])]
     daemon.lost_streams = 1
 
@@ -181,7 +181,7 @@ def test_disk_usage_is_shown_per_node_and_a_missing_one_is_an_error(daemon: Fake
     assert (result.exit_code, result.stderr) == (1, "no disk usage of node two: it is not available\n")
 
 
-def test_nodes_that_are_asked_again_by_the_next_leader_are_told_once(daemon: FakeDaemon) -> None:
+def test_df_and_prune_report_each_node_once_after_a_retry(daemon: FakeDaemon) -> None:
     images = pb.DiskUsageKind(type="Images")
     daemon.disk_usage = [
         pb.NodeDiskUsage(node_id="a", error="away"),
@@ -241,7 +241,7 @@ def test_pruning_is_narrowed_by_filters(daemon: FakeDaemon) -> None:
         (("--filter", "name=a"), "invalid filter 'name'"),
     ],
 )
-def test_what_cannot_be_kept_to_prunes_nothing(
+def test_prune_with_unsupported_options_fails_and_sends_no_request(
     daemon: FakeDaemon, flags: tuple[str, ...], reason: str
 ) -> None:
     result = daemon.run("system", "prune", "--force", *flags)

@@ -1,4 +1,4 @@
-"""A deployment names the settings that flags have made and that it undoes."""
+"""A deployment reports the settings from `service update` that it overwrites."""
 
 from copy import deepcopy
 from pathlib import Path
@@ -119,14 +119,14 @@ def test_a_rollback_brings_back_the_origin_of_a_setting(deploy, update):
     assert "this deployment" not in deploy(PORTS)
 
 
-def test_replicas_that_were_taken_away_are_named_when_they_come_back(deploy, update):
+def test_a_deploy_says_when_it_scales_a_service_back_up_from_zero(deploy, update):
     update("--replicas=0")
 
     assert "shop_web is scaled back from 0 to 1" in deploy(PORTS)
     assert "scaled" not in deploy(f"{PORTS}, scale: 2")
 
 
-def test_a_history_that_no_longer_tells_is_not_taken_for_the_files(deploy, update):
+def test_an_overwritten_setting_is_named_even_if_its_origin_has_left_the_history(deploy, update):
     update("--env-add=FIX=1")
     for _ in range(11):
         update("--force")

@@ -13,7 +13,7 @@ def entries(servers, *, old_number=2, role=WORKER):
     return servers.node(old_number, role, name="node2", is_down=True), servers.node(2, role)
 
 
-def test_the_name_means_the_new_node(servers):
+def test_the_hostname_resolves_to_the_rejoined_node(servers):
     old, new = entries(servers)
 
     assert servers.run("node update --label-add disk=ssd node2").exit_code == 0
@@ -34,7 +34,7 @@ def test_a_node_at_another_address_may_be_another_host_that_is_only_down(servers
 @pytest.mark.parametrize(
     "command", ["rm", "rm --force", "rm --uninstall --force", "demote", "update --role worker"]
 )
-def test_no_node_is_removed_or_demoted_by_that_name_and_the_advice_works(servers, command):
+def test_rm_and_demote_refuse_the_shared_hostname_with_advice_that_works(servers, command):
     old, new = entries(servers, role=MANAGER)
     before = servers.nodes()
 

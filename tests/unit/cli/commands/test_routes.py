@@ -115,7 +115,7 @@ def test_routes_and_published_ports_do_not_take_80_and_443_from_each_other(clust
     assert "in use by the routes of service 'web'" in create(cluster, "proxy", "--publish", port).output
 
 
-def test_a_port_in_host_mode_may_be_beside_a_router_with_constraints(cluster):
+def test_host_mode_port_80_is_allowed_if_the_router_has_constraints(cluster):
     cluster.run("swarm", "update", "--router-constraint-add", "node.labels.edge==true")
     create(cluster, "web", "--route", "a.test:80")
 

@@ -85,7 +85,7 @@ def test_join_token_prints_the_command_to_run(cluster: FakeDaemon) -> None:
     assert (wrong.exit_code, wrong.stderr) == (1, "unknown role boss\n")
 
 
-def test_leave_and_update(cluster: FakeDaemon) -> None:
+def test_swarm_leave_and_update_send_their_flags_and_confirm(cluster: FakeDaemon) -> None:
     assert cluster.run("swarm", "leave", "--force").stdout == "Node left the swarm.\n"
     assert cluster.run("swarm", "update", "--dispatcher-heartbeat", "2s").stdout == "Swarm updated.\n"
     assert cluster.asked(pb.SwarmLeaveRequest)[0].force
@@ -100,7 +100,7 @@ def test_the_election_timeout_is_stored_in_ticks_or_refused(cluster: FakeDaemon)
     assert all("--election-timeout must be between 1s and 10s" in each.stderr for each in refused)
 
 
-def test_update_says_which_power_over_hosts_services_may_have(cluster: FakeDaemon) -> None:
+def test_swarm_update_sets_and_clears_the_allowed_privileges(cluster: FakeDaemon) -> None:
     cluster.run("swarm", "update", "--allow", "privileged,devices")
     allowed = list(cluster.cluster.spec.allowed_privileges)
     cluster.run("swarm", "update", "--allow", "none")
@@ -228,7 +228,7 @@ def test_promote_and_demote_say_what_happened(cluster: FakeDaemon) -> None:
     assert [request.force for request in cluster.asked(pb.UpdateNodeRequest)] == [False, False, True]
 
 
-def test_what_a_forced_step_leaves_behind_is_a_warning_and_no_failure(cluster: FakeDaemon) -> None:
+def test_forced_demote_and_leave_print_warnings_and_succeed(cluster: FakeDaemon) -> None:
     cluster.warnings = ["it keeps its vote"]
 
     demoted = cluster.run("node", "demote", "--force", "one")
@@ -240,7 +240,7 @@ def test_what_a_forced_step_leaves_behind_is_a_warning_and_no_failure(cluster: F
     assert left.stdout == "Node left the swarm.\n"
 
 
-def test_node_rm_and_inspect(cluster: FakeDaemon) -> None:
+def test_node_rm_sends_force_and_inspect_formats_the_node(cluster: FakeDaemon) -> None:
     tls = pb.TLSInfo(trust_root="PEM\n", cert_issuer_subject=b"subject", cert_issuer_public_key=b"key")
     own = next(node for node in cluster.nodes if node.id == NODE_IDS[0])
     own.description.tls_info.CopyFrom(tls)
@@ -262,7 +262,7 @@ def test_node_rm_and_inspect(cluster: FakeDaemon) -> None:
     )
 
 
-def test_system_info(daemon: FakeDaemon) -> None:
+def test_system_info_shows_the_swarm_state_managers_and_network_repairs(daemon: FakeDaemon) -> None:
     inactive = daemon.run("system", "info", "--format", "{{.Swarm.LocalNodeState}}")
     daemon.info.local_node_state = pb.LOCAL_NODE_STATE_ACTIVE
     daemon.info.control_available = True

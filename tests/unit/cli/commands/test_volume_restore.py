@@ -24,7 +24,7 @@ def output_for(capsys, *kept):
     return capsys.readouterr().out
 
 
-def test_way_back_on_the_same_node_is_a_restore(capsys):
+def test_the_undo_advice_for_a_copy_on_the_same_node_is_volume_restore(capsys):
     output = output_for(capsys, pb.Volume(name=KEPT, hostname="b", is_current=True))
 
     assert f"To return to it: swarmlet volume restore --from {KEPT} data\n" in output
@@ -70,7 +70,7 @@ def test_a_database_that_does_not_answer_is_not_called_restored(capsys):
     assert "is restored" not in output and f"--from {KEPT}" in output
 
 
-def test_the_way_back_of_a_stopped_database_begins_with_its_former_image(capsys):
+def test_the_undo_advice_for_a_stopped_database_is_to_deploy_its_former_image_first(capsys):
     kept = [pb.Volume(name=KEPT, hostname="b", is_current=True)]
     result = pb.RestoreVolumeResponse(is_done=True, volumes=["data"], kept=kept, snapshot={"kind": "dump"})
 

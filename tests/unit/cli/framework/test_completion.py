@@ -1,4 +1,4 @@
-"""What the shell is offered when its user presses the tabulator key."""
+"""Tab completion in shells."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ def config_of(layers, platform="linux/amd64"):
 
 
 def tar_of(files):
-    """A text is the target of a link."""
+    """Builds a tar file from contents by path. A `str` value becomes a symbolic link to that target."""
     file = io.BytesIO()
     with tarfile.open(fileobj=file, mode="w") as tar:
         for path, data in files.items():
@@ -33,7 +33,7 @@ def tar_of(files):
 
 
 def classic(*layers):
-    """As Engine 20.10 saves it."""
+    """Returns the files of an image archive in the format of Engine 20.10."""
     paths = [f"{number}/layer.tar" for number in range(len(layers))]
     files = {"config.json": config_of(layers)}
     for path, layer in zip(paths, layers, strict=True):

@@ -55,7 +55,7 @@ def test_both_image_stores_give_the_same_archive(layers_present):
     assert json.loads(files["manifest.json"])[0]["Layers"] == [path_of(BASE), path_of(APPLICATION)]
 
 
-def test_a_layer_that_comes_again_above_the_present_ones_is_sent():
+def test_a_layer_that_the_node_has_is_sent_if_it_repeats_higher_in_the_image():
     assert path_of(BASE) in written(classic(BASE, APPLICATION, BASE), 2)
 
 

@@ -20,7 +20,7 @@ def image(cluster):
 
 
 @pytest.mark.parametrize("flags", [(), ("--dry-run",), ("--resolve-image", "never")], ids=str)
-def test_stack_deploy_names_the_way(cluster, image, flags):
+def test_a_repeated_stack_deploy_prints_advice_about_rebuilt_images(cluster, image, flags):
     stack = f"services: {{web: {{image: '{image}'}}}}"
     assert ADVICE not in deploy(cluster, stack, "--detach")
 
@@ -30,7 +30,7 @@ def test_stack_deploy_names_the_way(cluster, image, flags):
 
 
 @pytest.mark.parametrize(("flag", "warns"), [("--quiet", True), ("--replicas=2", True), ("--force", False)])
-def test_service_update_names_it_unless_tasks_are_replaced(cluster, image, flag, warns):
+def test_service_update_warns_about_rebuilt_images_unless_tasks_are_replaced(cluster, image, flag, warns):
     cluster.run("service", "create", "-d", "--name", "shop_web", image)
 
     result = cluster.run("service", "update", "-d", "--image", image, flag, "shop_web")
@@ -39,7 +39,9 @@ def test_service_update_names_it_unless_tasks_are_replaced(cluster, image, flag,
 
 
 @pytest.mark.parametrize(("flags", "warns"), [((), True), (("--force-recreate",), False)])
-def test_compose_up_names_it_unless_tasks_are_replaced(cluster, image, tmp_path, flags, warns):
+def test_compose_up_warns_about_rebuilt_images_unless_tasks_are_replaced(
+    cluster, image, tmp_path, flags, warns
+):
     file = tmp_path / "compose.yaml"
     file.write_text(f"services: {{web: {{image: '{image}'}}}}")
     up = ("compose", "-p", "shop", "-f", str(file), "up", "-d")

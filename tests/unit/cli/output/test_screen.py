@@ -57,7 +57,7 @@ def test_terminal_lines_are_redrawn_in_place(terminal: io.StringIO) -> None:
     )
 
 
-def test_what_has_no_room_on_the_terminal_comes_when_others_are_done(terminal: io.StringIO) -> None:
+def test_lines_beyond_the_terminal_height_appear_when_others_finish(terminal: io.StringIO) -> None:
     display = TerminalDisplay(terminal)
 
     for name in "abcdef":
@@ -73,7 +73,7 @@ def test_what_has_no_room_on_the_terminal_comes_when_others_are_done(terminal: i
     ]
 
 
-def test_what_others_write_in_between_stays(terminal: io.StringIO) -> None:
+def test_a_redraw_does_not_overwrite_other_output(terminal: io.StringIO) -> None:
     display = TerminalDisplay(terminal)
 
     display.show("db", "1/1 tasks")

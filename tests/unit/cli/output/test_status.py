@@ -18,7 +18,9 @@ def problems(count, **fields):
 
 @pytest.mark.parametrize("columns", [0, 80])
 @pytest.mark.parametrize(("count", "effects"), [(1, 40), (5, 0), (120, 0), (120, 40)])
-def test_a_screen_has_the_worst_problem_and_the_outage_and_says_where_the_rest_is(count, effects, columns):
+def test_a_shortened_report_shows_the_worst_problem_the_outage_and_a_hint_at_the_all_flag(
+    count, effects, columns
+):
     report = pb.ListProblemsResponse(
         problems=problems(count, consequences=problems(effects)),
         under_way=[f"step {number}" for number in range(30)],

@@ -1,4 +1,4 @@
-"""Every command that waits gives up in the same way."""
+"""Waiting commands handle timeouts, interruptions and lost connections alike."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_service_that_is_named_twice_is_waited_for_once(cluster: Cluster) -> N
 
 
 @pytest.mark.integration
-def test_a_removal_tells_what_does_not_end(cluster: Cluster) -> None:
+def test_stack_rm_names_the_tasks_that_do_not_end_in_time(cluster: Cluster) -> None:
     stack = "services: {web: {image: 'x:1', stop_grace_period: 0s}}"
     cluster.run("stack", "deploy", "-c", "-", "shop", input=stack)
     cluster.ends_slowly = True
@@ -58,7 +58,7 @@ def test_a_removal_tells_what_does_not_end(cluster: Cluster) -> None:
     assert result.stderr == "shop_web.1 did not end in time: run the command again later\n"
 
 
-def test_an_interrupted_rotation_of_the_root_ends_as_other_waiting(
+def test_an_interrupted_ca_rotation_exits_with_130_and_says_that_it_continues(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Interrupting(Display):
@@ -79,7 +79,9 @@ def test_an_interrupted_rotation_of_the_root_ends_as_other_waiting(
 
 
 @pytest.mark.parametrize("command", ["system events", "service logs --follow web", "service stats"])
-def test_a_daemon_that_is_lost_while_it_answers_is_told_as_that(daemon: FakeDaemon, command: str) -> None:
+def test_losing_the_daemon_during_a_stream_reports_a_lost_connection(
+    daemon: FakeDaemon, command: str
+) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.events, daemon.logs = [pb.EventsResponse()], [pb.ServiceLogsResponse()]
     daemon.stats = [pb.ServiceStatsResponse()]

@@ -44,7 +44,7 @@ def test_a_node_that_does_not_answer_is_named_with_the_reason(daemon: FakeDaemon
     assert len(daemon.asked(pb.DiagnoseNetworksRequest)) > 1
 
 
-def test_that_no_task_listens_is_told_and_no_failure(daemon: FakeDaemon) -> None:
+def test_a_port_on_which_no_task_listens_is_only_a_warning(daemon: FakeDaemon) -> None:
     finding = pb.NetworkFinding(kind="unserved-port", text="nothing listens", advice="listen")
 
     assert create(daemon, finding, finding) == (0, "Warning: nothing listens; listen\n")
@@ -61,7 +61,7 @@ def test_a_first_deployment_gets_more_time_to_listen(
     assert status == 0 and warning.startswith("Warning: 1 s after its start, nothing listens")
 
 
-def test_what_tasks_ran_before_the_ports_are_asked_was_time_to_listen(
+def test_the_time_that_tasks_have_already_run_counts_towards_the_listening_timeout(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(published_ports, "LISTENING_TIMEOUT_SECONDS", 3.0)
@@ -71,7 +71,7 @@ def test_what_tasks_ran_before_the_ports_are_asked_was_time_to_listen(
     assert len(daemon.asked(pb.DiagnoseNetworksRequest)) == 1
 
 
-def test_other_findings_of_an_older_manager_are_nobodys_business(daemon: FakeDaemon) -> None:
+def test_findings_unrelated_to_published_ports_are_ignored(daemon: FakeDaemon) -> None:
     assert create(daemon, pb.NetworkFinding(kind="mtu", text="too narrow")) == (0, "")
     assert len(daemon.asked(pb.DiagnoseNetworksRequest)) == 1
 

@@ -9,16 +9,19 @@ SQLITE = b"SQLite format 3\0rows"
 
 
 def packed(translation):
+    """Returns the archive that the translation's configs hold."""
     return b"".join(config.data for config in translation.stack.configs)
 
 
 def sent(translation):
+    """Returns the sent files' contents by path, except compose.yaml and .gitignore."""
     members = read_archive(packed(translation), Path()).members
-    files = {str(path): each.data for path, each in members.items() if not each.is_folder}
+    files = {str(path): member.data for path, member in members.items() if not member.is_folder}
     return {path: data for path, data in files.items() if path not in ("compose.yaml", ".gitignore")}
 
 
-def said(translation):
+def notice_text(translation):
+    """Returns the notices for the service "web", one per line."""
     return "\n".join(map(str, translation.notices_of(["web"])))
 
 

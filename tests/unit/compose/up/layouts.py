@@ -9,20 +9,20 @@ from tests.builders import a_node
 from tests.unit.compose.up.temporary_projects import translated
 
 
-def laid(**report):
-    """A swarm that has the volume of ./d, and no service."""
+def deployed_folder(**report):
+    """Returns the state of a swarm that has files in the volume of ./d, and no service."""
     return Deployed(
         volumes={"shop_dir-d"}, folders={"shop_dir-d": pb.ProjectFolder(has_files=True, **report)}
     )
 
 
 def deployed_by(translation):
-    """A swarm that runs the translation."""
+    """Returns the state of a swarm after the translation was deployed."""
     stack, node = translation.stack, a_node("a")
     node.description.engine.runtime, node.description.volumes.keeps_folders = "docker", True
     node.description.feature_level, node.description.volumes.is_complete = FEATURE_LEVEL, True
     services = [pb.Service(spec=spec) for spec in stack.services.values()]
-    for reference in (r for each in services for r in each.spec.task_template.container_spec.configs):
+    for reference in (r for service in services for r in service.spec.task_template.container_spec.configs):
         reference.config_id = reference.config_name
     listed = [pb.Config(id=c.name, spec=pb.ConfigSpec(name=c.name, labels=c.labels)) for c in stack.configs]
     data = {config.name: config.data for config in stack.configs}
@@ -34,6 +34,7 @@ def volumes_of(translation, key="web"):
 
 
 def mounting(folder, *volumes, files=None, top="", **given):
+    """Translates a project whose service "web" mounts `volumes`. `top` is more top-level YAML."""
     text = f"services: {{web: {{image: web, volumes: {list(volumes)}}}}}\n{top}"
     return translated(folder, text, files, **given)
 

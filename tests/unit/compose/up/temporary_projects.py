@@ -11,7 +11,7 @@ from swarmlet.compose.up.translation import translate
 
 
 def write(folder, files):
-    """A name that ends with a slash is an empty folder."""
+    """Writes the files into `folder`. A name that ends with a slash becomes an empty folder."""
     for name, content in files.items():
         path = folder / name
         (path if name.endswith("/") else path.parent).mkdir(parents=True, exist_ok=True)
@@ -39,7 +39,7 @@ def an_application(folder, *, variables=None, selected=(), **options):
 
 
 def translated(folder, text, files=None, *, deployed=None, removes_untracked=False, built=(), **given):
-    """The project "shop", whose compose.yaml is `text`."""
+    """Writes and translates the project "shop", whose compose.yaml is `text`."""
     write(folder, {"compose.yaml": text, **(files or {})})
     application = an_application(folder, project_name="shop", **given)
     return translate(application, deployed or Deployed(), removes_untracked=removes_untracked, built=built)

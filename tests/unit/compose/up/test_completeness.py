@@ -64,7 +64,7 @@ def test_submodule_that_is_not_checked_out_is_refused(clone, keys):
 
 
 @pytest.mark.integration
-def test_what_is_not_sent_gets_only_a_notice(clone):
+def test_a_missing_submodule_that_is_not_sent_gets_only_a_notice(clone):
     write(clone, {"site/.dockerignore": "# theme\ntheme\n"})
     unaffected = [
         (BUILD, ""),
@@ -96,7 +96,7 @@ def test_submodule_is_checked_like_the_project(clone, shop):
 
 
 @pytest.mark.parametrize("verb", ["rm", "restore"])
-def test_both_ways_out_of_a_deletion_work_and_touch_no_other_file(shop, monkeypatch, verb):
+def test_both_advised_commands_for_deleted_files_work_and_touch_no_other_file(shop, monkeypatch, verb):
     commit(shop, {"site/pages/[id].js": "1", "site/old/a b": "1", "site/.gitkeep": ""})
     write(shop, {"site/pages/i.js": "edited"})
     for name in ("pages/[id].js", ".gitkeep"):
@@ -163,7 +163,7 @@ def test_checkout_in_which_git_fails_is_refused_if_anything_is_sent(shop, monkey
 
 
 @pytest.mark.integration
-def test_commit_is_missing_until_it_is_merged(shop):
+def test_a_checkout_lacks_the_deployed_commit_until_it_is_merged(shop):
     git(shop.parent, "clone", f"file://{shop}", "mine")
     mine = shop.parent / "mine"
     commit(shop, {"fix": "a colleague's"})
@@ -195,7 +195,7 @@ def test_commit_of_another_branch_is_missing_but_not_one_that_was_amended_or_pic
     assert not lacks_commit(shop, amended)
 
 
-def test_shallow_clone_that_cannot_tell_lacks_no_commit(shop):
+def test_a_shallow_clone_is_not_reported_as_lacking_older_commits(shop):
     first = head_commit(shop)
     commit(shop, {"a": "2"})
     second = head_commit(shop)
@@ -208,7 +208,7 @@ def test_shallow_clone_that_cannot_tell_lacks_no_commit(shop):
     assert not lacks_commit(job, first) and not lacks_commit(job, second)
 
 
-def test_repository_that_only_lies_around_a_project_gives_it_no_commit(shop):
+def test_an_untracked_project_inside_a_repository_has_no_head_commit(shop):
     write(shop, {"untracked/compose.yaml": ""})
 
     assert head_commit(shop / "site") and not head_commit(shop / "untracked")

@@ -12,8 +12,8 @@ from swarmlet.compose.up.sync.stale_files import stale_file_notices
 from swarmlet.runtime.folder_files import path_key
 from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node
-from tests.unit.compose.up.checkouts import SQLITE, clone, packed, said, sent
-from tests.unit.compose.up.layouts import deployed_by, laid, mounting
+from tests.unit.compose.up.checkouts import SQLITE, clone, notice_text, packed, sent
+from tests.unit.compose.up.layouts import deployed_by, deployed_folder, mounting
 from tests.unit.compose.up.temporary_projects import commit, git, write
 
 
@@ -22,7 +22,7 @@ def shop(tmp_path):
     return tmp_path / "shop"
 
 
-def test_builds_and_settings_arrive_but_not_this_computer_s_data(shop):
+def test_untracked_builds_and_settings_are_sent_but_local_data_is_not(shop):
     ignored = ".env\ndist\nvendor\n*.db*\nuploads/*.jpg\nmedia\npg\n"
     commit(shop, {".gitignore": ignored, "main.py": "", "uploads/default.png": "", "seed.sqlite": SQLITE})
     arriving = {".env": "", "dist/static/media/a.png": "", "vendor/geo/data/a.db": SQLITE, "new.py": ""}
@@ -32,7 +32,9 @@ def test_builds_and_settings_arrive_but_not_this_computer_s_data(shop):
 
     assert sent(translation).keys() == {*arriving, "main.py", "uploads/default.png", "seed.sqlite"}
     assert "does not track (.env, compose.yaml, dist/, new.py, vendor/)" in translation.mounts[0]
-    assert "computer's data: app.db, app.db-shm, app.db-wal, media/, pg/, uploads/." in said(translation)
+    assert "computer's data: app.db, app.db-shm, app.db-wal, media/, pg/, uploads/." in notice_text(
+        translation
+    )
 
 
 def test_local_uploads_that_appear_later_change_nothing(shop):
@@ -42,7 +44,7 @@ def test_local_uploads_that_appear_later_change_nothing(shop):
     second = mounting(shop, "./site:/app", deployed=deployed_by(first), files={"site/uploads/test.jpg": ""})
 
     assert packed(second) == packed(first)
-    assert "computer's data: uploads/." in said(second)
+    assert "computer's data: uploads/." in notice_text(second)
 
 
 @pytest.mark.parametrize(("has_git", "line"), [(True, "1 file, sent"), (False, "NOT sent")])
@@ -51,7 +53,7 @@ def test_only_git_can_say_that_a_folder_for_data_has_files_of_the_project(shop, 
 
     translation = mounting(shop, "./red:/data", files={"red/.sessions.json": "{}"})
 
-    assert line in (translation.mounts[0] if has_git else said(translation))
+    assert line in (translation.mounts[0] if has_git else notice_text(translation))
 
 
 def test_without_git_a_likely_data_folder_stays_behind_unless_it_was_sent(shop):
@@ -61,7 +63,7 @@ def test_without_git_a_likely_data_folder_stays_behind_unless_it_was_sent(shop):
     earlier = deployed_by(mounting(shop, ".:/app:ro"))
 
     assert sent(translation).keys() == {"storage/views/.gitignore", "app/storage/s3.py"}
-    assert "storage/, www/uploads/" in said(translation)
+    assert "storage/, www/uploads/" in notice_text(translation)
     assert sent(mounting(shop, ".:/app", deployed=earlier)).keys() == files.keys()
 
 
@@ -87,15 +89,15 @@ def test_a_fresh_clone_removes_what_git_dropped_and_nothing_else(shop, mode):
     pruned = mounting(fresh, f"./d:/d:{mode}", deployed=deployed, removes_untracked=True)
 
     assert sent(translation) == {"code": b"1", "pics/a": b"a", ".env": b"e"}
-    assert "keeping 2 deployed files that this checkout lacks" in said(translation)
-    assert "removing 1 deployed file that this checkout lacks: old" in said(translation)
+    assert "keeping 2 deployed files that this checkout lacks" in notice_text(translation)
+    assert "removing 1 deployed file that this checkout lacks: old" in notice_text(translation)
     assert sent(pruned).keys() == {"code"}
-    assert "removing 3 deployed files that this checkout lacks: .env, old, pics/a" in said(pruned)
+    assert "removing 3 deployed files that this checkout lacks: .env, old, pics/a" in notice_text(pruned)
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("options", "stays"), [((), set()), (("--depth", "1"), {"old"})])
-def test_of_an_archive_without_marks_only_what_the_history_knows_is_removed(shop, options, stays):
+def test_an_older_releases_archive_loses_only_files_that_git_history_shows_as_deleted(shop, options, stays):
     files = {"d/default.png": "", "d/old": "old", "d/uploads/1": "1", "d/config": "first"}
     # As an earlier release has sent it: everything, and without a word of git.
     deployed = deployed_by(mounting(shop, "./d:/d:ro", files=files))
@@ -141,7 +143,7 @@ def test_without_git_nothing_is_removed_unasked_where_tasks_write(shop, mode, re
 
     assert sent(translation).keys() == left
     assert re.search(
-        f"{'keeping' if 'b' in left else 'removing'} .* this checkout lacks: b", said(translation)
+        f"{'keeping' if 'b' in left else 'removing'} .* this checkout lacks: b", notice_text(translation)
     )
 
 
@@ -153,9 +155,11 @@ def test_a_commit_or_another_checkout_alone_changes_nothing(shop):
         assert packed(mounting(folder, "./d:/d", deployed=deployed_by(first))) == packed(first)
 
 
-def test_the_node_learns_what_git_tracks_and_that_the_last_archive_was_not_seen(shop, tmp_path):
+def test_an_archive_after_down_lists_tracked_files_and_starts_a_generation_that_the_next_keeps(
+    shop, tmp_path
+):
     commit(shop, {".gitignore": "b", "d/a": "", "d/b": ""})
-    after_down = mounting(shop, "./d:/d", deployed=laid())
+    after_down = mounting(shop, "./d:/d", deployed=deployed_folder())
     following = mounting(shop, "./d:/d", files={"d/a": "2"}, deployed=deployed_by(after_down))
 
     first, second = (unpack(packed(t), tmp_path / n, None) for t, n in ((after_down, "1"), (following, "2")))
@@ -165,7 +169,7 @@ def test_the_node_learns_what_git_tracks_and_that_the_last_archive_was_not_seen(
 
 
 def test_a_node_that_would_delete_unknown_files_after_down_stops_the_deployment(shop):
-    after_down = replace(laid(), older_holders={"shop_dir-d": "old1"})
+    after_down = replace(deployed_folder(), older_holders={"shop_dir-d": "old1"})
     translation = mounting(shop, "./d:/d", files={"d/a": ""}, deployed=after_down)
     running = replace(deployed_by(translation), older_holders=after_down.older_holders)
 

@@ -1,4 +1,4 @@
-"""Another computer's index is read by its own hash, whatever this computer's git prefers."""
+"""Another computer's git index is read with its own hash algorithm, whatever the local default is."""
 
 import subprocess
 

@@ -10,7 +10,7 @@ from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.data.project_files import DATA_LABEL, PACKED_BYTES_MAX
 from swarmlet.runtime.project_files import unpack
-from tests.unit.compose.up.layouts import container_of, deployed_by, laid, mounting, volumes_of
+from tests.unit.compose.up.layouts import container_of, deployed_by, deployed_folder, mounting, volumes_of
 from tests.unit.compose.up.temporary_projects import translated, write
 
 OLD = Deployed(obstacle="upgrade all managers")
@@ -109,10 +109,10 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
         (
             "./d:/d:ro",
             {"d/a": ""},
-            {"deployed": laid(is_written=True)},
+            {"deployed": deployed_folder(is_written=True)},
             "1 file, sent with the service, into",
         ),
-        ("./d:/d:ro", {"d/a": ""}, {"deployed": laid()}, "1 file, sent"),
+        ("./d:/d:ro", {"d/a": ""}, {"deployed": deployed_folder()}, "1 file, sent"),
         ("./d:/d", {"d/a": ""}, {"top": "x-swarmlet: {data: [d]}"}, "pinned volume shop_dir-d"),
         ("./d:/d", {"d/a": ""}, {"deployed": Deployed(volumes={"shop_dir-d"})}, "shop_dir-d, as it is"),
         ("./d:/d", {"d/a": "", "d/__pycache__/a": ""}, {}, "1 file, sent with the service, into volume"),
@@ -145,7 +145,7 @@ def test_data_and_covered_folders_inside_a_folder_stay_behind(tmp_path):
         ("/srv/d:/d", {}, {}, "the node's own, made if it is missing"),
     ],
 )
-def test_what_becomes_of_a_mount(tmp_path, mount, files, given, line):
+def test_each_kind_of_mount_is_translated_and_described_in_the_summary(tmp_path, mount, files, given, line):
     translation = mounting(tmp_path, mount, files=files, variables={"PWD": str(tmp_path)}, **given)
 
     assert line in "\n".join([translation.mounts[0], *map(str, translation.notices_of(["web"]))])
@@ -195,18 +195,18 @@ def test_a_checkout_without_the_deployed_files_is_refused(tmp_path, mount, files
         mounting(tmp_path / "other", mount, files=files, deployed=deployed, top=top)
 
 
-def test_only_files_that_the_swarm_has_can_be_missing(tmp_path):
+def test_a_missing_folder_is_refused_only_if_it_was_deployed_with_files(tmp_path):
     mounting(tmp_path, "./d:/d:ro", deployed=deployed_by(mounting(tmp_path, "./d:/d:ro")))
 
     with pytest.raises(ComposeError, match="was deployed with files"):
-        mounting(tmp_path, "./d:/d", deployed=laid())
+        mounting(tmp_path, "./d:/d", deployed=deployed_folder())
 
 
-def test_line_of_a_subfolder_that_becomes_data_tells_where_its_files_come_from(tmp_path):
+def test_the_summary_names_the_source_volume_of_a_subfolder_that_becomes_data(tmp_path):
     chosen = "x-swarmlet: {data: [./d/uploads], backup: {cron: '0 3 * * *'}}"
     text = f"services: {{web: {{image: a, volumes: ['./d:/d'], {chosen}}}}}"
 
-    line = translated(tmp_path, text, {"d/a": ""}, deployed=laid(is_written=True)).mounts[1]
+    line = translated(tmp_path, text, {"d/a": ""}, deployed=deployed_folder(is_written=True)).mounts[1]
 
     assert line.endswith("new, with what tasks have written there in shop_dir-d")
 
@@ -354,7 +354,7 @@ def test_a_folder_that_loses_what_tasks_write_is_named_every_time(tmp_path):
     assert str(notice).endswith("is lost when it is replaced. To keep it, upgrade all managers")
 
 
-def test_a_volume_without_a_name_is_said_to_have_its_earlier_data(tmp_path):
+def test_the_summary_says_when_an_anonymous_volume_reuses_earlier_data(tmp_path):
     after_down = Deployed(unnamed={("shop_web", "/cache"): "0123"})
 
     assert mounting(tmp_path, "/cache").mounts[0].endswith("anonymous volume")

@@ -125,7 +125,7 @@ def test_files_move_into_the_subfolder_s_volume_only_once_their_writer_is_stoppe
     assert "new and empty" not in str(joined.mounts)
 
 
-def test_a_mount_that_would_hide_files_in_use_waits_too(tmp_path):
+def test_a_nested_mount_that_would_hide_files_is_deferred_until_their_writer_stops(tmp_path):
     volumes, before = {"app": ["./data:/data", "./data/exports:/data/exports"]}, project(tmp_path, WRITER)
 
     waiting = project(tmp_path, volumes, deployed=swarm(before))
@@ -167,7 +167,7 @@ def test_a_deployed_service_is_not_moved_to_a_subfolder_s_volume_unasked(tmp_pat
 @pytest.mark.parametrize(
     "deploy", [{"mode": "global"}, {"placement": {"constraints": ["node.role==manager"]}}]
 )
-def test_a_service_with_a_place_of_its_own_keeps_it(tmp_path, deploy):
+def test_a_service_with_its_own_placement_does_not_share_the_subfolders_volume(tmp_path, deploy):
     translation = project(tmp_path, SITE, nginx={"deploy": deploy})
 
     assert volumes_of(translation, "nginx") == {} and unshared(translation)
@@ -183,7 +183,7 @@ def test_a_folder_keeps_the_data_of_a_subfolder_that_nobody_mounts_any_more(tmp_
 
 
 @pytest.mark.parametrize("is_empty", [False, True])
-def test_a_project_s_folder_gets_back_a_subfolder_to_which_nobody_has_written(tmp_path, is_empty):
+def test_an_unmounted_subfolders_volume_is_dropped_only_if_it_is_empty(tmp_path, is_empty):
     deployed = swarm(project(tmp_path, SITE))
     inventory = deployed.layout.nodes[0].description.volumes
     inventory.empty.extend(inventory.names if is_empty else ())
@@ -193,7 +193,7 @@ def test_a_project_s_folder_gets_back_a_subfolder_to_which_nobody_has_written(tm
     assert len(second.stack.services["nginx"].task_template.container_spec.mounts) == int(not is_empty)
 
 
-def test_an_upgrade_names_the_image_s_files_once_and_replaces_no_task(tmp_path):
+def test_a_volume_seeded_from_the_image_is_reported_once_and_keeps_its_mount_options(tmp_path):
     def notices(translation):
         return [each.text for each in translation.notices_of(["app"]) if "image's files" in each.text]
 

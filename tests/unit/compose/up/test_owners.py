@@ -1,4 +1,4 @@
-"""The Compose file says who owns what git does not track, and a guess never destroys."""
+"""The Compose file declares untracked paths as project files or data; a guess never deletes data."""
 
 import codecs
 import os
@@ -15,8 +15,8 @@ from swarmlet.compose.up.ownership.proposal import as_lists, as_yaml
 from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.data.project_files import folder_names
-from tests.unit.compose.up.checkouts import SQLITE, clone, packed, said, sent
-from tests.unit.compose.up.layouts import container_of, deployed_by, laid, mounting
+from tests.unit.compose.up.checkouts import SQLITE, clone, notice_text, packed, sent
+from tests.unit.compose.up.layouts import container_of, deployed_by, deployed_folder, mounting
 from tests.unit.compose.up.temporary_projects import commit, write
 
 DAY_NS = 86_400 * 10**9
@@ -71,7 +71,7 @@ def proposed(translation):
         ({"d/a": ""}, {f"d/{number}.o": "" for number in range(11)}, ["./d:/d"], {"files": ["./d/*"]}),
     ],
 )
-def test_the_proposal_can_be_pasted_ends_all_warnings_and_changes_nothing(
+def test_pasting_the_proposed_ownership_lists_ends_the_warnings_and_changes_no_spec(
     shop, tracked, untracked, mounts, lists
 ):
     if tracked is not None:
@@ -81,7 +81,7 @@ def test_the_proposal_can_be_pasted_ends_all_warnings_and_changes_nothing(
 
     pasted = mounting(shop, *mounts, top=as_yaml(lists) if lists else "", deployed=deployed_by(first))
 
-    assert (proposed(pasted), said(pasted)) == ({}, "")
+    assert (proposed(pasted), notice_text(pasted)) == ({}, "")
     assert (pasted.stack.services, pasted.stack.configs) == (first.stack.services, first.stack.configs)
 
 
@@ -92,8 +92,8 @@ def test_the_proposal_holds_in_a_clone_that_lacks_the_untracked_files(shop):
     fresh = mounting(clone(shop), "./d:/d", top=as_yaml(proposed(first)), deployed=deployed_by(first))
 
     assert (fresh.stack.services, packed(fresh)) == (first.stack.services, packed(first))
-    assert "keeping 2 deployed files that this checkout lacks: .env, dist/a" in said(fresh)
-    assert "x-swarmlet.data" not in said(fresh)
+    assert "keeping 2 deployed files that this checkout lacks: .env, dist/a" in notice_text(fresh)
+    assert "x-swarmlet.data" not in notice_text(fresh)
 
 
 def test_a_deployed_file_that_the_clone_lacks_is_listed_as_data_only_by_a_pattern(shop):
@@ -101,9 +101,11 @@ def test_a_deployed_file_that_the_clone_lacks_is_listed_as_data_only_by_a_patter
     first = mounting(shop, "./d:/d", files={"d/users": "ann"})
     fresh, deployed = clone(shop), deployed_by(first)
 
-    assert "below x-swarmlet.data, as in ./d/users*" in said(mounting(fresh, "./d:/d", deployed=deployed))
+    assert "below x-swarmlet.data, as in ./d/users*" in notice_text(
+        mounting(fresh, "./d:/d", deployed=deployed)
+    )
     advised = mounting(fresh, "./d:/d", top="x-swarmlet: {data: [./d/users*]}", deployed=deployed)
-    assert (packed(advised), said(advised)) == (packed(first), "")
+    assert (packed(advised), notice_text(advised)) == (packed(first), "")
     with pytest.raises(ComposeError, match=r"has the deployed file users, .* write \./d/users\*"):
         mounting(fresh, "./d:/d", top="x-swarmlet: {data: [./d/users]}", deployed=deployed)
 
@@ -126,10 +128,10 @@ def test_files_that_appear_in_a_data_volume_are_named_until_they_are_sent_into_i
     pasted = mounting(shop, f"./d:{target}", top=as_yaml(lists), deployed=deployed)
     listed = mounting(shop, f"./d:{target}", top="x-swarmlet: {data: [./d]}", deployed=deployed)
 
-    assert "./d: NOT sent, since the folder is a data volume: index, sub/." in said(late)
+    assert "./d: NOT sent, since the folder is a data volume: index, sub/." in notice_text(late)
     assert proposed(late) == lists
     assert (sent(pasted).keys(), folder_names(container_of(pasted))) == ({"index", "sub/a"}, ["shop_dir-d"])
-    assert [(said(each), proposed(each)) for each in (pasted, listed)] == [("", {})] * 2
+    assert [(notice_text(each), proposed(each)) for each in (pasted, listed)] == [("", {})] * 2
 
 
 def test_a_pattern_says_nothing_about_a_mount_inside_its_folder(shop):
@@ -147,7 +149,7 @@ def test_the_longest_pattern_decides_but_never_over_git(shop):
     translation = mounting(shop, "./d:/d", files=files, top=top)
 
     assert sent(translation).keys() == {"storage/tracked", "storage/seed.db", "uploads/logo"}
-    assert "computer's data: uploads/." in said(translation)
+    assert "computer's data: uploads/." in notice_text(translation)
 
 
 def test_a_pattern_outside_all_mounts_is_refused(shop):
@@ -156,17 +158,17 @@ def test_a_pattern_outside_all_mounts_is_refused(shop):
 
 
 @pytest.mark.parametrize(("key", "left", "is_said"), [("files", {"a"}, True), ("data", {"a", "b"}, False)])
-def test_only_files_lets_a_folder_without_git_lose_a_file(shop, key, left, is_said):
+def test_without_git_a_deleted_file_is_removed_only_if_it_is_listed_under_files(shop, key, left, is_said):
     deployed = deployed_by(mounting(shop, "./d:/d", files={"d/a": "", "d/b": ""}))
     (shop / "d/b").unlink()
 
     translation = mounting(shop, "./d:/d", top=f"x-swarmlet: {{{key}: [./d/*]}}", deployed=deployed)
 
     assert sent(translation).keys() == left
-    assert bool(said(translation)) == is_said
+    assert bool(notice_text(translation)) == is_said
 
 
-def test_a_folder_marker_stays_when_the_laptop_is_tidied(shop):
+def test_a_deployed_marker_folder_is_kept_after_it_is_deleted_locally(shop):
     first = mounting(shop, "./d:/d", files={"d/config": "", "d/Sync/letter": "", "d/Sync/.stfolder/": ""})
     shutil.rmtree(shop / "d/Sync")
 
@@ -178,8 +180,8 @@ def test_a_secret_that_is_left_out_is_named_until_it_is_listed(shop):
     top = "secrets: {db: {file: d/db.txt}}\n"
     first = mounting(shop, "./d:/d", files={"d/db.txt": "hush"}, top=top)
 
-    assert "./d: NOT sent, since they are secrets: db.txt" in said(first)
-    assert not said(mounting(shop, "./d:/d", top=top + as_yaml(proposed(first))))
+    assert "./d: NOT sent, since they are secrets: db.txt" in notice_text(first)
+    assert not notice_text(mounting(shop, "./d:/d", top=top + as_yaml(proposed(first))))
 
 
 @pytest.mark.parametrize("mount", ["./d:/d", "./d:/d:ro", "./d/users:/users", "./d/users:/users:ro"])
@@ -193,16 +195,16 @@ class TestAnUntrackedFile:
     def users(self, translation, mount):
         return sent(translation)["users"] if mount.startswith("./d:") else packed(translation)
 
-    def test_is_held_back_if_it_is_older(self, shop, mount, first):
+    def test_an_untracked_file_older_than_the_deployed_one_is_not_sent(self, shop, mount, first):
         aged(shop / "d/users", "older", days=7)
 
         translation = mounting(shop, mount, deployed=deployed_by(first))
 
         assert translation.stack.configs == first.stack.configs
-        assert "NOT sent, since the deployed files are newer: users." in said(translation)
+        assert "NOT sent, since the deployed files are newer: users." in notice_text(translation)
 
     @pytest.mark.integration
-    def test_replaces_and_is_named_if_it_is_newer_although_others_have_deployed_since(
+    def test_a_newer_untracked_file_is_sent_and_named_despite_a_deployment_in_between(
         self, shop, mount, first
     ):
         aged(shop / "d/users", "deployed", days=0)
@@ -212,18 +214,18 @@ class TestAnUntrackedFile:
         translation = mounting(shop, mount, deployed=deployed_by(between))
 
         assert self.users(translation, mount) == b"newer"
-        assert "users" not in said(between)
-        assert "replacing files that git does not track: users." in said(translation)
+        assert "users" not in notice_text(between)
+        assert "replacing files that git does not track: users." in notice_text(translation)
 
     @pytest.mark.integration
-    def test_is_sent_although_it_is_older_if_it_is_listed(self, shop, mount, first):
+    def test_an_older_untracked_file_is_sent_if_it_is_listed_under_files(self, shop, mount, first):
         aged(shop / "d/users", "older", days=7)
 
         top = "x-swarmlet: {files: [./d/users*]}"
         translation = mounting(shop, mount, top=top, deployed=deployed_by(first))
 
         assert self.users(translation, mount) == b"older"
-        assert "replacing deployed files by OLDER ones: users." in said(translation)
+        assert "replacing deployed files by OLDER ones: users." in notice_text(translation)
 
 
 @pytest.mark.parametrize(("days", "content"), [(0, b"mine"), (1, b"theirs")])
@@ -240,7 +242,7 @@ def test_a_touched_file_is_sent_although_the_other_computer_s_clock_was_ahead(
 
 
 @pytest.mark.parametrize(("stored_ns", "content"), [(time.time_ns, b"deployed"), (lambda: 1, b"unpacked")])
-def test_without_a_recorded_time_only_a_file_that_was_here_before_is_older(shop, stored_ns, content):
+def test_without_a_recorded_time_a_file_is_compared_with_when_its_config_was_stored(shop, stored_ns, content):
     aged(shop / "users", "unpacked", days=7)
     deployed = Deployed(single_files={"users": lambda: b"deployed"})
 
@@ -262,17 +264,17 @@ def test_a_checkout_that_is_behind_removes_nothing_that_the_newer_files_may_need
 def test_files_that_cannot_be_compared_any_more_are_named(shop):
     commit(shop, {"d/code": ""})
 
-    translation = mounting(shop, "./d:/d", files={"d/users": ""}, deployed=laid())
+    translation = mounting(shop, "./d:/d", files={"d/users": ""}, deployed=deployed_folder())
 
-    assert "so these may replace newer ones: users." in said(translation)
+    assert "so these may replace newer ones: users." in notice_text(translation)
 
 
-def test_an_edit_without_git_in_a_read_only_folder_is_routine(shop):
+def test_an_edit_without_git_in_a_read_only_folder_gets_no_notice(shop):
     deployed = deployed_by(mounting(shop, "./d:/d:ro", files={"d/a": "1"}))
 
     translation = mounting(shop, "./d:/d:ro", files={"d/a": "2"}, deployed=deployed)
 
-    assert (said(translation), translation.mounts[0].endswith(", replacing a")) == ("", True)
+    assert (notice_text(translation), translation.mounts[0].endswith(", replacing a")) == ("", True)
 
 
 def test_a_long_list_names_the_folders_around_its_files(shop):

@@ -133,7 +133,7 @@ def test_docker_compose_reads_the_output_of_config_as_it_reads_the_files(tmp_pat
         ({"compose.override.yml": "name: other"}, {"files": ["docker-compose.yml"]}, "my_shop2"),
     ],
 )
-def test_name_of_the_project(tmp_path, files, options, name):
+def test_the_project_name_comes_from_options_files_or_the_folder(tmp_path, files, options, name):
     write(tmp_path / "-My_Shop 2", {"docker-compose.yml": WEB, **files})
 
     assert an_application(tmp_path / "-My_Shop 2", **options).origin.name == name

@@ -15,7 +15,7 @@ def own_cache_and_no_kvm(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def place(tmp_path_factory):
+def lab_directory(tmp_path_factory):
     """The directory of a lab: short, and with characters that mean something to QEMU and ssh."""
     directory = tmp_path_factory.mktemp("vms") / "a, %b"
     yield directory
@@ -31,7 +31,7 @@ def real_qemu():
 
 @pytest.fixture
 def empty_image(real_qemu, tmp_path):
-    """A machine with it runs, and never boots."""
+    """An empty disk image, with which QEMU starts but never boots."""
     image = tmp_path / "empty.qcow2"
     subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", image, "1G"], check=True)
     return image

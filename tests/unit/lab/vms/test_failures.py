@@ -37,26 +37,26 @@ main()
 
 
 @pytest.fixture
-def up(place, empty_image, monkeypatch):
+def up(lab_directory, empty_image, monkeypatch):
     monkeypatch.setattr(create, "_FIRST_SSH_PORT", free_port())
     monkeypatch.setattr(create, "_FIRST_DASHBOARD_PORT", free_port())
 
     def run(error, message, image=empty_image, managers=1):
         with pytest.raises(error, match=message):
-            create.up(place, managers=managers, workers=0, image=str(image), say=print)
-        assert cluster.traces(place) == []
-        assert not place.exists()
+            create.up(lab_directory, managers=managers, workers=0, image=str(image), say=print)
+        assert cluster.traces(lab_directory) == []
+        assert not lab_directory.exists()
 
     return run
 
 
-def test_too_little_memory(up, monkeypatch):
+def test_up_is_refused_with_too_little_memory(up, monkeypatch):
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=2 << 30))
 
     up(FailedPrecondition, "memory for 3 virtual machines: 3.0 GiB needed, 2.0 GiB available", managers=3)
 
 
-def test_a_mac_is_judged_by_all_of_its_memory(monkeypatch):
+def test_the_memory_check_on_a_mac_uses_total_instead_of_available_memory(monkeypatch):
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=8 << 30, available=1 << 30))
     monkeypatch.setattr(resources, "sys", SimpleNamespace(platform="darwin"))
 
@@ -65,18 +65,18 @@ def test_a_mac_is_judged_by_all_of_its_memory(monkeypatch):
         resources.require_memory(3, 2048)
 
 
-def test_too_little_disk_space(up, monkeypatch):
+def test_up_is_refused_with_too_little_disk_space(up, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 30))
 
     up(FailedPrecondition, "disk space in .*: 4.0 GiB needed, 1.0 GiB free")
 
 
-def test_a_file_that_is_no_image(up):
+def test_up_refuses_a_file_that_is_no_qcow2_image(up):
     up(InvalidArgument, "is not a qcow2 image", image=__file__)
 
 
 @pytest.mark.integration
-def test_a_port_that_is_taken_after_the_lab_chose_it(up, monkeypatch):
+def test_up_fails_if_its_chosen_ssh_port_gets_taken(up, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         monkeypatch.setattr(resources, "free_ports", lambda _: iter([port]))
@@ -84,14 +84,14 @@ def test_a_port_that_is_taken_after_the_lab_chose_it(up, monkeypatch):
         up(FailedPrecondition, f"port {port} of 127.0.0.1, which ssh to manager1 needs, is taken")
 
 
-def test_the_demo_begins_only_if_its_port_is_free(place, monkeypatch):
+def test_the_demo_begins_only_if_its_port_is_free(lab_directory, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as other:
         monkeypatch.setattr(example, "PUBLISHED_PORT", other.getsockname()[1])
 
         with pytest.raises(FailedPrecondition, match="which the demo's service needs, is taken"):
-            demo.run(place, image="unused", keep=False)
+            demo.run(lab_directory, image="unused", keep=False)
 
-    assert not place.exists()
+    assert not lab_directory.exists()
 
 
 @pytest.mark.integration
@@ -103,7 +103,7 @@ def test_a_qemu_that_ends_is_quoted(up, monkeypatch):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("has_proc", [True, False], ids=["Linux", "as on a Mac"])
-def test_an_image_that_does_not_boot(up, monkeypatch, has_proc):
+def test_up_times_out_and_kills_qemu_if_the_image_does_not_boot(up, monkeypatch, has_proc):
     monkeypatch.setattr(processes, "HAS_PROC", has_proc)
     monkeypatch.setattr(machine, "_TIMEOUT_SECONDS", 0.2)
 
@@ -115,8 +115,8 @@ def test_an_image_that_does_not_boot(up, monkeypatch, has_proc):
 
 
 @pytest.mark.integration
-async def test_a_machine_can_be_powered_on_right_after_a_kill(place, real_qemu, empty_image):
-    plan = create._plan(place, managers=1, workers=0)
+async def test_a_machine_can_be_powered_on_right_after_a_kill(lab_directory, real_qemu, empty_image):
+    plan = create._plan(lab_directory, managers=1, workers=0)
     plan.nodes[0].ssh_port = free_port()
     lab = VmLab(plan)
     one = lab.machine("manager1")
@@ -134,8 +134,8 @@ async def test_a_machine_can_be_powered_on_right_after_a_kill(place, real_qemu, 
         assert not one.pids() and resources.is_free(one.node.ssh_port)
 
 
-def test_the_node_of_a_join_that_timed_out_is_removed_before_the_next_attempt(place, monkeypatch):
-    plan = create._plan(place, managers=3, workers=0)
+def test_the_node_of_a_join_that_timed_out_is_removed_before_the_next_attempt(lab_directory, monkeypatch):
+    plan = create._plan(lab_directory, managers=3, workers=0)
     plan.emulated = True
     lab, commands, statuses = VmLab(plan), [], iter([1, 0, 0, 0])
     setup = create._Setup(lab, None, print)
@@ -164,8 +164,8 @@ def test_the_node_of_a_join_that_timed_out_is_removed_before_the_next_attempt(pl
 
 
 @pytest.mark.parametrize(("emulated", "flags"), [(True, "--timeout 5m "), (False, "")])
-def test_the_labs_own_commands_wait_longer_for_emulated_machines(place, monkeypatch, emulated, flags):
-    plan = create._plan(place, managers=1, workers=0)
+def test_the_labs_own_commands_wait_longer_for_emulated_machines(lab_directory, monkeypatch, emulated, flags):
+    plan = create._plan(lab_directory, managers=1, workers=0)
     plan.emulated = emulated
     lab, guest, screen = VmLab(plan), AsyncMock(disk=Mock(), destination="root@guest"), Mock()
     monkeypatch.setattr(cluster, "program", lambda: ["echo"])
@@ -185,31 +185,33 @@ def test_the_labs_own_commands_wait_longer_for_emulated_machines(place, monkeypa
     screen.output.assert_called_once_with(f"{flags}node ls")
 
 
-def lab_up(place, image):
-    words = ["lab", "up", "--vms", "--managers=1", "--memory=512m", f"--image={image}", f"--dir={place}"]
+def lab_up(directory, image):
+    words = ["lab", "up", "--vms", "--managers=1", "--memory=512m", f"--image={image}", f"--dir={directory}"]
     return [sys.executable, "-c", ANNOUNCING_LAB, *words]
 
 
 @pytest.mark.integration
-def test_a_terminal_is_asked_before_emulation(place, empty_image):
+def test_a_terminal_is_asked_before_emulation(lab_directory, empty_image):
     keyboard, terminal = pty.openpty()
     os.write(keyboard, b"\n")
 
-    status = subprocess.call(lab_up(place, empty_image), stdin=terminal, stdout=terminal, stderr=terminal)
+    status = subprocess.call(
+        lab_up(lab_directory, empty_image), stdin=terminal, stdout=terminal, stderr=terminal
+    )
 
     os.close(terminal)
     with os.fdopen(keyboard, "rb", buffering=0) as screen:
         assert b"about half an hour. Go on?" in screen.read(4096)
-    assert status == 1 and not place.exists()
+    assert status == 1 and not lab_directory.exists()
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)])
-def test_ctrl_c_or_sigterm_while_a_machine_boots(place, empty_image, send, number):
+def test_ctrl_c_or_sigterm_during_boot_leaves_no_machine_running(lab_directory, empty_image, send, number):
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen(lab_up(place, empty_image), start_new_session=True, **pipes) as lab:
+    with subprocess.Popen(lab_up(lab_directory, empty_image), start_new_session=True, **pipes) as lab:
         assert lab.stdout.readline() == "booting\n", lab.stderr.read()
-        (pid,) = VmLab(layout.load(place)).machine("manager1").pids()
+        (pid,) = VmLab(layout.load(lab_directory)).machine("manager1").pids()
         # It is empty for a moment while the kernel loads the program.
         while not (command := psutil.Process(pid).cmdline()):
             pass
@@ -220,4 +222,4 @@ def test_ctrl_c_or_sigterm_while_a_machine_boots(place, empty_image, send, numbe
     assert lab.returncode == 130
     assert said[0].startswith("The machines are emulated")
     assert said[-1] == "Interrupted. No machine is left running."
-    assert cluster.traces(place) == []
+    assert cluster.traces(lab_directory) == []

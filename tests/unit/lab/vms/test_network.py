@@ -1,4 +1,4 @@
-"""The switch between machines, and the way from the host to published ports."""
+"""The switch between machines, and the forwarding of host ports to published ports."""
 
 import asyncio
 import contextlib
@@ -47,16 +47,16 @@ MARKS = itertools.count()
 
 
 @pytest.fixture
-def plan(real_qemu, place):
+def plan(real_qemu, lab_directory):
     """Of a lab whose switch runs."""
-    made = layout.plan(place, managers=3, workers=0, runtime="docker", network=switch.NETWORK)
-    for directory in (pidfiles.directory(place), *(node.directory for node in made.nodes)):
+    made = layout.plan(lab_directory, managers=3, workers=0, runtime="docker", network=switch.NETWORK)
+    for directory in (pidfiles.directory(lab_directory), *(node.directory for node in made.nodes)):
         directory.mkdir(parents=True)
     switch.Switch(made).start(real_qemu)
     return made
 
 
-def test_a_machine_that_has_spoken_alone_is_heard_by_those_that_boot_later(plan):
+def test_a_machine_that_sent_frames_while_alone_reaches_those_that_boot_later(plan):
     hub = switch.Switch(plan)
     one = Wire(hub.plug(plan.nodes[0]))
     one.send("alone")

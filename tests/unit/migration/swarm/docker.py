@@ -23,12 +23,14 @@ def a_docker_node(name, role="manager", state="ready", **labels):
 
 
 def a_docker_service(name, *mounts, replicas=1, **placement):
-    """A mount is a volume's name, a path, or Docker's JSON."""
+    """Builds a service's JSON. Each mount is a volume's name, a path, or Docker's JSON."""
     mounts = [
-        {"Type": "bind" if each[0] == "/" else "volume", "Source": each} if isinstance(each, str) else each
-        for each in mounts
+        {"Type": "bind" if mount[0] == "/" else "volume", "Source": mount}
+        if isinstance(mount, str)
+        else mount
+        for mount in mounts
     ]
-    container = {"Image": "app:1", "Mounts": [{"Target": f"/{n}", **each} for n, each in enumerate(mounts)]}
+    container = {"Image": "app:1", "Mounts": [{"Target": f"/{n}", **mount} for n, mount in enumerate(mounts)]}
     return {
         "ID": name,
         "Version": {"Index": 1},
@@ -56,16 +58,16 @@ def a_docker_swarm(nodes, services, tasks):
 
 
 class Docker:
-    """Host `hostN` has the address 10.0.0.N. `changed` is called after every change."""
+    """Fakes the engines of a swarm. `hostN` is at 10.0.0.N, and `changed` is called after every change."""
 
     def __init__(self, swarm, monkeypatch, changed):
         self.swarm, self._changed = swarm, changed
         self.members = {node["Description"]["Hostname"] for node in swarm.nodes}
         self.files = {}
         self.answers = {}
-        """By host and path, what an engine says of its images, volumes and containers."""
+        """The responses about images, volumes and containers, by host and path."""
         self.starts = []
-        """The services and hosts of the tasks that Docker has rescheduled."""
+        """The service id of each task that Docker has rescheduled."""
         for name in ("request", "shell", "read_file", "write_file", "remove_files"):
             method = getattr(self, f"_{name}")
             monkeypatch.setattr(Engine, name, lambda e, *args, call=method: call(_hostname(e), *args))
@@ -98,7 +100,7 @@ class Docker:
         kind, *rest = path.split("/")[1:]
         if not rest:
             return deepcopy(getattr(self.swarm, kind))
-        found = next(each for each in getattr(self.swarm, kind) if each["ID"] == rest[0])
+        found = next(stored for stored in getattr(self.swarm, kind) if stored["ID"] == rest[0])
         if method == "GET":
             return deepcopy(found)
         found["Spec"] = body

@@ -87,7 +87,7 @@ def test_data_that_cannot_be_claimed_holds_its_service_and_keeps_it_on_its_hosts
 @pytest.mark.parametrize(
     "mount", ["/var/run/docker.sock", "/", {"Type": "bind", "Source": "/etc/app", "ReadOnly": True}]
 )
-def test_a_service_that_only_looks_at_its_host_does_not_wait(mount):
+def test_a_service_whose_host_mount_holds_no_data_waits_for_no_host(mount):
     assert plan_of(a_docker_service("db", mount), "a").hosts == {}
 
 
@@ -129,7 +129,7 @@ def test_a_service_whose_tasks_have_completed_does_not_run_again():
     assert plan.specs.services[0].mode.replicated.replicas == 0 and "gets 0 replicas" in plan.changes[0]
 
 
-def test_what_the_swarm_would_refuse_is_known_without_one():
+def test_the_plan_finds_invalid_objects_without_contacting_a_swarm():
     swarm = a_docker_swarm(
         [], [a_docker_service("db", Preferences=[{"Spread": {"SpreadDescriptor": "x"}}])], []
     )

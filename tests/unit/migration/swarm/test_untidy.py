@@ -1,4 +1,4 @@
-"""What holds the data of an untidy Docker swarm, and what the move refuses."""
+"""Migration of a Docker swarm in unusual states: services stay with their data, or it is refused."""
 
 # ruff: noqa: F811
 from unittest.mock import Mock
@@ -42,7 +42,7 @@ def add(docker, service, *hosts):
 
 
 @pytest.mark.parametrize("mode", [{"Replicated": {"Replicas": 1}}, {"Global": {}}])
-def test_a_role_does_not_hold_a_service_with_its_data(mode):
+def test_a_service_with_data_gets_a_hostname_constraint_despite_its_role_constraint(mode):
     service = a_docker_service("db", "/srv/db", Constraints=MANAGER)
     service["Spec"]["Mode"] = mode
 
@@ -146,7 +146,7 @@ def test_files_in_a_volume_without_a_name_stay_behind_only_if_that_is_allowed(se
     assert f"stay in volume {HEX}" in succeed(servers, f"{MOVE}1 --allow-data-loss")
 
 
-def test_a_host_that_went_back_to_docker_is_not_to_be_renamed(servers, docker):
+def test_import_advises_removing_the_down_node_of_a_host_that_returned_to_docker(servers, docker):
     servers.node(8, name="host1", is_down=True)
 
     assert 'run "swarmlet node rm host1"' in servers.run(IMPORT).output
@@ -185,7 +185,7 @@ PATH = "volumes: ['/srv/db:/0']"
         ({"mount": "s_v"}, "volumes: ['w:/0']", "mount volume s_v at /0", "volumes: ['v:/0']"),
     ],
 )
-def test_an_old_file_is_refused_with_the_edit_that_it_needs(
+def test_a_stack_file_that_would_undo_the_import_is_refused_with_the_edit_it_needs(
     servers, docker, tmp_path, service, old, edit, new
 ):
     settings = dict(service)
@@ -212,7 +212,9 @@ def test_an_old_file_is_refused_with_the_edit_that_it_needs(
     assert "the file would undo" in deploy(old).output
 
 
-def test_a_file_does_not_end_the_wait_for_a_host_but_an_update_may_end_a_hold(servers, docker, tmp_path):
+def test_a_deploy_is_refused_until_the_host_has_moved_and_the_hold_label_is_removed(
+    servers, docker, tmp_path
+):
     add(docker, a_docker_service("s_db", "/srv/db"), "host1")
     (tmp_path / "s.yml").write_text(f"services: {{db: {{image: 'app:1', {PATH}}}}}")
     deploy = f"stack deploy -d --resolve-image never -c {tmp_path}/s.yml s"
@@ -282,7 +284,7 @@ def test_the_last_move_says_if_the_swarm_has_two_managers(servers, docker, roles
 
 
 @pytest.mark.integration
-def test_the_ways_to_an_intended_change_of_a_mount_keep_the_hold(servers, docker, tmp_path):
+def test_an_intended_mount_change_is_accepted_and_the_new_mount_is_then_guarded(servers, docker, tmp_path):
     add(docker, a_docker_service("s_db", "s_v"), "host1")
     for line in (IMPORT, MOVE + "1", MOVE + "2", MOVE + "3"):
         succeed(servers, line)

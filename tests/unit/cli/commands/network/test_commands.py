@@ -70,7 +70,7 @@ def test_create_takes_several_subnets_in_one_flag(daemon: FakeDaemon) -> None:
     ]
 
 
-def test_create_leaves_it_to_the_cluster_which_drivers_there_are(daemon: FakeDaemon) -> None:
+def test_create_sends_unknown_drivers_without_validating_them(daemon: FakeDaemon) -> None:
     daemon.run(
         *("network", "create", "--driver", "other", "--scope", "local", "--ingress", "--ipv4"),
         *("--ipam-driver", "mine", "--ipam-opt", "a=b", "front"),
@@ -196,7 +196,7 @@ def test_inspect_takes_a_template_and_shows_what_it_finds(networked: FakeDaemon)
     assert networked.run("network", "inspect", "-f", "{{.Name}}", "missing").stdout == "\n"
 
 
-def test_verbose_inspect_shows_who_is_on_the_network(networked: FakeDaemon) -> None:
+def test_verbose_inspect_lists_the_services_and_tasks_on_the_network(networked: FakeDaemon) -> None:
     web = service()
     web.endpoint.virtual_ips.add(network_id=NETWORK_ID, addr="10.0.1.2/24")
     networked.services = {SERVICE_ID: web}
@@ -228,7 +228,7 @@ def test_rm_prints_what_it_removed_and_goes_on_after_a_refusal(networked: FakeDa
     assert [r.network_id for r in networked.asked(pb.RemoveNetworkRequest)] == ["front", "back"]
 
 
-def test_rm_can_leave_alone_what_is_not_there(networked: FakeDaemon) -> None:
+def test_rm_with_force_ignores_a_missing_network(networked: FakeDaemon) -> None:
     networked.fail("RemoveNetwork", (grpc.StatusCode.NOT_FOUND, "network x not found"))
 
     result = networked.run("network", "rm", "-f", "x")
@@ -271,7 +271,7 @@ def test_a_service_is_shown_with_the_names_of_its_networks(networked: FakeDaemon
     assert "Networks: front gone" in result.stdout
 
 
-def test_init_says_where_networks_get_their_addresses(daemon: FakeDaemon) -> None:
+def test_init_sends_the_address_pools_and_the_data_path_port(daemon: FakeDaemon) -> None:
     pools = ["--default-addr-pool", "10.20.0.0/16,10.30.0.0/16", "--default-addr-pool", "10.40.0.0/16"]
     daemon.run("swarm", "init", *pools, "--default-addr-pool-mask-length", "26", "--data-path-port", "7789")
 
@@ -353,7 +353,7 @@ def test_diagnose_prints_everything_for_programs(networked: FakeDaemon) -> None:
     assert shown["nodes"][0]["report"]["balancer"] == "nftables"
 
 
-def test_diagnose_without_an_end_is_no_good_news(networked: FakeDaemon) -> None:
+def test_diagnose_fails_if_the_response_stream_is_incomplete(networked: FakeDaemon) -> None:
     networked.diagnosis = diagnosis()[:-1]
 
     result = networked.run("network", "diagnose")

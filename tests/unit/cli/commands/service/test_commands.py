@@ -36,7 +36,7 @@ def listed(daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.integration
-def test_create_prints_the_id_and_the_way_to_convergence(daemon: FakeDaemon) -> None:
+def test_create_prints_the_id_and_the_progress_until_convergence(daemon: FakeDaemon) -> None:
     created = service()
     starting = tasks_in(pb.TASK_STATE_STARTING, (1, 2, 3))
     daemon.watch = [
@@ -120,7 +120,7 @@ main()
     assert (done.returncode, done.stdout, done.stderr.strip()) == (130, "", "")
 
 
-def test_a_daemon_that_is_lost_while_one_waits_is_told_as_that(daemon: FakeDaemon) -> None:
+def test_losing_the_daemon_during_a_wait_reports_a_lost_connection(daemon: FakeDaemon) -> None:
     daemon.watch = [seen(service(replicas=1), snapshot=True)]
     daemon.ends_in_stream = True
 
@@ -135,7 +135,7 @@ def test_a_daemon_that_is_lost_while_one_waits_is_told_as_that(daemon: FakeDaemo
 
 
 @pytest.mark.integration
-def test_a_manager_that_has_lost_the_others_is_not_waited_for(
+def test_a_wait_fails_if_the_manager_has_no_leader(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(progress, "SILENCE_SECONDS", 0.0)
@@ -210,7 +210,7 @@ def test_a_cluster_without_a_leader_is_given_up_after_the_timeout(daemon: FakeDa
     assert result.stderr == "Error response from daemon: the swarm has no leader\n"
 
 
-def test_update_starts_again_when_somebody_else_wrote_in_between(daemon: FakeDaemon) -> None:
+def test_an_update_is_retried_after_a_version_conflict(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
     daemon.fail("UpdateService", (grpc.StatusCode.ABORTED, "update out of sequence"))
 
@@ -221,7 +221,7 @@ def test_update_starts_again_when_somebody_else_wrote_in_between(daemon: FakeDae
 
 
 @pytest.mark.integration
-def test_scale_waits_for_what_it_changed_itself(daemon: FakeDaemon) -> None:
+def test_scale_ignores_watch_events_from_before_its_own_change(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service(replicas=1, version=5)
     stale = seen(service(replicas=1, version=5), task(1), snapshot=True)
     daemon.watch = [stale, seen(service(replicas=2, version=6)), seen(task(2))]
@@ -237,7 +237,7 @@ def test_scale_waits_for_what_it_changed_itself(daemon: FakeDaemon) -> None:
     )
 
 
-def test_scale_tells_every_mistake_and_does_the_rest(daemon: FakeDaemon) -> None:
+def test_scale_reports_each_bad_argument_and_applies_the_valid_ones(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
 
     result = daemon.run("service", "scale", "-d", "web=x", "nope=1", "web=2")
@@ -521,7 +521,7 @@ def test_pretty_inspect_is_laid_out_as_dockers(daemon: FakeDaemon) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("words", [("service", "rollback"), ("service", "update", "--rollback")])
-def test_rollback_waits_with_as_many_words_as_are_wanted(daemon: FakeDaemon, words: tuple[str, ...]) -> None:
+def test_rollback_honours_detach_and_quiet(daemon: FakeDaemon, words: tuple[str, ...]) -> None:
     daemon.services[SERVICE_ID] = service(replicas=1)
     daemon.watch = [seen(service(replicas=1, version=9), task(1), snapshot=True)]
 

@@ -29,7 +29,7 @@ def changed(daemon: FakeDaemon, spec: pb.ServiceSpec, *args: str) -> dict[str, A
     return to_docker(daemon.asked(pb.UpdateServiceRequest)[-1].spec)
 
 
-def test_plain_service_is_sent_with_dockers_empty_parts(daemon: FakeDaemon) -> None:
+def test_a_minimal_spec_has_the_same_empty_sections_as_dockers(daemon: FakeDaemon) -> None:
     assert sent(daemon, "--name", "web", "nginx") == {
         "Name": "web",
         "Labels": {},
@@ -44,7 +44,7 @@ def test_plain_service_is_sent_with_dockers_empty_parts(daemon: FakeDaemon) -> N
     }
 
 
-def test_flags_of_the_rollout_and_the_restarts(daemon: FakeDaemon) -> None:
+def test_update_and_restart_flags_reach_the_spec(daemon: FakeDaemon) -> None:
     spec = sent(
         daemon,
         *("--update-parallelism", "2", "--update-delay", "1s", "--update-order", "start-first"),
@@ -84,7 +84,7 @@ def test_flags_of_the_rollout_and_the_restarts(daemon: FakeDaemon) -> None:
     }
 
 
-def test_flags_of_the_container(daemon: FakeDaemon) -> None:
+def test_container_flags_reach_the_spec(daemon: FakeDaemon) -> None:
     daemon.secrets = [a_secret("key", id="k1")]
     spec = sent(
         daemon,
@@ -149,7 +149,7 @@ def test_flags_of_the_container(daemon: FakeDaemon) -> None:
     }
 
 
-def test_a_published_port_names_its_address_and_whom_the_server_sees(daemon: FakeDaemon) -> None:
+def test_publish_accepts_a_host_ip_and_a_source_address_mode(daemon: FakeDaemon) -> None:
     spec = sent(
         daemon,
         *("-p", "published=8080,target=80,source=preserve,host_ip=192.0.2.1"),
@@ -176,7 +176,7 @@ def test_a_published_port_names_its_address_and_whom_the_server_sees(daemon: Fak
     ]
 
 
-def test_flags_of_placement_resources_ports_and_networks(daemon: FakeDaemon) -> None:
+def test_placement_resource_port_and_network_flags_reach_the_spec(daemon: FakeDaemon) -> None:
     spec = sent(
         daemon,
         *("--replicas", "3", "-p", "8080:80", "-p", "published=53,target=53,protocol=udp,mode=host"),
@@ -447,7 +447,7 @@ def test_rollback_goes_with_no_other_flag(daemon: FakeDaemon, other: str) -> Non
     assert daemon.asked(pb.UpdateServiceRequest)[0].rollback == "previous"
 
 
-def test_power_over_the_host_is_asked_for_as_with_docker_run(daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_privilege_and_device_flags_work_as_in_docker_run(daemon: FakeDaemon, tmp_path: Path) -> None:
     profile = tmp_path / "profile.json"
     profile.write_text('{"defaultAction": "SCMP_ACT_ALLOW"}')
 
@@ -488,7 +488,7 @@ def test_an_update_limits_swap(daemon: FakeDaemon) -> None:
     assert (resources["SwapBytes"], resources["MemorySwappiness"]) == (64 << 20, 10)
 
 
-def test_power_over_the_host_is_given_back(daemon: FakeDaemon) -> None:
+def test_an_update_removes_privileges_and_devices(daemon: FakeDaemon) -> None:
     spec = service().spec
     privileges = spec.task_template.container_spec.privileges
     privileges.privileged = privileges.no_new_privileges = True
@@ -521,14 +521,16 @@ def test_power_over_the_host_is_given_back(daemon: FakeDaemon) -> None:
         ("--security-opt", "seccomp=/no/such", "opening seccomp profile (/no/such) failed: No such file"),
     ],
 )
-def test_power_that_does_not_exist_is_refused(daemon: FakeDaemon, flag: str, value: str, text: str) -> None:
+def test_invalid_values_of_privilege_flags_are_refused(
+    daemon: FakeDaemon, flag: str, value: str, text: str
+) -> None:
     result = daemon.run("service", "create", flag, value, "nginx")
 
     assert result.exit_code != 0
     assert text in result.output
 
 
-def test_an_update_changes_what_dockers_client_leaves_alone(daemon: FakeDaemon) -> None:
+def test_an_update_applies_max_concurrent_and_health_start_interval(daemon: FakeDaemon) -> None:
     spec = service().spec
     spec.mode.replicated_job.total_completions = 5
 
@@ -538,7 +540,7 @@ def test_an_update_changes_what_dockers_client_leaves_alone(daemon: FakeDaemon) 
     assert left["TaskTemplate"]["ContainerSpec"]["Healthcheck"]["StartInterval"] == 1_000_000_000
 
 
-def test_platforms_of_the_image_before_do_not_hold_for_the_next(daemon: FakeDaemon) -> None:
+def test_a_new_image_clears_the_platforms_of_the_old_one(daemon: FakeDaemon) -> None:
     spec = service().spec
     spec.task_template.placement.platforms.add(os="linux", architecture="arm64")
 
@@ -559,7 +561,7 @@ def test_autoscale_is_given_with_its_bounds_and_taken_away(daemon: FakeDaemon) -
     assert (mode.replicas, mode.HasField("autoscale")) == (2, False)
 
 
-def test_autoscale_may_have_a_pace_of_its_own(daemon: FakeDaemon) -> None:
+def test_autoscale_accepts_an_interval_and_a_window(daemon: FakeDaemon) -> None:
     bounds = "min=2,max=10,cpu=70,interval=5s,window=1m"
     daemon.run("service", "create", "-d", "--autoscale", bounds, "nginx")
 
@@ -575,7 +577,7 @@ def test_autoscale_needs_all_of_its_fields(daemon: FakeDaemon) -> None:
     assert "write min=2,max=10,cpu=70 or off" in refused.stderr
 
 
-def test_pinning_is_given_and_refused_for_one_service(daemon: FakeDaemon) -> None:
+def test_volume_pinning_can_be_turned_on_and_off_per_service(daemon: FakeDaemon) -> None:
     spec = sent(daemon, "--pin-volumes", "--sticky-wait", "1m", "nginx:1")
     assert spec["TaskTemplate"]["Placement"] == {"PinVolumes": True, "StickyWait": 60_000_000_000}
 
@@ -585,7 +587,7 @@ def test_pinning_is_given_and_refused_for_one_service(daemon: FakeDaemon) -> Non
     assert spec["TaskTemplate"]["Placement"] == {"PinVolumes": False, "StickyWait": 0}
 
 
-def test_delays_that_grow_and_sticky_volumes_are_given_and_taken_back(daemon: FakeDaemon) -> None:
+def test_restart_max_delay_and_sticky_volumes_can_be_set_and_unset(daemon: FakeDaemon) -> None:
     spec = sent(daemon, "--restart-max-delay", "5m", "--sticky-volumes", "nginx:1")
     assert spec["TaskTemplate"]["RestartPolicy"]["MaxDelay"] == 300_000_000_000
     assert spec["TaskTemplate"]["Placement"] == {"StickyVolumes": True}

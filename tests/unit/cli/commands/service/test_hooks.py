@@ -35,9 +35,7 @@ def services(cluster):
 
 
 @pytest.mark.parametrize(("service", "host"), [("shop", "shop.example.com"), ("job", "blog.example.com")])
-def test_a_hook_is_under_a_name_with_a_valid_certificate_and_its_services_own_if_possible(
-    cluster, service, host
-):
+def test_a_hook_url_uses_a_host_with_a_valid_certificate_and_prefers_the_services_own(cluster, service, host):
     result = cluster.run("service", "hook", "create", service)
 
     assert result.stdout.startswith(f"https://{host}/.well-known/swarmlet/hooks/")

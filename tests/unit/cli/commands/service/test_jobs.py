@@ -97,7 +97,7 @@ def test_flags_of_other_modes_are_refused(daemon: FakeDaemon, args: Sequence[str
     assert (result.exit_code, result.stderr) == (1, f"{text}\n")
 
 
-def test_there_is_nothing_to_roll_in_a_job(daemon: FakeDaemon) -> None:
+def test_rollback_flags_are_refused_for_a_job(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = a_job()
 
     result = daemon.run("service", "update", "--rollback-delay", "1s", "job")
@@ -158,7 +158,7 @@ def test_a_job_is_waited_for_until_all_has_completed() -> None:
     )
 
 
-def test_work_that_a_lost_node_may_still_do_is_not_waited_for_once_it_is_done_elsewhere() -> None:
+def test_a_job_wait_ignores_a_lost_task_whose_replacement_has_completed() -> None:
     watched = Watched()
     lost = a_task(1, pb.TASK_STATE_RUNNING)
     lost.id = "lost"
@@ -167,7 +167,7 @@ def test_work_that_a_lost_node_may_still_do_is_not_waited_for_once_it_is_done_el
     assert watched.see(a_job(1), lost, a_task(1, pb.TASK_STATE_COMPLETE))
 
 
-def test_a_job_that_gave_up_is_told_once_nothing_is_at_work() -> None:
+def test_a_failed_job_is_reported_only_after_its_other_tasks_have_ended() -> None:
     watched = Watched()
     failed = a_task(1, pb.TASK_STATE_FAILED, err="task: non-zero exit (3)")
     failed.spec.restart_policy.condition = pb.RESTART_CONDITION_NONE

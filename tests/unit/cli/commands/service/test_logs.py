@@ -128,7 +128,7 @@ def test_lines_that_came_before_an_error_are_shown() -> None:
         next(shown)
 
 
-def test_logs_of_a_slot_are_asked_for_as_they_were_named(daemon: FakeDaemon) -> None:
+def test_a_slot_reference_is_sent_to_the_daemon_unchanged(daemon: FakeDaemon) -> None:
     daemon.services[SERVICE_ID] = service()
 
     result = daemon.run("service", "logs", "web.2")
@@ -137,7 +137,7 @@ def test_logs_of_a_slot_are_asked_for_as_they_were_named(daemon: FakeDaemon) -> 
     assert daemon.asked(pb.ServiceLogsRequest)[0].reference == "web.2"
 
 
-def test_logs_of_nothing(daemon: FakeDaemon) -> None:
+def test_logs_of_an_unknown_service_fail(daemon: FakeDaemon) -> None:
     result = daemon.run("service", "logs", "nope")
 
     assert (result.exit_code, result.stderr) == (1, "no such task or service: nope\n")

@@ -1,4 +1,4 @@
-"""`service update --publish-rm`: the ports that are meant go, and no others."""
+"""`service update --publish-rm` removes exactly the named ports."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def references(service):
         (b"{{.X}}", "{{.X}}"),
     ],
 )
-def test_a_value_loses_only_what_editors_add(data, value):
+def test_a_secret_value_loses_only_its_byte_order_mark_and_last_line_ending(data, value):
     assert variable_value(pb.SecretReference(env=["A"]), data) == value
 
 

@@ -21,7 +21,7 @@ ENVIRONMENT = {"KEY": "hidden"}
 
 
 def deploy(cluster: Cluster, text: str = SHOP, *flags: str, fails: bool = False) -> str:
-    """What the command said, errors included."""
+    """Deploys `text` as the stack "shop", and returns the output, errors included."""
     result = cluster.run("stack", "deploy", *flags, "-c", "-", "shop", input=text, env=ENVIRONMENT)
     assert (result.exit_code != 0) == fails, result.output
     return result.output

@@ -1,4 +1,4 @@
-"""A stack that the cluster will not take is refused before anything of it is made."""
+"""An invalid stack is refused before any of its objects is created."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_conflicts_with_objects_outside_the_stack_are_found_first(cluster, comma
     assert cluster.versions() == before
 
 
-def test_a_service_that_changes_its_mode_is_told_before_others_are_updated(cluster: Cluster) -> None:
+def test_a_mode_change_is_refused_before_any_service_is_updated(cluster: Cluster) -> None:
     text = "services: {app: {image: %s}, web: {image: a, deploy: {mode: %s}}}"
     deploy(cluster, text % ("a", "replicated"))
     before = cluster.versions()
@@ -95,7 +95,7 @@ def test_a_service_that_changes_its_mode_is_told_before_others_are_updated(clust
 
 @pytest.mark.integration
 @pytest.mark.parametrize("needs", ["", ", depends_on: {db: {condition: service_healthy}}"])
-def test_a_port_passes_from_one_service_to_another(cluster: Cluster, needs: str) -> None:
+def test_a_published_port_can_move_to_another_service_in_one_deployment(cluster: Cluster, needs: str) -> None:
     """As when a proxy is put before a service."""
     text = "services: {db: {image: a}, web: {image: a%s%s}%s}"
     deploy(cluster, text % (needs, ", ports: ['80:80']", ""))
@@ -105,7 +105,7 @@ def test_a_port_passes_from_one_service_to_another(cluster: Cluster, needs: str)
     assert [p.published_port for p in cluster.service("shop_proxy").spec.endpoint_spec.ports] == [80]
 
 
-def test_a_port_passes_to_a_service_that_its_holder_depends_on(cluster: Cluster) -> None:
+def test_a_published_port_can_move_from_a_service_to_its_dependency(cluster: Cluster) -> None:
     """As when a proxy is taken away: neither service may wait for the other."""
     text = (
         "services: {web: {image: a%s}, proxy: {image: a%s, depends_on: {web: {condition: service_healthy}}}}"
@@ -117,7 +117,7 @@ def test_a_port_passes_to_a_service_that_its_holder_depends_on(cluster: Cluster)
     assert [p.published_port for p in cluster.service("shop_web").spec.endpoint_spec.ports] == [80]
 
 
-def test_a_stack_whose_name_no_service_can_have_is_told_as_that(cluster: Cluster) -> None:
+def test_a_stack_name_that_is_no_dns_label_is_refused(cluster: Cluster) -> None:
     result = cluster.run("stack", "deploy", "-c", "-", "shop.v2", input=GOOD + OWN)
 
     assert result.exit_code == 1

@@ -178,7 +178,7 @@ def test_an_interrupted_deploy_names_what_it_has_not_deployed(
 
 
 @pytest.mark.integration
-def test_a_service_that_hangs_hides_none_of_the_others(cluster: Cluster) -> None:
+def test_a_stuck_service_does_not_hide_the_results_of_the_others(cluster: Cluster) -> None:
     services = "\n".join(f"  {name}: {{image: 'x:1'}}" for name in "abcd")
     cluster.stuck.update(("shop_a", "shop_d"))
     cluster.failing.add("shop_b")
@@ -234,7 +234,7 @@ def test_changed_labels_replace_no_task(cluster: Cluster) -> None:
     assert cluster.service("shop_web").version.index == web
 
 
-def test_a_redeploy_leaves_the_scale_to_the_cluster_that_chose_it(cluster: Cluster) -> None:
+def test_a_redeploy_keeps_the_replica_count_of_an_autoscaled_service(cluster: Cluster) -> None:
     text = "services: {web: {image: a, x-swarmlet: {autoscale: {min: 1, max: 5, cpu: 50}}}}"
     deploy(cluster, text, "--detach")
 
@@ -247,7 +247,7 @@ def test_a_redeploy_leaves_the_scale_to_the_cluster_that_chose_it(cluster: Clust
     assert cluster.versions() == before
 
 
-def test_the_cluster_may_change_a_services_scale_while_it_is_deployed(
+def test_a_deploy_keeps_a_concurrent_change_by_the_autoscaler(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = "services: {web: {image: a, x-swarmlet: {autoscale: {min: 1, max: 5, cpu: 50}}}}"
@@ -332,7 +332,7 @@ def test_a_deploy_goes_back_to_the_files_image_also_while_the_registry_is_away(c
 
 
 @pytest.mark.integration
-def test_services_that_keep_their_images_for_the_same_reason_are_told_together(cluster: Cluster) -> None:
+def test_services_with_the_same_registry_error_share_one_warning(cluster: Cluster) -> None:
     cluster.runtime = "docker"
     with answering(lambda _path, _request: (200, {}, b'{"manifests": []}')) as registry:
         stack = f"services: {{web: {{image: '{registry}/web:1'}}, db: {{image: '{registry}/db:1'}}}}"
@@ -346,7 +346,7 @@ def test_services_that_keep_their_images_for_the_same_reason_are_told_together(c
     assert "services shop_db, shop_web keep their images: cannot connect" in later
 
 
-def test_what_others_must_create_is_asked_for_in_dockers_words(cluster: Cluster) -> None:
+def test_a_missing_external_network_or_config_gets_dockers_error_message(cluster: Cluster) -> None:
     network = deploy(cluster, SHOP.replace("proxy", "gone"), fails=True)
     config = deploy(cluster, SHOP.replace("shared", "lost"), fails=True)
 
@@ -407,7 +407,7 @@ def test_a_removed_stack_leaves_nothing(cluster: Cluster) -> None:
 
 
 @pytest.mark.integration
-def test_nothing_is_deployed_beside_what_is_still_ending(cluster: Cluster) -> None:
+def test_a_deploy_waits_until_the_tasks_of_the_removed_stack_have_ended(cluster: Cluster) -> None:
     stack = """
 services: {db: {image: 'db:1', networks: [proxy], volumes: ['data:/data']}}
 networks: {proxy: {external: true}}
@@ -496,7 +496,7 @@ def test_networks_outlive_a_detached_removal(cluster: Cluster) -> None:
     assert again.stdout == "Removing network shop_front\n"
 
 
-def test_a_node_that_is_down_keeps_no_more_than_the_networks_of_its_tasks(cluster: Cluster) -> None:
+def test_rm_does_not_wait_for_tasks_on_a_down_node_and_keeps_their_networks(cluster: Cluster) -> None:
     deploy(cluster, "services: {a: {image: a}, b: {image: b}}")
     cluster.ends_slowly = True
     cluster.lose_node()
@@ -512,7 +512,7 @@ def test_a_node_that_is_down_keeps_no_more_than_the_networks_of_its_tasks(cluste
 
 
 @pytest.mark.integration
-def test_a_node_that_goes_down_during_a_removal_is_told_above_the_countdown(
+def test_rm_reports_a_node_that_goes_down_and_waits_for_the_remaining_tasks(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = {
@@ -534,7 +534,7 @@ def test_a_node_that_goes_down_during_a_removal_is_told_above_the_countdown(
     assert "Not waiting for shop_a.1: the node is down\nWaiting for 1 task to end\n" in output
 
 
-def test_what_is_not_there_is_said_as_docker_does(cluster: Cluster) -> None:
+def test_a_missing_stack_or_file_gets_dockers_error_message(cluster: Cluster) -> None:
     assert cluster.run("stack", "services", "shop").stderr == "Nothing found in stack: shop\n"
     assert cluster.run("stack", "ps", "shop").stderr == "nothing found in stack: shop\n"
     assert cluster.run("stack", "ps", " ").stderr == 'invalid stack name: " "\n'

@@ -112,7 +112,7 @@ def test_images_are_compared_by_their_digests(shop: Cluster, monkeypatch) -> Non
     }
 
 
-def test_an_update_of_a_service_and_its_rollback(shop: Cluster) -> None:
+def test_a_dry_run_previews_a_service_update_and_a_rollback(shop: Cluster) -> None:
     def dry_run(*flags: str, service: str = "shop_web"):
         return shop.run("service", "update", "--dry-run", "--exit-code", *flags, service)
 
@@ -141,7 +141,7 @@ def test_credentials_are_a_change_only_if_they_differ(shop: Cluster, monkeypatch
     assert shop.run(*update, "--dry-run").stdout == "Nothing would change.\n"
 
 
-def test_an_older_manager_cannot_tell_what_finds_a_node(shop: Cluster, monkeypatch) -> None:
+def test_a_dry_run_against_an_older_manager_reports_placement_as_unknown(shop: Cluster, monkeypatch) -> None:
     async def unimplemented(request):
         raise TooOld(TOO_OLD)
 

@@ -1,4 +1,4 @@
-"""Compose files and others as people save them, given to the commands."""
+"""Commands read Compose and env files in any common encoding, and report mistakes in them."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_directory_called_dotenv_has_no_variables(cluster: Cluster, tmp_path: 
     assert cluster.service("shop_web")
 
 
-def test_an_env_file_that_says_more_than_was_meant_is_told(cluster: Cluster, tmp_path: Path) -> None:
+def test_quotes_in_an_env_file_get_a_warning(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "a.env").write_text("A='b'\n")
 
     created = cluster.run("service", "create", "--detach", "--env-file", str(tmp_path / "a.env"), "web")
@@ -77,7 +77,7 @@ def test_nothing_is_created_of_a_file_with_mistakes(cluster: Cluster) -> None:
     assert not [network for network in cluster.view.networks if network.spec.name.startswith("shop")]
 
 
-def test_a_change_that_a_network_does_not_get_is_told(cluster: Cluster) -> None:
+def test_changed_settings_of_an_existing_network_are_reported_as_not_applied(cluster: Cluster) -> None:
     text = "services: {web: {image: a}}\nnetworks: {default: %s}\n"
 
     first = deploy(cluster, text % "{driver_opts: {a: b}, ipam: {config: [{subnet: 10.9.0.0/16}]}}")

@@ -62,7 +62,7 @@ def test_the_services_login_finds_a_new_push(cluster, registry):
     assert "--with-registry-auth" not in output
 
 
-def test_the_users_login_finds_it_but_is_only_sent_with_the_flag(cluster, registry):
+def test_the_users_login_resolves_the_digest_but_is_not_stored_without_the_flag(cluster, registry):
     registry.password = "second"
     registry.log_in("second")
 

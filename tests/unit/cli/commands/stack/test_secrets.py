@@ -50,7 +50,7 @@ def test_force_overwrites_the_data_and_makes_it_the_stacks_again(cluster, kind):
 
 
 @KINDS
-def test_a_file_that_has_caught_up_changes_no_service_and_may_change_the_data_again(cluster, kind):
+def test_a_file_with_the_rotated_data_updates_no_service_and_may_change_the_data_later(cluster, kind):
     rotate(cluster, kind)
     version = cluster.service("shop_db").version.index
 

@@ -1,4 +1,4 @@
-"""`swarmlet swarm import` against the real Control, of what Docker 20.10 said of a swarm."""
+"""`swarmlet swarm import` of output recorded from Docker 20.10, against the real Control."""
 
 from __future__ import annotations
 
