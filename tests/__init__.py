@@ -1,4 +1,4 @@
-"""Tests. The package is imported before gRPC, which reads what it sets for it."""
+"""All tests. Imports `swarmlet` first, because it sets environment variables that gRPC reads on import."""
 
 import swarmlet
 

@@ -157,7 +157,7 @@ def a_config(name: str = "conf", data: bytes = b"text", *, id: str = "", **spec:
 
 
 class LocalProposer:
-    """Agreement with oneself: what is proposed is applied at once, at the next index."""
+    """Replaces Raft: applies each proposal immediately, at the next index."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -188,7 +188,7 @@ class InterleavingProposer(LocalProposer):
 
 
 class AtOnce(TimeSlicer):
-    """There is nobody else to leave the processor to."""
+    """A time slicer that computes immediately, without yielding to the event loop."""
 
     async def run(self, compute: Callable[[], R]) -> R:
         return compute()

@@ -39,7 +39,7 @@ def an_authority(name="Test Root", issuer=None):
 
 
 def a_leaf(*names, issuer=None, key=None, start=None, days=90, usage=ExtendedKeyUsageOID.SERVER_AUTH):
-    """`key` is a key, or PEM."""
+    """Returns a leaf certificate for `names`, with its key. `key` may be a key object or PEM."""
     if isinstance(key, bytes):
         key = serialization.load_pem_private_key(key, None)
     alternative = [x509.IPAddress(ip_address(n)) if is_ip_address(n) else x509.DNSName(n) for n in names]

@@ -1,7 +1,6 @@
-"""`swarmlet ...` as a user types it, without the start of Python.
+"""Runs `swarmlet ...` in a child of a fork server, which has already imported the program.
 
-That costs more than what most commands do, and tests give thousands of them on machines that they
-keep busy. So one process imports the program, and a child of it is each command.
+Starting Python takes longer than most commands do, and the tests run thousands of them.
 """
 
 from __future__ import annotations
@@ -28,14 +27,14 @@ def run(
     cwd: Path | None = None,
     timeout: float,
 ) -> subprocess.CompletedProcess[str]:
-    """As subprocess.run of the program with these words."""
+    """Runs `swarmlet` with these arguments, like `subprocess.run` with captured output."""
     with tempfile.TemporaryDirectory(prefix="typed-") as name:
         directory = Path(name)
         (directory / "0").write_text(stdin)
         command = _CONTEXT.Process(
             target=_command, args=(list(words), dict(environment), str(cwd or Path.cwd()), name)
         )
-        # Not by `start`, which also looks at all others: their threads would not be told of their ends.
+        # `start` would also poll all other children, and their threads would miss their exits.
         child = command._Popen(command)
         try:
             if child.wait(timeout) is None:
@@ -44,7 +43,7 @@ def run(
                     error.add_note(path.read_text(errors="replace"))
                 raise error
         finally:
-            # Also of a test that is given up: what it made cannot be removed while a command works on it.
+            # Also if the test is aborted: its resources cannot be removed while a command uses them.
             child.kill()
             child.wait()
         written = [(directory / stream).read_text() for stream in "12"]

@@ -5,7 +5,7 @@ from pkgutil import walk_packages
 from swarmlet import cli, client, migration, provision
 
 COMMAND_MODULES = [
-    each.name
+    module.name
     for package in (cli, client, migration, provision)
-    for each in walk_packages(package.__path__, f"{package.__name__}.")
+    for module in walk_packages(package.__path__, f"{package.__name__}.")
 ]

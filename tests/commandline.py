@@ -1,4 +1,4 @@
-"""The command line as a parser: what is made of words, without doing it."""
+"""Parses `swarmlet` command lines without running them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from swarmlet.cli.root import cli
 
 
 def parsed(words: Sequence[str]) -> click.Context:
-    """Of the command itself, with its `params`. Raises what a user would be shown."""
+    """Returns the context of the final subcommand, with its `params`. Raises the user's usage error."""
     command: click.Command = cli
     context = cli.make_context("swarmlet", list(words))
     while isinstance(command, click.Group):

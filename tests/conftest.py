@@ -1,4 +1,4 @@
-"""Holds for all tests."""
+"""Settings, markers and hooks for all tests."""
 
 from __future__ import annotations
 
@@ -31,8 +31,9 @@ UNIT = Path(__file__).with_name("unit")
 QUICK_STORY = Path(__file__).with_name("e2e") / "test_story.py"
 SIMULATION = Path(__file__).with_name("sim")
 SIMULATION_TIMEOUT_SECONDS = 900
-"""Beside labs of many processes its share of a processor can be very small. A timeout ends whatever runs at
-that moment, and then looks like a fault of a simulated node."""
+"""Generous, because a simulation may get little CPU beside labs. A timeout interrupts whatever runs at that
+moment, and then looks like a fault of a simulated node.
+"""
 COVERING = (
     "agent",
     "api",
@@ -63,7 +64,7 @@ ON_DEMAND = ("deploy", "ipvs", "qemu", "slow", "vagrant", "vm")
 # Thousands of tests stay in memory, and Python would search them for garbage again and again.
 gc.set_threshold(20_000)
 
-# What a shell runs in the background ignores it, and would have all programs do so that tests interrupt.
+# A shell's background jobs ignore SIGINT, and the programs that tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # For daemons outside of labs too: a route must never lead to a public authority, or to a lookup of its name.
@@ -119,7 +120,7 @@ def _is_covering(path: Path) -> bool:
 
 @pytest.fixture
 def tmp_path(tmp_path_factory):
-    """Pytest's own has the names of the user and the test in it, and can be too long for sockets."""
+    """Returns a short temporary path. Pytest's own can be too long for Unix sockets."""
     return tmp_path_factory.mktemp("t")
 
 

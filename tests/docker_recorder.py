@@ -1,4 +1,4 @@
-"""The real `docker` client, and an endpoint that answers it as an engine and keeps what it wants created."""
+"""Runs the real `docker` client against a fake engine, which records its create and update requests."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ DOCKER = shutil.which("docker") or ""
 
 
 class Recorder:
-    """An empty swarm, but for the `external` objects. `created` has them by noun, in the API's JSON.
+    """A fake engine of a swarm that has only the `external` objects.
 
-    `services` are those that can be updated, by name, and `updated` the specs that they were to get.
+    `created` has the JSON bodies of create requests, by resource type. `services` has the services that can
+    be updated, by name, and `updated` the bodies of update requests.
     """
 
     def __init__(self, external: dict[str, list[str]] | None = None) -> None:
@@ -91,14 +92,14 @@ def recording(socket: Path, recorder: Recorder) -> Iterator[None]:
 
 
 def docker_says(*words: str) -> str:
-    """What a command prints; nothing where there is no client."""
+    """Returns the stdout of a `docker` command, or "" if the client is not installed."""
     if not DOCKER:
         return ""
     return subprocess.run([DOCKER, *words], capture_output=True, text=True, check=False).stdout
 
 
 def client_version() -> int:
-    """The major one; 0 where there is no client."""
+    """Returns the major version of the `docker` client, or 0 if it is not installed."""
     found = re.search(r"version (\d+)", docker_says("--version"))
     return int(found[1]) if found else 0
 

@@ -1,15 +1,14 @@
-"""The blocks of code in the documentation, and what is typed in them.
+"""Extracts the code blocks of the documentation, and the commands in them.
 
-A block says what it is: `sh` for commands, `console` for commands after a prompt with what they
-print, any other word for what nobody types. Commands are run by `tests/e2e/test_documentation.py`,
-page by page, and those of `ON_HOSTS` by `tests/network/test_documentation.py`, unless a comment before
-the block says why not; one before the page's title is for all its blocks. What a reader has by then,
-and the test has not, another comment makes:
+Each block names its language: `sh` for commands, `console` for commands with a prompt and output, and any
+other for text that is not run. `tests/e2e/test_documentation.py` runs the commands page by page, and
+`tests/network/test_documentation.py` those of `ON_HOSTS`. A comment before a block skips it or gives a setup
+command. A "not run" comment before the title skips the whole page:
 
     <!-- not run: needs a host of its own -->
     <!-- run first: echo hello >greeting -->
 
-A block whose first line is a comment with a file's name is that file, for the commands after it.
+A block whose first line is a comment with a file name provides that file to later commands.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ _HERE_DOCUMENT = re.compile(r"<<-?\s*'?(\w+)'?.*?\n.*?^\s*\1$", re.DOTALL | re.M
 _COMMENT = re.compile(r"(?:^|(?<=\s))#.*", re.MULTILINE)
 _ASSIGNMENT = re.compile(r"\w+=")
 _BETWEEN = "();<>|&\n"
-"""What ends a command, or what it is told."""
+"""The shell characters that end a command or its arguments."""
 _FILE = re.compile(r"# ([\w.-]+\.\w+)\n")
 _CHANGING = re.compile(r"(?=[a-z.:]*\d)[0-9a-z.:]{7,}|@if\d+|\d+\.\d+|\.{3}")
 """Addresses, ids, nodes, the kernel's numbers, times, and what a page leaves out."""
@@ -53,12 +52,14 @@ _CHANGING = re.compile(r"(?=[a-z.:]*\d)[0-9a-z.:]{7,}|@if\d+|\d+\.\d+|\.{3}")
 
 @dataclass(frozen=True)
 class Typed:
+    """A command in the documentation, with its documented output."""
+
     command: str
     shown: str
-    """What the page has it print; empty where it does not say."""
+    """The documented output; empty if the page shows none."""
 
     def shows(self, printed: str) -> bool:
-        """Whether what was printed has this in it, but for what is different every time."""
+        """Whether `printed` contains the documented output, ignoring ids, addresses and times."""
         words = (r"[\w.:@]+".join(map(re.escape, _CHANGING.split(word))) for word in self.shown.split())
         return re.search(r"\s+".join(words), printed) is not None
 
@@ -85,12 +86,12 @@ class Block:
 
     @property
     def commands(self) -> str:
-        """What is typed, as a shell reads it."""
-        return "".join(each.command for each in self.typed)
+        """The block's commands as a shell script, without prompts and output."""
+        return "".join(step.command for step in self.typed)
 
     @property
     def file(self) -> str:
-        """The name of the file that this is."""
+        """The file name in the block's leading comment; empty if the block is not a file."""
         found = None if self.commands else _FILE.match(self.text)
         return found[1] if found else ""
 
@@ -111,7 +112,7 @@ def blocks(page: Path) -> Iterator[Block]:
 
 
 def command_lines(text: str, program: str = "swarmlet") -> Iterator[list[str]]:
-    """Every call of the program in a shell's text: the words after its name."""
+    """Yields the arguments of each call of `program` in a shell script."""
     text = _HERE_DOCUMENT.sub("", text).replace("\\\n", " ")
     text = _COMMENT.sub("", text)
     for inner in re.findall(r"\$\(([^()]*)\)", text):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import random
 import socket
 
-BELOW_THE_KERNELS_OWN = range(10_000, 32_000)
-"""Where the kernel takes ports for clients, one of them could have it by then."""
+NON_EPHEMERAL_PORTS = range(10_000, 32_000)
+"""Below the ephemeral range, where a client could take the port before the server binds it."""
 
 
 def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
-    """One that nobody on this machine has at the moment."""
+    """Returns a random port that is currently unused on this machine."""
     while True:
-        port = random.choice(BELOW_THE_KERNELS_OWN)
+        port = random.choice(NON_EPHEMERAL_PORTS)
         with socket.socket(socket.AF_INET, kind) as probe:
             try:
                 probe.bind(("", port))

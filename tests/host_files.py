@@ -39,7 +39,9 @@ def program(name: str) -> str:
     if found is None:
         raise EngineMissing(f"not installed: {name}")
     linked = subprocess.run(["ldd", found], capture_output=True, text=True, check=False).stdout
-    libraries = [path for each, path in re.findall(r"(\S+) => (/\S+)", linked) if not _C_LIBRARY.match(each)]
+    libraries = [
+        path for soname, path in re.findall(r"(\S+) => (/\S+)", linked) if not _C_LIBRARY.match(soname)
+    ]
     if not libraries:
         return visible(found)
     directory = _new_directory()

@@ -66,11 +66,11 @@ class Knot:
 
 @contextmanager
 def running_knot(address: str = "127.0.0.1", **hosts: str) -> Iterator[Knot]:
-    """`hosts` are the addresses of names in the zone."""
+    """Runs Knot for the duration of the block. `hosts` maps names in the zone to addresses."""
     knot = Knot(address)
     with tempfile.TemporaryDirectory(prefix="knot-") as directory:
         records = ["@ SOA ns ns 1 60 60 60 1", "@ NS ns", f"ns A {address}"]
-        records += [f"{name} A {each}" for name, each in hosts.items()]
+        records += [f"{name} A {host_address}" for name, host_address in hosts.items()]
         Path(directory, f"{ZONE}.zone").write_text("\n".join(records) + "\n")
         config = Path(directory, "knot.conf")
         config.write_text(_CONFIG.format(directory=directory, zone=ZONE, **vars(knot)))

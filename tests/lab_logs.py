@@ -1,4 +1,4 @@
-"""The logs of the labs that run in this process, for the report of a failed test: a lab takes them along."""
+"""Adds the logs of running labs to the report of a failed test, before the labs delete them."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A Docker Engine's API over a unix socket, as far as a test says what it answers."""
+"""A mock of the Docker Engine API on a Unix socket, whose responses each test configures."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Request(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def stream(self, data: bytes, *, is_whole: bool = True) -> None:
-        """Answers as the engine does while it works at something; it may die in the middle."""
+        """Sends a chunked response. Without `is_whole`, the connection closes in the middle of it."""
         self.send_response(200)
         self.send_header("Transfer-Encoding", "chunked")
         self.end_headers()
@@ -51,13 +51,13 @@ class Request(BaseHTTPRequestHandler):
         self.say(status, {"message": words})
 
     def hang(self) -> None:
-        """Until the engine ends."""
+        """Blocks until the mock engine is closed."""
         self.server.engine.closing.wait()
         self.close_connection = True
 
     def _answer(self) -> None:
         engine = self.server.engine
-        # Beside others the library overlooks it.
+        # http.server misses "close" if the header has several values.
         self.close_connection |= "close" in self.headers.get("Connection", "").lower()
         self.body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         path = unquote(self.path.partition("?")[0])
@@ -67,7 +67,7 @@ class Request(BaseHTTPRequestHandler):
         if versioned:
             version = (int(versioned[1]), int(versioned[2]))
             if not engine.oldest <= version <= engine.newest:
-                self.refuse(400, engine.words_on(version))
+                self.refuse(400, engine.version_error(version))
                 return
         response = engine.answers.get(f"{self.command} {self.route}")
         if response is None:
@@ -93,7 +93,7 @@ class _Server(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
         return connection, ("engine", 0)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that has gone is nothing to tell of."""
+        """Ignores errors, since clients may disconnect at any time."""
 
 
 class MockEngine:
@@ -123,9 +123,11 @@ class MockEngine:
             "Plugins": {"Volume": ["local"], "Network": ["bridge", "overlay"], "Log": ["json-file"]},
         }
 
-    def words_on(self, version: tuple[int, int]) -> str:
-        """On one that it does not speak."""
-        client, oldest, newest = (".".join(map(str, each)) for each in (version, self.oldest, self.newest))
+    def version_error(self, version: tuple[int, int]) -> str:
+        """Returns Docker's error message for an unsupported API version."""
+        client, oldest, newest = (
+            ".".join(map(str, numbers)) for numbers in (version, self.oldest, self.newest)
+        )
         if version < self.oldest:
             return f"client version {client} is too old. Minimum supported API version is {oldest}"
         return f"client version {client} is too new. Maximum supported API version is {newest}"
@@ -147,7 +149,7 @@ class MockEngine:
 
 @contextlib.contextmanager
 def mock_engine(path: Path) -> Iterator[MockEngine]:
-    """`path`: of the socket, which must be short."""
+    """Serves a mock engine on the Unix socket at `path`, which must be short."""
     engine = MockEngine(path)
     server = _Server(path, engine)
     thread = threading.Thread(target=server.serve_forever, args=(0.05,))

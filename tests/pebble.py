@@ -59,7 +59,7 @@ class Pebble:
         self.root = directory / "root.pem"
         """Verifies the certificates that it issues."""
         self.orders: list[str] = []
-        """The name of each that pebble has accepted."""
+        """The domain name of each order that Pebble has accepted."""
         self.intercept: Intercept = lambda path, forward: forward()
 
     @property
@@ -78,7 +78,10 @@ class Pebble:
 
     def point(self, name: str, *addresses: str) -> None:
         """Sets the A records of a name."""
-        for path, body in (("/clear-a", {}), *(("/add-a", {"addresses": [each]}) for each in addresses)):
+        for path, body in (
+            ("/clear-a", {}),
+            *(("/add-a", {"addresses": [address]}) for address in addresses),
+        ):
             connection = http.client.HTTPConnection("127.0.0.1", self.ports["records"], timeout=30)
             assert _request(connection, "POST", path, json.dumps({"host": name, **body}), {}).status == 200
 
@@ -104,9 +107,10 @@ def problem(status: int, code: str, detail: str, *headers: tuple[str, str]) -> R
 def running_pebble(
     address: str = "127.0.0.1", *, http_port: int = 80, resolver: str = "", binding_keys: dict | None = None
 ) -> Iterator[Pebble]:
-    """It asks for challenges at `http_port`. Names have no address until `point`.
+    """Runs Pebble, which fetches HTTP challenges from `http_port`. Names resolve only after `point`.
 
-    `resolver` is another name server for it and the swarm. With `binding_keys`, accounts need one of them.
+    `resolver` replaces the name server for Pebble and the swarm. With `binding_keys`, accounts need an
+    external account binding with one of them.
     """
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pebble-")))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 
 class Whole:
-    """Implements `raft.consensus.Restoring`: `install_state` is given all of it at the end."""
+    """Implements `raft.consensus.Restoring`: buffers the snapshot and passes it to `install_state`."""
 
     def __init__(self, install_state: Callable[[bytes], None]) -> None:
         self._install = install_state

@@ -1,9 +1,8 @@
-"""A node without processes and bytes: tasks are timers that behave as a test says.
+"""A simulated runtime, whose tasks are timers that behave as the test specifies.
 
-For simulations, and tests of thousands of nodes. What "runs" is kept in the
-runtime, not in the controllers, so a second agent on the same runtime adopts it as
-it would adopt containers. Never looks at a clock: time passes by `asyncio.sleep`
-and loop timers only, so it works on a virtual-time loop.
+It serves simulations and tests of thousands of nodes. Task state is kept in the runtime, not in the
+controllers, so a second agent adopts tasks as it would adopt containers. It uses only the event loop's time,
+so it works on a virtual clock.
 """
 
 from __future__ import annotations
@@ -355,7 +354,7 @@ class SimulatedController:
             await task.ended.wait()
 
     async def execute(self, spec: pb.ExecSpec) -> Execution:
-        """Says what it was asked, and ends with an exit code of 0."""
+        """Echoes the command instead of running it. Without a command, follows the task's log."""
         task = self._existing()
         if not task.running:
             raise TaskFailed(f"Container {self._spec.id} is not running")

@@ -26,7 +26,7 @@ def make_key(path: Path) -> Path:
 
 
 class Laptop:
-    """A user's settings in `directory`, whose path must be short. Its `ssh` is the system's, with them."""
+    """An isolated SSH client configuration in `directory`, whose path must be short."""
 
     def __init__(self, directory: Path, key: Path) -> None:
         self.directory = directory
@@ -100,7 +100,7 @@ def running_sshd(
 
 
 class Link:
-    """A way to a port on loopback that can be slow, or as silent as a host without power."""
+    """A TCP proxy to a loopback port, which can delay or silently drop all data."""
 
     def __init__(self, target: int, delay_seconds: float = 0.0) -> None:
         self.delay_seconds = delay_seconds
@@ -110,9 +110,9 @@ class Link:
         threading.Thread(target=self._accept, args=(target,), daemon=True).start()
 
     def close(self) -> None:
-        for each in self._sockets:
-            with each, suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
+        for sock in self._sockets:
+            with sock, suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
 
     def _accept(self, target: int) -> None:
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Every target, for a few inputs from a fixed seed: `python -m tests.fuzz` goes on from here."""
+"""Runs each fuzz target on a few inputs from a fixed seed. `python -m tests.fuzz` searches further."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def made(name: str) -> Iterator[Target]:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_no_input_does_harm(name: str) -> None:
+def test_fuzzed_inputs_produce_no_finding_in_any_target(name: str) -> None:
     with made(name) as target:
         session = Session(target)
 
@@ -48,5 +48,5 @@ def test_target_accepts_its_own_seeds(name: str) -> None:
         assert not session.findings, "\n".join(f.trace for f in session.findings.values())
 
 
-def test_requests_of_docker_clients_do_no_harm() -> None:
+def test_generated_docker_api_requests_produce_no_finding() -> None:
     docker_requests.search(docker_requests.own_description(), examples=8, chosen_seed=1)

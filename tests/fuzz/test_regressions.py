@@ -1,4 +1,4 @@
-"""What fuzzing found once, said again in as many words."""
+"""Regression tests for the inputs with which fuzzing has found bugs."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def change(member: pb.RaftMember, action: int = pb.MembershipChange.ADD) -> byte
     ],
     ids=lambda message: message.WhichOneof("message"),
 )
-def test_a_manager_goes_on_after_a_message_that_cannot_have_been_meant(message: pb.RaftMessage) -> None:
+def test_a_manager_survives_an_invalid_raft_message(message: pb.RaftMessage) -> None:
     RaftStream().check(pack([b"\x00", b"\x00" + message.SerializeToString()]))
 
 
@@ -74,7 +74,7 @@ def test_a_manager_goes_on_after_a_message_that_cannot_have_been_meant(message: 
         "no group can be so late",
     ],
 )
-def test_a_manager_goes_on_after_a_snapshot_that_cannot_have_been_meant(pieces: list[bytes]) -> None:
+def test_a_manager_survives_an_invalid_raft_snapshot(pieces: list[bytes]) -> None:
     RaftStream().check(pack([b"\x00", *pieces]))
 
 
@@ -88,7 +88,7 @@ def test_a_manager_goes_on_after_a_snapshot_that_cannot_have_been_meant(pieces: 
     ],
     ids=lambda message: message.WhichOneof("message"),
 )
-def test_a_leader_goes_on_after_a_reply_that_cannot_have_been_meant(message: pb.RaftMessage) -> None:
+def test_a_leader_survives_an_invalid_raft_reply(message: pb.RaftMessage) -> None:
     RaftStream().check(pack([bytes([LEADS]), b"\x00" + message.SerializeToString()]))
 
 
@@ -100,5 +100,5 @@ def test_a_leader_goes_on_after_a_reply_that_cannot_have_been_meant(message: pb.
         + b"\xff" * 20,
     ],
 )
-def test_the_local_socket_serves_the_next_after_what_is_not_a_request(piece: bytes) -> None:
+def test_the_local_socket_still_serves_after_a_malformed_frame(piece: bytes) -> None:
     LocalSocket().check(pack([piece]))

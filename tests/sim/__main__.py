@@ -41,7 +41,7 @@ SEED_VARIABLE = "SWARMLET_SIM_SEED"
 
 def main() -> int:
     options = _options()
-    repeat_the_same_with_any_hash_seed()
+    restart_with_fixed_hash_seed()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     if options.replay is not None:
         return replay(options)
@@ -60,7 +60,7 @@ def main() -> int:
             if (what := gist(outcome.violations[0])) not in seen:
                 # One defect is often found by many seeds.
                 seen.add(what)
-                tell_story(shrink(outcome, options) if options.shrink else outcome)
+                print_transcript(shrink(outcome, options) if options.shrink else outcome)
         keep_history(outcome, options)
         # Only the totals are asked for later.
         outcome.history, outcome.story = [], []
@@ -111,7 +111,7 @@ def report(outcome: Outcome, options: argparse.Namespace) -> None:
     say(f"  replay: {outcome.replay}{without(options)}")
 
 
-def tell_story(outcome: Outcome) -> None:
+def print_transcript(outcome: Outcome) -> None:
     for line in outcome.story:
         say(f"  {line}")
 
@@ -147,7 +147,7 @@ def replay(options: argparse.Namespace) -> int:
     with broken(options.without):
         outcome = play(Schedule.from_json(options.replay.read_text()))
     keep_history(outcome, options)
-    tell_story(outcome)
+    print_transcript(outcome)
     say("\n".join(outcome.violations) or "nothing is violated")
     return 1 if outcome.violations else 0
 
@@ -161,7 +161,7 @@ def say(text: str) -> None:
     print(text, flush=True)  # noqa: T201
 
 
-def repeat_the_same_with_any_hash_seed() -> None:
+def restart_with_fixed_hash_seed() -> None:
     """Starts this program again with a fixed one: the order in sets of names is part of a schedule."""
     if os.environ.get("PYTHONHASHSEED") != HASH_SEED:
         environment = {**os.environ, "PYTHONHASHSEED": HASH_SEED}

@@ -1,4 +1,4 @@
-"""The judge of registers believes what one register could have said, and nothing else."""
+"""The history checker accepts exactly the linearizable histories of a register."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Story:
         return not list(self.history.violations())
 
 
-def test_what_follows_from_one_another_is_believed() -> None:
+def test_a_consistent_sequential_history_is_linearizable() -> None:
     story = Story()
 
     story.at_once("read", "")
@@ -45,7 +45,7 @@ def test_what_follows_from_one_another_is_believed() -> None:
     assert story.is_believed
 
 
-def test_a_lost_write_is_not_believed() -> None:
+def test_a_lost_write_is_not_linearizable() -> None:
     story = Story()
 
     story.at_once("create", "a")
@@ -55,7 +55,7 @@ def test_a_lost_write_is_not_believed() -> None:
     assert not story.is_believed
 
 
-def test_a_lost_creation_is_not_believed() -> None:
+def test_a_lost_creation_is_not_linearizable() -> None:
     story = Story()
 
     story.at_once("create", "a")
@@ -64,7 +64,7 @@ def test_a_lost_creation_is_not_believed() -> None:
     assert not story.is_believed
 
 
-def test_two_changes_of_one_version_are_not_believed() -> None:
+def test_two_changes_of_one_version_are_not_linearizable() -> None:
     story = Story()
 
     story.at_once("create", "a")
@@ -74,7 +74,7 @@ def test_two_changes_of_one_version_are_not_believed() -> None:
     assert not story.is_believed
 
 
-def test_a_read_during_a_write_may_see_either() -> None:
+def test_a_read_during_a_write_may_see_the_old_or_new_value() -> None:
     for seen in ("a", "b"):
         story = Story()
         story.at_once("create", "a")
@@ -86,7 +86,7 @@ def test_a_read_during_a_write_may_see_either() -> None:
         assert story.is_believed
 
 
-def test_a_read_may_not_go_back_behind_another_read() -> None:
+def test_a_read_may_not_see_an_older_value_than_an_earlier_read() -> None:
     story = Story()
     story.at_once("create", "a")
     write = story.asked("change", "b", base="a")
@@ -115,7 +115,7 @@ def test_a_write_of_unknown_outcome_may_take_effect_late_or_never_but_not_be_und
     assert not undone.is_believed
 
 
-def test_a_refused_write_may_not_have_happened() -> None:
+def test_reading_the_value_of_a_refused_write_is_not_linearizable() -> None:
     story = Story()
 
     story.at_once("create", "a")
@@ -125,7 +125,7 @@ def test_a_refused_write_may_not_have_happened() -> None:
     assert not story.is_believed
 
 
-def test_the_last_acknowledged_write_is_missed_by_its_index() -> None:
+def test_an_acknowledged_write_is_reported_lost_if_the_stored_index_is_lower() -> None:
     story = Story()
     write = story.asked("create", "a")
     write.index = 7
@@ -138,7 +138,7 @@ def test_the_last_acknowledged_write_is_missed_by_its_index() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_history_of_a_real_register_is_believed_until_a_read_is_changed(seed: int) -> None:
+def test_every_history_of_a_real_register_is_linearizable_until_a_read_is_changed(seed: int) -> None:
     rng = random.Random(seed)
     story, value, serial = Story(), "", 0
     open_operations: list[Operation] = []

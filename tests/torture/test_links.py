@@ -1,4 +1,4 @@
-"""A cut pair is cut until it is healed, and nobody else is."""
+"""Cutting a link separates only that pair of nodes, until it is healed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`python -m tests.torture` finds what it looks for: real daemons that do not keep their word."""
+"""`python -m tests.torture` detects real daemons that lose acknowledged writes."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def _append(path: Path, data: bytes, *, sync: bool) -> None:
         os.close(descriptor)
 
 
-def test_a_power_cut_takes_what_was_not_synced(disk: Disk) -> None:
+def test_a_power_cut_loses_unsynced_writes(disk: Disk) -> None:
     log = disk.mount / "log"
     _append(log, b"kept", sync=True)
     _append(log, b" and lost", sync=False)
@@ -74,7 +74,7 @@ def test_a_second_cut_loses_only_what_came_after_the_first(disk: Disk) -> None:
     assert log.read_bytes() == b"one two"
 
 
-def test_a_full_disk_takes_nothing_more_until_space_is_freed(disk: Disk) -> None:
+def test_a_full_disk_rejects_writes_until_space_is_freed(disk: Disk) -> None:
     disk.fill()
 
     with pytest.raises(OSError) as refused:

@@ -1,4 +1,4 @@
-"""What the documentation says can be typed, and read as a site."""
+"""The documentation's commands parse, its paths exist, and its site builds."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.compose.up.temporary_projects import translated
 
 @pytest.mark.integration
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_blocks_say_what_they_are_and_commands_can_be_given(page: Path) -> None:
+def test_code_blocks_have_a_language_and_their_commands_parse(page: Path) -> None:
     for block in blocks(page):
         assert block.language, f"{block}: say what it is, as tests/documentation.py has it"
         for words in command_lines(block.commands):
@@ -30,7 +30,7 @@ def test_blocks_say_what_they_are_and_commands_can_be_given(page: Path) -> None:
                 pytest.fail(f"{block}: swarmlet {' '.join(words)}: {error}")
 
 
-def test_pages_about_the_code_name_files_that_there_are() -> None:
+def test_pages_about_the_code_name_only_existing_files() -> None:
     pages = ("architecture.md", "explanation/failover.md")
     pages += tuple(f"internals/{name}.md" for name in ("changes", "raft", "dispatcher", "data"))
     text = "".join((ROOT / "docs" / page).read_text() for page in pages)
@@ -76,7 +76,7 @@ def test_the_contents_link_to_every_page() -> None:
 
 
 @pytest.mark.integration
-def test_site_is_built_without_a_warning_and_asks_nobody_else(tmp_path: Path) -> None:
+def test_site_is_built_without_a_warning_and_loads_no_external_resources(tmp_path: Path) -> None:
     pytest.importorskip("mkdocs", reason="not installed: mkdocs; it is in the extra `docs`")
     site = tmp_path / "site"
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(site)]
@@ -89,7 +89,7 @@ def test_site_is_built_without_a_warning_and_asks_nobody_else(tmp_path: Path) ->
     assert [page for page in site.rglob("*.html") if loaded.search(page.read_text())] == []
 
 
-def test_what_a_command_prints_is_compared_but_for_what_is_different_every_time() -> None:
+def test_output_comparison_ignores_ids_and_addresses() -> None:
     typed = Typed("ip neigh", "10.0.0.4 lladdr 02:42:0a:00:00:04 PERMANENT\nid 67d7079d2318... 1 of 2\n")
 
     assert typed.shows(

@@ -1,4 +1,4 @@
-"""The verdict of a long run."""
+"""How the long-run test detects leaks in a series of measurements."""
 
 import pytest
 
@@ -15,7 +15,7 @@ ROUNDS = range(30)
         pytest.param([50] * 29 + [500], id="a peak at the end"),
     ],
 )
-def test_what_is_level_in_the_last_third_has_no_growth(values):
+def test_a_series_that_is_flat_in_the_last_third_has_no_growth(values):
     assert growth(values) == 0
 
 

@@ -31,7 +31,7 @@ async def send(text):
 '''
 
 
-def test_only_statements_that_act_are_deleted_and_each_one_alone():
+def test_each_mutant_deletes_exactly_one_statement_that_has_an_effect():
     mutants = [deletions.without(SOURCE, statement) for statement in deletions.statements(SOURCE)]
 
     deleted = ["return\n", "size = len(\n        text\n    ) ", "await write(text)\n"]
@@ -39,7 +39,7 @@ def test_only_statements_that_act_are_deleted_and_each_one_alone():
 
 
 @pytest.mark.parametrize("part", PARTS.values(), ids=PARTS)
-def test_a_part_names_only_what_exists(part):
+def test_a_part_names_only_existing_paths(part):
     paths = [f"swarmlet/{name}" for name in part.sources] + [
         f"tests/{name}" for name in (*part.tests, *part.root_tests)
     ]

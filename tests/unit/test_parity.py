@@ -6,7 +6,7 @@ from tests.docker_recorder import flags_of
 from tools import parity
 
 
-def test_the_document_says_what_the_commands_have() -> None:
+def test_the_parity_document_is_up_to_date() -> None:
     written = parity.DOCUMENT.read_text()
 
     assert written == parity.document(), "run: python -m tools.parity"

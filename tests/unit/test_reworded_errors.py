@@ -133,7 +133,7 @@ async def test_a_misplaced_task_keeps_its_error_and_its_end_is_no_failure():
     ],
 )
 @pytest.mark.parametrize("level", [CAUSES_LEVEL - 1, CAUSES_LEVEL], ids=["old texts", "causes"])
-def test_why_a_node_is_down(cause, released, advice, level):
+def test_advice_for_a_down_node_follows_its_stored_cause_or_its_legacy_text(cause, released, advice, level):
     host, text = a_node(), OTHER_WORDS if level == CAUSES_LEVEL else released
     with Cluster(host) as cluster:
         at_level(cluster, level)
@@ -149,7 +149,7 @@ def test_why_a_node_is_down(cause, released, advice, level):
     assert (problem.reason == text) == (cause != pb.DOWN_CAUSE_HEARTBEAT_FAILURE)
 
 
-def test_a_refused_rollback():
+def test_a_refused_rollback_is_recognized_by_its_flag_not_its_message():
     assert cannot_roll_back(pb.UpdateStatus(message=OTHER_WORDS, cannot_roll_back=True))
     assert not cannot_roll_back(pb.UpdateStatus(message=OTHER_WORDS))
 
@@ -161,7 +161,7 @@ def test_no_certificate_is_awaited_without_dns(lacks_dns):
     assert expects_certificate(route) != lacks_dns
 
 
-def test_a_rejected_dns_challenge():
+def test_a_rejected_dns_challenge_is_recognized_by_its_class_or_legacy_text():
     def failure_after(error):
         return backoff.failure_after(error, pb.CertificateFailure(), pb.ACMEConfig(), None, 0)
 
@@ -170,7 +170,7 @@ def test_a_rejected_dns_challenge():
     assert backoff.was_over_dns(pb.CertificateFailure(message="over DNS, the record was not found"))
 
 
-def test_an_orderly_end_of_a_session():
+def test_an_orderly_session_end_is_recognized_by_its_class_or_legacy_text():
     def received(reason):
         return type(reason_of(pb.ManagerMessage.FromString(encode_close_reason(reason)).end))
 

@@ -50,7 +50,7 @@ class TestGenerator:
         assert any("/theme/" in step[1] for step in steps if step[0] == "write")
         assert {verb_of(step) for step in steps if step[0] == "compose"} == COMMANDS
 
-    def test_any_step_may_be_left_out(self):
+    def test_a_project_still_renders_if_any_one_edit_is_left_out(self):
         edits = [step for step in generate(1, 40) if step[0] != "compose"]
         for missing in edits:
             project = Project()
@@ -83,7 +83,7 @@ class TestJudge:
             ("./a", "", "image-1", "image's files"),
         ],
     )
-    def test_a_silent_difference_is_a_finding(self, subject, compose, swarmlet, kind):
+    def test_an_unreported_difference_is_a_finding(self, subject, compose, swarmlet, kind):
         views = (web() | ({("web", subject): value} if value else {}) for value in (compose, swarmlet))
 
         assert kinds(Outcome("up", "converged", *views, checkout={subject: compose})) == [kind]
@@ -131,7 +131,7 @@ class TestJudge:
         assert kinds(Outcome("ps", "", web(site="local-1"), web()), judging) == []
         assert kinds(Outcome("up", "", web(site="local-1"), web(), **given), judging) == ["untracked files"]
 
-    def test_no_line_excuses_a_loss(self):
+    def test_lost_files_are_a_finding_even_if_the_output_names_them(self):
         judging, newer = Judge(read_table(TABLE)), web(site="local-2")
         assert kinds(Outcome("up", "", newer, web(site="local-1")), judging) == []
         judging.accept(Outcome("up", "", newer, newer))
@@ -174,7 +174,7 @@ class TestJudge:
             ("Mount of web: a copy of conf/site at /conf", False),
         ],
     )
-    def test_what_a_program_may_do_later_is_named_in_advance(self, said, passes):
+    def test_a_later_difference_passes_only_if_up_announced_it(self, said, passes):
         judging = Judge(read_table(TABLE))
         judging.accept(Outcome("up", said, web(), web()))
 

@@ -1,7 +1,6 @@
 """A simulated cluster for scenario tests, with helpers for faults and the final checks.
 
-Every story ends whole: what is broken is healed, and everything that the judge saw and
-`final_checks` finds must be as it should.
+After each test all faults are healed, and neither `invariants` nor `final_checks` may report anything.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ class Scenario:
         return service_id
 
     async def begin_service(self, spec: pb.ServiceSpec) -> str:
-        """Returns the id of the service or job at once."""
+        """Creates a service or job, and returns its id without waiting for tasks."""
         service_id: str = await run_in(self._people, lambda: self._user.create(spec))
         return service_id
 
@@ -74,7 +73,7 @@ class Scenario:
         return self.world.invariants.truth.view.tasks.find("service", service_id)
 
     def running(self, service_id: str) -> list[pb.Task]:
-        """Stored as running and wanted."""
+        """Returns the service's tasks whose stored state and desired state are running."""
         return [task for task in self.tasks(service_id) if taskstate.is_running(task)]
 
     def completed(self, job_id: str) -> int:
@@ -82,12 +81,12 @@ class Scenario:
         return sum(taskstate.has_completed(task) for task in self.tasks(job_id))
 
     def tasks_on(self, name: str) -> list[pb.Task]:
-        """What is stored as running and wanted on a host."""
+        """Returns a host's tasks whose stored state and desired state are running."""
         tasks = self.world.invariants.truth.view.tasks.find("node", name)
         return [task for task in tasks if taskstate.is_running(task)]
 
     def in_engine(self, name: str) -> list[str]:
-        """What really runs on a host."""
+        """Returns the ids of the tasks that a host's engine really runs."""
         return self.world.hosts[name].engine.running_task_ids()
 
     def leader(self) -> str:

@@ -27,19 +27,22 @@ Story = Callable[[Any], Awaitable[None]]
 def story(
     setting: Setting = cluster, *cases: Mapping[str, Any], **options: Any
 ) -> Callable[[Story], Callable[..., None]]:
-    """Plays a story in virtual time. `options` go to the setting; each of `cases` is a test with more."""
+    """Makes a test of a coroutine, which runs in virtual time with the value that `setting` yields.
 
-    def decorate(tell: Story) -> Callable[..., None]:
+    `options` are passed to the setting. Each of `cases` adds further options, and becomes a test of its own.
+    """
+
+    def decorate(body: Story) -> Callable[..., None]:
         async def play(directory: Path, case: Mapping[str, Any]) -> None:
-            async with setting(tell.__name__, directory, **options, **case) as subject:
-                await tell(subject)
+            async with setting(body.__name__, directory, **options, **case) as subject:
+                await body(subject)
 
         @pytest.mark.parametrize("case", cases, ids=_case_id)
-        @_named_after(tell)
+        @_named_after(body)
         def test_each(tmp_path: Path, case: Mapping[str, Any]) -> None:
             run_story(lambda: play(tmp_path, case))
 
-        @_named_after(tell)
+        @_named_after(body)
         def test_once(tmp_path: Path) -> None:
             run_story(lambda: play(tmp_path, {}))
 
@@ -57,11 +60,11 @@ def run_story(main: Callable[[], Coroutine[Any, Any, R]]) -> R:
         return run_virtually(main)
 
 
-def _named_after(tell: Story) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def _named_after(body: Story) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Gives a test the story's name and marks, without its parameter, which is no fixture."""
 
     def decorate(test: Callable[..., None]) -> Callable[..., None]:
-        functools.update_wrapper(test, tell)
+        functools.update_wrapper(test, body)
         del test.__wrapped__  # type: ignore[attr-defined]
         return test
 

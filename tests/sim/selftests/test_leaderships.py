@@ -1,4 +1,4 @@
-"""Two leaders at a time are reported: of one term at once, of two when the former does not give up."""
+"""The checker reports two leaders of one term, and a deposed leader that does not step down."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_second_leader_of_a_term_is_reported_however_short_it_leads() -> None:
     assert "both led term" in violation
 
 
-def test_a_second_leader_of_a_term_is_reported_of_raft_alone() -> None:
+def test_a_second_leader_of_a_term_is_reported_in_the_raft_only_simulation() -> None:
     async def play() -> list[str]:
         world = World(random.Random(1))
         world.found()
@@ -74,7 +74,9 @@ def test_a_second_leader_of_a_term_is_reported_of_raft_alone() -> None:
     assert "both led term" in violation
 
 
-def test_a_leader_that_leads_on_while_its_disk_hangs_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_that_keeps_leading_while_its_disk_hangs_is_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(SyncWatch, "sync_begins", lambda watch: None)
 
     async def hang(world: ClusterWorld, leader: SimManager) -> None:

@@ -61,7 +61,7 @@ def schedule_of(commands, **world):
 
 
 @pytest.mark.parametrize(("mutant", "commands", "found"), FAULTS, ids=[each[0].__name__ for each in FAULTS])
-def test_the_operator_finds_a_fault_that_the_product_does_not_have(mutant, commands, found):
+def test_the_operator_finds_a_violation_with_each_mutant_and_none_without_it(mutant, commands, found):
     schedule = schedule_of(commands)
 
     with broken([mutant.__name__]):
@@ -84,7 +84,7 @@ def test_the_operator_finds_a_renamed_database_beside_its_orphan():
     assert not sound.violations, "\n".join(sound.story)
 
 
-def test_a_story_has_the_command_and_the_tasks_that_led_to_a_violation():
+def test_the_transcript_shows_the_command_and_task_start_that_led_to_a_violation():
     mutant, commands, _ = FAULTS[1]
 
     with broken([mutant.__name__]):
@@ -108,7 +108,7 @@ def test_a_restore_of_a_volume_ends_when_its_leader_is_replaced():
     assert any("Volume shop_data is unchanged" in line for line in outcome.story)
 
 
-def test_an_operator_seed_is_one_history():
+def test_an_operator_seed_replays_the_same_history():
     first, second = (play(operator_schedule(3)) for _ in range(2))
 
     assert first.history == second.history

@@ -1,4 +1,4 @@
-"""That answers which fit no order are noticed, and that those which do are not."""
+"""The linearizability checker accepts valid histories and rejects invalid ones."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ def use(act: str, began: float, ended: float, response: Response = Response.DONE
 A, B, C = ("a", "a"), ("a", "b"), ("a", "c")
 
 
-def test_a_read_of_what_was_replaced_before_it_began_fits_no_order() -> None:
+def test_a_stale_read_is_not_linearizable() -> None:
     writes = [use("create", 0, 1, value="a"), use("update", 2, 3, expects=A, value="b")]
 
     assert is_linearizable([*writes, use("read", 2.5, 4, saw=A)])
     assert not is_linearizable([*writes, use("read", 3.5, 4, saw=A)])
 
 
-def test_two_updates_of_one_version_fit_no_order() -> None:
+def test_two_successful_updates_of_one_version_are_not_linearizable() -> None:
     uses = [
         use("create", 0, 1, value="a"),
         use("update", 2, 5, expects=A, value="b"),
@@ -33,7 +33,7 @@ def test_two_updates_of_one_version_fit_no_order() -> None:
     assert is_linearizable(uses)
 
 
-def test_a_refusal_without_a_reason_fits_no_order() -> None:
+def test_a_refused_update_of_the_current_version_is_not_linearizable() -> None:
     created = use("create", 0, 1, value="a")
 
     assert not is_linearizable([created, use("update", 2, 3, Response.REFUSED, expects=A, value="b")])
@@ -47,7 +47,7 @@ def test_a_write_of_unknown_outcome_may_be_done_late_or_never() -> None:
     assert not is_linearizable([*uses, use("read", 4, 5, saw=B), use("read", 6, 7, saw=A)])
 
 
-def test_what_was_removed_is_there_again_only_when_it_was_made_again() -> None:
+def test_a_read_of_a_removed_value_is_not_linearizable() -> None:
     uses = [use("create", 0, 1, value="a"), use("remove", 2, 3, expects=A), use("read", 4, 5, saw=None)]
 
     assert is_linearizable(uses)

@@ -73,33 +73,33 @@ def test_a_violation_comes_with_a_smaller_schedule_that_violates_the_same(tmp_pa
     assert "was refused for certain and is there" in again.stdout
 
 
-def test_a_raft_seed_is_one_history() -> None:
+def test_a_raft_seed_replays_the_same_history() -> None:
     first, second = (run_virtually(lambda: raft_run(7)) for _ in range(2))
 
     assert first.acknowledged == second.acknowledged
     assert first.leaders == second.leaders
 
 
-def test_a_cluster_seed_is_one_history() -> None:
+def test_a_cluster_seed_replays_the_same_history() -> None:
     schedule = cluster_schedule(8)
     runs = [run_virtually(lambda: ClusterRun(schedule).go()) for _ in range(2)]
 
     assert runs[0].history == runs[1].history
 
 
-def test_a_schedule_survives_being_written_down() -> None:
+def test_a_schedule_survives_a_json_round_trip() -> None:
     for schedule in (raft_schedule(7), cluster_schedule(7)):
         assert Schedule.from_json(schedule.to_json()) == schedule
 
 
-def test_a_violation_is_known_by_what_it_says_and_not_of_whom() -> None:
+def test_violations_are_compared_without_their_node_names_and_numbers() -> None:
     assert gist("n0 and n1 applied different entries at 7") == gist(
         "n2 and n0 applied different entries at 90"
     )
     assert gist("n0 and n1 applied different entries at 7") != gist("acknowledged write b'7' is lost")
 
 
-def test_what_causes_a_violation_is_found_among_many_steps() -> None:
+def test_shrinking_keeps_only_the_steps_that_cause_the_violation() -> None:
     schedule = raft_schedule(7)
     culprits = [schedule.faults[2], schedule.faults[9], schedule.wishes[40]]
 

@@ -71,7 +71,7 @@ def test_a_missing_filter_is_found(monkeypatch, reason, settings, found):
         (False, {"parallelism": 1, "order": pb.UPDATE_ORDER_START_FIRST}, "slot run"),
     ],
 )
-def test_an_update_with_other_settings_is_found(monkeypatch, start_first, used, found):
+def test_an_update_that_ignores_its_parallelism_or_order_is_found(monkeypatch, start_first, used, found):
     monkeypatch.setattr(context, "update_config_of", lambda *_: pb.UpdateConfig(**used))
 
     assert found in violations(a_spec("web", 3, start_first=start_first), update)
@@ -97,7 +97,7 @@ def test_an_early_stand_in_is_found(monkeypatch, settings, found):
     assert found in violations(a_spec("one", constraints=ON_WORKERS, **settings), cut_off)
 
 
-def test_a_held_update_that_goes_on_by_itself_is_found(monkeypatch):
+def test_a_held_update_that_continues_by_itself_is_found(monkeypatch):
     async def hold_and_forget(stage, service_id):
         await update(stage, service_id)
         await stage.until(lambda: stage.service(service_id).update_status.state == pb.UPDATE_STATE_HELD)

@@ -8,6 +8,7 @@ FILES = pb.BackupSnapshot(id="2", kind="volume", service="web", volume="uploads"
 
 
 def a_user(name, *volumes, **policy):
+    """Returns a service that mounts `volumes`, with a nightly backup if `policy` has fields."""
     service = a_service(name, **({"backup": pb.BackupPolicy(cron="0 3 * * *", **policy)} if policy else {}))
     for volume in volumes:
         service.spec.task_template.container_spec.mounts.add(

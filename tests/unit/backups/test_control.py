@@ -47,7 +47,7 @@ async def test_the_requested_jobs_are_queued_and_a_repeated_call_names_the_same(
     assert dict(first.runs) == dict((await start(fixture, **request_)).runs) == dict.fromkeys(keys, 1)
 
 
-async def test_a_run_that_has_begun_already_is_not_the_one_that_was_asked_for():
+async def test_a_request_during_a_running_backup_waits_for_the_next_run():
     service = a_user("db", "data", database="postgres")
     service.backup_status.MergeFrom(pb.BackupStatus(runs=4, started_at={"seconds": 1}))
 

@@ -48,7 +48,7 @@ async def test_a_failed_dump_ends_with_its_reason(outputs, exit_code, reason):
     assert written.startswith(b"the backup command") and reason in written
 
 
-async def test_a_task_that_has_gone_is_a_failure():
+async def test_a_dump_fails_if_its_task_is_no_longer_on_the_node():
     restic = AsyncMock()
 
     await pipe_dump(None, pb.ExecSpec(), restic)

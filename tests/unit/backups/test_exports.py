@@ -53,7 +53,7 @@ async def export(repository, service, **fields):
     return b"".join(each.data for each in answers), answers[0].warning
 
 
-async def test_a_dump_warns_of_itself_and_in_its_first_lines_only_if_it_is_sql(monkeypatch):
+async def test_an_exported_dump_has_a_warning_that_is_embedded_only_in_plain_sql(monkeypatch):
     monkeypatch.setattr("swarmlet.backups.restore.dump_sources.HEAD_BYTES", 60)
 
     text, warning = await export(Repository({("1", "/db.dump"): pg_dump()}), "db")
@@ -65,7 +65,7 @@ async def test_a_dump_warns_of_itself_and_in_its_first_lines_only_if_it_is_sql(m
     assert "Do not pipe it into a server that is in use" in warning
 
 
-async def test_a_services_dump_of_that_time_comes_before_a_volume_with_its_name():
+async def test_export_picks_a_services_dump_by_time_and_prefers_it_to_a_same_named_volume():
     later = pb.BackupSnapshot(id="3", kind="dump", service="db", time={"seconds": 30})
     namesake = pb.BackupSnapshot(id="4", kind="volume", service="other", volume="db", time={"seconds": 40})
     dumps = {("1", "/db.dump"): b"\0old", ("3", "/db.dump"): b"\0new"}
@@ -89,7 +89,7 @@ async def test_one_file_becomes_an_archive_with_its_owner_mode_and_time():
     assert (len(data), warning) == (4 * tarfile.BLOCKSIZE, "")
 
 
-async def test_a_volume_begins_with_its_own_folder():
+async def test_a_volumes_archive_begins_with_its_root_directory():
     content = tarfile.TarInfo("inside").tobuf() + bytes(2 * tarfile.BLOCKSIZE)
 
     data, _ = await export(Repository({("2:/volumes/uploads", "/"): content}), "web")
@@ -110,6 +110,6 @@ async def test_a_volume_begins_with_its_own_folder():
         ("uploads", "a/b.txt", "gave 4 bytes of a/b.txt, which has 5"),
     ],
 )
-async def test_what_cannot_be_exported_whole_is_refused(service, path, reason):
+async def test_an_invalid_missing_or_truncated_path_fails_the_export(service, path, reason):
     with pytest.raises(SwarmletError, match=reason):
         await export(Repository({("2:/volumes/uploads", "/a/b.txt"): b"hell"}), service, path=path)

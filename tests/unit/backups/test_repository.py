@@ -66,7 +66,7 @@ async def test_the_password_is_in_the_first_line_of_the_input_and_not_in_the_sto
     assert container.open_stdin and container.privileges.no_new_privileges
 
 
-async def test_it_runs_on_the_leader_or_another_manager_or_any_ready_node_with_an_engine():
+async def test_restic_runs_on_the_leader_or_another_manager_or_any_ready_node_with_an_engine():
     unfit = [a_host("a", runtime="process"), a_host("b", state=pb.NODE_STATE_DOWN)]
     fit = [a_host("own", manager_status={}), a_host("manager", manager_status={}), a_host("c")]
 
@@ -139,7 +139,7 @@ async def test_files_that_vanish_during_a_backup_are_no_failure():
         ),
     ],
 )
-def test_a_run_that_will_not_succeed_is_not_waited_for(monkeypatch, steps, reason):
+def test_restic_is_aborted_on_excess_output_a_full_bucket_or_endless_retries(monkeypatch, steps, reason):
     monkeypatch.setattr(restic, "OUTPUT_BYTES_MAX", 5)
 
     with pytest.raises(ResticError, match=reason) as failure:
@@ -148,7 +148,7 @@ def test_a_run_that_will_not_succeed_is_not_waited_for(monkeypatch, steps, reaso
     assert failure.value.exit_code == 1
 
 
-def test_retries_that_succeed_in_between_may_go_on():
+def test_a_successful_retry_resets_the_retry_timeout():
     trouble = [
         {"stderr": RETRY},
         RETRYING_SECONDS_MAX - 1,

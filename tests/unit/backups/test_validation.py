@@ -68,7 +68,7 @@ def test_a_policy_that_cannot_be_carried_out_is_refused(policy, reason):
         validate_policy(with_policy(a_database(), **policy).spec)
 
 
-def test_of_a_job_only_the_files_can_be_saved():
+def test_a_job_may_back_up_files_but_not_use_stop_or_a_command():
     job = a_database()
     job.spec.mode.global_job.SetInParent()
 
@@ -96,7 +96,7 @@ def test_repositories_on_s3_and_sftp_are_accepted(url):
     "url",
     ["/srv/hidden", "s3:https://me:hidden@host/b", "s3:host/hidden\x7f", "s3:h/" + "b" * URL_LENGTH_MAX],
 )
-def test_another_repository_is_refused_without_quoting_it(url):
+def test_an_invalid_repository_url_is_refused_without_quoting_it(url):
     with pytest.raises(InvalidArgument, match="invalid URL for --backup-to") as refusal:
         validate_repository(url, "--backup-to")
 
@@ -154,7 +154,7 @@ def test_backups_can_be_turned_off_only_once_no_service_has_any():
 
 
 @pytest.mark.parametrize(("data", "reason"), [(None, "in use"), (b"", "has no line"), (COMMENTED, "comment")])
-def test_only_the_secret_of_backups_has_to_stay_usable(data, reason):
+def test_the_backup_secret_cannot_be_removed_or_made_invalid(data, reason):
     view = make_store(*a_swarm_with_backups()).view
     check_secret_change(view, "other", data)
     check_secret_change(view, "backup", CREDENTIALS)

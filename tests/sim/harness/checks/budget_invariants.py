@@ -15,7 +15,7 @@ UNKNOWN_SECONDS = 1.0
 
 
 class BudgetChecker:
-    """Hears every change of the committed state. The clocks of all hosts must be right."""
+    """Checks each planned stop in the committed state against its budget. Needs correct clocks."""
 
     def __init__(self, view: Tables, violation: Callable[[str], None]) -> None:
         self._view = view
@@ -56,7 +56,7 @@ class BudgetChecker:
             return
         self.stops += 1
         budget = service.spec.disruption_budget
-        group = [each for each in self._view.services if _group(each) == _group(service)]
+        group = [member for member in self._view.services if _group(member) == _group(service)]
         missing = {}
         for member in group:
             # While a service is scaled down, it has more slots than replicas.

@@ -43,14 +43,14 @@ class Need:
 
 @dataclass(frozen=True)
 class Gates:
-    """What one command has put before a release."""
+    """The pre_start steps and dependencies that must succeed before a release may start."""
 
     steps: int = 0
     needs: Sequence[Need] = ()
 
 
 class DeploymentChecker:
-    """Services are named by their keys in the Compose file."""
+    """Checks the four rules above. Services are named by their keys in the Compose file."""
 
     def __init__(self, builds: Builds, tell: Callable[[str], None]) -> None:
         """`tell` adds a line to the run's story."""
@@ -145,7 +145,7 @@ class DeploymentChecker:
 
     def _is_followed(self, old: pb.Service, new: pb.Service) -> bool:
         """Whether the leader has given a service what its tag has, and nothing else."""
-        before, after = (each.spec.task_template.container_spec for each in (old, new))
+        before, after = (service.spec.task_template.container_spec for service in (old, new))
         is_rollback = new.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
         return (
             bool(old.spec.follow_image_ns)
@@ -159,8 +159,8 @@ class DeploymentChecker:
         container = (spec.task_template if isinstance(spec, pb.ServiceSpec) else spec).container_spec
         return Release(
             self._builds.of(container.image).name,
-            "".join(self._data[each.config_id] for each in container.configs),
-            "".join(self._data[each.secret_id] for each in container.secrets),
+            "".join(self._data[config.config_id] for config in container.configs),
+            "".join(self._data[secret.secret_id] for secret in container.secrets),
         )
 
     # ---- 1 and 2
@@ -211,7 +211,7 @@ class DeploymentChecker:
 
     def check_dry_run(self, preview: Mapping[str, Any], before: Sequence[pb.Task], starts: int) -> None:
         """`before` are the tasks that ran, and `starts` how many had been started, before the deployment."""
-        changes = {each["Name"]: each for each in preview["Changes"] if each["Kind"] == "service"}
+        changes = {change["Name"]: change for change in preview["Changes"] if change["Kind"] == "service"}
         started, running = self.started[starts:], {task.id for task in self.running()}
         for name in sorted({*changes, *(task.service_name for task in [*before, *started])}):
             change = changes.get(name, {})
@@ -241,7 +241,10 @@ class DeploymentChecker:
     # ---- 4
 
     def check_serves(self, key: str, release: Release, after: str, *, is_calm: bool) -> None:
-        """`after` is what has promised it. During faults, tasks may have been lost since they served."""
+        """Checks that the service serves `release`. `after` names the event that promised it.
+
+        Unless `is_calm`, tasks may have been lost since they served.
+        """
         service = self.service(key)
         if self.release_of(service.spec) != release:
             self._violation(
@@ -273,7 +276,7 @@ class DeploymentChecker:
     # ---- looking
 
     def service(self, key: str) -> pb.Service:
-        """Empty if there is none."""
+        """Returns the service with this key, or an empty one if there is none."""
         return next((s for s in self._view.services if s.spec.name == f"{STACK}_{key}"), pb.Service())
 
     def running(self, key: str = "") -> list[pb.Task]:

@@ -1,7 +1,6 @@
 """The final checks of a simulated cluster that has been free of faults for a while.
 
-Each check yields what is not (yet) as it must be, in words. `differences` is asked again
-and again until it is empty or the time is over.
+Each check yields a message for each deviation. Callers poll `differences` until it is empty or they time out.
 """
 
 from __future__ import annotations
@@ -22,15 +21,15 @@ _PAUSED = (pb.UPDATE_STATE_PAUSED, pb.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
 def differences(world: ClusterWorld, watching: list[Watching]) -> Iterator[str]:
-    """Everything that ends by itself."""
+    """Yields every deviation from the state to which the cluster must converge by itself."""
     yield from nodes_are_ready(world)
     yield from managers_hold_the_same(world)
-    yield from services_are_as_asked(world)
+    yield from services_match_their_specs(world)
     yield from rollouts_have_ended(world)
     yield from removed_services_left_nothing(world)
     yield from engines_run_what_is_stored(world)
     yield from agents_say_what_is_stored(world)
-    yield from balancers_lead_to_what_runs(world)
+    yield from balancers_match_running_tasks(world)
     yield from watchers_know_what_is_stored(world, watching)
 
 
@@ -55,7 +54,7 @@ def managers_hold_the_same(world: ClusterWorld) -> Iterator[str]:
             yield f"{manager.address} holds something else: {', '.join(differ[:4])}"
 
 
-def services_are_as_asked(world: ClusterWorld) -> Iterator[str]:
+def services_match_their_specs(world: ClusterWorld) -> Iterator[str]:
     """Exactly the replicas that were asked for run, where they may, and nothing else of the service."""
     view = world.invariants.truth.view
     for service in view.services:
@@ -98,7 +97,7 @@ def services_are_as_asked(world: ClusterWorld) -> Iterator[str]:
 
 
 def _job_is_done(world: ClusterWorld, job: pb.Service) -> Iterator[str]:
-    """Every slot of the newest run has completed, or was rightly given up, and nothing is at work."""
+    """Checks that each slot of the newest run has completed or may be abandoned, and no task is active."""
     view, name = world.invariants.truth.view, job.spec.name
     tasks = view.tasks.find("service", job.id)
     if at_work := [t.id[:5] for t in tasks if taskstate.is_desired(t) or taskstate.is_occupying(t)]:
@@ -119,7 +118,7 @@ def _job_is_done(world: ClusterWorld, job: pb.Service) -> Iterator[str]:
 
 
 def _excused(world: ClusterWorld, service: pb.Service) -> int:
-    """How many slots are rightly without a running task: given up by policy, or without a node with room."""
+    """Counts the slots that may lack a running task, by their restart policy or for lack of room."""
     slots: dict[object, list[pb.Task]] = {}
     for task in world.invariants.truth.view.tasks.find("service", service.id):
         slots.setdefault(slot_key(task), []).append(task)
@@ -212,8 +211,8 @@ def agents_say_what_is_stored(world: ClusterWorld) -> Iterator[str]:
                 yield f"{host.name} says {output} of {task.name} ({task.id[:5]}), stored is {stored}"
 
 
-def balancers_lead_to_what_runs(world: ClusterWorld) -> Iterator[str]:
-    """Every node leads to every task that runs for a published port, and to nothing else."""
+def balancers_match_running_tasks(world: ClusterWorld) -> Iterator[str]:
+    """Checks that each node balances published ports to exactly the running tasks."""
     view = world.invariants.truth.view
     published = {
         service.id
@@ -264,7 +263,7 @@ def _without_logins(stored):
 
 
 def broken_promises(world: ClusterWorld, promises: Promises) -> Iterator[str]:
-    """Acknowledged writes that are not there, and refused ones that are."""
+    """Yields acknowledged writes that were lost, and refused writes that were applied."""
     operations = world.invariants.operations
     for operation_id, index in promises.done.items():
         at = operations.get(operation_id)

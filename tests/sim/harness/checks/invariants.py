@@ -1,8 +1,8 @@
 """The invariants that hold at every moment in a simulated cluster.
 
-The judge hears of every committed entry and of every start and stop in an engine. What
-is committed first on any manager is the truth, kept in a store of its own. The checks
-are the methods named `check_...`; what they find is in `violations`.
+The checker is notified of every committed entry and of every start and stop in an engine. It applies each
+entry, as first committed on any manager, to its own store `truth`. The `check_...` methods record their
+findings in `violations`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from tests.sim.harness.checks.task_invariants import COMMIT_SECONDS_MAX, TaskChe
 from tests.sim.harness.world.cluster_hosts import EPOCH, Host, SimManager
 
 OBEY_SECONDS = 5.0
-"""How long, while nothing is broken, a task may still be started that is not wanted any more."""
+"""How long a task may still start after it was told to stop, while there are no faults."""
 GIVE_UP_SECONDS = 10.0
-"""How long a manager may lead on, at most, after others have elected another."""
+"""How long a leader may take to step down after a successor was elected."""
 BALANCER_SECONDS = NODE_SECONDS
 """How long a shutdown waits for the balancers of a node that does not answer."""
 PREDECESSOR_SECONDS = 60.0
@@ -97,7 +97,7 @@ class InvariantChecker:
         self.history.append(f"{self._loop.time() - 1000:9.3f} {text}")
 
     def changes_between(self, after: int, until: int) -> list[tuple[int, str, str]]:
-        """What of services and tasks was made or changed behind one index and up to another, in order."""
+        """Returns the creations and updates of services and tasks with an index in (after, until]."""
         first = bisect_right(self._changes, after, key=lambda change: change[0])
         last = bisect_right(self._changes, until, key=lambda change: change[0])
         return self._changes[first:last]
@@ -109,7 +109,7 @@ class InvariantChecker:
         if index > self.truth.applied_index:
             transaction = pb.Transaction.FromString(data)
             self._is_by_user = bool(transaction.operation_id)
-            self.authors = {each.author.name for each in transaction.revisions}
+            self.authors = {revision.author.name for revision in transaction.revisions}
             self.truth.apply(index, data)
             self._tasks.committed(transaction)
             if self.truth.operation_index(transaction.operation_id) == index:
@@ -120,11 +120,11 @@ class InvariantChecker:
             self.note(f"{name} leads term {term}")
             for host in self._hosts.values():
                 if host.daemon is not None and (manager := host.daemon.manager) is not None:
-                    host.daemon.process.spawn(partial(self.check_has_given_up, manager, term), "judge")
+                    host.daemon.process.spawn(partial(self.check_has_stepped_down, manager, term), "judge")
         self.check_one_leader_per_term(name, term)
 
     def clock_is_set(self) -> None:
-        """About to be: this is the last moment at which the clocks are as they were."""
+        """Records a clock step. Call it before the clock changes."""
         self._clocks_apart_at()
         self._tasks.has_clock_jumped = True
 
@@ -190,7 +190,7 @@ class InvariantChecker:
 
     def _note(self, change: ObjectChange) -> None:
         now = self._loop.time()
-        self.note(_told(change))
+        self.note(_describe_change(change))
         if change.new is not None and isinstance(change.new, pb.Service | pb.Task):
             self._changes.append((change.index, kind_of(change.new), change.new.id))
         match change.current:
@@ -201,7 +201,7 @@ class InvariantChecker:
                     self._unwanted_at.pop(task.id, None)
                     self._let_run.add(task.id)
                 if taskstate.has_completed(task):
-                    self._completed_at.setdefault(_work(task), now)
+                    self._completed_at.setdefault(_job_slot(task), now)
             case pb.Service() as service:
                 if service.spec.update_config.order == pb.UPDATE_ORDER_START_FIRST:
                     self._starts_first.add(service.id)
@@ -230,7 +230,7 @@ class InvariantChecker:
         if first != name:
             self.violation(f"{first} and {name} both led term {term}")
 
-    async def check_has_given_up(self, manager: SimManager, term: int) -> None:
+    async def check_has_stepped_down(self, manager: SimManager, term: int) -> None:
         """Soon after a term has begun, no manager takes itself for the leader of a former one."""
         await asyncio.sleep(GIVE_UP_SECONDS)
         # It may have been stopped until now, and know nothing yet.
@@ -258,14 +258,14 @@ class InvariantChecker:
             self.violation(f"{_name(new)} was reinstated, although it had ended before its node came back")
 
     def check_assigned_node_is_fit(self, task: pb.Task) -> None:
-        """Of a node that changed a moment ago the scheduler could not know yet: that is put right later."""
+        """Checks that the task's node is eligible, unless it changed too recently for the scheduler."""
         node = self.truth.view.nodes.get(task.node_id)
         changed_at = self._fitness_changed_at.get(task.node_id, 0.0)
         if self._loop.time() - changed_at > COMMIT_SECONDS_MAX and not _is_fit(node, task):
             self.violation(f"{_name(task)} was given to {task.node_id}, which is not fit for it")
 
     def check_running_task_was_started(self, task: pb.Task) -> None:
-        """What is observed comes from the agent, which has it from the engine."""
+        """Checks that an engine has really started a task that is stored as running."""
         if (task.node_id, task.id) not in self._started_at:
             self.violation(f"{_name(task)} is stored as running and was never started on {task.node_id}")
 
@@ -276,7 +276,7 @@ class InvariantChecker:
 
     def check_completed_work_is_not_repeated(self, task: pb.Task) -> None:
         """A slot of a job's run gets no task any more once one has completed in it."""
-        completed_at = self._completed_at.get(_work(task), self._loop.time())
+        completed_at = self._completed_at.get(_job_slot(task), self._loop.time())
         if self._loop.time() - completed_at > COMMIT_SECONDS_MAX:
             self.violation(f"{_name(task)} is to do again what a task of its run has completed")
 
@@ -297,7 +297,7 @@ class InvariantChecker:
     # ---- what runs
 
     def check_task_may_start(self, host: str, task_id: str) -> None:
-        """Nothing starts that was not let run, nor, where nothing is broken, what is not wanted any more."""
+        """Checks that a starting task was told to run and, without faults, is still desired."""
         task = self._task(host, task_id)
         now = self._loop.time()
         if task.node_id != host:
@@ -315,7 +315,7 @@ class InvariantChecker:
             self.violation(f"{_name(task)} was started on {host}, which is not fit for it any more")
 
     def check_task_runs_once(self, host: str, task_id: str) -> None:
-        """Only where a host lost its power, and with it all memory of the start, may one be repeated."""
+        """Checks that a task starts only once, unless its host has lost power in between."""
         before = self._started_at.get((host, task_id))
         if before is not None and self._lost_power_at.get(host, -1.0) < before:
             self.violation(f"{_name(self._task(host, task_id))} was started twice on {host}")
@@ -383,7 +383,7 @@ class InvariantChecker:
         return is_down or self._last_down_at.get(node_id, float("-inf")) >= at
 
 
-def _work(task: pb.Task) -> object:
+def _job_slot(task: pb.Task) -> object:
     return (slot_key(task), task.job_iteration.index) if task.HasField("job_iteration") else None
 
 
@@ -400,7 +400,7 @@ def _is_fit(node: pb.Node | None, task: pb.Task, *, paused_too: bool = False) ->
     return is_active and meets(node, task.spec.placement.constraints)
 
 
-def _told(change: ObjectChange) -> str:
+def _describe_change(change: ObjectChange) -> str:
     value = change.current
     what = f"#{change.index} {pb.ChangeKind.Name(change.kind).removeprefix('CHANGE_KIND_').lower()}"
     match value:

@@ -54,7 +54,7 @@ class Ledger:
                 return
 
     def task_started(self, engine: DatabaseEngine, task: pb.Task, copy: Copy) -> None:
-        writers = sorted(each.name for each, other in engine.servers() if other is copy)
+        writers = sorted(server.name for server, other in engine.servers() if other is copy)
         if writers == [task.name] * 2 and (task.service_name, _data_mount(task).source) in self.overlaps:
             self.losses.append(f"{task.name} has started beside its predecessor")
         elif len(writers) > 1:
@@ -144,7 +144,7 @@ class DatabaseEngine(VolumeEngine):
 
 
 def _data_mount(task: pb.Task) -> pb.Mount:
-    return next((each for each in task.spec.container_spec.mounts if each.target == TARGET), pb.Mount())
+    return next((mount for mount in task.spec.container_spec.mounts if mount.target == TARGET), pb.Mount())
 
 
 class _Controller(SimulatedController):

@@ -1,10 +1,8 @@
-"""Registers that users of a simulated cluster read and write, and whether all answers fit one order.
+"""Checks that the operations of simulated users on registers are linearizable.
 
-A register is a service without replicas: it is made, changed if it still is what its
-writer has read, and removed. Every value is written once, so that a version and a value
-name the same state. `violations` looks for one order of all uses that explains every
-answer, in which nothing comes before what had ended when it began (linearizability;
-the search is Wing and Gong's, states that were tried are remembered).
+A register is a service without replicas, which users create, update by compare-and-set, and remove. Every
+value is written once, so a version and a value identify the same state. The search is Wing and Gong's, with
+memoization.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 State = tuple[str, str] | None
-"""Which making of the register it is, and its value; None when there is none."""
+"""The value with which the register was created, and its current value; None if it does not exist."""
 
 TRIED_MAX = 300_000
 
@@ -29,7 +27,7 @@ class Response(Enum):
 
 @dataclass
 class Use:
-    """Something a user did with a register."""
+    """One operation of a user on a register."""
 
     act: str
     """"read", "create", "update" or "remove"."""
@@ -49,7 +47,7 @@ class Use:
         self.ended = float("inf") if response is Response.UNKNOWN else at
 
     def fits(self, state: State) -> bool:
-        """Whether it would be done in this state."""
+        """Whether the operation would succeed in this state."""
         if self.act == "create":
             return state is None
         if self.act == "update":
@@ -84,7 +82,7 @@ class Registers:
 
 
 def is_linearizable(uses: list[Use]) -> bool:
-    """Gives up, and says yes, after TRIED_MAX steps."""
+    """Whether one order of the operations explains all responses. Returns True after TRIED_MAX states."""
     uses = sorted(uses, key=lambda use: use.began)
     answered = sum(1 << i for i, use in enumerate(uses) if use.answer is not Response.UNKNOWN)
     tried: set[tuple[int, State]] = set()
@@ -103,7 +101,7 @@ def is_linearizable(uses: list[Use]) -> bool:
 
 
 def _next(uses: list[Use], placed: int, state: State) -> Iterator[tuple[int, State]]:
-    """What may come next: whatever began before everything that is left had ended."""
+    """Yields the search states that result from each operation that may be linearized next."""
     first_end = float("inf")
     for i, use in enumerate(uses):
         if use.began > first_end:

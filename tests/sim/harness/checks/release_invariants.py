@@ -45,7 +45,7 @@ class ReleaseChecker:
         return False
 
     def _has_crashed(self, service: pb.Service) -> bool:
-        """Not so if faults have ended all its tasks before their time."""
+        """Whether a task of the release has failed by itself, and not through an injected fault."""
         container = service.spec.task_template.container_spec
         return any(
             task.spec.container_spec == container

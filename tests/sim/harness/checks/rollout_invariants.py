@@ -26,7 +26,7 @@ class RolloutChecker:
         """The services that wait for a user, with the most slots that may have the new revision."""
 
     def restored(self) -> None:
-        """What has passed its steps before a backup does not pass them again."""
+        """Accepts the revisions of a restored backup, whose pre_start steps do not run again."""
         for service in self._truth.view.services:
             specs = [
                 service.spec.task_template,
@@ -72,7 +72,7 @@ class RolloutChecker:
                 self._passed[task.service_id] = _revision(task.spec)
 
     def task_started(self, task: pb.Task) -> None:
-        """Whatever was cut off, down or stopped: only a node that a user has removed is not counted."""
+        """Checks that a one-off task does not run twice, on any node that has not been removed."""
         running = [
             f"{task_id[:5]} on {host.name}"
             for host in self._hosts.values()

@@ -75,7 +75,7 @@ def host_ports(task: pb.Task) -> list[tuple[int, int, str]]:
 
 
 def meets(node: pb.Node, constraints: Iterable[str]) -> bool:
-    """Raises KeyError for a kind of constraint that no simulated user has written so far."""
+    """Whether the node meets all constraints. Raises KeyError for an unsupported kind of constraint."""
     facts = {
         "node.id": node.id,
         "node.hostname": node.description.hostname,
@@ -93,9 +93,9 @@ def meets(node: pb.Node, constraints: Iterable[str]) -> bool:
 def shortages(node: pb.Node, tasks: Collection[pb.Task]) -> Iterator[str]:
     """Names what the node has too little of to run all these tasks at once."""
     reserved = [task.spec.resources.reservations for task in tasks]
-    if sum(each.nano_cpus for each in reserved) > node.description.resources.nano_cpus:
+    if sum(resources.nano_cpus for resources in reserved) > node.description.resources.nano_cpus:
         yield "processors"
-    if sum(each.memory_bytes for each in reserved) > node.description.resources.memory_bytes:
+    if sum(resources.memory_bytes for resources in reserved) > node.description.resources.memory_bytes:
         yield "memory"
     if any(count > 1 for count in Counter(port for task in tasks for port in host_ports(task)).values()):
         yield "host ports"

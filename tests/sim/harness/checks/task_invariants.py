@@ -118,7 +118,7 @@ class TaskChecker:
             self.check_update(service, old, new)
 
     def task_started(self, engine: Engine, task: pb.Task) -> None:
-        beside = [each for each in _running(engine) if each.id != task.id]
+        beside = [other for other in _running(engine) if other.id != task.id]
         node = self._nodes.get(engine.host)
         if node is None or task.one_off:
             return
@@ -126,7 +126,7 @@ class TaskChecker:
             self._violation(f"{name_of(task)} has started on {engine.host}, which lacks {what} for it")
         self.check_one_writer(task, beside)
         if self._must_not_run_twice(task):
-            for other in (each for engine in self._engines() for each in _running(engine)):
+            for other in (running for engine in self._engines() for running in _running(engine)):
                 if other.id != task.id and not other.one_off and slot_of(other) == slot_of(task):
                     self.check_may_run_beside(task, other)
 
@@ -134,7 +134,7 @@ class TaskChecker:
 
     def check_node_has_room(self, node: pb.Node, task: pb.Task) -> None:
         """A task has its reservations and host ports from when it is let run until it has ended."""
-        tasks = [each for each in self._on_node[node.id].values() if each.id in self._let_run_at]
+        tasks = [other for other in self._on_node[node.id].values() if other.id in self._let_run_at]
         for what in facts.shortages(node, tasks):
             self._violation(f"{name_of(task)} is to run on {node.id}, which lacks {what} for it")
 
@@ -142,7 +142,9 @@ class TaskChecker:
         """As in Docker, a task that is being stopped does not count, and a lower limit stops none."""
         limits = [spec.placement.max_replicas for spec in (task.spec, service.spec.task_template)]
         tasks = self._on_node[task.node_id].values()
-        count = sum(each.service_id == service.id and _counts(each) and not each.one_off for each in tasks)
+        count = sum(
+            other.service_id == service.id and _counts(other) and not other.one_off for other in tasks
+        )
         if all(limits) and count > max(limits):
             self._violation(
                 f"{task.node_id} has more replicas than its limit ({count} of {service.spec.name}, "
@@ -172,8 +174,8 @@ class TaskChecker:
                 self._violation(f"{name_of(old)} is stopped before its successor runs, despite start-first")
             # As in Docker, an update that goes on after a failure does not wait for that slot's restarts.
             replacement.is_under_way = not (starts_first and replacement.old_id in self._outlived)
-            count = sum(each.is_under_way for each in replacements.values())
-            limits = [each.config.parallelism for each in replacements.values()]
+            count = sum(other.is_under_way for other in replacements.values())
+            limits = [other.config.parallelism for other in replacements.values()]
             if all(limits) and count > max(limits):
                 self._violation(f"an update changes more slots at once than it may ({count} of {new.name})")
 
@@ -183,7 +185,7 @@ class TaskChecker:
 
     def _is_stopped_by_update(self, service: pb.Service, old: pb.Task, new: pb.Task) -> bool:
         is_stopped = facts.is_serving(old) and new.desired_state == pb.TASK_STATE_SHUTDOWN
-        return is_stopped and self._is_at_home(service, old)
+        return is_stopped and self._is_well_placed(service, old)
 
     def _note_replacement(self, old: pb.Task, new: pb.Task) -> None:
         service, replacements = self._services.get(new.service_id), self._replacements[new.service_id]
@@ -196,7 +198,7 @@ class TaskChecker:
         elif service is not None and not (old.id or new.one_off or new.HasField("job_iteration")):
             for other in self._in_slot[slot_of(new)].values():
                 is_outdated = not other.one_off and _revision(other) != _revision(new)
-                if is_outdated and facts.is_serving(other) and self._is_at_home(service, other):
+                if is_outdated and facts.is_serving(other) and self._is_well_placed(service, other):
                     replacements[new.id] = _Replacement(_config(service), other.id)
 
     # ---- what never runs twice
@@ -212,7 +214,7 @@ class TaskChecker:
                 self._violation(f"a database is opened twice ({name_of(task)}, {name_of(other)})")
 
     def check_may_run_beside(self, task: pb.Task, other: pb.Task) -> None:
-        """`other` is of the same slot, and runs."""
+        """Checks that `task` may start while `other`, a task of the same slot, still runs."""
         volumes = facts.written_volumes(task) & facts.written_volumes(other)
         is_job = task.HasField("job_iteration")
         if other.node_id not in self._nodes or volumes & self._overruled or self.has_clock_jumped:
@@ -285,7 +287,7 @@ class TaskChecker:
             elif facts.is_wanted(task):
                 self._lost_at.pop(task.id, None)
 
-    def _is_at_home(self, service: pb.Service, task: pb.Task) -> bool:
+    def _is_well_placed(self, service: pb.Service, task: pb.Task) -> bool:
         """Whether nothing about the task's node is a reason to replace it."""
         node = self._nodes.get(task.node_id)
         specs = (task.spec, service.spec.task_template)

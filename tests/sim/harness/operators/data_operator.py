@@ -27,7 +27,7 @@ LOSS_SECONDS = 30.0
 
 
 class DataOperator(StackOperator):
-    """Nodes are named by their hostnames, which a restore keeps."""
+    """Adds commands for volumes and backups. Nodes are named by hostname, which a restore keeps."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -43,9 +43,9 @@ class DataOperator(StackOperator):
     # ---- steps
 
     async def move(self, node: str, *, detach: bool = False) -> None:
-        """To `node`, or to another one if the volume is there already."""
+        """Moves the volume to `node`, or to another node if it is there already."""
         engines = {
-            name: each for name, each in self._engines().items() if name != self._claim().spec.hostname
+            name: engine for name, engine in self._engines().items() if name != self._claim().spec.hostname
         }
         if not engines:
             return
@@ -149,7 +149,7 @@ class DataOperator(StackOperator):
     # ---- parts of steps
 
     def _check_has_worked(self, result: Result, command: str) -> None:
-        """The final repair would hide a command that fails, or leaves the database waiting, for no reason."""
+        """Reports a command that failed without any fault, which the final repair would hide."""
         is_sound = (
             self._is_calm() and "db" in self._before.served and all(map(self._is_active, self.world.hosts))
         )
@@ -200,7 +200,7 @@ class DataOperator(StackOperator):
         return [name for name, copy in copies.items() if copy and copy.data == self._volumes.current]
 
     def _claim(self) -> pb.VolumeClaim:
-        """Empty if there is none."""
+        """Returns the volume's claim, or an empty one if there is none."""
         return next(iter(self._view.volume_claims), pb.VolumeClaim())
 
     def _assigned(self) -> list[pb.Task]:

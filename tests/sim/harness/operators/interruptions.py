@@ -52,7 +52,7 @@ class Trial:
         """Further addresses that hosts report."""
 
     async def run(self, line: str) -> Result:
-        """DIR stands for the trial's directory."""
+        """Runs a command line, in which DIR stands for the trial's directory."""
         words = shlex.split(line.replace("DIR", str(self.directory)))
         return await asyncio.wait_for(Terminal(self.world, self.directory).run("m0", words), 900)
 
@@ -110,17 +110,17 @@ class Trial:
         """All that users can tell of the swarm once it has come to rest, without ids, times and places."""
         await asyncio.sleep(15)
         view = self.view
-        volumes = (each for host in self.world.hosts.values() for each in host.engine.volumes.items())
+        volumes = (volume for host in self.world.hosts.values() for volume in host.engine.volumes.items())
         return {
-            "services": {each.spec.name: self._without_ids(each.spec) for each in view.services},
+            "services": {service.spec.name: self._without_ids(service.spec) for service in view.services},
             "tasks": sorted(
                 (t.service_name, *t.spec.container_spec.env) for t in view.tasks if is_running(t)
             ),
-            "networks": sorted(each.spec.name for each in view.networks),
+            "networks": sorted(network.spec.name for network in view.networks),
             "files": {f.spec.name: f.spec.data for f in (*view.secrets, *view.configs) if not f.replaced_by},
             "volumes": sorted((name, copy.data) for name, copy in volumes),
-            "claims": sorted(each.spec.name for each in view.volume_claims),
-            "nodes": {each.id: deepcopy(each.spec) for each in view.nodes},
+            "claims": sorted(claim.spec.name for claim in view.volume_claims),
+            "nodes": {node.id: deepcopy(node.spec) for node in view.nodes},
             "upgraded": sorted(self.upgraded),
             "boots": dict(self.boots),
         }

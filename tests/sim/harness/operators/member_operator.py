@@ -115,9 +115,9 @@ class MemberOperator(Operator):
         """Those of `member_file` that were deployed last."""
         self.case: dict[str, Any] = {}
         self.fewest = 0
-        """How many members have run at least, since `count_from_now`."""
+        """The lowest number of running members since `count_from_now`."""
         self.most_of_one = 0
-        """How many tasks of one member have run at most."""
+        """The highest number of tasks that one member has had running at once."""
         self._secrets = 0
         self._contexts = ExitStack()
         self._contexts.enter_context(hosts_without_ssh(world, set()))
@@ -140,7 +140,7 @@ class MemberOperator(Operator):
         self.count_from_now()
 
     async def run(self, line: str) -> Result:
-        """FILE stands for a file with new content."""
+        """Runs a command line, in which FILE stands for a file with new content."""
         self._secrets += 1
         (file := self._directory / "key").write_text(f"key {self._secrets}")
         return await self._run(*shlex.split(line.replace("FILE", str(file))))
@@ -174,23 +174,25 @@ class MemberOperator(Operator):
         return Counter(task.spec.container_spec.image for task in self.running())
 
     def waits(self) -> list[str]:
-        return [each.budget_wait.reason for each in self.services() if each.HasField("budget_wait")]
+        return [service.budget_wait.reason for service in self.services() if service.HasField("budget_wait")]
 
     def view_model(self) -> ViewModel:
         """What `status` and the dashboard show now."""
         model, view = ViewModel({**NO_STANDING, "leader": "m0"}), self._view
         tables = {"node": view.nodes, "service": view.services, "task": view.tasks}
-        model.apply(pb.WatchEvent(object={kind: each}) for kind, table in tables.items() for each in table)
+        model.apply(
+            pb.WatchEvent(object={kind: stored}) for kind, table in tables.items() for stored in table
+        )
         model.changes(EPOCH.timestamp() + self.world.time(), is_complete=True)
         return model
 
     def problems(self) -> list[Problem]:
-        return [each for each in self.view_model().problems if each.kind == "service"]
+        return [problem for problem in self.view_model().problems if problem.kind == "service"]
 
     def is_at_rest(self) -> bool:
         """Whether all replicas run with their service's spec, and nothing waits."""
         wanted = [task for task in self._view.tasks if taskstate.is_desired(task)]
-        specs = {each.id: each.spec for each in self.services()}
+        specs = {service.id: service.spec for service in self.services()}
         return (
             len(wanted) == len(self.running()) == sum(s.mode.replicated.replicas for s in specs.values())
             and all(t.spec.container_spec == specs[t.service_id].task_template.container_spec for t in wanted)
@@ -213,12 +215,14 @@ class MemberOperator(Operator):
 
     def _members(self) -> Counter[str]:
         engines = [host.engine for host in self.world.hosts.values()]
-        return Counter(each.known[task_id].name for each in engines for task_id in each.running_task_ids())
+        return Counter(
+            engine.known[task_id].name for engine in engines for task_id in engine.running_task_ids()
+        )
 
 
 @asynccontextmanager
 async def operating(directory: Path, seed: int = 0, **options: Any) -> AsyncIterator[MemberOperator]:
-    """A formed swarm; `options` are those of `ClusterWorld`."""
+    """Forms a swarm and yields its operator. `options` are those of `ClusterWorld`."""
     options = {"managers": 1, "workers": 3, "heartbeat_seconds": 0.5, "election_seconds": 1.5, **options}
     world = ClusterWorld(seed, new_engine=MemberEngine, **options)
     with exceptions_are_violations(world):

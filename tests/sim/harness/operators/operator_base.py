@@ -1,4 +1,4 @@
-"""What all simulated operators do: run commands, begin and end faults, and tell the story."""
+"""The base of simulated operators: runs commands, injects faults and records a transcript in `story`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Operator:
             self._faults.append(self.world.loop.call_later(fault.args["delay"], self._break, fault))
 
     async def _end_faults(self) -> None:
-        """Begins no more of them, and returns once all nodes have recovered."""
+        """Cancels the pending faults, and returns once all nodes have recovered."""
         for fault in self._faults:
             fault.cancel()
         await asyncio.sleep(max(0.0, self._faults_end - self.world.time()))
@@ -109,6 +109,8 @@ def _summary(preview: str) -> str:
     shown = ("Action", "Kind", "Name", "Tasks", "PreStartSteps", "HeldAfter")
     changes = json.loads(preview)["Changes"]
     return "\n".join(
-        " ".join(f"{key}={each[key]}" if key in shown[4:] else str(each[key]) for key in shown if key in each)
-        for each in changes
+        " ".join(
+            f"{key}={change[key]}" if key in shown[4:] else str(change[key]) for key in shown if key in change
+        )
+        for change in changes
     )

@@ -37,7 +37,7 @@ HOME = "w0"
 """Where the database first runs."""
 LOST_SECONDS = 45.0
 _FLAGS = {"--allow-data-loss", "--force"}
-_OURS_ALONE = (
+_SWARMLET_ONLY_COMMANDS = (
     "compose up",
     "node reboot",
     "node upgrade",
@@ -197,7 +197,7 @@ class ProjectOperator(Operator):
         """Runs a command in which DB stands for the database's service, and HERE for its node."""
         nodes = [task.node_id for task, _ in self.ledger.servers()] or [HOME]
         line = line.replace("DB", f"{self.checkout.project}_{self.checkout.name}").replace("HERE", nodes[0])
-        return await self._judged(
+        return await self._run_checked(
             line.replace("FILE", self._file).replace("WAIT", " ".join(WAIT_TIMEOUT)).split()
         )
 
@@ -254,11 +254,11 @@ class ProjectOperator(Operator):
         checkout = replace(self.checkout, **edits)
         checkout.write(self._directory / checkout.project)
         self._tell(f"checks out: {checkout}")
-        outcome = await self._judged([*words, *WAIT_TIMEOUT])
+        outcome = await self._run_checked([*words, *WAIT_TIMEOUT])
         if outcome.has_changed or not outcome.result.status:
             self.checkout, self.by_stack = checkout, words[0] == "stack"
 
-    async def _judged(self, words: list[str]) -> Outcome:
+    async def _run_checked(self, words: list[str]) -> Outcome:
         """Runs the command, and waits for what follows from it."""
         ledger, before = self.ledger, []
         line = " ".join(word for word in words if word.isalpha() or word == "--uninstall")
@@ -269,11 +269,13 @@ class ProjectOperator(Operator):
             if not before and isinstance(change.current, pb.Service | pb.Node) and is_spec:
                 # The command runs, so this is its output so far.
                 printed = getattr(getattr(sys.stderr, "buffer", None), "getvalue", bytes)().decode()
-                before.append([each for each in printed.splitlines() if each.startswith("WARNING: ")])
-                is_announced = any("without" in each or "destroy" in each for each in before[0])
-                ledger.is_loss_allowed |= bool(flags) or (is_announced and not line.startswith(_OURS_ALONE))
+                before.append([text for text in printed.splitlines() if text.startswith("WARNING: ")])
+                is_announced = any("without" in warning or "destroy" in warning for warning in before[0])
+                ledger.is_loss_allowed |= bool(flags) or (
+                    is_announced and not line.startswith(_SWARMLET_ONLY_COMMANDS)
+                )
                 # Going back to rows that were left earlier needs no flag.
-                ledger.may_go_back = any("has data already" in each for each in before[0])
+                ledger.may_go_back = any("has data already" in warning for warning in before[0])
                 ledger.overlaps.update(re.findall(r"two tasks of service (\S+) write to path (\S+)", printed))
             return False
 
@@ -285,7 +287,7 @@ class ProjectOperator(Operator):
         ledger.is_loss_allowed &= not ledger.is_served() or len(ledger.servers()) > 1
         first = {
             spec.name
-            for spec in (each.spec for each in self._view.services)
+            for spec in (service.spec for service in self._view.services)
             if pb.UPDATE_ORDER_START_FIRST in (spec.update_config.order, spec.rollback_config.order)
         }
         ledger.overlaps = {(service, path) for service, path in ledger.overlaps if service in first}

@@ -211,4 +211,4 @@ class ShopEngine(VolumeEngine):
 
 
 def _text(files: Iterable[pb.Secret | pb.Config]) -> str:
-    return "".join(each.spec.data.decode() for each in files)
+    return "".join(file.spec.data.decode() for file in files)

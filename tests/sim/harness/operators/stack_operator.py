@@ -170,7 +170,7 @@ class StackOperator(Operator):
             self._check_result(result, {service: self._before.served[service]})
 
     async def drain(self, node: str, *, seconds: float = 0.0) -> None:
-        """For so long; without `seconds`, until the next drain."""
+        """Drains a node for `seconds`, or until the next drain if that is 0."""
         await self._activate_nodes()
         if len(self.world.hosts) > 1:
             await self._run("node", "update", "--availability", "drain", self._id_of(node))

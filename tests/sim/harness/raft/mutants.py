@@ -23,7 +23,7 @@ from tests.sim.harness.world.disks import DiskJournal
 
 
 @contextmanager
-def _instead(owner: object, **methods: Callable[..., object]) -> Iterator[None]:
+def _patch_methods(owner: object, **methods: Callable[..., object]) -> Iterator[None]:
     with ExitStack() as stack:
         for name, method in methods.items():
             stack.enter_context(mock.patch.object(owner, name, method))
@@ -58,7 +58,7 @@ def late_acks_count_backwards() -> object:
         core._set_commit(max(core.commit_index, min(append.commit_index, last)))
         core._send(sender, append_reply=pb.AppendReply(success=True, next_index=last + 1, round=append.round))
 
-    return _instead(Core, _on_append_reply=on_append_reply, _on_append=on_append)
+    return _patch_methods(Core, _on_append_reply=on_append_reply, _on_append=on_append)
 
 
 def acks_without_a_term() -> object:
@@ -69,7 +69,7 @@ def acks_without_a_term() -> object:
             message.term = core.term
         receive(core, sender, message)
 
-    return _instead(Core, receive=receive_any)
+    return _patch_methods(Core, receive=receive_any)
 
 
 def commits_run_ahead() -> object:
@@ -80,7 +80,7 @@ def commits_run_ahead() -> object:
         on_append(core, sender, append)
         core._set_commit(max(core.commit_index, min(append.commit_index, core.last_index)))
 
-    return _instead(Core, _on_append=commit_all)
+    return _patch_methods(Core, _on_append=commit_all)
 
 
 def rejections_without_a_hint() -> object:
@@ -90,15 +90,15 @@ def rejections_without_a_hint() -> object:
             append_reply=pb.AppendReply(reset=True, next_index=core.last_index + 1, round=append.round),
         )
 
-    return _instead(Core, _reject=reject)
+    return _patch_methods(Core, _reject=reject)
 
 
 def many_membership_changes_at_once() -> object:
-    return _instead(Core, _may_change_membership=lambda core, command: True)
+    return _patch_methods(Core, _may_change_membership=lambda core, command: True)
 
 
 def callers_forgotten() -> object:
-    return _instead(Core, _resolve_all_unknown=lambda core: core._waiting.clear())
+    return _patch_methods(Core, _resolve_all_unknown=lambda core: core._waiting.clear())
 
 
 def callers_told_that_it_was_not_done() -> object:
@@ -107,11 +107,11 @@ def callers_told_that_it_was_not_done() -> object:
         for _, callback in waiting.values():
             callback(None, Outcome.NOT_LEADER)
 
-    return _instead(Core, _resolve_all_unknown=refuse_all)
+    return _patch_methods(Core, _resolve_all_unknown=refuse_all)
 
 
 def callers_known_by_index_alone() -> object:
-    """Nobody is told of a lost leadership; who waits at an index gets what is applied there."""
+    """Proposals survive a lost leadership, and get the result of whatever is applied at their index."""
 
     def apply(core: Core) -> None:
         while core.applied_index < core.commit_index:
@@ -123,18 +123,18 @@ def callers_known_by_index_alone() -> object:
             if index in core._waiting:
                 core._waiting.pop(index)[1](result, None)
 
-    return _instead(Core, _resolve_all_unknown=lambda core: None, _apply_committed=apply)
+    return _patch_methods(Core, _resolve_all_unknown=lambda core: None, _apply_committed=apply)
 
 
 def exceptions_of_the_state_machine_escape() -> object:
     def apply(core: Core, entry: Entry) -> object:
         return core._machine.apply(entry[1], entry[0][1:]) if entry[0][:1] == b"\x00" else None
 
-    return _instead(Core, _apply=apply)
+    return _patch_methods(Core, _apply=apply)
 
 
 @contextmanager
-def snapshots_taken_as_they_come() -> Iterator[None]:
+def snapshots_without_verification() -> Iterator[None]:
     """Parts are put together in whatever order they come, and no checksum is looked at."""
 
     def on_chunk(core: Core, sender: str, chunk: pb.SnapshotChunk) -> None:
@@ -148,7 +148,7 @@ def snapshots_taken_as_they_come() -> Iterator[None]:
         yield (held + b"".join(stream))[:-32]
 
     with (
-        _instead(Core, _on_snapshot_chunk=on_chunk),
+        _patch_methods(Core, _on_snapshot_chunk=on_chunk),
         mock.patch.object(snapshot_module, "_verified", unverified),
     ):
         yield
@@ -166,16 +166,18 @@ def votes_counted_by_message() -> Iterator[None]:
         elif core.state == 1 and term == core.term and len(votes) >= core._quorum():
             core._lead()
 
-    with _instead(Core, _on_vote_reply=on_vote_reply):
+    with _patch_methods(Core, _on_vote_reply=on_vote_reply):
         yield
 
 
-def elections_without_a_question_first() -> object:
-    return _instead(Core, _campaign=lambda core: core._start_election(), _has_live_leader=lambda core: False)
+def elections_without_pre_vote() -> object:
+    return _patch_methods(
+        Core, _campaign=lambda core: core._start_election(), _has_live_leader=lambda core: False
+    )
 
 
 def leaders_that_never_step_down() -> object:
-    return _instead(Core, _check_quorum=lambda core, now: None)
+    return _patch_methods(Core, _check_quorum=lambda core, now: None)
 
 
 def entries_of_former_terms_committed_by_counting() -> object:
@@ -186,7 +188,7 @@ def entries_of_former_terms_committed_by_counting() -> object:
             core._set_commit(reached)
             core._replicate_now = True
 
-    return _instead(Core, _advance_commit=advance_commit)
+    return _patch_methods(Core, _advance_commit=advance_commit)
 
 
 def votes_not_on_disk() -> object:
@@ -196,32 +198,32 @@ def votes_not_on_disk() -> object:
         journal._pending.clear()
         journal._must_rewrite = journal.term_pending = False
 
-    return _instead(DiskJournal, sync=sync)
+    return _patch_methods(DiskJournal, sync=sync)
 
 
 def promises_sent_before_the_sync() -> object:
     def queue(node: RaftNode, peer: str, message: pb.RaftMessage, after_sync: bool) -> None:
         node._transport.send(peer, message)
 
-    return _instead(RaftNode, _queue_message=queue)
+    return _patch_methods(RaftNode, _queue_message=queue)
 
 
-def reads_on_trust() -> object:
+def reads_without_quorum_check() -> object:
     async def read(waiters: Waiters) -> None:
         return None
 
-    return _instead(Waiters, read=read)
+    return _patch_methods(Waiters, read=read)
 
 
 def changes_of_members_stay_when_they_are_truncated() -> object:
     def truncate(core: Core, index: int) -> None:
         core._journal.truncate_from(index)
 
-    return _instead(Core, _truncate_from=truncate)
+    return _patch_methods(Core, _truncate_from=truncate)
 
 
 def addresses_only_from_the_log() -> object:
-    return _instead(Core, _note_contact=lambda core, sender, address: None)
+    return _patch_methods(Core, _note_contact=lambda core, sender, address: None)
 
 
 def votes_of_anybody() -> object:
@@ -235,23 +237,23 @@ def votes_of_anybody() -> object:
         else:
             core._lead()
 
-    return _instead(Core, _on_vote_reply=on_vote_reply)
+    return _patch_methods(Core, _on_vote_reply=on_vote_reply)
 
 
-def elections_that_ask_and_do_not_listen() -> object:
-    """Who hears a leader promises its vote all the same."""
-    return _instead(Core, _has_live_leader=lambda core: False)
+def elections_without_leader_stickiness() -> object:
+    """A follower grants votes although it has a live leader."""
+    return _patch_methods(Core, _has_live_leader=lambda core: False)
 
 
 def groups_without_generations() -> object:
-    return _instead(Core, _is_stale_generation=lambda core, sender, generation: False)
+    return _patch_methods(Core, _is_stale_generation=lambda core, sender, generation: False)
 
 
-def votes_of_those_who_forgot() -> object:
+def votes_despite_a_lost_log() -> object:
     def has_as_much(core: Core, last_term: int, last_index: int) -> bool:
         return (last_term, last_index) >= (core._journal[-1][2], core.last_index)
 
-    return _instead(Core, _is_log_up_to_date=has_as_much)
+    return _patch_methods(Core, _is_log_up_to_date=has_as_much)
 
 
 def entries_counted_before_they_are_on_disk() -> object:
@@ -261,18 +263,18 @@ def entries_counted_before_they_are_on_disk() -> object:
         replicate(core)
         core.advance()
 
-    return _instead(Core, replicate=replicate_and_count)
+    return _patch_methods(Core, replicate=replicate_and_count)
 
 
 def members_that_count_before_they_are_there() -> object:
     async def at_once(changes: MembershipChanges, member: pb.RaftMember) -> None:
         return None
 
-    return _instead(MembershipChanges, _catch_up=at_once)
+    return _patch_methods(MembershipChanges, _catch_up=at_once)
 
 
 def confirmations_believed_for_ever() -> object:
-    """What a follower has confirmed once, it has, whatever it says later."""
+    """The leader never lowers a follower's match index, even if that follower has lost entries."""
     on_append_reply = Core._on_append_reply
 
     def on_reply(core: Core, sender: str, reply: pb.AppendReply) -> None:
@@ -283,7 +285,7 @@ def confirmations_believed_for_ever() -> object:
             match[sender] = max(match[sender], before)
             core.next_index[sender] = max(core.next_index[sender], match[sender] + 1)
 
-    return _instead(Core, _on_append_reply=on_reply)
+    return _patch_methods(Core, _on_append_reply=on_reply)
 
 
 @contextmanager
@@ -293,5 +295,5 @@ def leaders_that_answer_at_once() -> Iterator[None]:
         yield
 
 
-def messages_taken_at_their_word() -> object:
+def messages_without_validation() -> object:
     return mock.patch.object(core_module, "message_error", lambda message, own_term: None)

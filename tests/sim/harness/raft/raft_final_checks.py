@@ -9,7 +9,7 @@ from tests.sim.harness.raft.raftworld import Manager, World
 
 
 async def settle(world: World, seconds: float = 20.0) -> None:
-    """Heals everything and waits until all members agree; says so when they do not in time."""
+    """Heals all faults and waits until all members agree. Records a violation on timeout."""
     for client in list(world.clients):
         client.cancel()
     await asyncio.gather(*world.clients, return_exceptions=True)

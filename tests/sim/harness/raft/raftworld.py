@@ -25,7 +25,7 @@ from swarmlet.raft.state import LEADER, RaftSettings
 from swarmlet.transport.dialer import SILENT_SECONDS
 from tests.restoring import Whole
 from tests.sim.harness.world.disks import Disk, DiskFiles
-from tests.sim.harness.world.leaderships import tell_of_leaderships
+from tests.sim.harness.world.leaderships import report_elections
 from tests.sim.harness.world.threads import SimulatedThread
 
 RETRY_SECONDS_MAX = 0.5
@@ -156,12 +156,12 @@ class World:
     # ---- life and death
 
     def found(self) -> None:
-        """The founders' disks begin with the same log that names all of them."""
+        """Writes the same initial log, which lists all founders, to each founder's disk."""
         for name in self.founders:
             self.disks[name].found(self.founders)
 
     def start(self, name: str) -> None:
-        """Begins or comes back with what is on its disk."""
+        """Starts or restarts a manager from its disk."""
         if name in self.managers:
             return
         disk = self.disks[name]
@@ -176,7 +176,7 @@ class World:
             rng=random.Random(self.rng.random()),
             new_worker=lambda _: SimulatedThread(lambda call: self._in_thread(name, call)),
         )
-        tell_of_leaderships(node.core, lambda term: self.led(name, term))
+        report_elections(node.core, lambda term: self.led(name, term))
         task = asyncio.create_task(self._run(name, node), name=name)
         self.managers[name] = Manager(name, disk, node, machine, transport, task)
         self._let_pause(self.managers[name])
@@ -228,7 +228,7 @@ class World:
                 self.violations.append(f"{name} was told that it is removed, and has its vote")
 
     async def _in_thread(self, name: str, call: Callable[[], object]) -> object:
-        """A slow disk; power may fail before it has what is written, or after and before anybody knows."""
+        """Runs a disk write with latency. Power may fail just before or just after the write."""
         least_seconds = max(self._least_sync_seconds[name], self._disks_hang_until[name] - self.time())
         await asyncio.sleep(least_seconds + self.rng.uniform(0, self.sync_seconds[name]))
         await self._maybe_lose_power(name, written=False)
@@ -259,7 +259,7 @@ class World:
 
     def fail_disk(self, name: str, seconds: float, *, kept: bool) -> None:
         self.failing_disks[name] = kept
-        self._later(seconds, self._mend_disk, name)
+        self._later(seconds, self._repair_disk, name)
 
     def slow_disks(self, names: list[str], sync_seconds: float) -> None:
         """From now on, every sync of these managers takes at least so long."""
@@ -268,7 +268,7 @@ class World:
     def hang_disk(self, name: str, seconds: float) -> None:
         self._disks_hang_until[name] = self.time() + seconds
 
-    def _mend_disk(self, name: str) -> None:
+    def _repair_disk(self, name: str) -> None:
         self.failing_disks.pop(name, None)
 
     def lose_power(self, name: str) -> None:
@@ -308,7 +308,7 @@ class World:
     # ---- connections
 
     def connect(self, a: str, b: str) -> None:
-        """From `a` to `b`, now or, while it cannot be, some time later."""
+        """Connects `a` to `b`, and retries later while that is impossible."""
         manager = self.managers.get(a)
         if manager is None or b not in manager.transport.peers or self.links[a, b].connected:
             return
@@ -338,7 +338,7 @@ class World:
             self._later(self.rng.uniform(0.05, RETRY_SECONDS_MAX), self._connect_again, a, b, manager)
 
     def break_connection(self, a: str, b: str) -> None:
-        """One direction; noticed a little later."""
+        """Breaks the connection from `a` to `b`. The sender notices after a delay."""
         self.links[a, b].in_flight.clear()
         self._later(self.rng.uniform(0, 0.5), self.set_connected, a, b, False)
 
@@ -419,7 +419,7 @@ class World:
         self.spawn(self._write(name, operation, retries))
 
     async def _write(self, name: str, operation: bytes, retries: int) -> None:
-        """Tries again, anywhere, while the outcome is unknown; a certain refusal then means nothing."""
+        """Proposes an operation, and retries at random managers while its outcome is unknown."""
         began = self.time()
         may_be_done = False
         for _ in range(retries + 1):
@@ -465,7 +465,7 @@ class World:
     # ---- membership
 
     async def join(self, name: str, seconds: float = 20.0) -> None:
-        """What a manager that wants to join does, until it is in or gives up."""
+        """Starts a manager and requests its membership until that succeeds or times out."""
         end = self.time() + seconds
         self.asked_to_change.add(name)
         target = ""
@@ -521,7 +521,7 @@ class World:
             self.violations.append(f"{first} and {name} both led term {term}")
 
     def observe(self) -> None:
-        """Finds leaders whose term changed while they lead; of others `led` hears by itself."""
+        """Records leaders whose term has changed without an election. Elections call `led` directly."""
         for manager in self.alive():
             core = manager.node.core
             if core.state == LEADER:

@@ -56,7 +56,7 @@ class ListMachine:
 
 @dataclass
 class Told:
-    """What a caller was told about its write."""
+    """The response that a caller has received for its proposal."""
 
     data: bytes
     times: int = 0
@@ -108,7 +108,7 @@ class Player:
             self._group.post(self.name, peer, message.SerializeToString())
 
     def round(self) -> None:
-        """What a driver does with what came in, once."""
+        """Runs one round of the driver: takes proposals, replicates, syncs and applies."""
         self.core.take_proposals(self.proposals)
         self.files.journal.note_commit()
         self.core.replicate()
@@ -123,7 +123,7 @@ class Player:
                 self._group.note_applied(self.name, index, b"%d " % term + command)
 
     def read_part(self, peer: str, transfer: SnapshotTransfer) -> None:
-        """As everything here that is the carrier's: done, and answered, at once."""
+        """Reads the next snapshot chunk and passes it to the core synchronously."""
         if transfer.source is None:
             transfer.source = self.files.snapshot_file.open()
         assert transfer.source is not None
@@ -219,7 +219,7 @@ class Group:
                 self.players[b].core.receive(a, pb.RaftMessage.FromString(data))
 
     def deliver(self, a: str, b: str, count: int | None = None) -> None:
-        """The first `count` messages (all when None) from `a` to `b`; then `b` has its round."""
+        """Delivers the first `count` messages (None: all) from `a` to `b`, then runs a round of `b`."""
         queue = self.posted[a, b]
         for _ in range(len(queue) if count is None else count):
             self.receive(a, b, queue.popleft())
@@ -227,7 +227,7 @@ class Group:
             self.players[b].round()
 
     def lose(self, *keep: tuple[str, str]) -> None:
-        """Drops everything on its way, but for the directions to keep."""
+        """Drops all messages in flight, except in the directions of `keep`."""
         for direction, queue in self.posted.items():
             if direction not in keep:
                 queue.clear()
@@ -251,7 +251,7 @@ class Group:
         assert self.try_to_elect(name, voters, until_committed), f"{name} was not elected"
 
     def try_to_elect(self, name: str, voters: str, until_committed: bool = True) -> bool:
-        """A candidate that did not know the term yet needs more than one attempt."""
+        """Returns whether `name` wins an election. Tries three times, since its term may be stale."""
         return any(self._campaign(name, voters, until_committed) for _ in range(3))
 
     def _campaign(self, name: str, voters: str, until_committed: bool) -> bool:

@@ -98,11 +98,11 @@ def _act(rng: random.Random, number: int, service: str, node: str) -> tuple[str,
 async def play_budget(schedule: Schedule) -> MemberOperator:
     with tempfile.TemporaryDirectory() as directory:
         async with operating(Path(directory), schedule.seed, **schedule.world) as operator:
-            await _live(operator, schedule)
+            await _play_steps(operator, schedule)
     return operator
 
 
-async def _live(operator: MemberOperator, schedule: Schedule) -> None:
+async def _play_steps(operator: MemberOperator, schedule: Schedule) -> None:
     if not schedule.steps or schedule.steps[0].act != "start":
         return
     world = operator.world

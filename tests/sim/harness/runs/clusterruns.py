@@ -1,4 +1,4 @@
-"""Random histories of a whole cluster: one seed is one schedule of faults and of users' wishes."""
+"""Plays random schedules of faults and user requests on a whole cluster."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.sim.harness.world.users import GaveUp, Promises, User, Watching, a_sp
 from tests.sim.harness.world.volumes import VolumeEngine
 
 SETTLE_SECONDS = 60.0
-LAST_WISHES_TIMEOUT_SECONDS = 60.0
+LAST_REQUESTS_TIMEOUT_SECONDS = 60.0
 RECOVERY_SECONDS = 1.0
 """How long after a fault things may still be as if it lasted."""
 
@@ -54,7 +54,7 @@ class ClusterRun:
         )
         with exceptions_are_violations(world):
             try:
-                await self._live(world)
+                await self._play_steps(world)
             finally:
                 self.violations = world.invariants.violations
                 self.starts = world.invariants.starts
@@ -66,21 +66,21 @@ class ClusterRun:
     def _has_volumes(self) -> bool:
         return any("volume" in step.args for step in self.schedule.wishes)
 
-    async def _live(self, world: ClusterWorld) -> None:
+    async def _play_steps(self, world: ClusterWorld) -> None:
         seed = self.schedule.seed
         await world.form()
         people = world.process("people")
         watching = [Watching(world, people, random.Random(f"watching {i} {seed}")) for i in range(2)]
-        for each in watching:
-            people.spawn(each.run, "watching")
+        for watcher in watching:
+            people.spawn(watcher.run, "watching")
         began = world.time()
         for number in sorted({step.args["user"] for step in self.schedule.wishes}):
-            self._hire(world, people, number, began)
-        await self._break_things(world, began)
+            self._spawn_user(world, people, number, began)
+        await self._inject_faults(world, began)
         world.heal()
         world.is_peaceful = True
         # Users' last wishes may still be on their way.
-        await world.until(lambda: not self._busy, LAST_WISHES_TIMEOUT_SECONDS, poll_seconds=0.2)
+        await world.until(lambda: not self._busy, LAST_REQUESTS_TIMEOUT_SECONDS, poll_seconds=0.2)
         await self._repair(world, people)
         began = world.time()
         if not await world.until(
@@ -94,14 +94,14 @@ class ClusterRun:
         for broken in self.registers.violations():
             world.invariants.violation(broken)
 
-    async def _break_things(self, world: ClusterWorld, began: float) -> None:
+    async def _inject_faults(self, world: ClusterWorld, began: float) -> None:
         for step in self.schedule.faults:
             await asyncio.sleep(max(0.0, began + step.at - world.time()))
             make_fault(world, step)
             world.observe()
         await asyncio.sleep(max(0.0, began + self.schedule.seconds - world.time()))
 
-    def _hire(self, world: ClusterWorld, people: Process, number: int, began: float) -> None:
+    def _spawn_user(self, world: ClusterWorld, people: Process, number: int, began: float) -> None:
         rng = random.Random(f"user {number} {self.schedule.seed}")
         user = User(world, people, self.promises, rng, self.registers)
         wishes = [step for step in self.schedule.wishes if step.args["user"] == number]
@@ -114,7 +114,7 @@ class ClusterRun:
                 if world.time() >= began + self.schedule.seconds:
                     break
                 try:
-                    await make_wish(user, wish, made)
+                    await run_user_step(user, wish, made)
                 except (SwarmletError, GaveUp):
                     pass
             self._busy -= 1
@@ -122,7 +122,7 @@ class ClusterRun:
         people.spawn(ask, f"user {number}")
 
     async def _repair(self, world: ClusterWorld, people: Process) -> None:
-        """What users asked for that cannot be is asked for no more."""
+        """Resets the nodes' availability and zones, and replaces bad images, so that services converge."""
         rng = random.Random(f"repair {self.schedule.seed}")
         user = User(world, people, self.promises, rng, self.registers)
 
@@ -169,8 +169,8 @@ def is_bad(service: pb.Service) -> bool:
 # ---- wishes
 
 
-async def make_wish(user: User, wish: Step, made: dict[str, str]) -> None:
-    """`made` are the ids of the services that this user made, by name."""
+async def run_user_step(user: User, wish: Step, made: dict[str, str]) -> None:
+    """Carries out a user's step. `made` has the ids of this user's services, by name."""
     args = dict(wish.args)
     del args["user"]
     if wish.act == "create":
@@ -190,7 +190,7 @@ async def make_wish(user: User, wish: Step, made: dict[str, str]) -> None:
 
 
 def make_fault(world: ClusterWorld, step: Step) -> None:
-    """Breaks something, for a while. "leader" stands for who leads at that moment."""
+    """Injects a temporary fault. The name "leader" stands for the current leader."""
     args = dict(step.args)
     leader = world.leader()
     name = args.pop("name")
@@ -230,10 +230,10 @@ def _cut_from_leader(world: ClusterWorld, name: str, others: list[str], args: di
 def _divide(world: ClusterWorld, name: str, others: list[str], args: dict[str, Any]) -> None:
     """`name` and `others` on one side, everybody else on the other."""
     half = [name, *others]
-    rest = [each for each in world.hosts if each not in half]
-    for each in half:
-        world.cut_off(each, rest)
-        _later(world, args, world.reconnect, each, rest)
+    rest = [host for host in world.hosts if host not in half]
+    for host in half:
+        world.cut_off(host, rest)
+        _later(world, args, world.reconnect, host, rest)
 
 
 def _cut_one_way(world: ClusterWorld, name: str, others: list[str], args: dict[str, Any]) -> None:
@@ -270,7 +270,7 @@ def _slow_disk(world: ClusterWorld, name: str, others: list[str], args: dict[str
 
 def _fail_disk(world: ClusterWorld, name: str, others: list[str], args: dict[str, Any]) -> None:
     world.fail_disk(name, kept=args["kept"])
-    _later(world, args, world.mend_disk, name)
+    _later(world, args, world.repair_disk, name)
 
 
 def _later(world: ClusterWorld, args: dict[str, Any], call: Callable[..., None], *of: Any) -> None:

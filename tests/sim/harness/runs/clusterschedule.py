@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated cluster, and what its users wish: made from a seed for `clusterruns`."""
+"""Generates the faults and user requests of a cluster from a seed, for `clusterruns`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def cluster_schedule(seed: int, *, seconds: float = SECONDS) -> Schedule:
     steps += _cuts_from_leader(random.Random(f"links {seed}"), names, managers, seconds)
     steps += engine_faults(random.Random(f"engines {seed}"), names, seconds)
     for number in range(USERS):
-        steps += _wishes(random.Random(f"wishes {number} {seed}"), names, number, seconds)
+        steps += _user_steps(random.Random(f"wishes {number} {seed}"), names, number, seconds)
     steps = list(_with_gates(random.Random(f"gates {seed}"), steps, seconds))
     for number in READERS:
         steps += _uses_of_registers(random.Random(f"wishes {number} {seed}"), number, seconds)
@@ -53,7 +53,7 @@ def cluster_schedule(seed: int, *, seconds: float = SECONDS) -> Schedule:
 # ---- wishes
 
 
-def _wishes(rng: random.Random, names: list[str], user: int, seconds: float) -> Iterator[Step]:
+def _user_steps(rng: random.Random, names: list[str], user: int, seconds: float) -> Iterator[Step]:
     mine: list[str] = []
     made = 0
     at = rng.uniform(0, 1)
@@ -63,12 +63,12 @@ def _wishes(rng: random.Random, names: list[str], user: int, seconds: float) -> 
             mine.append(f"s{user}-{made}")
             yield Step(at, "create", {"user": user, **_random_service(rng, mine[-1])})
         else:
-            act, args = _wish(rng, names, mine)
+            act, args = _user_action(rng, names, mine)
             yield Step(at, act, {"user": user, **args})
         at += rng.expovariate(1 / 2.5)
 
 
-def _wish(rng: random.Random, names: list[str], mine: list[str]) -> tuple[str, dict[str, Any]]:
+def _user_action(rng: random.Random, names: list[str], mine: list[str]) -> tuple[str, dict[str, Any]]:
     name = rng.choice(mine)
     wish = rng.random()
     if wish < 0.3:
@@ -92,7 +92,7 @@ def _wish(rng: random.Random, names: list[str], mine: list[str]) -> tuple[str, d
 
 
 def _random_service(rng: random.Random, name: str) -> dict[str, Any]:
-    """What `users.a_spec` takes."""
+    """Returns random arguments for `users.a_spec`."""
     cpus = rng.choice([0, 0, 0, 1, 2])
     return {
         "name": name,

@@ -1,4 +1,4 @@
-"""Gaps, pauses and slow syncs of all lengths in a cluster that nobody changes: no task stops without need.
+"""Checks that partitions, pauses and slow syncs in an unchanged cluster stop no task needlessly.
 
 The check knows only how long each fault lasted and what the engines run, not how the managers decide.
 """
@@ -85,13 +85,13 @@ async def play_gaps(schedule: Schedule) -> ClusterWorld:
     world = ClusterWorld(schedule.seed, new_engine=VolumeEngine, **schedule.world)
     with exceptions_are_violations(world):
         try:
-            await _live(Scenario(world), schedule)
+            await _play_steps(Scenario(world), schedule)
         finally:
             world.close()
     return world
 
 
-async def _live(stage: Scenario, schedule: Schedule) -> None:
+async def _play_steps(stage: Scenario, schedule: Schedule) -> None:
     world = stage.world
     await stage.begin()
     ids = {spec.name: await stage.begin_service(spec) for spec in _workload(list(world.hosts)[-1])}

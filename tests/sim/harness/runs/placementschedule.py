@@ -1,6 +1,6 @@
 """Services with every rule of placement, in a cluster whose faults meet drains, updates and scaling.
 
-Played by `clusterruns`. Most faults last long enough for a node to be Down, and come with a wish.
+Played by `clusterruns`. Most faults last long enough for a node to be Down, and come with a user request.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ def placement_schedule(seed: int) -> Schedule:
     at = rng.uniform(2, 6)
     while at < SECONDS:
         fault = _fault(rng, names, at)
-        steps += [fault, *_wishes(rng, names, services, fault)]
+        steps += [fault, *_user_steps(rng, names, services, fault)]
         at += rng.expovariate(1 / 9.0)
     return Schedule("placement", seed, SECONDS, world, tuple(sorted(steps, key=lambda step: step.at)))
 
 
 def _service(rng: random.Random, number: int, nodes: int) -> dict[str, Any]:
-    """What `users.a_spec` takes. Each service has a user of its own, so that no wish waits for another."""
+    """What `users.a_spec` takes. Each service has a user of its own, so that no request waits for another."""
     kind = rng.choice(KINDS)
     service: dict[str, Any] = {
         "user": number,
@@ -93,7 +93,7 @@ def _fault(rng: random.Random, names: list[str], at: float) -> Step:
     return Step(at, act, {"name": name, "seconds": seconds, "others": names})
 
 
-def _wishes(
+def _user_steps(
     rng: random.Random, names: list[str], services: list[dict[str, Any]], fault: Step
 ) -> Iterator[Step]:
     """What users ask for just as the fault begins or ends, or while it lasts."""

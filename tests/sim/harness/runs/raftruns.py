@@ -1,4 +1,4 @@
-"""Schedules of raft alone: what goes wrong and what clients do meanwhile, then peace and the reckoning."""
+"""Random schedules of Raft alone: faults and client requests, followed by healing and the final checks."""
 
 from __future__ import annotations
 
@@ -183,12 +183,12 @@ def _slow_disk(world: World, args: dict[str, Any]) -> None:
         world._later(args["seconds"], world.sync_seconds.__setitem__, name, min(before, args["sync_seconds"]))
 
 
-def _let_go(world: World, args: dict[str, Any]) -> None:
+def _remove_member(world: World, args: dict[str, Any]) -> None:
     if args["name"] in world.managers:
         world.spawn(world.remove(args["name"]))
 
 
-def _let_in(world: World, args: dict[str, Any]) -> None:
+def _add_member(world: World, args: dict[str, Any]) -> None:
     name = args["name"]
     if name in world.disks and name not in world.managers and not world.disks[name].entries:
         world.spawn(world.join(name))
@@ -200,7 +200,7 @@ def _write(world: World, args: dict[str, Any]) -> None:
 
 
 def _between(act: Callable[..., None], *names: str) -> Callable[[World, dict[str, Any]], None]:
-    """`act` of two managers, where there are both."""
+    """Wraps an action on two managers so that it is skipped if either does not exist."""
 
     def between(world: World, args: dict[str, Any]) -> None:
         if {args["a"], args["b"]} <= {*world.names}:
@@ -220,8 +220,8 @@ _ACTS: dict[str, Callable[[World, dict[str, Any]], None]] = {
     "fail_disk": lambda world, args: world.fail_disk(args["name"], args["seconds"], kept=args["kept"]),
     "fail_sync": lambda world, args: world.fail_sync(args["name"], args["lost"], written=args["written"]),
     "hand_over": lambda world, args: world.spawn(world.hand_over(args["name"])),
-    "let_go": _let_go,
-    "let_in": _let_in,
+    "let_go": _remove_member,
+    "let_in": _add_member,
     "write": _write,
     "read": lambda world, args: world.read(args["name"]),
 }

@@ -25,7 +25,7 @@ def weather_schedule(seed: int) -> Schedule:
     rng = random.Random(f"weather {seed}")
     names = [f"n{i}" for i in range(rng.choice([3, 3, 5]))]
     # Some begin before the first election, at 0.
-    steps = [Step(rng.choice([0.0, rng.uniform(0, SECONDS)]), *each) for each in _conditions(rng, names)]
+    steps = [Step(rng.choice([0.0, rng.uniform(0, SECONDS)]), *fault) for fault in _conditions(rng, names)]
     at = 0.0
     while (at := at + rng.expovariate(1 / 8)) < SECONDS:
         act = rng.choice(["pause", "pause", "hang_disk", "lose_power"])

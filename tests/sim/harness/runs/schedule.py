@@ -1,8 +1,7 @@
-"""What goes wrong in a simulated life and what is asked in it, as a list of steps that is fixed beforehand.
+"""A schedule: the faults and user requests of one simulation, as a list of steps fixed in advance.
 
-Made from a seed by `raftruns` and `clusterruns`, which also play it; `shrink` takes
-steps away. The small delays of the network, disks and processors are not in it: those
-follow from its seed while it is played.
+It is generated from a seed, and `shrink` removes steps from it. The small delays of the network, disks and
+processors are not steps: they are drawn from the seed during the run.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-ASKED = frozenset(
+USER_ACTIONS = frozenset(
     (
         *("write", "read", "create", "update", "remove", "set_node", "remove_node", "put", "get", "drop"),
         *("deploy", "set_image", "push", "rotate", "promote", "rollback", "scale", "drain"),
@@ -20,7 +19,7 @@ ASKED = frozenset(
         *("start", "up_with", "command"),
     )
 )
-"""Steps that are what users do; all others are faults and what operators do."""
+"""The actions that are user requests. All others count as faults."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +32,7 @@ class Step:
 
     @property
     def is_fault(self) -> bool:
-        return self.act not in ASKED
+        return self.act not in USER_ACTIONS
 
     def __str__(self) -> str:
         output = " ".join(f"{name}={value}" for name, value in self.args.items())
@@ -45,7 +44,7 @@ class Schedule:
     kind: str
     seed: int
     seconds: float
-    """How long there are faults and wishes, before everything is healed."""
+    """How long faults and requests continue before everything is healed."""
     world: dict[str, Any]
     steps: tuple[Step, ...]
 
@@ -65,7 +64,7 @@ class Schedule:
 
     @classmethod
     def from_json(cls, text: str) -> Schedule:
-        """Raises ValueError, KeyError or TypeError when it is none."""
+        """Parses a schedule. Raises ValueError, KeyError or TypeError for invalid input."""
         fields = json.loads(text)
         steps = tuple(Step(**step) for step in fields.pop("steps"))
         return cls(steps=steps, **fields)

@@ -48,7 +48,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
 MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator", "gaps", "weather", "placement")
 """The kinds of a search of all kinds, by turns."""
 TURNS_MIN = 2
-"""What is played in any case, however soon the time is over on a busy machine."""
+"""How many rounds of `MIXTURE` are played even if the time is over."""
 
 
 @dataclass
@@ -70,7 +70,7 @@ class Outcome:
 
 
 def play(schedule: Schedule) -> Outcome:
-    """Plays it from the beginning, on a clock of its own."""
+    """Plays a schedule on a new virtual clock, and returns its outcome."""
     with without_collection():
         players = {
             "cluster": _play_cluster,
@@ -87,7 +87,7 @@ def play(schedule: Schedule) -> Outcome:
 
 @contextmanager
 def without_collection() -> Iterator[None]:
-    """The garbage collector would run the clean-up of killed processes at random times."""
+    """Disables the garbage collector, which would run the cleanup of killed processes at random times."""
     is_collecting = gc.isenabled()
     gc.disable()
     try:
@@ -158,7 +158,7 @@ def schedule_of(kind: str, seed: int) -> Schedule:
 
 
 def kind_of(kind: str, seed: int) -> str:
-    """What a seed is in a search of a kind, or of "all"."""
+    """Returns `kind`, or for "all" the kind that `MIXTURE` assigns to this seed."""
     return MIXTURE[seed % len(MIXTURE)] if kind == "all" else kind
 
 
@@ -211,6 +211,6 @@ def search(
 
 
 def gist(violation: str) -> str:
-    """What a violation says without names, numbers and values: the same defect has the same gist."""
+    """Strips names, numbers and values from a violation, so that those of one defect compare equal."""
     text = re.sub(r"\([^)]*\)|\[[^]]*\]|\{[^}]*\}|b?'[^']*'", "", violation)
     return " ".join(word for word in text.split() if re.fullmatch(r"[a-z]{1,4}|[a-z]{6,}", word))

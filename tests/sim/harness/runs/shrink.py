@@ -1,4 +1,4 @@
-"""Makes a schedule that violates something as small as it can be while it still violates the same."""
+"""Shrinks a schedule to the smallest one that still causes the same violation."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Shrinking:
         self._violates = violates or _violations_of
 
     def run(self) -> Schedule:
-        """Returns the smallest that was found; it too violates the same."""
+        """Returns the smallest schedule found that causes the same violation."""
         for _ in range(ROUNDS_MAX):
             before = self.smallest
             self._end_early()
@@ -50,7 +50,7 @@ class Shrinking:
         return time.monotonic() >= self._end
 
     def _try(self, candidate: Schedule) -> bool:
-        """Whether it violates the same; then it is the smallest from now on."""
+        """Returns whether the candidate causes the same violation, and if so keeps it as the smallest."""
         if candidate == self.smallest or self._is_over():
             return False
         self.tried += 1

@@ -33,13 +33,13 @@ class Order:
 
 
 class Dns:
-    """Is an `outside.DnsProvider`."""
+    """A fake `outside.DnsProvider` with propagation delays."""
 
     def __init__(self) -> None:
         self.token = "right"
         self.propagation_seconds = 10.0
         self.lag_seconds = 0.0
-        """Of the copies of the servers that the authority asks."""
+        """The extra propagation delay of the name servers that the authority queries."""
         self.has_one_value = False
         """For all names, as DuckDNS has."""
         self.records: dict[tuple[str, str], float] = {}
@@ -70,7 +70,7 @@ class Dns:
 
 
 class Authority:
-    """Is its own `outside.Session`."""
+    """A fake ACME authority, which also implements `outside.Session`."""
 
     def __init__(self, epoch: datetime) -> None:
         self._epoch = epoch
@@ -79,7 +79,7 @@ class Authority:
         self.unverifiable: set[str] = set()
         """Names whose HTTP challenges fail."""
         self.error: OrderError | None = None
-        """Of every connection."""
+        """If set, every connection raises it."""
         self.limits: dict[str, OrderError] = {}
         """Errors of new orders, by name."""
         self.renew_at: float | None = None

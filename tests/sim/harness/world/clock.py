@@ -18,7 +18,7 @@ STEP_SECONDS = 1e-6
 
 
 class NumberedTask(asyncio.Task[Any]):
-    """Has the same place in sets in every run of a seed; that of others depends on their addresses."""
+    """A task that hashes by its number and not by its address, so that set order is reproducible."""
 
     def __init__(self, number: int, *args: Any, **options: Any) -> None:
         self._number = number
@@ -105,7 +105,7 @@ class _Timer(asyncio.TimerHandle):
 
 
 class NothingLeft(Exception):
-    """Every task waits for something that nobody will do."""
+    """A deadlock: all tasks are waiting, and no timer is pending."""
 
 
 class VirtualLoop(LeanLoop):
@@ -127,7 +127,7 @@ class VirtualLoop(LeanLoop):
         return self.create_task(work())
 
     def stand_still(self, seconds: float) -> None:
-        """Time passes in which nothing runs here: what was due meanwhile comes late."""
+        """Advances the clock without running anything, so that due timers fire late."""
         self._now += seconds
 
     def _wait(self) -> None:

@@ -1,8 +1,7 @@
-"""The hosts of a simulated cluster: the real manager and the real agent, on simulated ground.
+"""The hosts of a simulated cluster, which run the real manager and the real agent.
 
-What a host is without its daemon (disk, engine with running tasks, clock) survives the
-daemon's process; what `Daemon` holds dies with it. The manager is the daemon's own,
-with other ends: raft, control and sessions go over the simulated network.
+A `Host` (disk, engine, clock) survives a crash of its daemon, and a `Daemon` does not. Raft, control calls
+and sessions use the simulated network.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ from tests.sim.harness.world.authority import Authority
 from tests.sim.harness.world.calls import AgentLink, CallsToLeader, Channel, ControlStub
 from tests.sim.harness.world.disks import Disk, DiskFiles
 from tests.sim.harness.world.engine import Engine, RecordingProxy
-from tests.sim.harness.world.leaderships import tell_of_leaderships
+from tests.sim.harness.world.leaderships import report_elections
 from tests.sim.harness.world.network import Network
 from tests.sim.harness.world.overlay_paths import OverlayPaths
 from tests.sim.harness.world.processes import Process
@@ -64,8 +63,8 @@ HANG_SECONDS = 0.5
 """How long a write still hangs at most when its disk is fast again."""
 
 
-class Ground(Protocol):
-    """What hosts need of their world."""
+class HostEnvironment(Protocol):
+    """The parts of `ClusterWorld` that hosts use."""
 
     network: Network
     overlay_paths: OverlayPaths
@@ -114,7 +113,7 @@ class Host:
 class Daemon:
     """One run of the daemon on a host."""
 
-    def __init__(self, ground: Ground, host: Host, process: Process) -> None:
+    def __init__(self, ground: HostEnvironment, host: Host, process: Process) -> None:
         self.ground = ground
         self.host = host
         self.process = process
@@ -182,7 +181,9 @@ class Daemon:
 class WatchedStore(Store):
     """Tells the world of every entry that it applies."""
 
-    def __init__(self, ground: Ground, host: Host, now: Callable[[], datetime], rng: random.Random) -> None:
+    def __init__(
+        self, ground: HostEnvironment, host: Host, now: Callable[[], datetime], rng: random.Random
+    ) -> None:
         super().__init__(now=now, rng=rng)
         self._ground = ground
         self._host = host
@@ -193,9 +194,9 @@ class WatchedStore(Store):
 
 
 class SimManager(Manager):
-    """`node.manager.manager.Manager` with its ends in memory: what it does while leading is inherited."""
+    """The real `Manager` with a simulated disk and network. Its behaviour as a leader is inherited."""
 
-    def __init__(self, ground: Ground, host: Host, process: Process) -> None:
+    def __init__(self, ground: HostEnvironment, host: Host, process: Process) -> None:
         self._ground = ground
         self._host = host
         self._process = process
@@ -216,7 +217,7 @@ class SimManager(Manager):
             rng=rng,
             new_worker=lambda _: SimulatedThread(self._in_thread),
         )
-        tell_of_leaderships(self.raft.core, lambda term: ground.led(host.name, term))
+        report_elections(self.raft.core, lambda term: ground.led(host.name, term))
         self.links.attach(self.raft)
         self.store.attach(self.raft)
         self.dispatcher = Dispatcher(
@@ -294,11 +295,11 @@ class SimManager(Manager):
         return ControlStub(_channel(self._ground, self._process), leader.address)
 
 
-def _channel(ground: Ground, process: Process) -> Channel:
+def _channel(ground: HostEnvironment, process: Process) -> Channel:
     return Channel(ground.network, process, partial(manager_on, ground))
 
 
-def manager_on(ground: Ground, name: str) -> SimManager:
+def manager_on(ground: HostEnvironment, name: str) -> SimManager:
     """The manager that runs on a host. Raises Unavailable-like errors as a starting one would."""
     daemon = ground.hosts[name].daemon
     if daemon is None or daemon.manager is None:
@@ -307,7 +308,7 @@ def manager_on(ground: Ground, name: str) -> SimManager:
 
 
 async def dialled(
-    ground: Ground,
+    ground: HostEnvironment,
     client: Process,
     desired: str,
     _peer: str,

@@ -1,8 +1,7 @@
 """A whole cluster in one process: real managers and agents, simulated machines and network.
 
-`ClusterWorld` makes the hosts, forms the cluster and breaks and heals things; what is
-asked of the cluster comes from `users`, what must hold is judged by `invariants` at every
-moment and by `final_checks` when everything is whole again.
+`ClusterWorld` creates the hosts, forms the cluster, and injects and heals faults. `users` sends requests,
+`invariants` checks every moment, and `final_checks` checks the healed cluster.
 """
 
 from __future__ import annotations
@@ -220,7 +219,7 @@ class ClusterWorld:
         self.hosts[name].disk_fails = "kept" if kept else "full"
         self.disturb()
 
-    def mend_disk(self, name: str) -> None:
+    def repair_disk(self, name: str) -> None:
         self.invariants.note(f"disk of {name} is mended")
         self.hosts[name].disk_fails = ""
         self.start(name)
@@ -228,9 +227,9 @@ class ClusterWorld:
     def stopped(self, name: str) -> None:
         """A daemon ended itself because its disk failed; it is started again when that is mended."""
         self.loop.call_soon(self.crash, name)
-        self.loop.call_later(RESTART_SECONDS, self._start_if_mended, name)
+        self.loop.call_later(RESTART_SECONDS, self._start_if_repaired, name)
 
-    def _start_if_mended(self, name: str) -> None:
+    def _start_if_repaired(self, name: str) -> None:
         if not self.hosts[name].disk_fails:
             self.start(name)
 
@@ -259,20 +258,20 @@ class ClusterWorld:
 
     @contextmanager
     def disturbed_for(self, seconds: float) -> Iterator[None]:
-        """What is broken in this block is whole again after so long."""
+        """Declares that the faults injected in this block end after `seconds`."""
         before = self.calm_since
         yield
         self.calm_since = max(before, self.time() + seconds)
 
     def heal(self) -> None:
-        """Everything runs and reaches everything; clocks stay as they are."""
+        """Ends all faults and starts all stopped daemons. Clock offsets stay."""
         self.invariants.note("all is healed")
         self.network.heal_all()
         self.overlay_paths.allow_all()
         for name, host in self.hosts.items():
             host.engine.recover()
-            host.engine.mend_disk()
-            self.mend_disk(name)
+            host.engine.repair_disk()
+            self.repair_disk(name)
             self.resume(name)
             self.slow_down(name, 0.0)
             self.slow_disk(name, 0.0)
@@ -298,7 +297,7 @@ class ClusterWorld:
         self.invariants.led(name, term)
 
     def observe(self) -> None:
-        """Finds leaders whose term changed while they lead; of others the judge hears by itself."""
+        """Records leaders whose term has changed without an election. Elections call `led` directly."""
         for manager in self.managers():
             if manager.raft.is_leader:
                 self.invariants.led(manager.address, manager.raft.term)
@@ -332,7 +331,7 @@ class ClusterWorld:
 
 
 async def run_in(process: Process, work: Callable[[], Awaitable[Any]]) -> Any:
-    """Runs `work` in a process; for ever, when that dies."""
+    """Runs `work` in a process and returns its result. Never returns if the process dies."""
     done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     async def main() -> None:

@@ -64,7 +64,7 @@ class DiskJournal(Journal):
 
 
 class DiskSnapshotWriter:
-    """Implements what `SnapshotWriter` does, without a disk: nothing is there before it takes its place."""
+    """An in-memory `SnapshotWriter`. Its data reaches the disk only with `DiskSnapshots.keep`."""
 
     def __init__(self) -> None:
         self.data = b""
@@ -99,7 +99,7 @@ class DiskSnapshotReader:
 
 
 class DiskSnapshots:
-    """What of `SnapshotFile` a manager uses."""
+    """Implements the methods of `SnapshotFile` that a manager uses."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk

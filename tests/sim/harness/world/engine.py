@@ -1,4 +1,4 @@
-"""What runs tasks on a simulated host, and what leads connections to them.
+"""The container engine and the load balancer of a simulated host.
 
 The engine outlives the daemon, as a real one does, so its tasks are on the world's
 loop and not on a process's. Images say how a task behaves: "ok", "slow", "stubborn",
@@ -117,7 +117,7 @@ class Engine(SimulatedRuntime):
                 self.end_unlisted(task_id)
         self.loop.call_later(DISK_CHECK_SECONDS, self.check_disk)
 
-    def mend_disk(self) -> None:
+    def repair_disk(self) -> None:
         self.disk_fault = ""
         self.loop.call_later(DISK_RECHECK_SECONDS, self.check_disk)
 
@@ -189,7 +189,7 @@ class Engine(SimulatedRuntime):
         return super().create(task, behaviour)
 
     def task_ids(self) -> list[str]:
-        """Everything that this engine has something of, running or not."""
+        """Returns the ids of all tasks that have a container here, running or not."""
         return list(self._tasks)
 
     def on_started(self, task_id: str) -> None:
@@ -306,7 +306,11 @@ class _StaleList:
         self._engine = engine
 
     async def call(self, _method: object, **_options: object) -> list[dict[str, Any]]:
-        tasks = [self._engine.known[each] for each in self._engine.task_ids() if each in self._engine.stale]
+        tasks = [
+            self._engine.known[task_id]
+            for task_id in self._engine.task_ids()
+            if task_id in self._engine.stale
+        ]
         return [
             {
                 "Id": task.id,

@@ -46,7 +46,7 @@ def _break_engine_disk(world: ClusterWorld, name: str, others: list[str], args: 
     world.invariants.note(f"the engine's disk on {name} is {args['fault']}")
     engine = world.hosts[name].engine
     engine.break_disk(args["fault"])
-    world.loop.call_later(args["seconds"], engine.mend_disk)
+    world.loop.call_later(args["seconds"], engine.repair_disk)
 
 
 def _outdate_list(world: ClusterWorld, name: str, others: list[str], args: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Hears of every leadership as it begins: one that ends soon would be missed by looking now and then."""
+"""Reports each election as it is won, since polling would miss a short leadership."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Callable
 from swarmlet.raft.core import Core
 
 
-def tell_of_leaderships(core: Core, led: Callable[[int], None]) -> None:
+def report_elections(core: Core, led: Callable[[int], None]) -> None:
     """Calls `led` with the term each time `core` is elected."""
     lead = core._lead
 
-    def tell_and_lead() -> None:
+    def report_and_lead() -> None:
         led(core.term)
         lead()
 
-    core._lead = tell_and_lead  # type: ignore[method-assign]
+    core._lead = report_and_lead  # type: ignore[method-assign]

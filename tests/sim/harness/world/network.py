@@ -119,7 +119,7 @@ class Connection:
         self._network = network
         self._ends = (a, b)
         self._directions = (_Direction(), _Direction())
-        self._told = [False, False]
+        self._notified = [False, False]
         self.is_open = True
 
     @property
@@ -127,23 +127,23 @@ class Connection:
         return (self._ends[0].process, self._ends[1].process)
 
     def send(self, side: int, message: Any) -> None:
-        """Lost without a word on a connection that is broken."""
+        """Sends a message to the other side. On a broken connection it is silently lost."""
         other = self._ends[1 - side]
         if self._ends[side].process.alive:
             self._put(side, lambda: other.process.post(self._deliver, 1 - side, message))
 
     def _deliver(self, side: int, message: Any) -> None:
-        if not self._told[side]:
+        if not self._notified[side]:
             self._ends[side].receive(message)
 
     def close(self, side: int) -> None:
         """This side hears nothing more; the other is told after everything that was sent."""
-        self._told[side] = True
+        self._notified[side] = True
         if self._ends[side].process.alive:
-            self._put(side, lambda: self._tell(1 - side))
+            self._put(side, lambda: self._notify_closed(1 - side))
 
     def break_down(self) -> None:
-        """What is in flight is lost; both sides find out, each in its time."""
+        """Drops the messages in flight, and notifies each side after a random delay."""
         if not self.is_open:
             return
         self.is_open = False
@@ -151,7 +151,7 @@ class Connection:
         for side in (0, 1):
             self._directions[side].queue.clear()
             delay = self._network.rng.uniform(0, BREAK_SECONDS_MAX)
-            self._network.loop.call_later(delay, self._tell, side)
+            self._network.loop.call_later(delay, self._notify_closed, side)
 
     def lose_end(self, process: Process, seconds: float) -> None:
         """One side died: a part of what it sent last may still arrive."""
@@ -164,13 +164,13 @@ class Connection:
             if seconds:
                 self._network.loop.call_later(seconds, self.break_down)
             else:
-                self._put(side, lambda side=side: self._tell(1 - side))  # type: ignore[misc]
+                self._put(side, lambda side=side: self._notify_closed(1 - side))  # type: ignore[misc]
 
-    def _tell(self, side: int) -> None:
+    def _notify_closed(self, side: int) -> None:
         self.is_open = False
         self._network.forget(self)
-        if not self._told[side]:
-            self._told[side] = True
+        if not self._notified[side]:
+            self._notified[side] = True
             self._ends[side].process.post(self._ends[side].broken)
 
     def _put(self, side: int, arrive: Callable[[], None]) -> None:
@@ -370,7 +370,7 @@ async def wait_for_connect(network: Network, client: Process, target: str) -> No
 
 
 def copied(message: Any) -> Any:
-    """What the wire makes of a message: nobody shares objects with another process."""
+    """Returns a serialized and parsed copy of a message, so that processes share no objects."""
     if message is None or isinstance(message, Ended):
         return message
     return type(message).FromString(message.SerializeToString())

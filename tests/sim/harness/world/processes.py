@@ -42,7 +42,7 @@ class ProcessLoop(LeanLoop):
 
     def _wake(self) -> None:
         if not self._is_stepping:
-            self._send_request()
+            self._schedule_step()
 
     def create_task(self, *args: Any, **kwargs: Any) -> asyncio.Task[Any]:  # type: ignore[override]
         task = super().create_task(*args, **kwargs)
@@ -66,19 +66,19 @@ class ProcessLoop(LeanLoop):
 
     def resume(self) -> None:
         self.frozen = False
-        self._send_request()
+        self._schedule_step()
 
-    def _send_request(self) -> None:
+    def _schedule_step(self) -> None:
         if self._is_stepping or self.frozen:
             return
         if self._ready and not self.slow_seconds:  # type: ignore[attr-defined]
-            self._ask_for(0.0)
+            self._schedule_step_at(0.0)
             return
         at = self._next_turn()
         if at is not None:
-            self._ask_for(at)
+            self._schedule_step_at(at)
 
-    def _ask_for(self, at: float) -> None:
+    def _schedule_step_at(self, at: float) -> None:
         """0.0 is as soon as possible, and costs the world no timer."""
         if self._call is not None:
             if self._call_at <= at:
@@ -108,10 +108,10 @@ class ProcessLoop(LeanLoop):
             self._is_stepping = False
             events._set_running_loop(world)
             sys.set_asyncgen_hooks(*hooks)
-        self._send_request()
+        self._schedule_step()
 
     def dispose(self) -> None:
-        """Ends what is left in it, when nothing of that can do anything any more."""
+        """Cancels the remaining tasks and closes the loop, once the simulation is over."""
         self.frozen = False
         for _ in range(CLEANUP_ROUNDS_MAX):
             tasks = [task for task in self._made if not task.done()]
@@ -141,7 +141,7 @@ class Process:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def post(self, call: Callable[..., object], *args: object) -> None:
-        """Calls in the process, as soon as it gets its turn; never when it is dead."""
+        """Schedules a call in the process, unless it is dead."""
         if self.alive:
             self.loop.call_soon(call, *args)
 
@@ -158,12 +158,12 @@ class Process:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            self._tell(task.get_name(), task.exception())
+            self._report_failure(task.get_name(), task.exception())
 
     def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        self._tell(str(context.get("message")), context.get("exception"))
+        self._report_failure(str(context.get("message")), context.get("exception"))
 
-    def _tell(self, what: str, error: BaseException | None) -> None:
+    def _report_failure(self, what: str, error: BaseException | None) -> None:
         if self._failed is not None and self.alive:
             self._failed(what, error if error is not None else RuntimeError(what))
 

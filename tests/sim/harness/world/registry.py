@@ -33,5 +33,5 @@ class Registry:
         if self.failure is not None or not found:
             return self.failure or TagCheck(error=f"the registry has no {name}")
         image = None if found == known_digest else PinnedImage(f"{name}@{found}")
-        denied = tuple(each for each in logins if self.login and each != self.login)
+        denied = tuple(login for login in logins if self.login and login != self.login)
         return TagCheck(found, image, self.login, denied_logins=denied)

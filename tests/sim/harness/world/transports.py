@@ -1,7 +1,6 @@
-"""Connections with TLS between simulated processes, for what speaks by `asyncio.Protocol`.
+"""Simulated TLS connections between processes, for code that uses `asyncio.Protocol`.
 
-Bytes are delayed, held up and lost as `network` has it. Certificates are taken for granted, the protocol
-that both sides agree on is not.
+`network` delays and loses the bytes. Certificates are not checked, but the ALPN protocol is.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Users of a simulated cluster: what they ask, what they were answered, and what they watch.
+"""The users of a simulated cluster: their requests, responses and watches.
 
-They call any manager, repeat with the same operation id what was left open, and
-remember every answer, because an answer is a promise.
+They call a random manager, retry with the same operation id, and record each response for the final checks.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ SECOND = 1_000_000_000
 
 
 class GaveUp(Exception):
-    """No answer that says anything, however often it was asked."""
+    """A write got no definite response despite retries."""
 
 
 @dataclass
 class Promises:
-    """What users were told of their writes, by operation id."""
+    """The responses to users' writes, by operation id."""
 
     done: dict[str, int] = field(default_factory=dict)
     """Acknowledged, with the index that was named."""
@@ -71,7 +70,7 @@ class User:
         return await call(self.world.network, self._process, name, handler, request, timeout=timeout)
 
     async def write(self, method: str, request: Any) -> Any:
-        """Raises what the cluster refuses it with for certain, or GaveUp."""
+        """Sends a write, with retries. Raises the cluster's definite refusal, or GaveUp."""
         request.operation_id = operation_id = new_id(self.rng)
         is_uncertain = False
         for _ in range(ATTEMPTS_MAX):
@@ -136,7 +135,7 @@ class User:
         await self.write("update_service", request)
 
     async def set_node(self, name: str, **changes: Any) -> None:
-        """`availability`, `zone`."""
+        """Updates a node's `availability` or its `zone` label."""
         got = await self.read("get_node", pb.GetNodeRequest(reference=name))
         request = pb.UpdateNodeRequest(node_id=name, version=got.node.version.index)
         request.spec.CopyFrom(got.node.spec)
@@ -152,7 +151,7 @@ class User:
     # ---- registers
 
     async def get(self, register: str) -> State:
-        """Raises SwarmletError when nobody answers."""
+        """Reads a register. Raises SwarmletError if the manager does not respond."""
         use = self._registers.begin(register, Use("read", self.world.time()))
         try:
             got = await self.read("get_service", pb.GetServiceRequest(reference=register))
@@ -163,7 +162,7 @@ class User:
         return use.saw
 
     async def put(self, register: str) -> None:
-        """Writes a new value if it is still what it was."""
+        """Creates a register, or gives it a new value by compare-and-set."""
         value = new_id(self.rng)
         use = Use("create", 0.0, value=value)
         spec = a_spec(register, 0)
@@ -242,9 +241,9 @@ def a_spec(
     canary_wait_seconds: float = 0.0,
     pre_start_seconds: float | None = None,
 ) -> pb.ServiceSpec:
-    """`port` is published; 0 lets the cluster choose one. `cpus` are reserved for each task.
+    """Builds a service spec. `port` is published, and 0 lets the cluster choose it. `cpus` are reserved.
 
-    What `runs_to_end` is a job. What `is_named` has its slot in its hostname.
+    `runs_to_end` makes it a job, and `is_named` puts the slot into each task's hostname.
     """
     spec = pb.ServiceSpec(name=name)
     if is_global:
@@ -350,7 +349,7 @@ class Watching:
                 self.objects[kind, value.id] = value.SerializeToString(deterministic=True)
 
     def _compare_with_what_happened(self, response: pb.WatchResponse) -> None:
-        """Every change in its order, and each once. What was deleted does not say when."""
+        """Checks that each change is reported once and in order, except deletions, which have no index."""
         reported = []
         for event in response.events:
             kind = str(event.object.WhichOneof("object"))

@@ -179,7 +179,7 @@ class VolumeChecker:
         # What a user runs beside the server, such as a client of the database, is no writer.
         writers = [t for t in engine.users(self._name) if not (t.one_off and t.spec.container_spec.args)]
         if len(writers) > 1:
-            names = ", ".join(each.name for each in writers)
+            names = ", ".join(writer.name for writer in writers)
             self._violation(f"a single-writer volume has two writers ({names} on {engine.hostname})")
         copy = engine.volumes[self._name]
         if copy.data != self.current:

@@ -114,7 +114,7 @@ async def test_a_single_writer_starts_again_when_its_full_disk_is_freed(stage: S
     errors = {each.id == task.id: each.status.err for each in stage.tasks(service_id)}
     assert errors[True].endswith(f"the engine's disk on {task.node_id} is full")
     assert "out of disk space" in errors[False]
-    engine.mend_disk()
+    engine.repair_disk()
 
     await stage.until(lambda: [each.node_id for each in stage.running(service_id)] == [task.node_id], 5)
     assert task.id in engine.stale
@@ -149,7 +149,7 @@ async def test_a_global_service_is_updated_on_a_node_once_its_disk_is_writable(s
     await stage.until_updated(service_id)
     assert images() == before
 
-    engine.mend_disk()
+    engine.repair_disk()
     await stage.until(lambda: images() == ["ok:2"], 15)
 
 

@@ -232,7 +232,7 @@ async def unless_well(swarm):
 
 
 @pytest.mark.parametrize("name", ["stack deploy", "compose down, volumes", "node upgrade", "node reboot"])
-def test_a_command_is_killed_or_frozen_half_way(directory, name):
+def test_a_command_interrupted_half_way_can_be_rerun_or_superseded(directory, name):
     faults = [*faults_of(directory, CASES[name], lambda count: [count // 2 + 1])]
 
     assert not faults, "\n".join(faults)
@@ -240,7 +240,7 @@ def test_a_command_is_killed_or_frozen_half_way(directory, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
-def test_a_command_is_killed_or_frozen_at_each_write(directory, name):
+def test_a_command_interrupted_at_each_write_can_be_rerun_or_superseded(directory, name):
     faults = [*faults_of(directory, CASES[name], lambda count: range(1, count + 1))]
 
     assert not faults, "\n".join(faults)

@@ -48,7 +48,7 @@ async def test_constraints_find_a_renamed_node_until_another_takes_its_name(oper
 
 
 @story(swarm)
-async def test_a_name_that_arrives_with_a_new_session_stops_no_task(operator):
+async def test_a_hostname_change_during_a_daemon_restart_stops_no_task(operator):
     before = running(operator)
 
     operator.world.crash("w0")

@@ -91,7 +91,7 @@ async def test_status_fits_on_a_screen_with_120_services(operator):
 
 
 @story(swarm, services=1)
-async def test_an_outage_keeps_its_beginning_when_the_lost_node_returns(operator):
+async def test_an_outage_keeps_its_start_time_when_the_lost_node_returns(operator):
     slow_down_starts(operator)
     operator.world.crash(operator.running()[0].node_id, power=True)
     await asyncio.sleep(45)

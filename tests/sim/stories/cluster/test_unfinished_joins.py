@@ -13,9 +13,7 @@ from tests.sim.harness.world.clock import run_virtually
 
 @pytest.mark.parametrize("loses_leader", [False, True])
 @pytest.mark.parametrize("joins_meanwhile", [False, True])
-def test_a_rotation_removes_only_the_entries_whose_time_to_connect_is_over(
-    tmp_path, loses_leader, joins_meanwhile
-):
+def test_a_root_rotation_removes_only_nodes_whose_join_has_timed_out(tmp_path, loses_leader, joins_meanwhile):
     async def main():
         async with operating(tmp_path, managers=3, workers=1) as operator:
             world, nodes = operator.world, operator.world.invariants.truth.view.nodes

@@ -37,7 +37,7 @@ def last_one_off(shop):
 
 
 @story(web_project)
-async def test_restart_and_start_bring_edited_files_and_rollback_undoes_that(shop):
+async def test_restart_and_start_deploy_edited_files_and_rollback_undoes_that(shop):
     assert "compose up" not in await shop.compose("restart", "web")
 
     shop.write(password="two", **{"web.conf": "two"})
@@ -55,7 +55,7 @@ async def test_restart_and_start_bring_edited_files_and_rollback_undoes_that(sho
 
 
 @story(web_project)
-async def test_other_edits_are_named_and_not_brought(shop):
+async def test_restart_start_and_exec_report_service_edits_without_deploying_them(shop):
     shop.write(**{"web.conf": "two"})
     edit(shop, web={"image": "ok:2", "environment": {"A": "b"}})
     line = '(web: image, mounted files, variables) in web.conf: "swarmlet compose up" brings them'
@@ -68,7 +68,7 @@ async def test_other_edits_are_named_and_not_brought(shop):
 
 
 @story(web_project)
-async def test_commands_need_neither_variables_nor_files(shop):
+async def test_restart_run_and_down_work_without_variables_or_a_compose_file(shop):
     edit(shop, web={"image": "ok:${TAG:?}"})
     assert "Using what is deployed" in await shop.compose("restart", "web")
     assert "NOT as the files have it" in await shop.compose(*RUN[:3], "web", "1")
@@ -100,7 +100,7 @@ async def test_run_keeps_the_deployed_values_of_variables_that_are_not_set(shop)
 
 
 @story(web_project)
-async def test_run_has_the_edits_and_changes_no_service(shop):
+async def test_run_uses_undeployed_edits_and_changes_no_service(shop):
     before = {service.id: service.spec_version.index for service in shop._view.services}
     shop.write(**{"web.conf": "two"})
     edit(shop, web={"image": "ok:2", "environment": {"A": "b"}})
@@ -140,7 +140,7 @@ async def test_run_starts_the_dependencies_of_a_service_that_is_not_deployed(sho
 
 
 @story(web_project)
-async def test_down_ends_a_service_before_those_that_it_needs(shop):
+async def test_down_stops_a_service_before_its_dependencies(shop):
     await shop.up(web="stubborn:1")
     (db,) = shop.tasks("db")
     webs, left = shop.tasks("web"), []
@@ -158,7 +158,7 @@ async def test_down_ends_a_service_before_those_that_it_needs(shop):
 
 
 @story(web_project)
-async def test_down_of_a_service_takes_those_that_depend_on_it(shop):
+async def test_down_of_a_service_also_removes_its_dependents(shop):
     await shop.up(cache="ok:1")
 
     assert "which kills shop_db after 10s" in await shop.compose("down", "-t", "60", "db", status=1)
@@ -192,7 +192,7 @@ async def test_rollback_refuses_to_go_back_to_a_removed_service(shop):
 
 
 @story(web_project)
-async def test_restart_does_not_bring_the_files_of_a_release_that_was_rolled_back(shop):
+async def test_restart_does_not_deploy_the_files_of_a_release_that_was_rolled_back(shop):
     commit(shop._directory, {"web.conf": "broken"})
     await shop.up()
     os.utime(shop._directory / "web.conf", (EPOCH.timestamp(),) * 2)
@@ -207,7 +207,7 @@ async def test_restart_does_not_bring_the_files_of_a_release_that_was_rolled_bac
 
 
 @story(web_project)
-async def test_restart_brings_no_edit_together_with_an_outdated_file(shop):
+async def test_restart_deploys_no_edit_together_with_an_outdated_file(shop):
     (shop._directory / "site").mkdir()
     commit(shop._directory, {"site/a": "colleague's", "site/b": "one"})
     shop.services["web"]["volumes"].append("./site:/site:ro")
@@ -356,7 +356,7 @@ async def test_up_and_restart_hold_back_an_older_untracked_file_until_it_is_touc
 
 
 @story(web_project)
-async def test_a_rollback_names_the_files_that_it_brings_back_where_tasks_write(shop):
+async def test_a_rollback_names_the_files_that_it_restores_in_a_writable_folder(shop):
     commit(shop._directory, {"site/index": "", "site/install": ""})
     shop.services["web"]["volumes"].append("./site:/site")
     # Simulated nodes keep no folders.
@@ -447,7 +447,7 @@ async def test_the_missing_commit_is_still_named_after_a_restart_or_a_partial_de
 
 
 @story(web_project)
-async def test_a_restart_that_brings_files_hides_no_setting_of_a_flag(shop):
+async def test_up_still_reports_a_manual_change_after_a_restart_has_deployed_files(shop):
     await shop.run("service", "update", "--label-add", "team=a", "shop_web")
     shop.write(**{"web.conf": "two"})
     assert "bringing web.conf" in await shop.compose("restart", "web")
@@ -456,7 +456,7 @@ async def test_a_restart_that_brings_files_hides_no_setting_of_a_flag(shop):
 
 
 @story(web_project)
-async def test_up_awaits_a_slow_start_and_tells_it_from_one_that_never_ends(shop):
+async def test_up_waits_for_a_slow_port_and_warns_if_it_never_opens(shop):
     async def up(version, *, listens_after, status=0):
         ready_at = loop.time() + listens_after
 

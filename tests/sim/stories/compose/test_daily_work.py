@@ -28,7 +28,7 @@ async def test_rollback_undoes_a_deployment_in_order_with_its_files_and_keeps_th
 
 
 @story(web_project)
-async def test_a_failed_deployment_names_the_rollback_and_stays_one_when_it_is_tried_again(shop):
+async def test_a_retried_failed_deployment_suggests_a_rollback_and_one_rollback_undoes_it(shop):
     for _ in range(2):
         output = await shop.up(db="ok:2", migrate="crash:2", web="ok:2", status=1)
         assert "`swarmlet compose rollback`" in output
@@ -126,7 +126,7 @@ async def test_stop_and_start_keep_the_replicas_and_follow_the_dependencies(shop
 
 
 @story(web_project)
-async def test_a_stopped_service_stays_so_in_a_rollback_and_can_be_started(shop):
+async def test_a_stopped_service_stays_stopped_in_a_rollback_and_can_be_started(shop):
     await shop.up(web="ok:2")
     await shop.compose("stop", "web")
     await shop.compose("rollback")
@@ -177,7 +177,7 @@ async def test_a_one_shot_service_runs_again_only_after_a_dependency_has_changed
 
 
 @story(web_project)
-async def test_a_gap_of_a_dependency_does_not_run_a_one_shot_service_again(shop):
+async def test_a_partition_of_a_dependency_does_not_run_a_one_shot_service_again(shop):
     shop.services["db"] = {
         "volumes": ["other:/data"],
         "deploy": {"placement": {"constraints": ["node.role==worker"]}},
@@ -196,7 +196,7 @@ async def test_a_gap_of_a_dependency_does_not_run_a_one_shot_service_again(shop)
 
 
 @story(web_project)
-async def test_up_takes_the_flags_of_compose(shop):
+async def test_up_supports_force_recreate_no_deps_and_scale(shop):
     await shop.up("--force-recreate", "web")
     assert shop.started == ["web", "web"]
 

@@ -74,7 +74,7 @@ async def test_the_next_up_restarts_a_dependent_that_a_deployment_has_not_reache
 
 
 @story(web_project)
-async def test_restart_takes_all_dependents_along_with_or_without_files(shop):
+async def test_restart_includes_transitive_dependents_with_or_without_files(shop):
     await add_dependents(shop)
     await shop.compose("restart", "app")
     assert shop.started == ["app", "cache", "edge"]

@@ -61,7 +61,7 @@ def test_volumes_are_claimed_on_a_node_that_can_run_their_services(tmp_path, sha
     play(story, tmp_path)
 
 
-def test_a_short_gap_starts_no_second_migration(tmp_path):
+def test_a_short_partition_starts_no_second_migration(tmp_path):
     services = {
         "migrate": {"image": f"{WORK}:1", "restart": "on-failure"},
         "web": {"image": "ok:1", "depends_on": {"migrate": {"condition": "service_completed_successfully"}}},

@@ -15,7 +15,7 @@ from tests.sim.harness.operators.member_operator import STACK, member_file, oper
 from tests.sim.harness.world.clock import run_virtually
 
 
-def tell(directory, story, *, workers):
+def run_scenario(directory, story, *, workers):
     """Runs a story on three replicas whose volumes have the same name."""
     content = {**member_file(limit=None), "volumes": {"db": {}}}
     (file := directory / "replicas.yaml").write_text(yaml.safe_dump(content))
@@ -49,7 +49,7 @@ def test_a_drain_suggests_a_move_only_if_a_node_is_free_of_the_volume(tmp_path, 
         assert f"waits for {host}, which has its data" in said
         assert ("swarmlet volume move" in said) == is_free
 
-    tell(tmp_path, story, workers=workers)
+    run_scenario(tmp_path, story, workers=workers)
 
 
 @pytest.mark.parametrize("availability", ["drain", "pause"])
@@ -68,4 +68,4 @@ def test_a_task_that_waits_for_an_inactive_node_runs_once_the_advice_is_followed
 
         assert len(operator.running()) == 3 and not problems(operator)
 
-    tell(tmp_path, story, workers=2)
+    run_scenario(tmp_path, story, workers=2)

@@ -1,4 +1,4 @@
-"""Every act against every place where data lives, with real commands on a simulated swarm.
+"""Every command against every kind of data storage, with real commands on a simulated swarm.
 
 A new command that deploys, drains or removes gets a line in ACTS.
 """
@@ -224,7 +224,7 @@ def verdict_of(operator):
 
 
 @pytest.mark.parametrize(("act", "place", "expected"), CASES, ids=[f"{a}-{p}" for a, p, _ in CASES])
-def test_an_act_keeps_the_data_or_says_so_before_any_change(act, place, expected, tmp_path):
+def test_a_command_keeps_the_data_or_warns_or_refuses_before_any_change(act, place, expected, tmp_path):
     files = {**PLACES[place], **(GLOBAL if act.startswith("global") else {})}
 
     with without_collection():

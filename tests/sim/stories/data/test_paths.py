@@ -25,7 +25,7 @@ def tool(*constraints, volume="/srv/files:/files", **deploy):
 
 
 @story(database, {"mount": PATH})
-async def test_a_lost_path_is_listed_and_can_be_given_up_and_chosen_again(user):
+async def test_a_lost_path_is_listed_and_can_be_released_and_claimed_again(user):
     await user.operator.lose_node()
     listed = await user.run("volume ls --format {{.Name}},{{.Node}},{{.Claim}},{{.Services}}")
     assert (listed, user.ledger.servers()) == (f"{PATH},w0,pinned,shop_db\n", [])
@@ -45,7 +45,7 @@ async def test_a_lost_path_is_listed_and_can_be_given_up_and_chosen_again(user):
 
 
 @story(database, {"mount": PATH})
-async def test_a_removed_node_is_replaced_by_a_copy_of_its_path(user):
+async def test_a_copy_of_a_path_can_be_claimed_after_its_node_was_removed(user):
     await user.operator.lose_node()
     await user.run("node rm w0")
     said = await user.run("service ps --no-trunc DB")
@@ -120,7 +120,7 @@ async def test_the_next_up_pins_a_path_where_it_is_even_if_that_node_takes_no_ta
 
 
 @story(database, {"mount": PATH})
-async def test_services_that_mount_one_path_meet_on_its_node(user):
+async def test_services_that_mount_one_path_run_on_the_same_node(user):
     reader = {"image": "web:1", "volumes": ["/srv/files:/www:ro"]}
 
     await user.up(others={"a_reader": reader, "writer": tool(), "backup": tool(volume=f"{PATH}:/b:ro")})

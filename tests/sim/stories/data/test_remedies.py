@@ -54,7 +54,7 @@ async def test_data_is_copied_to_a_new_name_and_the_old_copy_is_then_refused(use
 
 
 @story(database, {"mount": "data"})
-async def test_a_copy_that_was_made_while_the_service_ran_is_made_again(user):
+async def test_a_copy_that_was_made_while_the_service_ran_is_refused_until_it_is_redone(user):
     said = await user.refusal(user.operator.up(mount="other"))
     await user.follow(way(said, "copy the data"))
 
@@ -128,7 +128,7 @@ async def test_data_is_copied_to_a_new_name_after_the_project_was_down(user):
 
 
 @story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": "./site", "has_files": True})
-async def test_a_project_in_a_renamed_folder_keeps_its_name(user):
+async def test_a_project_in_a_renamed_folder_keeps_its_data_with_the_advised_name(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.up(project="store"))
 
@@ -252,7 +252,7 @@ async def test_a_renamed_service_is_led_to_its_unpinned_path_by_a_constraint(use
 
 
 @story(database, {"mount": "data"}, {"mount": "./data"}, {"mount": PATH})
-async def test_going_back_to_the_filled_data_is_no_loss(user):
+async def test_switching_back_to_a_mount_that_has_the_data_is_not_refused(user):
     old = user.operator.checkout.mount
     user.ledger.write()
     await user.up("--allow-data-loss", mount=RENAMES[old])
@@ -264,7 +264,7 @@ async def test_going_back_to_the_filled_data_is_no_loss(user):
 
 
 @story(database, {"mount": "data"})
-async def test_a_volume_that_exists_but_is_empty_is_not_taken_for_filled(user):
+async def test_switching_to_an_existing_empty_volume_is_refused_until_data_is_copied(user):
     user.engine("w0").volumes["shop_other"] = Copy()
     user.engine("w0").changed()
     await user.run("volume ls -q")
@@ -288,7 +288,7 @@ async def test_a_constraint_leads_back_to_the_node_that_a_drain_has_left(user):
 
 
 @story(database, {"mount": PATH, "by_stack": True}, {"mount": "data", "by_stack": True})
-async def test_a_service_that_was_pinned_to_the_empty_copy_is_told_the_way_back(user):
+async def test_a_service_that_was_pinned_to_the_empty_copy_is_told_how_to_get_its_data_back(user):
     await user.operator.drain()
     await user.operator.up(constraint="node.hostname==w0")
 
@@ -306,7 +306,7 @@ UNPINNED = [{"mount": "data", "by_stack": True}, {"mount": PATH, "by_stack": Tru
 
 
 @story(database, *UNPINNED, {"by_stack": True})
-async def test_a_pinned_service_lets_its_node_reboot(user):
+async def test_a_refused_reboot_succeeds_once_the_service_is_pinned_as_advised(user):
     said = await user.refusal(user.operator.command("node reboot w0"))
 
     await user.follow(said)
@@ -328,7 +328,7 @@ async def test_a_pinned_service_can_be_stopped_and_started(user):
 
 
 @story(database, *UNPINNED, {"by_stack": True})
-async def test_data_that_does_not_matter_stops_no_command(user):
+async def test_a_refused_reboot_succeeds_once_pinning_is_explicitly_turned_off(user):
     assert "--pin-volumes=false" in await user.refusal(user.operator.command("node reboot w0"))
 
     await user.run("service update WAIT --pin-volumes=false DB")
@@ -338,7 +338,7 @@ async def test_data_that_does_not_matter_stops_no_command(user):
 
 
 @story(database, *UNPINNED)
-async def test_a_paused_node_is_activated_for_a_restart(user):
+async def test_a_refused_restart_succeeds_once_the_paused_node_is_activated(user):
     await user.run("node update --availability pause w0")
     said = await user.refusal(user.operator.command("service restart WAIT DB"))
 
@@ -359,7 +359,7 @@ async def test_a_removed_service_finds_its_path_again_by_a_constraint(user):
 
 
 @story(database, {"mount": "data", "extension": {"sticky_volumes": True}})
-async def test_room_is_made_on_a_full_node(user):
+async def test_an_update_refused_for_a_full_node_succeeds_once_resources_are_freed(user):
     await user.run(
         "service create -d --no-resolve-image --name hog --constraint node.id==w0 --reserve-cpu 4 x"
     )
@@ -387,7 +387,7 @@ async def test_data_is_moved_before_its_node_is_removed(user):
 
 
 @story(database, {"mount": "data"}, {"mount": PATH})
-async def test_data_that_nothing_needs_is_given_up_before_its_node_is_removed(user):
+async def test_data_that_nothing_needs_is_released_before_its_node_is_removed(user):
     await user.run("stack rm shop")
     said = await user.refusal(user.operator.command("node rm --uninstall WAIT w0"))
 
@@ -440,7 +440,7 @@ async def test_a_volume_is_restored_before_its_dead_node_is_removed(user):
 
 
 @story(database, {"mount": "data"}, {"mount": PATH})
-async def test_data_gets_a_new_name_once_its_node_is_back(user):
+async def test_changing_a_mount_is_refused_until_the_node_with_its_data_is_back(user):
     await user.operator.lose_node()
     assert "until w0 is back" in await user.refusal(user.operator.up(mount="other"))
 
@@ -479,7 +479,7 @@ async def test_a_global_service_gets_a_name_for_its_anonymous_volume(user):
 
 
 @story(database, {"mount": "data"}, {"mount": PATH})
-async def test_a_sidecar_drops_its_mount_after_it_has_only_read(user):
+async def test_a_sidecar_may_drop_its_mount_once_it_was_deployed_read_only(user):
     def sidecar(*volumes):
         return {"backup": {"image": "backup:1", "volumes": [*volumes]}}
 
@@ -494,7 +494,7 @@ async def test_a_sidecar_drops_its_mount_after_it_has_only_read(user):
 
 
 @story(database, {"mount": "data"}, {"mount": PATH})
-async def test_a_twin_mounts_the_data_read_only_or_says_that_it_is_intended(user):
+async def test_a_second_writer_is_refused_unless_read_only_or_single_writer_is_off(user):
     def twins(option="", **more):
         volumes = [f"{user.operator.checkout.mount}:/files{option}"]
         twin = {"image": "tool:1", "volumes": [f"{user.operator.checkout.mount}:/files"]}
@@ -509,7 +509,7 @@ async def test_a_twin_mounts_the_data_read_only_or_says_that_it_is_intended(user
 
 
 @story(database, {"mount": PATH})
-async def test_several_writers_of_a_path_are_declared_as_intended(user):
+async def test_several_writers_of_a_path_are_refused_unless_single_writer_is_off(user):
     for edits in ({"settings": {"replicas": 2}}, {"order": "start-first"}):
         assert "single_writer: false" in await user.refusal(user.operator.up(**edits))
     user.ledger.is_loss_allowed = True
@@ -553,7 +553,7 @@ async def test_a_rollback_names_the_order_that_it_keeps(user):
 
 
 @story(database, mount=PATH, order="start-first", extension={"single_writer": False})
-async def test_several_writers_of_a_path_can_be_taken_back(user):
+async def test_returning_to_a_single_writer_of_a_path_requires_stop_first(user):
     assert OVERLAP in await user.refusal(user.operator.up(extension={}))
     await user.up(extension={}, order="stop-first", image="db:2")
 
@@ -582,12 +582,12 @@ async def test_start_first_needs_no_flag_while_the_old_task_has_to_leave_its_nod
 
 # With a volume, `compose up` makes it a single writer, which stops first on any node.
 @story(database, *KEEP_TASKS_APART[1:], mount=f"{SHARE}/db")
-async def test_tasks_on_two_nodes_still_share_the_path_of_a_file_server(user):
+async def test_start_first_on_a_shared_path_is_refused_even_if_tasks_use_different_nodes(user):
     assert OVERLAP in await user.refusal(user.operator.up(order="start-first"))
 
 
 @story(database, mount=PATH)
-async def test_what_only_the_new_task_has_does_not_keep_it_from_the_old_one(user):
+async def test_start_first_on_a_path_is_refused_if_only_the_new_task_has_a_host_port(user):
     assert OVERLAP in await user.refusal(user.operator.up(order="start-first", **KEEP_TASKS_APART[1]))
 
 
@@ -599,7 +599,7 @@ async def test_a_first_volume_makes_the_old_task_stop_first(user):
 
 
 @story(database, mount=PATH)
-async def test_the_order_of_rollbacks_is_refused_like_that_of_updates(user):
+async def test_start_first_on_a_path_is_refused_for_rollbacks_too(user):
     said = await user.refusal(user.operator.up(settings={"rollback_config": {"order": "start-first"}}))
 
     assert f"{OVERLAP} {PATH} during a rollback," in said
@@ -654,7 +654,7 @@ WAITS = "node.labels.swarmlet.waits-for==w0"
 
 
 @story(database, {"mount": "data"})
-async def test_a_rollback_after_the_move_does_not_wait_for_the_host_again(user):
+async def test_a_rollback_of_an_imported_service_does_not_restore_its_waits_for_constraint(user):
     await user.run(f"service create -d --no-resolve-image --name app {HELD} --constraint {WAITS} app:1")
     await user.run(f"service update WAIT --constraint-rm {WAITS} --env-add NEW=1 app")
 
@@ -680,7 +680,7 @@ async def test_compose_up_judges_an_imported_service_like_any_other(user):
 
 
 @story(database, {"mount": "data", "by_stack": True})
-async def test_the_refusal_of_a_hold_names_its_end_and_knows_the_stacks_own_volume(user):
+async def test_a_refused_volume_change_of_an_imported_service_says_how_to_end_the_hold(user):
     await user.run("service update -d --label-add swarmlet.hold= DB")
     said = await user.refusal(user.operator.deploy(mount="other"))
     await user.run("stack rm shop")

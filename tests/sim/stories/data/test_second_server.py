@@ -25,7 +25,7 @@ def running(operator):
 
 
 @story(swarm)
-async def test_it_waits_through_a_move_of_the_volume_until_its_advice_is_followed(operator):
+async def test_a_second_database_on_a_volume_waits_through_a_move_until_the_first_stops(operator):
     created = await operator.run(f"{CREATE} --name copy postgres:17")
     assert created.status == 0 and "would both write to volume data" in created.stderr
     assert "Warning: still waiting for a node: copy.1: waits for service db" in created.stderr

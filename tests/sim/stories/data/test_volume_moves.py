@@ -83,7 +83,7 @@ MOVED = {"web": "w1", "worker": "w1", "db": "w0"}
 
 
 @pytest.fixture
-def tell(tmp_path):
+def run_scenario(tmp_path):
     def run(story, *, managers=1, flags="--pin-volumes"):
         async def main():
             async with operating(tmp_path, managers=managers, workers=2) as operator:
@@ -106,7 +106,7 @@ def tell(tmp_path):
     "flags",
     ["--pin-volumes", "", "--pin-volumes --restart-condition none", "--pin-volumes --max-unavailable 1"],
 )
-def test_a_claim_of_another_copy_replaces_the_tasks_that_would_go_on_writing_to_this_one(tell, flags):
+def test_claiming_another_copy_replaces_the_tasks_that_use_the_old_one(run_scenario, flags):
     async def story(shop):
         await shop.run("volume move d w1")
         await shop.at_rest()
@@ -120,11 +120,11 @@ def test_a_claim_of_another_copy_replaces_the_tasks_that_would_go_on_writing_to_
         assert not any(claim.evicts_tasks for claim in shop.view.volume_claims)
         assert "All is well" in await shop.run("status")
 
-    tell(story, flags=flags)
+    run_scenario(story, flags=flags)
 
 
 @pytest.mark.parametrize("flags", ["--pin-volumes", ""], ids=["pinned", "unpinned"])
-def test_services_move_with_all_their_volumes_in_one_stop(tell, flags):
+def test_services_move_with_all_their_volumes_in_one_stop(run_scenario, flags):
     async def story(shop):
         said = await shop.run("volume move a w1")
 
@@ -136,10 +136,10 @@ def test_services_move_with_all_their_volumes_in_one_stop(tell, flags):
         await shop.run(said.partition("old copies: swarmlet ")[2].splitlines()[0])
         assert set(shop.volumes("w0")) == {"d"}
 
-    tell(story, flags=flags)
+    run_scenario(story, flags=flags)
 
 
-def test_a_user_at_a_terminal_is_asked_only_if_more_would_move_and_may_decline(tell):
+def test_a_user_at_a_terminal_is_asked_only_if_more_would_move_and_may_decline(run_scenario):
     async def story(shop):
         warnings = losses.Warnings()
         warnings.can_ask = True
@@ -153,10 +153,10 @@ def test_a_user_at_a_terminal_is_asked_only_if_more_would_move_and_may_decline(t
 
             await shop.run("volume move d w1")
 
-    tell(story)
+    run_scenario(story)
 
 
-def test_a_new_leader_finishes_a_move_that_was_between_two_volumes(tell):
+def test_a_new_leader_finishes_a_move_that_was_between_two_volumes(run_scenario):
     async def story(shop):
         await shop.run("volume move --detach a w1")
         await shop.between_two_volumes()
@@ -166,10 +166,10 @@ def test_a_new_leader_finishes_a_move_that_was_between_two_volumes(tell):
         assert "Volume c is on w1." in await shop.run("volume move c w1")
         assert shop.places() == MOVED and sorted(shop.started) == ["web", "worker"]
 
-    tell(story, managers=3)
+    run_scenario(story, managers=3)
 
 
-def test_a_move_that_is_cancelled_between_two_volumes_leaves_all_where_they_were(tell):
+def test_a_move_that_is_cancelled_between_two_volumes_leaves_all_where_they_were(run_scenario):
     async def story(shop):
         await shop.run("volume move --detach a w1")
         await shop.between_two_volumes()
@@ -179,13 +179,13 @@ def test_a_move_that_is_cancelled_between_two_volumes_leaves_all_where_they_were
 
         assert shop.places() == STAYED and shop.volumes("w1") == {}
 
-    tell(story)
+    run_scenario(story)
 
 
 @pytest.mark.parametrize("change", ["--availability drain", "--availability pause", "--label-rm first"])
 @pytest.mark.parametrize("is_noticed_last", [False, True], ids=["while copying", "at the end"])
-def test_a_move_is_given_up_if_its_services_can_no_longer_run_on_the_target(
-    tell, monkeypatch, change, is_noticed_last
+def test_a_move_is_abandoned_if_its_services_can_no_longer_run_on_the_target(
+    run_scenario, monkeypatch, change, is_noticed_last
 ):
     if is_noticed_last:
         monkeypatch.setattr(volume_mover, "PROGRESS_SECONDS", 3600.0)
@@ -200,10 +200,10 @@ def test_a_move_is_given_up_if_its_services_can_no_longer_run_on_the_target(
         assert shop.places() == STAYED and shop.volumes("w1") == {}
         assert all("w1" in claim.move.error for claim in shop.view.volume_claims if claim.spec.name in "abc")
 
-    tell(story)
+    run_scenario(story)
 
 
-def test_a_target_that_is_lost_between_two_volumes_gets_all_at_the_next_attempt(tell):
+def test_a_target_that_is_lost_between_two_volumes_gets_all_at_the_next_attempt(run_scenario):
     async def story(shop):
         await shop.run("volume move --detach a w1")
         await shop.between_two_volumes()
@@ -216,10 +216,10 @@ def test_a_target_that_is_lost_between_two_volumes_gets_all_at_the_next_attempt(
         await shop.run("volume move a w1")
         assert shop.places() == MOVED
 
-    tell(story)
+    run_scenario(story)
 
 
-def test_no_volume_moves_if_a_service_that_shares_one_cannot_follow(tell):
+def test_no_volume_moves_if_a_service_that_shares_one_cannot_follow(run_scenario):
     async def story(shop):
         await shop.run("service update --constraint-add node.hostname==w0 worker")
 
@@ -228,10 +228,10 @@ def test_no_volume_moves_if_a_service_that_shares_one_cannot_follow(tell):
         assert "only move together with b" in said and "service worker cannot run on w1" in said
         assert shop.places() == STAYED
 
-    tell(story)
+    run_scenario(story)
 
 
-def test_the_volumes_of_a_stopped_service_move_too(tell):
+def test_the_volumes_of_a_stopped_service_move_too(run_scenario):
     async def story(shop):
         await shop.run("service scale worker=0")
 
@@ -240,10 +240,10 @@ def test_the_volumes_of_a_stopped_service_move_too(tell):
 
         assert shop.places() == MOVED
 
-    tell(story)
+    run_scenario(story)
 
 
-def test_an_old_copy_in_the_way_is_named_first_and_the_advice_works(tell):
+def test_a_move_names_a_conflicting_old_copy_on_the_target_and_its_advice_works(run_scenario):
     async def story(shop):
         await shop.run("service update --mount-add source=e,target=/e db")
         shop.volumes("w1")["e"] = Copy(b"old")
@@ -256,4 +256,4 @@ def test_an_old_copy_in_the_way_is_named_first_and_the_advice_works(tell):
         assert shop.places()["db"] == "w1"
 
     with mock.patch.object(Shop, "hear", lambda *_: False):
-        tell(story)
+        run_scenario(story)

@@ -51,7 +51,7 @@ def a_manager_cannot_answer_one_that_its_log_does_not_know() -> list[str]:
         return [] if "d" in group.core("c").peers else ["it keeps no connection to who asked it"]
 
 
-def those_without_a_vote_make_a_leader() -> list[str]:
+def votes_of_non_members_elect_a_leader() -> list[str]:
     with scripted("abcde", members="abc") as group:
         group.pass_time(5)
         group.core("a").election_deadline = group.now
@@ -65,7 +65,7 @@ def those_without_a_vote_make_a_leader() -> list[str]:
         return ["a manager leads by strangers' votes"] if group.core("a").state == LEADER else []
 
 
-def what_is_left_of_a_group_leads_the_one_that_was_made_anew() -> list[str]:
+def old_members_take_over_a_forced_new_cluster() -> list[str]:
     with led_by_a("abc") as group:
         group.lose()
         group.crash("b")
@@ -86,22 +86,20 @@ def what_is_left_of_a_group_leads_the_one_that_was_made_anew() -> list[str]:
         return [] if leads else ["the new group follows a leader of the old one"]
 
 
-def who_was_away_leads_by_the_vote_of_one_that_begins_anew() -> list[str]:
+def a_wiped_manager_elects_a_stale_one() -> list[str]:
     with scripted("abcd", members="abc") as group:
         group.elect("a", "bc")
         group.talk("abc")
-        _let_in(group, "d", "abd")
+        _add_member(group, "d", "abd")
         group.change("a", REMOVE, "b")
         group.propose("a", b"1")
         group.talk("ad")
-        _begin_anew(group, "b")
+        _restart_with_empty_disk(group, "b")
 
         return ["two groups lead themselves"] if group.try_to_elect("c", "b") else []
 
 
-def those_that_begin_anew_are_the_majority_that_they_were_once(
-    *, by_snapshot: bool = False, restarted: bool = False
-) -> list[str]:
+def wiped_managers_form_an_old_quorum(*, by_snapshot: bool = False, restarted: bool = False) -> list[str]:
     with (
         scripted("abcde", members="ade") as group,
         mock.patch("swarmlet.raft.leader.APPEND_ENTRIES_MAX", 1),
@@ -111,7 +109,7 @@ def those_that_begin_anew_are_the_majority_that_they_were_once(
         if by_snapshot:
             group.players["a"].fold()
         for name in "bc":
-            _let_in(group, name, "abcde")
+            _add_member(group, name, "abcde")
         for name in "de":
             group.change("a", REMOVE, name)
             group.talk("abc")
@@ -119,7 +117,7 @@ def those_that_begin_anew_are_the_majority_that_they_were_once(
         group.talk("abc")
 
         for name in "de":
-            _begin_anew(group, name)
+            _restart_with_empty_disk(group, name)
             group.core("a").add_learner(pb.RaftMember(node_id=name, address=name))
             while group.core(name).members.keys() != set("ade"):
                 if not group.posted["a", name]:
@@ -133,26 +131,26 @@ def those_that_begin_anew_are_the_majority_that_they_were_once(
         return ["two groups lead themselves"] if group.try_to_elect("d", "e") else []
 
 
-def also_when_they_have_got_a_snapshot() -> list[str]:
-    return those_that_begin_anew_are_the_majority_that_they_were_once(by_snapshot=True)
+def wiped_managers_form_an_old_quorum_after_a_snapshot() -> list[str]:
+    return wiped_managers_form_an_old_quorum(by_snapshot=True)
 
 
-def also_when_they_are_restarted() -> list[str]:
-    return those_that_begin_anew_are_the_majority_that_they_were_once(restarted=True)
+def wiped_managers_form_an_old_quorum_after_a_restart() -> list[str]:
+    return wiped_managers_form_an_old_quorum(restarted=True)
 
 
-def also_when_they_have_got_a_snapshot_and_are_restarted() -> list[str]:
-    return those_that_begin_anew_are_the_majority_that_they_were_once(by_snapshot=True, restarted=True)
+def wiped_managers_form_an_old_quorum_after_a_snapshot_and_a_restart() -> list[str]:
+    return wiped_managers_form_an_old_quorum(by_snapshot=True, restarted=True)
 
 
-def _let_in(group: Group, name: str, talking: str) -> None:
+def _add_member(group: Group, name: str, talking: str) -> None:
     group.core("a").add_learner(pb.RaftMember(node_id=name, address=name))
     group.talk(talking)
     group.change("a", pb.MembershipChange.ADD, name)
     group.talk(talking)
 
 
-def _begin_anew(group: Group, name: str) -> None:
+def _restart_with_empty_disk(group: Group, name: str) -> None:
     """As a manager that was demoted, and is promoted again."""
     group.crash(name)
     group.disks[name] = Disk()
@@ -174,7 +172,7 @@ def a_write_is_acknowledged_that_is_on_no_disk() -> list[str]:
         return group.violations()
 
 
-def a_disk_that_forgot_is_never_brought_up_to_date() -> list[str]:
+def a_follower_that_lost_entries_never_catches_up() -> list[str]:
     with scripted("abc") as group:
         group.elect("a", "bc")
         for number in range(6):
@@ -216,7 +214,7 @@ def a_new_leader_answers_reads_from_the_past() -> list[str]:
         return ["it answers without what was acknowledged"] if core.leads and not knows else []
 
 
-def a_manager_that_never_came_stops_all_writes() -> list[str]:
+def adding_an_unreachable_manager_stops_all_writes() -> list[str]:
     async def run() -> list[str]:
         world = World(random.Random(1), size=3, spare=1, settings=RaftSettings())
         world.found()
@@ -258,18 +256,18 @@ def an_entry_that_nobody_can_read_keeps_a_manager_from_starting() -> list[str]:
 SCENARIOS: list[tuple[Scenario, Callable[[], object]]] = [
     (a_change_of_members_outlives_its_entry, mutants.changes_of_members_stay_when_they_are_truncated),
     (a_manager_cannot_answer_one_that_its_log_does_not_know, mutants.addresses_only_from_the_log),
-    (those_without_a_vote_make_a_leader, mutants.votes_of_anybody),
-    (what_is_left_of_a_group_leads_the_one_that_was_made_anew, mutants.groups_without_generations),
-    (who_was_away_leads_by_the_vote_of_one_that_begins_anew, mutants.votes_of_those_who_forgot),
-    (those_that_begin_anew_are_the_majority_that_they_were_once, mutants.votes_of_those_who_forgot),
-    (also_when_they_have_got_a_snapshot, mutants.votes_of_those_who_forgot),
-    (also_when_they_are_restarted, mutants.votes_of_those_who_forgot),
-    (also_when_they_have_got_a_snapshot_and_are_restarted, mutants.votes_of_those_who_forgot),
+    (votes_of_non_members_elect_a_leader, mutants.votes_of_anybody),
+    (old_members_take_over_a_forced_new_cluster, mutants.groups_without_generations),
+    (a_wiped_manager_elects_a_stale_one, mutants.votes_despite_a_lost_log),
+    (wiped_managers_form_an_old_quorum, mutants.votes_despite_a_lost_log),
+    (wiped_managers_form_an_old_quorum_after_a_snapshot, mutants.votes_despite_a_lost_log),
+    (wiped_managers_form_an_old_quorum_after_a_restart, mutants.votes_despite_a_lost_log),
+    (wiped_managers_form_an_old_quorum_after_a_snapshot_and_a_restart, mutants.votes_despite_a_lost_log),
     (a_write_is_acknowledged_that_is_on_no_disk, mutants.entries_counted_before_they_are_on_disk),
-    (a_disk_that_forgot_is_never_brought_up_to_date, mutants.confirmations_believed_for_ever),
+    (a_follower_that_lost_entries_never_catches_up, mutants.confirmations_believed_for_ever),
     (a_new_leader_answers_reads_from_the_past, mutants.leaders_that_answer_at_once),
-    (an_entry_that_nobody_can_read_keeps_a_manager_from_starting, mutants.messages_taken_at_their_word),
-    (a_manager_that_never_came_stops_all_writes, mutants.members_that_count_before_they_are_there),
+    (an_entry_that_nobody_can_read_keeps_a_manager_from_starting, mutants.messages_without_validation),
+    (adding_an_unreachable_manager_stops_all_writes, mutants.members_that_count_before_they_are_there),
 ]
 
 

@@ -135,7 +135,7 @@ def s6_a_caller_is_never_answered() -> list[str]:
         return group.violations() + ([] if reported.times == 1 else ["a caller waits for ever"])
 
 
-def s6_a_caller_is_told_that_it_was_not_done_and_it_is() -> list[str]:
+def s6_a_refused_write_is_applied() -> list[str]:
     with led_by_a("abc") as group:
         group.propose("a", b"1")
         group.players["a"].round()
@@ -159,7 +159,7 @@ def s7_an_entry_that_fails_stops_every_manager() -> list[str]:
         return group.violations() + ([] if reported.acknowledged else ["nothing is applied any more"])
 
 
-def s8_a_snapshot_with_a_part_missing_is_taken_up() -> list[str]:
+def s8_an_incomplete_snapshot_is_installed() -> list[str]:
     with led_by_a("abc", settings=RaftSettings(snapshot_chunk_bytes=48)) as group:
         for number in range(40):
             group.propose("a", b"operation %d" % number)
@@ -303,7 +303,7 @@ def a_vote_is_forgotten_in_a_crash() -> list[str]:
         return group.violations()
 
 
-def a_leader_that_was_asleep_answers_a_read_from_the_past() -> list[str]:
+def a_paused_leader_serves_a_stale_read() -> list[str]:
     async def run() -> World:
         world = World(random.Random(1), settings=RaftSettings())
         world.delay_seconds = 0.001
@@ -339,21 +339,21 @@ SCENARIOS: list[tuple[Scenario, Callable[[], object]]] = [
     (s4_a_conflicting_tail_is_never_repaired, mutants.rejections_without_a_hint),
     (s5_a_leader_that_is_alone_removes_everybody_else, mutants.many_membership_changes_at_once),
     (s6_a_caller_is_never_answered, mutants.callers_forgotten),
-    (s6_a_caller_is_told_that_it_was_not_done_and_it_is, mutants.callers_told_that_it_was_not_done),
+    (s6_a_refused_write_is_applied, mutants.callers_told_that_it_was_not_done),
     (s7_an_entry_that_fails_stops_every_manager, mutants.exceptions_of_the_state_machine_escape),
-    (s8_a_snapshot_with_a_part_missing_is_taken_up, mutants.snapshots_taken_as_they_come),
+    (s8_an_incomplete_snapshot_is_installed, mutants.snapshots_without_verification),
     (s9_a_vote_that_comes_twice_counts_twice, mutants.votes_counted_by_message),
     (s13_a_caller_gets_the_answer_of_another, mutants.callers_known_by_index_alone),
     (
         figure_8_an_entry_of_a_former_term_is_committed_by_counting,
         mutants.entries_of_former_terms_committed_by_counting,
     ),
-    (a_manager_that_hears_nobody_deposes_the_leader, mutants.elections_without_a_question_first),
-    (a_manager_that_does_not_hear_the_leader_deposes_it, mutants.elections_that_ask_and_do_not_listen),
-    (a_manager_that_returns_deposes_the_leader, mutants.elections_without_a_question_first),
+    (a_manager_that_hears_nobody_deposes_the_leader, mutants.elections_without_pre_vote),
+    (a_manager_that_does_not_hear_the_leader_deposes_it, mutants.elections_without_leader_stickiness),
+    (a_manager_that_returns_deposes_the_leader, mutants.elections_without_pre_vote),
     (a_leader_that_is_cut_off_goes_on_leading, mutants.leaders_that_never_step_down),
     (a_vote_is_forgotten_in_a_crash, mutants.votes_not_on_disk),
-    (a_leader_that_was_asleep_answers_a_read_from_the_past, mutants.reads_on_trust),
+    (a_paused_leader_serves_a_stale_read, mutants.reads_without_quorum_check),
 ]
 
 
@@ -361,7 +361,7 @@ def scenario_id(value: object) -> str:
     return getattr(value, "__name__", str(value))
 
 
-def ordinary_day(group: Group) -> None:
+def run_without_faults(group: Group) -> None:
     group.elect("a", "bc")
     for number in range(20):
         group.propose("a", b"%d" % number)

@@ -1,4 +1,4 @@
-"""That a violation would be found if any single correction of the protocol were missing.
+"""Checks that removing any single correction of the Raft protocol causes a violation.
 
 `CORRECTIONS` names, for each defect of PySyncObj and each correction that `raft.core`
 lists, the variants of `mutants` without it. That each variant violates something is shown
@@ -37,16 +37,16 @@ CORRECTIONS: dict[str, list[Callable[[], object]]] = {
         mutants.callers_known_by_index_alone,
     ],
     "an exception of the state machine": [mutants.exceptions_of_the_state_machine_escape],
-    "a snapshot is installed only after": [mutants.snapshots_taken_as_they_come],
+    "a snapshot is installed only after": [mutants.snapshots_without_verification],
     "votes are a set of voters": [mutants.votes_counted_by_message, mutants.votes_of_anybody],
-    "a manager that lost its log": [mutants.votes_of_those_who_forgot],
+    "a manager that lost its log": [mutants.votes_despite_a_lost_log],
     "pre-vote and leader stickiness": [
-        mutants.elections_without_a_question_first,
-        mutants.elections_that_ask_and_do_not_listen,
+        mutants.elections_without_pre_vote,
+        mutants.elections_without_leader_stickiness,
     ],
     "a leader that a majority does not answer steps down": [mutants.leaders_that_never_step_down],
     "a group made anew": [mutants.groups_without_generations],
-    "a message that is impossible": [mutants.messages_taken_at_their_word],
+    "a message that is impossible": [mutants.messages_without_validation],
 }
 """By the beginnings of the points in `raft.core`'s description."""
 
@@ -55,7 +55,7 @@ BESIDES: list[Callable[[], object]] = [
     mutants.votes_not_on_disk,
     mutants.promises_sent_before_the_sync,
     mutants.entries_counted_before_they_are_on_disk,
-    mutants.reads_on_trust,
+    mutants.reads_without_quorum_check,
     mutants.leaders_that_answer_at_once,
     mutants.members_that_count_before_they_are_there,
 ]
@@ -66,7 +66,7 @@ SEARCHED = {
     mutants.votes_not_on_disk: ("weak-power", 126),
     mutants.callers_told_that_it_was_not_done: ("raft", 0),
     mutants.commits_run_ahead: ("raft", 0),
-    mutants.reads_on_trust: ("raft", 15),
+    mutants.reads_without_quorum_check: ("raft", 15),
 }
 """Variants that random schedules find, of which kind, and from which seed on: soon, but it is a search."""
 
@@ -81,13 +81,13 @@ def quiet() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("without", SEARCHED, ids=lambda f: str(f.__name__))
-def test_the_search_finds_what_a_missing_correction_does(without: Callable[[], object]) -> None:
+def test_the_search_finds_a_violation_if_a_correction_is_missing(without: Callable[[], object]) -> None:
     (kind, first), name = SEARCHED[without], without.__name__
 
     assert any(play_seed(kind, seed, (name,)).violations for seed in range(first, first + SEEDS_MAX))
 
 
-def test_every_variant_is_known_to_violate_something() -> None:
+def test_every_mutant_is_listed_and_has_a_scenario_or_a_search() -> None:
     variants = {f for name, f in inspect.getmembers(mutants, inspect.isfunction) if _is_variant(name, f)}
     listed = {*BESIDES, *(variant for variants in CORRECTIONS.values() for variant in variants)}
     scenarios = [*raft_scenarios.SCENARIOS, *member_scenarios.SCENARIOS]

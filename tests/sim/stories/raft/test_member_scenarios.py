@@ -1,6 +1,6 @@
-"""Known ways to lose writes, or the group, while members change, disks forget and groups are made anew.
+"""Known Raft failures around membership changes, lost logs and forced new clusters.
 
-As in `test_raft_scenarios`, none works, and each would without its correction.
+Each scenario passes with the real code, and fails with the mutant that lacks its correction.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from tests.sim.stories.raft.member_scenarios import SCENARIOS, Scenario, scenari
 
 
 @pytest.mark.parametrize("scenario", [s for s, _ in SCENARIOS], ids=scenario_id)
-def test_it_does_not_happen_that(scenario: Scenario) -> None:
+def test_a_known_failure_scenario_causes_no_violation(scenario: Scenario) -> None:
     assert scenario() == []
 
 
 @pytest.mark.parametrize(("scenario", "without"), SCENARIOS, ids=scenario_id)
-def test_without_its_correction_it_happens_that(scenario: Scenario, without: Callable[[], object]) -> None:
+def test_a_known_failure_scenario_causes_a_violation_without_its_correction(
+    scenario: Scenario, without: Callable[[], object]
+) -> None:
     with cast(AbstractContextManager[None], without()):
         assert scenario() != []

@@ -14,16 +14,18 @@ import pytest
 
 from swarmlet.raft.state import LEADER
 from tests.sim.harness.raft.scripted import scripted
-from tests.sim.stories.raft.raft_scenarios import SCENARIOS, Scenario, ordinary_day, scenario_id
+from tests.sim.stories.raft.raft_scenarios import SCENARIOS, Scenario, run_without_faults, scenario_id
 
 
 @pytest.mark.parametrize("scenario", [s for s, _ in SCENARIOS], ids=scenario_id)
-def test_it_does_not_happen_that(scenario: Scenario) -> None:
+def test_a_known_failure_scenario_causes_no_violation(scenario: Scenario) -> None:
     assert scenario() == []
 
 
 @pytest.mark.parametrize(("scenario", "without"), SCENARIOS, ids=scenario_id)
-def test_without_its_correction_it_happens_that(scenario: Scenario, without: Callable[[], object]) -> None:
+def test_a_known_failure_scenario_causes_a_violation_without_its_correction(
+    scenario: Scenario, without: Callable[[], object]
+) -> None:
     with cast(AbstractContextManager[None], without()):
         assert scenario() != []
 
@@ -60,8 +62,8 @@ def test_managers_whose_disks_lost_confirmed_entries_wait_for_the_one_that_has_t
         assert group.violations() == []
 
 
-def test_a_group_that_is_left_alone_has_no_violations() -> None:
+def test_a_group_without_faults_has_no_violations() -> None:
     with scripted("abc") as group:
-        ordinary_day(group)
+        run_without_faults(group)
 
         assert group.violations() == []

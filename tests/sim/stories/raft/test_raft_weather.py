@@ -132,7 +132,7 @@ def test_a_follower_whose_disk_hangs_counts_as_unreachable_in_the_end() -> None:
 
 
 @pytest.mark.parametrize("loss", [0.05, 0.2])
-def test_a_leader_settles_on_far_and_lossy_links(loss: float) -> None:
+def test_the_leader_stays_stable_on_slow_and_lossy_links(loss: float) -> None:
     async def story(world: World) -> None:
         world.slow_links(0.25, loss)
         await asyncio.sleep(30.0)
@@ -196,7 +196,7 @@ def test_handovers_and_killed_leaders_are_not_reported_as_silent() -> None:
     play(story)
 
 
-def test_a_leader_outlasts_the_queue_that_its_bulk_transfer_causes() -> None:
+def test_a_leader_is_not_replaced_for_delays_during_its_bulk_transfer() -> None:
     async def story(world: World) -> None:
         leader = await elected(world)
 

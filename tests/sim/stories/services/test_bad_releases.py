@@ -40,7 +40,7 @@ def test_bad_releases_cost_one_replica_and_are_rolled_back_to_a_verified_revisio
     {"flags": "--pin-volumes --mount source=d{{.Task.Slot}},target=/d", "left": 2},
     {"flags": "--update-order start-first", "left": 3},
 )
-async def test_further_attempts_cost_no_further_replica(operator):
+async def test_retrying_a_bad_release_costs_no_further_replica(operator):
     await create(operator, operator.case["flags"])
     original = good_tasks(operator)
 
@@ -180,7 +180,7 @@ async def test_correcting_the_constraint_that_paused_an_update_resumes_it(operat
 
 
 @story(on_workers)
-async def test_deploying_the_good_file_again_clears_the_rollback(operator):
+async def test_deploying_the_good_file_again_clears_the_rollback_status(operator):
     await operator.start(limit=None, has_volumes=False, failure_action="rollback")
     assert (await operator.deploy(image="early:2")).status == 1
 

@@ -19,7 +19,7 @@ both_forms = pytest.mark.parametrize("replicas", [ONE_SERVICE, A_GROUP], ids=["o
 
 
 @pytest.fixture
-def tell(tmp_path):
+def run_scenario(tmp_path):
     """Runs a story on three members that each have a host of their own."""
 
     def run(story, *, managers=1, workers=3, **settings):
@@ -58,7 +58,7 @@ async def follow_advice(operator, output):
 
 
 @both_forms
-def test_an_update_a_secret_and_a_rollback_stop_one_member_at_a_time(tell, replicas):
+def test_an_update_a_secret_and_a_rollback_stop_one_member_at_a_time(run_scenario, replicas):
     async def story(operator):
         updated = await operator.deploy("--detach=false", "--wait-timeout", "15s", image="ok:2")
         assert updated.status == 0 and operator.images() == {"ok:2": 3}
@@ -73,21 +73,21 @@ def test_an_update_a_secret_and_a_rollback_stop_one_member_at_a_time(tell, repli
         assert operator.fewest == 2 and operator.checker.stops == 9 and operator.is_at_rest()
         assert "WARNING" not in "".join(operator.story)
 
-    tell(story, replicas=replicas, parallelism=0)
+    run_scenario(story, replicas=replicas, parallelism=0)
 
 
 @both_forms
-def test_without_the_flag_the_same_update_stops_all_members(tell, replicas):
+def test_without_max_unavailable_the_same_update_stops_all_members(run_scenario, replicas):
     async def story(operator):
         await operator.deploy(image="ok:2")
         assert operator.fewest == 0
 
-    tell(story, replicas=replicas, parallelism=0, limit=None)
+    run_scenario(story, replicas=replicas, parallelism=0, limit=None)
 
 
 @both_forms
 @pytest.mark.parametrize("action", ["pause", "rollback", "continue"])
-def test_a_release_that_crashes_late_costs_one_member_and_is_rolled_back(tell, replicas, action):
+def test_a_release_that_crashes_late_costs_one_member_and_is_rolled_back(run_scenario, replicas, action):
     async def story(operator):
         result = await operator.deploy(image="late:2")
         assert result.status == 1
@@ -96,11 +96,11 @@ def test_a_release_that_crashes_late_costs_one_member_and_is_rolled_back(tell, r
 
         assert operator.fewest == 2 and operator.images() == {"ok:1": 3}
 
-    tell(story, replicas=replicas, monitor="30s", failure_action=action)
+    run_scenario(story, replicas=replicas, monitor="30s", failure_action=action)
 
 
 @both_forms
-def test_an_update_waits_for_a_member_that_is_away_and_goes_on_when_it_is_back(tell, replicas):
+def test_an_update_waits_for_a_member_that_is_down_and_continues_when_it_is_back(run_scenario, replicas):
     async def story(operator):
         away, name = host_of(operator, 2), operator.running()[2].name
         await drain(operator, away)
@@ -114,14 +114,14 @@ def test_an_update_waits_for_a_member_that_is_away_and_goes_on_when_it_is_back(t
         await operator.until_at_rest()
         assert operator.fewest == 2 and operator.images() == {"ok:2": 3}
 
-    tell(story, replicas=replicas)
+    run_scenario(story, replicas=replicas)
 
 
 @both_forms
 @pytest.mark.parametrize("number", [0, 2])
 @pytest.mark.parametrize("seconds", [0.1, 10.0], ids=["still Ready", "Down"])
-def test_an_update_just_after_a_power_loss_waits_and_goes_on_when_the_member_is_back(
-    tell, replicas, number, seconds
+def test_an_update_just_after_a_power_loss_waits_and_continues_when_the_member_is_back(
+    run_scenario, replicas, number, seconds
 ):
     async def story(operator):
         lost = host_of(operator, number)
@@ -137,10 +137,10 @@ def test_an_update_just_after_a_power_loss_waits_and_goes_on_when_the_member_is_
         await asyncio.sleep(90.0)
         assert operator.images() == {"ok:2": 3} and operator.is_at_rest()
 
-    tell(story, replicas=replicas)
+    run_scenario(story, replicas=replicas)
 
 
-def test_a_drain_just_after_a_power_loss_waits(tell):
+def test_a_drain_just_after_a_power_loss_waits(run_scenario):
     async def story(operator):
         drained = host_of(operator, 0)
         operator.world.crash(host_of(operator, 2), power=True)
@@ -150,11 +150,11 @@ def test_a_drain_just_after_a_power_loss_waits(tell):
         await asyncio.sleep(30.0)
         assert host_of(operator, 0) == drained
 
-    tell(story)
+    run_scenario(story)
 
 
 @both_forms
-def test_the_advice_of_an_update_that_waits_lets_it_go_on(tell, replicas):
+def test_the_advice_of_a_waiting_update_unblocks_it(run_scenario, replicas):
     async def story(operator):
         await drain(operator, host_of(operator, 0))
         result = await operator.deploy("--detach=false", "--wait-timeout", "10s", image="ok:2")
@@ -164,11 +164,11 @@ def test_the_advice_of_an_update_that_waits_lets_it_go_on(tell, replicas):
         await asyncio.sleep(40.0)
         assert operator.images() == {"ok:2": 2} and operator.fewest == 1 and not operator.waits()
 
-    tell(story, replicas=replicas)
+    run_scenario(story, replicas=replicas)
 
 
 @both_forms
-def test_a_second_drain_waits_for_the_first_member_and_says_so_first(tell, replicas):
+def test_a_second_drain_waits_for_the_first_member_and_says_so_first(run_scenario, replicas):
     async def story(operator):
         first, second = host_of(operator, 0), host_of(operator, 1)
         assert "keeps running" not in (await drain(operator, first)).stderr
@@ -189,10 +189,10 @@ def test_a_second_drain_waits_for_the_first_member_and_says_so_first(tell, repli
         await asyncio.sleep(5.0)
         assert len(operator.running()) == 1
 
-    tell(story, replicas=replicas)
+    run_scenario(story, replicas=replicas)
 
 
-def test_a_prepared_successor_leaves_the_only_free_node_to_the_missing_member(tell):
+def test_a_prepared_successor_leaves_the_only_free_node_to_the_missing_member(run_scenario):
     async def story(operator):
         drained, lost = host_of(operator, 0), host_of(operator, 2)
         operator.crash_member(2)
@@ -212,10 +212,10 @@ def test_a_prepared_successor_leaves_the_only_free_node_to_the_missing_member(te
         await operator.until_at_rest()
         assert operator.images() == {"ok:2": 3} and operator.fewest == 2 and operator.most_of_one == 1
 
-    tell(story, has_volumes=False, hostname="db{{.Task.Slot}}", monitor="20s")
+    run_scenario(story, has_volumes=False, hostname="db{{.Task.Slot}}", monitor="20s")
 
 
-def test_a_volume_is_moved_while_a_member_is_away_since_that_does_not_ask_the_budget(tell):
+def test_a_volume_move_ignores_the_budget(run_scenario):
     async def story(operator):
         await drain(operator, host_of(operator, 2))
         await operator.run("node update --availability active m0")
@@ -225,12 +225,12 @@ def test_a_volume_is_moved_while_a_member_is_away_since_that_does_not_ask_the_bu
         assert "Volume db-1 is on m0" in result.stdout + result.stderr
         assert "exceeds the budget" in operator.world.invariants.violations.pop()
 
-    tell(story)
+    run_scenario(story)
 
 
 @both_forms
 @pytest.mark.parametrize("command", ["reboot", "upgrade"])
-def test_nodes_restart_in_turn_and_each_waits_until_the_last_member_has_lasted(tell, replicas, command):
+def test_nodes_restart_one_at_a_time_and_wait_out_the_monitor_time(run_scenario, replicas, command):
     async def story(operator):
         result = await operator.run(f"node {command} w0 w1 w2")
 
@@ -238,11 +238,11 @@ def test_nodes_restart_in_turn_and_each_waits_until_the_last_member_has_lasted(t
         if command == "reboot":
             assert result.stderr.count("has run for 10s") == 2
 
-    tell(story, replicas=replicas)
+    run_scenario(story, replicas=replicas)
 
 
 @both_forms
-def test_a_reboot_waits_for_a_member_that_is_away_until_its_advice_is_followed(tell, replicas):
+def test_a_reboot_waits_for_a_member_that_is_down_until_its_advice_is_followed(run_scenario, replicas):
     async def story(operator):
         reboot = f"node reboot --wait-timeout 30s {host_of(operator, 1)}"
         await drain(operator, host_of(operator, 0))
@@ -254,11 +254,11 @@ def test_a_reboot_waits_for_a_member_that_is_away_until_its_advice_is_followed(t
         await follow_advice(operator, refused.stderr)
         assert (await operator.run(reboot)).status == 0 and operator.fewest == 1
 
-    tell(story, replicas=replicas)
+    run_scenario(story, replicas=replicas)
 
 
 @pytest.mark.parametrize("command", ["reboot", "upgrade"])
-def test_a_node_with_several_replicas_gives_them_up_in_turn_before_it_restarts(tell, command):
+def test_a_node_with_several_replicas_is_drained_within_the_budget_before_it_restarts(run_scenario, command):
     async def story(operator):
         result = await operator.run(f"node {command} w0")
 
@@ -266,20 +266,20 @@ def test_a_node_with_several_replicas_gives_them_up_in_turn_before_it_restarts(t
         assert operator.fewest >= 5 and operator.is_at_rest()
         assert "Active" in (await operator.run("node inspect --pretty w0")).stdout
 
-    tell(story, replicas=(6,), has_volumes=False, per_node=0)
+    run_scenario(story, replicas=(6,), has_volumes=False, per_node=0)
 
 
-def test_a_node_with_two_pinned_members_is_not_rebooted(tell):
+def test_a_node_with_two_pinned_members_is_not_rebooted(run_scenario):
     async def story(operator):
         result = await operator.run("node reboot --wait-timeout 10s w0")
 
         assert result.status == 1 and "keeps running on w0, which has m_db." in result.stderr
         assert operator.fewest == 6
 
-    tell(story, replicas=(6,), per_node=0)
+    run_scenario(story, replicas=(6,), per_node=0)
 
 
-def test_a_rebalance_keeps_the_old_task_until_the_new_one_has_lasted(tell):
+def test_a_rebalance_keeps_the_old_task_until_the_new_one_passes_its_monitor_time(run_scenario):
     async def story(operator):
         await operator.run("node update --availability active m0")
         await operator.run("service rebalance --detach")
@@ -289,10 +289,10 @@ def test_a_rebalance_keeps_the_old_task_until_the_new_one_has_lasted(tell):
         await operator.until_at_rest()
         assert operator.fewest == 6 and "m0" in {task.node_id for task in operator.running()}
 
-    tell(story, replicas=(6,), has_volumes=False, per_node=0, limit=0)
+    run_scenario(story, replicas=(6,), has_volumes=False, per_node=0, limit=0)
 
 
-def test_a_rebalance_moves_members_with_names_in_turn_and_runs_none_twice(tell):
+def test_a_rebalance_moves_members_with_slot_hostnames_one_by_one_and_runs_none_twice(run_scenario):
     async def story(operator):
         await operator.run("node update --availability active m0")
         await operator.run("service rebalance")
@@ -301,10 +301,10 @@ def test_a_rebalance_moves_members_with_names_in_turn_and_runs_none_twice(tell):
         assert [task.node_id for task in operator.running()].count("m0") == 2
         assert (operator.fewest, operator.most_of_one, operator.checker.stops) == (8, 1, 2)
 
-    tell(story, replicas=(9,), has_volumes=False, per_node=0, hostname="db{{.Task.Slot}}")
+    run_scenario(story, replicas=(9,), has_volumes=False, per_node=0, hostname="db{{.Task.Slot}}")
 
 
-def test_a_secret_reaches_the_tasks_behind_a_canary_one_at_a_time(tell):
+def test_a_secret_reaches_the_tasks_behind_a_canary_one_at_a_time(run_scenario):
     async def story(operator):
         await operator.deploy(image="ok:2")
         await operator.run("secret update --detach key FILE")
@@ -313,10 +313,10 @@ def test_a_secret_reaches_the_tasks_behind_a_canary_one_at_a_time(tell):
         secrets = {task.spec.container_spec.secrets[0].secret_id for task in operator.running()}
         assert len(secrets) == 1 and operator.images() == {"ok:1": 2, "ok:2": 1} and operator.fewest == 2
 
-    tell(story, parallelism=0, extension={"update_canary": 1})
+    run_scenario(story, parallelism=0, extension={"update_canary": 1})
 
 
-def test_a_member_that_never_starts_is_replaced_while_the_others_wait_for_it(tell):
+def test_a_member_that_never_starts_is_replaced_while_the_others_wait_for_it(run_scenario):
     async def story(operator):
         await operator.deploy("--detach", image="hang:2")
         await asyncio.sleep(30.0)
@@ -325,10 +325,10 @@ def test_a_member_that_never_starts_is_replaced_while_the_others_wait_for_it(tel
 
         assert operator.fewest == 2
 
-    tell(story)
+    run_scenario(story)
 
 
-def test_a_rollback_keeps_the_budget_that_the_failed_update_has_brought(tell):
+def test_a_rollback_keeps_the_budget_that_the_update_has_added(run_scenario):
     async def story(operator):
         await operator.deploy(image="ok:2", limit=1)
 
@@ -337,11 +337,11 @@ def test_a_rollback_keeps_the_budget_that_the_failed_update_has_brought(tell):
         assert "keeps its present --max-unavailable" in result.stderr
         assert operator.checker.stops == 6 and operator.images() == {"ok:1": 3}
 
-    tell(story, limit=None)
+    run_scenario(story, limit=None)
 
 
 @pytest.mark.parametrize("delay_seconds", [0.0, 0.01, 1.0])
-def test_a_new_leader_does_not_spend_the_budget_again(tell, delay_seconds):
+def test_a_new_leader_does_not_spend_the_budget_again(run_scenario, delay_seconds):
     async def story(operator):
         world = operator.world
         await operator.run("secret update --detach key FILE")
@@ -355,10 +355,10 @@ def test_a_new_leader_does_not_spend_the_budget_again(tell, delay_seconds):
         await operator.until_at_rest()
         assert operator.fewest == 2
 
-    tell(story, replicas=A_GROUP, managers=3, workers=0)
+    run_scenario(story, replicas=A_GROUP, managers=3, workers=0)
 
 
-def test_without_the_flag_updates_and_drains_first_say_how_many_members_remain(tell):
+def test_without_max_unavailable_updates_and_drains_first_say_how_many_members_remain(run_scenario):
     async def story(operator):
         first, second = host_of(operator, 0), host_of(operator, 1)
         notice = (
@@ -377,10 +377,10 @@ def test_without_the_flag_updates_and_drains_first_say_how_many_members_remain(t
         assert "will run" not in (await operator.run("service update --detach --label-add a=b m_db")).stderr
         assert f"WARNING: 1 {after}" in (await drain(operator, second)).stderr
 
-    tell(story, limit=None)
+    run_scenario(story, limit=None)
 
 
-def test_the_checker_finds_a_budget_that_does_not_wait_for_the_monitor_time(tell):
+def test_the_checker_finds_a_budget_that_does_not_wait_for_the_monitor_time(run_scenario):
     async def story(operator):
         with mock.patch.object(budget, "_monitor_ns", lambda _: 0):
             await operator.deploy(image="ok:2")
@@ -388,7 +388,7 @@ def test_the_checker_finds_a_budget_that_does_not_wait_for_the_monitor_time(tell
         assert "a planned stop exceeds the budget" in violations[0]
         violations.clear()
 
-    tell(story, replicas=A_GROUP)
+    run_scenario(story, replicas=A_GROUP)
 
 
 @pytest.mark.parametrize("seed", range(2))

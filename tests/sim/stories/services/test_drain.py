@@ -110,7 +110,7 @@ async def test_two_drains_end_despite_budgets_dependencies_and_a_lost_leader(swa
 
 
 @story(swarm)
-async def test_the_command_names_what_stays_down_and_returns_when_the_rest_runs_elsewhere(swarm):
+async def test_drain_names_what_stays_down_and_returns_when_the_rest_runs_elsewhere(swarm):
     here = {"constraints": ["node.hostname==w0"]}
     await swarm.fill(
         "w0",
@@ -136,7 +136,7 @@ async def test_the_command_names_what_stays_down_and_returns_when_the_rest_runs_
 
 
 @story(swarm)
-async def test_the_command_fails_if_a_successor_does(swarm):
+async def test_drain_fails_if_a_replacement_task_cannot_start(swarm):
     await swarm.fill("w0", web=app())
     swarm.world.hosts["m0"].engine.behaviour = lambda _: Behaviour(reject="no such image")
 
@@ -146,7 +146,7 @@ async def test_the_command_fails_if_a_successor_does(swarm):
 
 
 @story(swarm)
-async def test_the_command_fails_if_the_node_dies(swarm):
+async def test_drain_fails_if_the_node_dies(swarm):
     await swarm.fill("w0", web=app("slowstop:1"))
     swarm.world.loop.call_later(2, swarm.world.crash, "w0")
 
@@ -156,7 +156,7 @@ async def test_the_command_fails_if_the_node_dies(swarm):
 
 
 @story(swarm)
-async def test_the_command_says_what_a_budget_waits_for_and_fails_if_the_drain_is_cancelled(swarm):
+async def test_drain_reports_a_wait_for_a_budget_and_fails_if_it_is_cancelled(swarm):
     await swarm.fill("w0", web={**app(), "x-swarmlet": {"max_unavailable": 0}})
     command = asyncio.create_task(swarm.run(DRAIN))
     await asyncio.sleep(5)
@@ -169,7 +169,7 @@ async def test_the_command_says_what_a_budget_waits_for_and_fails_if_the_drain_i
 
 
 @story(swarm)
-async def test_the_command_waits_only_for_a_drain_and_warns_of_a_lost_majority(swarm):
+async def test_detach_false_requires_a_drain_and_warns_of_a_lost_quorum(swarm):
     refused = await swarm.run("node update --availability pause --detach=false m0")
     assert refused.status == 1 and "use it with --availability drain" in refused.stderr
 

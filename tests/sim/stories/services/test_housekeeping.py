@@ -37,7 +37,7 @@ async def refusal(operator, line):
 
 
 @story(swarm, {"kind": "secret"}, {"kind": "config"}, {"kind": "network"})
-async def test_what_a_rollback_needs_stays_until_an_update_has_completed(operator):
+async def test_an_object_that_a_rollback_needs_is_not_removable_until_an_update_completes(operator):
     kind = operator.kind
     await succeeds(operator, f"{CREATE} --{kind} old ok:1")
     await refusal(operator, f"{UPDATE} --{kind}-rm old --image crash:1 web")
@@ -75,7 +75,7 @@ async def test_a_task_that_a_rollback_has_not_reached_keeps_its_config(operator)
 
 
 @story(swarm, {"kind": "secret"})
-async def test_a_service_without_replicas_holds_nothing_back(operator):
+async def test_a_service_without_replicas_does_not_block_removing_its_former_secret(operator):
     await succeeds(operator, f"{CREATE} --replicas 0 --secret old ok:1")
     await succeeds(operator, f"{UPDATE} --secret-rm old web")
 

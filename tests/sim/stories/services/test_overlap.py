@@ -62,7 +62,7 @@ def cases(column):
     ]
 
 
-def test_the_table_has_no_row_and_no_column_that_is_not_checked():
+def test_every_row_and_column_of_the_manuals_table_is_tested():
     assert table().keys() == KINDS.keys()
     columns = ["update or rollback", "drain or shutdown", "rebalance", "its node is Down"]
     assert all(list(cells) == columns for cells in table().values())
@@ -103,7 +103,7 @@ async def outcome_of(operator, line):
 
 
 @story(on_workers, *cases("update or rollback"))
-async def test_an_update_and_a_rollback(operator):
+async def test_an_update_and_a_rollback_replace_tasks_as_the_manual_says(operator):
     await create_on_w0(operator)
 
     for line in ("service update -d --no-resolve-image --image ok:2 app", "service rollback -d app"):
@@ -111,14 +111,14 @@ async def test_an_update_and_a_rollback(operator):
 
 
 @story(on_workers, *cases("drain or shutdown"))
-async def test_a_drain(operator):
+async def test_a_drain_replaces_tasks_as_the_manual_says(operator):
     await create_on_w0(operator)
 
     assert await outcome_of(operator, "node update --availability drain w0") == operator.case["expected"]
 
 
 @story(on_workers, *cases("rebalance"))
-async def test_a_rebalance(operator):
+async def test_a_rebalance_replaces_tasks_as_the_manual_says(operator):
     await create_on_w0(operator, others=2)
 
     assert await outcome_of(operator, "service rebalance app") == operator.case["expected"]
@@ -129,7 +129,7 @@ async def test_a_rebalance(operator):
 
 
 @story(on_workers, *cases("its node is Down"))
-async def test_a_node_that_is_down(operator):
+async def test_tasks_of_a_down_node_are_replaced_as_the_manual_says(operator):
     await create_on_w0(operator)
     world, before = operator.world, running_ids(operator)
 
@@ -161,7 +161,7 @@ async def lose_w0(operator, *lines):
     {"flags": ON_SHARE, "lines": ["service scale -d app=0", "service scale -d app=1"]},
     {"flags": ON_SHARE, "lines": ["service rm app", f"{CREATE} --name app {ON_SHARE} ok:1"]},
 )
-async def test_a_database_on_a_file_server_says_what_it_waits_for_and_starts_once_that_is_removed(operator):
+async def test_a_database_on_a_file_server_waits_until_its_lost_node_is_removed(operator):
     await create_on_w0(operator)
 
     await lose_w0(operator, *operator.case["lines"])

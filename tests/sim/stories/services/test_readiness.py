@@ -201,7 +201,7 @@ async def test_a_release_on_loopback_is_rolled_back(site):
 
 
 @story(site, {"seconds": 20}, {"seconds": 80})
-async def test_the_flag_lets_a_waiting_or_paused_update_go_on(site):
+async def test_no_port_check_lets_a_waiting_or_paused_update_continue(site):
     await site.create()
     await site.update("loopback:0", "-d")
     await asyncio.sleep(site.case["seconds"])
@@ -256,7 +256,7 @@ async def test_a_drain_and_a_rebalance_wait_for_slow_starters(site):
     {"old": "random:0", "new": "random:1", "flags": "--replicas 1", "is_called": True},
     {"old": "standby:0", "new": "standby:1", "flags": "-p 8000:80", "is_called": True},
 )
-async def test_nothing_is_expected_of_workers_udp_unused_or_random_ports_and_standbys(site):
+async def test_no_port_is_awaited_for_workers_udp_unused_or_random_ports_and_standbys(site):
     await site.create(site.case["flags"], site.case["old"], is_called=site.case["is_called"])
     began = site.world.time()
 
@@ -358,7 +358,7 @@ async def test_a_release_is_stopped_once_the_new_revision_of_its_caller_calls_th
 
 
 @story(site)
-async def test_a_port_is_free_once_its_last_caller_is_removed(site):
+async def test_a_port_may_be_dropped_once_its_last_caller_is_removed(site):
     await site.create("", is_called=True)
 
     await site.run("service rm front")
@@ -386,7 +386,7 @@ async def test_status_names_a_first_deployment_that_does_not_serve_a_used_port(s
 
 
 @story(site)
-async def test_status_and_progress_name_the_off_switch_after_30_seconds(site):
+async def test_status_and_progress_suggest_no_port_check_after_30_seconds(site):
     await site.create(replicas=1)
 
     await site.update("web:50", "-d")
@@ -411,7 +411,7 @@ async def test_a_busy_server_is_a_problem_only_if_it_accepts_nothing_for_30_seco
 
 
 @story(site, {"flags": ""}, {"flags": "--restart-condition none"}, {"flags": "--update-order start-first"})
-async def test_a_server_that_the_probe_ends_is_updated_rolled_back_and_drained_and_crashes_once(site):
+async def test_a_server_that_crashes_on_the_probe_is_probed_once_and_can_still_be_updated(site):
     await site.create(site.case["flags"], "fragile:0", is_called=True)
 
     assert (await site.update("fragile:1")).status == 0
@@ -464,7 +464,7 @@ async def test_a_release_that_crashes_with_and_without_the_probe_fails_and_later
 
 
 @story(site)
-async def test_a_node_that_reports_no_ports_holds_nothing_back(site):
+async def test_a_node_that_reports_no_ports_does_not_block_an_update(site):
     site.unobserved_nodes.add("w0")
     await site.create(replicas=4)
 
@@ -535,14 +535,14 @@ async def test_a_release_that_closes_its_port_again_replaces_no_second_replica(s
 
 
 @story(site)
-async def test_the_compose_key_turns_the_check_off(site):
+async def test_the_compose_key_turns_the_port_check_off(site):
     await site.operator.start(replicas=(1,), has_volumes=False, extension={"no_port_check": True})
 
     assert [task.expected_ports.is_disabled for task in site.operator.running()] == [True]
 
 
 @story(site)
-async def test_the_flag_does_not_resume_an_update_that_a_crash_has_paused(site):
+async def test_no_port_check_does_not_resume_an_update_that_a_crash_has_paused(site):
     await site.create()
     assert "--no-port-check" not in (await site.update("late:60")).stderr
 

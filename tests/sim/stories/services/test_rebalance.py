@@ -23,7 +23,7 @@ TASKS = 11
 
 
 @pytest.fixture
-def tell(tmp_path):
+def run_scenario(tmp_path):
     """Runs a story in which w0 has all tasks, and w1 has just become active."""
 
     def run(story, *, managers=1):
@@ -59,7 +59,7 @@ def assert_is_even(operator, said):
     assert operator.fewest == TASKS
 
 
-def test_the_nodes_are_evened_out_while_every_replica_runs_and_a_second_time_nothing_moves(tell):
+def test_a_rebalance_evens_out_the_nodes_without_downtime_and_is_idempotent(run_scenario):
     async def story(operator):
         result = await operator.run("service rebalance")
 
@@ -67,10 +67,10 @@ def test_the_nodes_are_evened_out_while_every_replica_runs_and_a_second_time_not
         assert_is_even(operator, result.stderr)
         assert "Moved 0 tasks. No other move" in (await operator.run("service rebalance")).stderr
 
-    tell(story)
+    run_scenario(story)
 
 
-def test_a_new_leader_goes_on_with_the_moves(tell):
+def test_a_new_leader_continues_with_the_moves(run_scenario):
     async def story(operator):
         await operator.run("service rebalance --detach")
         assert await operator.world.until(lambda: on_w1(operator), 30.0, poll_seconds=0.05)
@@ -81,10 +81,10 @@ def test_a_new_leader_goes_on_with_the_moves(tell):
         assert on_w1(operator).total() == 5 and on_w1(operator)["web"] == 2
         assert operator.fewest == TASKS
 
-    tell(story, managers=3)
+    run_scenario(story, managers=3)
 
 
-def test_the_command_says_what_stays_and_what_has_to_wait(tell):
+def test_a_rebalance_reports_pinned_services_and_those_with_a_running_update(run_scenario):
     async def story(operator):
         await operator.run("service update -d --image ok:2 --update-delay 1h web")
 
@@ -93,10 +93,10 @@ def test_the_command_says_what_stays_and_what_has_to_wait(tell):
         assert result.status == 0 and "db stays on w0: its data is there." in result.stderr
         assert "web waits until its update has ended" in result.stderr
 
-    tell(story)
+    run_scenario(story)
 
 
-def test_a_task_that_fails_on_the_new_node_stays_and_the_command_fails(tell):
+def test_a_task_that_fails_on_the_new_node_stays_and_the_command_fails(run_scenario):
     async def story(operator):
         broken = Behaviour(reject="no such image")
         operator.world.hosts["w1"].engine._behaviour_of_image = lambda _: broken
@@ -108,4 +108,4 @@ def test_a_task_that_fails_on_the_new_node_stays_and_the_command_fails(tell):
         assert "no such image" in result.stderr
         assert len(operator.world.invariants.truth.view.tasks) == TASKS + 1 and operator.fewest == TASKS
 
-    tell(story)
+    run_scenario(story)

@@ -69,7 +69,7 @@ async def test_a_node_without_the_folder_gets_no_task_of_later_updates(operator)
 
 
 @story(swarm, managers=3)
-async def test_a_new_leader_remembers_it_too(operator):
+async def test_a_new_leader_remembers_which_node_rejected_a_task(operator):
     operator.lacking = {"w0"}
     await succeeds(operator, f"{CREATE} --replicas 2 --mount {FOLDER} ok:1")
 
@@ -88,7 +88,7 @@ async def test_a_new_leader_remembers_it_too(operator):
     {"flags": "--pre-start true"},
     workers=4,
 )
-async def test_an_update_goes_on_at_the_one_node_that_has_the_image(operator):
+async def test_an_update_continues_at_the_one_node_that_has_the_image(operator):
     await succeeds(operator, "swarm update --task-history-limit 0")
     await succeeds(operator, f"{CREATE} --replicas 2 {operator.flags} ok:1")
     for able in ("w3", "w0"):
@@ -103,7 +103,7 @@ async def test_an_update_goes_on_at_the_one_node_that_has_the_image(operator):
 
 
 @story(swarm)
-async def test_a_task_takes_the_place_of_its_predecessor_rather_than_go_back(operator):
+async def test_an_update_reuses_the_old_tasks_host_port_rather_than_a_rejecting_node(operator):
     operator.lacking = {"w0"}
     await succeeds(operator, f"{CREATE} --mount {FOLDER} --publish mode=host,target=80,published=80 ok:1")
 
@@ -125,7 +125,7 @@ async def test_a_folder_that_is_written_is_pinned_where_it_exists(operator):
 
 
 @story(swarm, {"workers": 2}, {"workers": 7})
-async def test_what_no_node_has_fails_the_update_soon_and_the_error_names_a_node(operator):
+async def test_a_folder_that_no_node_has_fails_the_update_soon_and_the_error_names_a_node(operator):
     await succeeds(operator, f"{CREATE} --replicas 2 ok:1")
     before = operator.running()
     operator.lacking = set(operator.world.hosts)
@@ -174,7 +174,7 @@ async def test_replicas_spread_once_the_folder_was_made_on_all_nodes(operator):
     {"flags": f"{UPDATE} --mount-rm /site web"},
     {"flags": "node update --availability drain w1"},
 )
-async def test_the_node_is_tried_again_when_a_user_asks_or_no_other_is_left(operator):
+async def test_a_rejecting_node_is_tried_again_when_a_user_asks_or_no_other_is_left(operator):
     operator.lacking = {"w0"}
     await succeeds(operator, f"{CREATE} --replicas 2 --mount {FOLDER} ok:1")
     operator.lacking = set()

@@ -64,7 +64,7 @@ async def test_a_command_reports_only_the_tasks_that_were_killed_while_it_waited
 
 
 @story(swarm, {"case": (10, 4, 4)}, {"case": (10, 99, 10)}, {"case": (60, 99, 30)}, stop_seconds=8.0)
-async def test_open_requests_delay_the_signal_within_limits_and_leave_the_whole_period(operator):
+async def test_open_requests_delay_the_stop_signal_but_do_not_shorten_the_grace_period(operator):
     period, request_seconds, delay = operator.case
     await succeeds(operator, f"{CREATE} --stop-grace-period {period}s ok:1")
     (old,) = operator.running()
@@ -79,7 +79,7 @@ async def test_open_requests_delay_the_signal_within_limits_and_leave_the_whole_
 
 
 @story(swarm, {"case": "--force"}, {"case": "--image ok:2 --update-order start-first"})
-async def test_an_update_grants_its_longer_period_to_the_tasks_that_it_stops(operator):
+async def test_an_update_grants_its_longer_grace_period_to_the_tasks_that_it_stops(operator):
     await succeeds(operator, f"{CREATE} --stop-grace-period 3s ok:1")
     (old,) = operator.running()
 
@@ -90,7 +90,7 @@ async def test_an_update_grants_its_longer_period_to_the_tasks_that_it_stops(ope
 
 
 @story(swarm, stop_seconds=200.0, managers=3)
-async def test_the_next_task_waits_for_all_of_it_through_a_rollback_and_under_a_new_leader(operator):
+async def test_a_successor_waits_out_the_grace_period_despite_a_rollback_and_a_new_leader(operator):
     await succeeds(operator, f"{CREATE} --stop-grace-period 3s ok:1")
     (old,) = operator.running()
     await succeeds(operator, f"node update --availability pause {old.node_id}")
@@ -106,7 +106,7 @@ async def test_the_next_task_waits_for_all_of_it_through_a_rollback_and_under_a_
 
 
 @story(swarm)
-async def test_a_shorter_period_cuts_no_running_task_short_and_the_command_says_so(operator):
+async def test_a_shorter_grace_period_cuts_no_running_task_short_and_the_command_says_so(operator):
     await succeeds(operator, f"{CREATE} --stop-grace-period 60s ok:1")
     (old,) = operator.running()
 
@@ -183,7 +183,7 @@ async def follow(operator, advice):
 
 
 @story(swarm, *({"case": kind} for kind in KINDS), stop_seconds=0.0)
-async def test_compose_stop_names_commands_that_stop_and_start_what_it_cannot(operator):
+async def test_compose_stop_gives_working_advice_for_services_without_fixed_replicas(operator):
     file = operator.directory / "compose.yaml"
     file.write_text(yaml.safe_dump({"services": {"agent": {"image": "ok:1", **KINDS[operator.case]}}}))
     await succeeds(operator, f"stack deploy --resolve-image never --detach=false -c {file} app")
@@ -195,7 +195,7 @@ async def test_compose_stop_names_commands_that_stop_and_start_what_it_cannot(op
 
 
 @story(swarm, {"case": "service scale db=0"}, {"case": f"{UPDATE} --replicas 0 db"}, stop_seconds=0.0)
-async def test_so_does_scaling_a_global_service_to_zero_also_with_data_on_a_paused_node(operator):
+async def test_scaling_a_global_service_to_zero_is_refused_with_working_advice(operator):
     await succeeds(operator, f"{CREATE} --mode global --mount source=data,target=/data ok:1")
     await succeeds(operator, "node update --availability pause w0")
 
@@ -229,7 +229,7 @@ async def test_network_rm_waits_for_the_task_of_a_removed_service_and_names_its_
 
 
 @story(swarm, managers=3)
-async def test_every_front_end_gets_that_wait_from_control_and_it_outlasts_the_leader(operator):
+async def test_remove_network_in_the_control_api_waits_for_tasks_across_a_leader_change(operator):
     await remove_service_on_network(operator)
     world = operator.world
     follower = next(each for each in world.managers() if each is not world.leader())
@@ -242,7 +242,7 @@ async def test_every_front_end_gets_that_wait_from_control_and_it_outlasts_the_l
 
 
 @story(swarm, stop_seconds=200.0)
-async def test_it_gives_up_after_a_minute_and_prune_does_not_wait(operator):
+async def test_network_rm_times_out_after_a_minute_and_prune_does_not_wait(operator):
     node = await remove_service_on_network(operator)
     began = operator.world.time()
 
@@ -255,7 +255,7 @@ async def test_it_gives_up_after_a_minute_and_prune_does_not_wait(operator):
 
 
 @story(swarm)
-async def test_it_stops_waiting_for_a_node_that_goes_down_and_its_advice_works(operator):
+async def test_network_rm_stops_waiting_for_a_node_that_goes_down_and_its_advice_works(operator):
     node = await remove_service_on_network(operator)
     operator.world.crash(node, power=True)
     began = operator.world.time()

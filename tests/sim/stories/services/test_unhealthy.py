@@ -44,7 +44,7 @@ def outcome(operator, task):
 
 
 @story(replicas, managers=3)
-async def test_two_replicas_outlast_their_database_a_new_leader_and_restarted_daemons(operator):
+async def test_two_of_three_unhealthy_replicas_keep_running_while_no_successor_is_healthy(operator):
     world, tasks = operator.world, operator.running()
     start_as(operator, NEVER_HEALTHY)
     for task in tasks:
@@ -101,7 +101,7 @@ async def test_a_slot_that_never_starts_delays_the_others_only_for_a_while(opera
 
 
 @story(replicas, flags="--replicas 2 --restart-condition none")
-async def test_the_restart_policy_decides_whether_a_task_follows(operator):
+async def test_unhealthy_tasks_are_not_replaced_with_restart_condition_none(operator):
     set_health(operator, operator.running(), ERROR)
     await asyncio.sleep(30)
 
@@ -136,7 +136,7 @@ async def test_without_a_leader_the_task_runs_until_one_can_replace_it(operator)
 
 
 @story(replicas, managers=1, flags="--replicas 3")
-async def test_under_an_older_leader_the_agents_stop_their_tasks(operator):
+async def test_under_an_older_leader_the_agents_stop_unhealthy_tasks_themselves(operator):
     (manager,), tasks = operator.world.manager_names, operator.running()
     start_as(operator, NEVER_HEALTHY)
     session_info = Dispatcher.session_info

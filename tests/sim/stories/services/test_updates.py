@@ -16,7 +16,7 @@ from tests.simulated import Behaviour
 
 
 @story(on_workers, {"first": "by a user"}, {"first": "automatic"})
-async def test_a_rollback_that_is_rolling_out_is_not_undone_by_asking_again(operator):
+async def test_a_rollback_that_is_rolling_out_is_not_undone_by_a_second_rollback(operator):
     await operator.run(f"{CREATE} --replicas 3 --rollback-delay 20s --update-monitor 30s ok:1")
     await operator.until_at_rest()
     if operator.case["first"] == "automatic":
@@ -52,7 +52,7 @@ async def test_a_release_that_fails_late_is_rolled_back_whatever_changes_meanwhi
 
 
 @story(on_workers)
-async def test_a_release_is_watched_if_scaling_leaves_only_a_slot_that_it_has_added(operator):
+async def test_a_release_is_monitored_if_scaling_leaves_only_a_slot_that_it_has_added(operator):
     await operator.run(f"{CREATE} {WATCHED} --replicas 1 --stop-grace-period 10s slowstop:1")
     await operator.until_at_rest()
 
@@ -98,7 +98,7 @@ async def test_a_rollback_keeps_a_budget_that_is_off(operator):
 
 
 @story(on_workers, {"replicas": (3,)}, {"replicas": (1, 1, 1)})
-async def test_the_advice_of_a_budget_neither_ends_the_watch_nor_blocks_the_stacks_rollback(operator):
+async def test_relaxing_a_budget_as_advised_keeps_the_monitor_and_the_stack_rollback(operator):
     await operator.start(replicas=operator.case["replicas"], monitor="30s", failure_action="rollback")
     await asyncio.sleep(35)
     await operator.run(f"node update --availability drain {operator.running()[0].node_id}")
@@ -114,7 +114,7 @@ async def test_the_advice_of_a_budget_neither_ends_the_watch_nor_blocks_the_stac
 
 
 @story(on_workers)
-async def test_an_update_that_its_budget_never_lets_go_on_is_warned_of_and_is_a_problem(operator):
+async def test_an_update_that_its_budget_blocks_forever_is_warned_of_and_is_a_problem(operator):
     created = await operator.run(f"{CREATE} --replicas 3 --max-unavailable 0 ok:1")
     assert "with --max-unavailable 0, no update can replace a running task" in created.stderr
     await operator.until_at_rest()

@@ -46,7 +46,7 @@ INSERT INTO `log` VALUES (1);
     ],
     ids=["postgres", "mysql"],
 )
-def test_rows_are_counted_however_the_dump_is_cut(database, dump, tables, size):
+def test_rows_are_counted_for_any_chunk_size(database, dump, tables, size):
     contents = DumpContents(database)
 
     for start in range(0, len(dump), size):
@@ -79,7 +79,7 @@ def test_row_of_any_length_counts_once(monkeypatch):
     ],
     ids=["harmless", "notice", "early", "mysql"],
 )
-def test_errors_in_sql_are_told_from_remarks(said, is_error, is_shown):
+def test_errors_in_sql_are_distinguished_from_notices(said, is_error, is_shown):
     errors = ClientErrors()
 
     errors.feed(said)
@@ -87,7 +87,7 @@ def test_errors_in_sql_are_told_from_remarks(said, is_error, is_shown):
     assert (bool(errors.first_error), bool(errors.end)) == (is_error, is_shown)
 
 
-def test_a_row_is_not_taken_for_a_setting():
+def test_settings_are_read_only_from_the_leading_comments():
     comments = b"-- WARNING\n\n-- postgresql.conf: a = 'b'\n"
 
     assert dump_text.leading_comments(comments + b"COPY\n-- postgresql.conf: c = 'd'\n") == comments
@@ -103,5 +103,5 @@ def test_a_row_is_not_taken_for_a_setting():
         (b"-- of another program\n", False),
     ],
 )
-def test_only_the_text_of_known_programs_can_take_a_comment(head, is_sql):
+def test_only_text_dumps_of_known_programs_count_as_plain_sql(head, is_sql):
     assert is_plain_sql(head) == is_sql

@@ -1,4 +1,4 @@
-"""The secret of backups as people save it, and the shell code that takes it and the frames."""
+"""Parsing of the backup secret, and the shell code that passes credentials and framed data to restic."""
 
 import subprocess
 
@@ -16,7 +16,7 @@ HOST_KEY = "[files.test]:22 ssh-ed25519 AAAA\n"
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
-def test_secret_is_read_as_people_save_it(encoding, newline):
+def test_secret_is_read_in_any_common_encoding_and_line_ending(encoding, newline):
     text = f"# ours\n{PASSWORDS}\n{KEY}{HOST_KEY}export AWS_ACCESS_KEY_ID='ä b'"
 
     found = parse_credentials(text.replace("\n", newline).encode(encoding), SFTP)
@@ -73,14 +73,14 @@ def read_frames(data):
     return subprocess.run(["sh", "-c", as_restic, "sh", *reader], input=data, capture_output=True)
 
 
-def test_frames_are_complete_only_with_their_end():
+def test_frames_are_complete_only_with_the_end_marker():
     data = frames.frame(b"0\n") + frames.frame(b"") + frames.frame(b"rows") + frames.END
 
     assert (read_frames(data).returncode, read_frames(data).stdout) == (0, b"0\nrows")
     assert {read_frames(data[:length]).returncode for length in range(len(data))} == {1}
 
 
-def test_failure_in_frames_is_the_readers_error():
+def test_a_failure_frame_makes_the_reader_fail_with_its_message():
     done = read_frames(frames.frame(b"half") + frames.failure("status 3:\n0\n") + frames.END)
 
     assert (done.returncode, done.stderr) == (1, b"status 3: 0\n")

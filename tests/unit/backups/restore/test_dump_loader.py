@@ -186,7 +186,7 @@ async def test_a_command_may_load_a_dump_of_mysql_into_mariadb():
     assert (await load(dump, declared="mariadb"))[0] == dump
 
 
-async def test_an_image_of_another_database_is_named():
+async def test_loading_into_an_image_of_another_database_fails_and_names_both():
     with pytest.raises(FailedPrecondition, match=r"dump of PostgreSQL: .* but the programs of MariaDB"):
         await load(pg_dumpall(), declared="postgres", by_command=False, node=Node(missing=b"psql\nmysql\n"))
 
@@ -205,7 +205,7 @@ async def test_a_dump_that_needs_a_command_is_refused_with_that_command(dump, er
         await load(dump, declared="postgres", by_command=False)
 
 
-async def test_an_archive_that_another_command_cannot_load_is_named():
+async def test_a_failed_load_of_a_postgres_archive_suggests_pg_restore():
     with pytest.raises(
         FailedPrecondition, match=r"(?s)status 1.*custom or tar format.*--command 'pg_restore "
     ):
@@ -361,7 +361,7 @@ async def test_a_database_that_may_lack_a_part_of_the_dump_is_refused(node, erro
         await load_database(Postgres(**node))
 
 
-async def test_a_database_may_have_more_rows_than_the_dump_and_what_is_odd_is_said():
+async def test_extra_rows_are_accepted_and_stderr_or_a_rowless_dump_only_warns():
     node = Postgres(query={"stdout": b"3\n"}, load={"stderr": b"NOTICE: skipping\n"})
 
     _, warnings = await load_database(node, pg_dumpall(TABLE.replace("Grüße\nlast\n", "")))
@@ -372,6 +372,6 @@ async def test_a_database_may_have_more_rows_than_the_dump_and_what_is_odd_is_sa
     ]
 
 
-async def test_a_dump_that_a_database_did_not_make_as_a_whole_is_refused():
+async def test_a_dump_concatenated_from_several_is_refused_without_a_restore_command():
     with pytest.raises(FailedPrecondition, match='or was not made as "database: postgres" makes it'):
         await load_database(Postgres(), pg_dumpall("") + pg_dump(TABLE + "-- more\n" * 1000))

@@ -107,7 +107,7 @@ async def running(job):
         await cancel(task)
 
 
-async def test_a_new_service_gets_the_last_success_of_its_data():
+async def test_a_new_service_inherits_the_last_backup_time_of_its_volume():
     cluster = a_cluster()
     cluster.backups.state.last_success.FromSeconds(30)
     other, again = a_user("db", "other", database="postgres"), a_user("web", "uploads", "new", stop=True)
@@ -163,7 +163,7 @@ async def test_a_claimed_volume_with_the_name_of_a_scratch_volume_is_kept():
 
 
 @pytest.mark.parametrize(("statuses", "reason"), [([2, 2, 0], ""), ([2] * 1000, "starting up")])
-async def test_a_restored_database_is_asked_until_it_answers(monkeypatch, statuses, reason):
+async def test_a_restored_database_is_probed_until_it_answers(monkeypatch, statuses, reason):
     monkeypatch.setattr(task_commands, "PROBE_SECONDS", 0.001)
     monkeypatch.setattr(task_commands, "ANSWER_TIMEOUT_SECONDS", 0.2 if reason else 20)
     service, remaining = a_user("db", "data"), iter(statuses)
@@ -230,7 +230,7 @@ async def test_a_scripts_input_arrives_whole_in_bounded_pieces(monkeypatch):
     assert received == [b"SELE", b"CT 1", b";"]
 
 
-async def test_a_lost_node_fails_a_script_but_is_only_a_no_for_a_probe():
+async def test_a_lost_node_makes_query_raise_but_run_return_a_failure_status():
     commands = task_commands.TaskCommands(
         make_store(a_host("one")).view, FakeAgents(), pb.Task(node_id="one")
     )

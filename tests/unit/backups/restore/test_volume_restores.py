@@ -117,7 +117,7 @@ def places(volumes):
 
 
 @pytest.mark.parametrize("claims", [[], [a_claim("uploads")]])
-async def test_the_backup_replaces_the_data_which_is_kept(claims):
+async def test_a_restore_replaces_the_volume_and_keeps_the_old_data_under_another_name(claims):
     service = a_site()
     swarm = Swarm(service, a_task(service, node_id="a"), *claims)
     swarm.disks["a"][FILLED] = "half of an earlier "
@@ -146,7 +146,7 @@ async def test_on_another_node_the_former_data_keeps_its_name():
     assert places(result.kept) == [("uploads", "a", True), (KEPT, "b", False)]
 
 
-async def test_a_volume_that_each_node_has_for_itself_gets_no_claim():
+async def test_restoring_a_volume_of_a_global_service_creates_no_claim():
     service = a_site(is_global=True)
     swarm = Swarm(service, a_task(service, 0, node_id="b"))
 
@@ -199,7 +199,7 @@ async def test_a_volume_is_restored_by_one_call_at_a_time():
     assert (await swarm.restore())[-1].is_done
 
 
-async def test_nothing_is_restored_around_data_in_the_images_own_volume():
+async def test_a_restore_is_refused_if_the_data_is_in_a_nested_anonymous_volume():
     service = a_site()
     task = a_task(service, node_id="a")
     task.status.container_status.unnamed_volumes.add(name="0a1b", target="/uploads/data")
@@ -224,7 +224,7 @@ async def test_a_restore_of_all_that_is_saved_counts_as_a_rehearsal(saved, is_pr
 
 
 @pytest.mark.parametrize("claims", [[], [a_claim("uploads")]])
-async def test_kept_data_can_take_its_place_again(claims):
+async def test_data_superseded_by_a_restore_can_be_restored_again(claims):
     earlier = "uploads.superseded-20250101-000000"
     swarm = Swarm(*claims, on_a=("uploads", earlier))
     swarm.disks["a"][earlier] = "earlier"
@@ -303,7 +303,7 @@ def with_database(monkeypatch):
         ({"answer": "it fails", "recovery": {"holds_tasks": True}}, False),
     ],
 )
-async def test_a_dump_replaces_all_volumes_of_its_database_which_is_then_asked(
+async def test_a_dump_replaces_all_volumes_of_its_database_which_is_then_probed(
     with_database, swarm, is_unanswered
 ):
     swarm = with_database(**swarm)
@@ -320,7 +320,7 @@ async def test_a_dump_replaces_all_volumes_of_its_database_which_is_then_asked(
 
 
 @pytest.mark.parametrize(("size_bytes", "for_tables"), [(GIB, 2 * GIB), (1, EMPTY_DATABASE_BYTES)])
-async def test_a_dump_from_a_file_needs_room_for_itself_and_for_as_much_as_there_is(
+async def test_a_dump_from_a_file_needs_room_for_itself_and_for_the_present_data_size(
     with_database, size_bytes, for_tables
 ):
     async def requests():

@@ -314,7 +314,7 @@ async def test_dump_waits_for_a_task_that_starts():
     assert status.error == ""
 
 
-async def test_dump_is_repeated_in_the_task_that_replaces_its_own():
+async def test_dump_is_repeated_in_another_task_if_its_task_is_stopped():
     service = queued(command="dump")
     old, new = (a_task(service, slot, pb.TASK_STATE_RUNNING, node_id="one") for slot in (1, 2))
 
@@ -339,7 +339,7 @@ async def test_incomplete_snapshot_is_a_failure_and_loses_its_tags():
 
 
 @pytest.mark.parametrize("exit_code", [0, 1, None])
-async def test_stop_ends_with_the_run_however_that_ends(exit_code):
+async def test_the_backup_stop_is_lifted_after_success_failure_or_timeout(exit_code):
     status = await status_after_a_run(ScriptedRestic(0, exit_code), queued(stop=True, timeout_ns=10**8))
 
     assert not status.HasField("stopped_until")
@@ -461,7 +461,7 @@ def test_data_without_a_backup_is_a_problem_in_a_swarm_with_a_repository():
     assert problems(a_cluster(), service) == []
 
 
-def test_a_path_of_the_node_without_a_backup_is_a_problem_until_it_needs_none():
+def test_a_path_of_the_node_without_a_backup_is_a_problem_unless_labelled_no_backup():
     service, cluster = a_database(), a_cluster(spec=pb.ClusterSpec(backup=CONFIG))
     service.spec.task_template.container_spec.mounts.add(
         type=pb.MOUNT_TYPE_BIND, source="/srv/a", target="/a"

@@ -26,7 +26,7 @@ def routers_of(table, thumbprint=""):
 
 
 @pytest.mark.parametrize("guard", ["basic-auth=missing", "forward-auth=missing:80", "forward-auth=web:81"])
-def test_a_route_whose_guard_is_missing_keeps_its_path_and_leads_nowhere(guard):
+def test_a_route_whose_guard_is_missing_keeps_its_path_and_is_unavailable(guard):
     routers = routers_of(a_table("a.test:80", f"a.test/admin:80,{guard}"))
 
     own = [router for router in routers.values() if "Path(`/admin`)" in router["rule"]]
@@ -95,7 +95,7 @@ def test_a_redirect_keeps_the_rest_of_the_address_and_has_the_routes_headers():
     assert redirect["permanent"] and found["headers"] == {"customResponseHeaders": {"X-A": "b"}}
 
 
-def test_a_task_that_speaks_tls_is_asked_for_its_routes_name():
+def test_an_https_backend_gets_the_routes_host_as_its_server_name():
     table = routed_table(ingress=True)
     table.services[0].routes[0].options.protocol = "https"
 

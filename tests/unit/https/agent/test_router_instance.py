@@ -37,7 +37,7 @@ def router(monkeypatch):
     return serving
 
 
-async def test_a_router_has_only_the_marker_of_its_configuration(router):
+async def test_has_marker_is_true_only_for_the_loaded_configuration(router):
     async with router() as asked:
         assert [await asked.has_marker(path) for path in ("/current", "/former")] == [True, False]
 
@@ -52,7 +52,7 @@ async def test_metrics_are_the_body_of_the_response_unless_it_is_too_large(route
         assert await asked.metrics() is None
 
 
-async def test_a_router_that_hangs_is_not_waited_for(router, monkeypatch):
+async def test_metrics_of_a_hung_router_time_out_as_none(router, monkeypatch):
     monkeypatch.setattr(instance, "_PROBE_SECONDS", 0.01)
 
     async with router(is_hung=True) as asked:

@@ -27,7 +27,7 @@ def test_a_route_has_the_requests_of_all_its_routers_and_websockets_have_no_resp
     assert (traffic.response_seconds.count, traffic.response_seconds.sum) == (1_000_002, 2_000_004)
 
 
-def test_the_meter_starts_at_what_it_finds_and_survives_silence_and_a_new_router():
+def test_the_meter_reports_deltas_across_missed_scrapes_and_counter_resets():
     meter, table = TrafficMeter(), a_table(ingress=True)
 
     found = [meter.measure(count and route_traffic(metrics(count), table)) for count in (50, None, 53, 1)]
@@ -58,7 +58,7 @@ def test_credentials_in_a_query_are_hidden():
     )
 
 
-async def test_guesses_are_limited_and_do_not_hold_up_a_hook_that_has_worked():
+async def test_unknown_webhook_tokens_are_rate_limited_without_blocking_a_known_one():
     sent = []
 
     async def send(call):

@@ -277,7 +277,7 @@ def test_pages_beside_guarded_ones_are_served(router):
 
 
 @pytest.mark.parametrize("name", ["X-Forwarded-User", "Remote-User", LONG_NAME])
-def test_no_spelling_of_a_header_lets_a_client_name_the_user(router, name):
+def test_no_spelling_of_a_header_lets_a_client_forge_the_user(router, name):
     forged = {name.replace("-", each): "root" for each in "-_.!#$%&'*+^`|~"}
     forged |= {name.replace("-", "_", 1).upper(): "root", name.replace("-", ".", 1).lower(): "root"}
     guarded = "/password" if name == "X-Forwarded-User" else "/login"

@@ -1,4 +1,4 @@
-"""The agent keeps a router's file current, and knows when the router serves by it."""
+"""The agent keeps a router's configuration file current, and detects when the router has loaded it."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -157,7 +157,7 @@ def test_a_change_is_not_confirmed_until_the_router_has_it_and_a_lost_file_is_wr
     run_virtually(story)
 
 
-def test_a_router_that_stops_holds_no_change_up_and_its_file_is_left_alone(traefik):
+def test_a_router_that_stops_blocks_no_change_and_its_file_is_not_rewritten(traefik):
     async def story():
         node = told()
         async with node.running(a_router(), traefik):
@@ -187,7 +187,7 @@ def test_a_draining_task_may_finish_its_requests_for_a_while(traefik, request_se
     assert run_virtually(story) == pytest.approx(waited, abs=0.3)
 
 
-def test_an_image_that_loads_no_configuration_fails_once_it_has_had_one_for_long(traefik):
+def test_an_image_that_loads_no_configuration_fails_after_the_start_timeout(traefik):
     traefik.reads_file = False
 
     async def story():

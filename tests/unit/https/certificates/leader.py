@@ -1,4 +1,4 @@
-"""A leader that keeps certificates, upon a store that outlives it."""
+"""Runs the leader's certificate controller on a store that survives leader changes."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -25,7 +25,7 @@ class Leader:
         self.task = None
 
     async def replace(self):
-        """With one that knows only the store."""
+        """Restarts the controller, as a new leader that knows only the store."""
         await cancel(self.task)
         self.task = asyncio.create_task(keep_certificates(self.store, self._outside, self.now))
 

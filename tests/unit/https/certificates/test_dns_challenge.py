@@ -52,7 +52,7 @@ async def test_wildcard_takes_over_and_is_renewed_for_as_long_as_it_covers_a_rou
 
 
 @virtually
-async def test_wildcard_without_a_provider_says_so_and_holds_up_no_name(leader, authority):
+async def test_wildcard_without_a_provider_is_pending_and_blocks_no_other_name(leader, authority):
     await leader.route(WILDCARD, SHOP)
 
     await leader.valid(SHOP)
@@ -65,7 +65,9 @@ async def test_wildcard_without_a_provider_says_so_and_holds_up_no_name(leader, 
 
 
 @virtually
-async def test_with_wrong_credentials_names_use_http_and_new_ones_count_at_once(leader, authority):
+async def test_with_wrong_credentials_names_use_http_and_corrected_credentials_apply_at_once(
+    leader, authority
+):
     authority.checks[BLOG] = NameCheck("port 80 does not answer")
     authority.unverifiable.add(BASE)
     await use_dns(leader, "wrong")
@@ -144,7 +146,7 @@ async def test_record_is_removed_after_the_provider_was_turned_off(leader, autho
 
 
 @virtually
-async def test_copies_of_a_name_server_that_lag_cost_no_order(leader, authority):
+async def test_lagging_name_servers_cause_no_second_order(leader, authority):
     authority.dns.lag_seconds = 80
     await use_dns(leader)
     await leader.route(WILDCARD)
@@ -170,7 +172,7 @@ async def test_after_a_rejection_a_name_tries_http_and_others_wait_longer(leader
 
 
 @virtually
-async def test_names_of_one_duckdns_domain_take_turns(leader, authority):
+async def test_names_of_one_duckdns_domain_are_validated_one_at_a_time(leader, authority):
     authority.dns.has_one_value = True
     names = [f"n{number}.home.duckdns.org" for number in range(5)]
     await leader.use_secret("dns_secret", "AUTH_TOKEN=right", dns_provider="duckdns")

@@ -84,7 +84,7 @@ async def test_backoff_after_a_blind_attempt_ends_when_the_name_is_seen_to_work(
 
 
 @virtually
-async def test_authority_that_is_down_is_asked_less_and_less_while_the_old_certificate_serves(
+async def test_authority_that_is_down_is_retried_with_backoff_while_the_old_certificate_serves(
     leader, authority
 ):
     await leader.route(SHOP)
@@ -123,7 +123,7 @@ async def test_rate_limit_of_one_name_outlasts_leaders_settings_and_its_route(le
 
 
 @virtually
-async def test_authority_that_wants_no_requests_gets_none_for_other_names_either(leader, authority):
+async def test_a_global_rate_limit_pauses_orders_for_all_names(leader, authority):
     authority.error = RateLimited("busy", seconds=HOUR, affects_all_names=True)
     await leader.route(SHOP, BLOG)
     await asyncio.sleep(60)
@@ -139,7 +139,7 @@ async def test_authority_that_wants_no_requests_gets_none_for_other_names_either
 
 
 @virtually
-async def test_other_directory_is_tried_at_once_and_replaces_the_certificates(leader, authority):
+async def test_new_acme_directory_is_tried_at_once_and_replaces_the_certificates(leader, authority):
     authority.unverifiable.add(BLOG)
     await leader.route(SHOP, BLOG, "wiki.internal")
     await leader.until(lambda: leader.certificate(BLOG).failure.count == 5, DAY)
@@ -153,7 +153,7 @@ async def test_other_directory_is_tried_at_once_and_replaces_the_certificates(le
 
 
 @virtually
-async def test_mistyped_directory_that_is_taken_back_leaves_no_problem_and_no_order(leader, authority):
+async def test_mistyped_directory_that_is_reverted_leaves_no_problem_and_no_order(leader, authority):
     await leader.route(SHOP)
     await leader.valid(SHOP)
     authority.error = OrderError("cannot reach it")
@@ -167,7 +167,7 @@ async def test_mistyped_directory_that_is_taken_back_leaves_no_problem_and_no_or
 
 
 @virtually
-async def test_redeploy_orders_nothing_and_an_unused_certificate_goes_after_a_month(leader, authority):
+async def test_redeploy_orders_nothing_and_an_unused_certificate_is_removed_after_a_month(leader, authority):
     authority.checks[BLOG] = NameCheck("it has no address")
     await leader.route(SHOP, BLOG)
     first = await leader.valid(SHOP)
@@ -199,7 +199,7 @@ async def test_only_the_newest_of_too_many_unused_certificates_are_kept(leader, 
 
 
 @virtually
-async def test_user_s_wildcard_spares_the_order_until_it_is_removed(leader, authority):
+async def test_uploaded_wildcard_prevents_orders_for_covered_names_until_it_is_removed(leader, authority):
     own = a_leaf("*.example.com", start=leader.now())
     spec = pb.CertificateSpec(name="*.example.com", source=pb.CERTIFICATE_SOURCE_USER)
     issued, _ = parse_certificate(own.pem + own.key_pem, leader.now())

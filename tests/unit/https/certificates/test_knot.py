@@ -125,7 +125,7 @@ async def test_provider_that_hangs_is_ended_and_costs_all_waiting_names_one_time
     assert not [each for each in children if "lexicon_call" in " ".join(each["cmdline"] or ())]
 
 
-def test_credentials_are_taken_out_of_errors_in_every_form():
+def test_credentials_are_redacted_from_errors_in_every_encoding():
     # Not while tests are collected: lexicon has modules that warn whenever they are inspected.
     from swarmlet.https.certificates.lexicon_call import redacted
 

@@ -174,7 +174,7 @@ async def test_authority_that_is_down_gets_one_order_when_it_is_back(leader, peb
     ],
     ids=["root", "address"],
 )
-async def test_wrong_setting_is_named(leader, field, value, message):
+async def test_failure_message_names_a_wrong_ca_certificate_or_directory_url(leader, field, value, message):
     await leader.change_cluster(lambda cluster: setattr(cluster.spec.acme, field, value))
     await leader.route("shop.example.com")
 

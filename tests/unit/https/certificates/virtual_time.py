@@ -13,11 +13,13 @@ SHOP, BLOG = "shop.example.com", "blog.example.com"
 HOUR, DAY = 3600, 86400
 
 
-def virtually(tell):
+def virtually(body):
+    """Makes a test of a coroutine, which gets a leader and a fake authority in virtual time."""
+
     async def play():
         authority = Authority(NOW)
         async with leading(authority.outside(), authority.now) as leader:
-            await tell(leader, authority)
+            await body(leader, authority)
 
     def test(monkeypatch):
         # Nobody sets this clock.

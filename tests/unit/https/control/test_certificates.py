@@ -50,7 +50,7 @@ async def test_an_own_certificate_takes_the_place_of_the_automatic_one_and_is_li
     assert not shown.HasField("failure") and not shown.HasField("renew_at")
 
 
-async def test_the_swarm_signs_a_valid_name_later():
+async def test_a_sign_request_stores_an_unissued_certificate_and_rejects_invalid_names():
     fixture = fixture_with()
 
     added = (await fixture.control.add_certificate(pb.AddCertificateRequest(sign_name=SHOP))).certificate

@@ -92,7 +92,7 @@ async def test_all_nodes_learn_at_which_port_each_task_serves_a_route():
         await agent.close()
 
 
-async def test_a_router_gets_the_newest_passwords_once_its_node_knows_options():
+async def test_a_router_gets_the_newest_passwords_once_its_node_supports_route_options():
     node, service = a_node(), a_routed_service("a.test:80")
     node.description.feature_level = ROUTE_OPTIONS_LEVEL - 1
     service.spec.endpoint_spec.routes[0].options.basic_auth = "users"

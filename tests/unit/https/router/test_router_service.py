@@ -24,7 +24,7 @@ def nodes_of(cluster, name):
     return sorted(task.node_id for task in cluster.running(name))
 
 
-def test_the_router_comes_with_the_first_route_and_goes_with_the_last():
+def test_the_router_is_created_with_the_first_route_and_removed_with_the_last():
     with Cluster(a_host("one"), a_host("two"), a_service()) as cluster:
         cluster.run(10)
         assert cluster.view.services.by_name(ROUTER_NAME) is None
@@ -99,7 +99,7 @@ async def test_users_can_restart_the_router_but_not_change_remove_or_imitate_it(
         await created(fixture, a_spec("mine", endpoint_spec=pb.EndpointSpec(is_router=True)))
 
 
-async def test_routes_wait_for_all_managers_to_know_them():
+async def test_routes_are_refused_until_all_managers_are_upgraded():
     fixture = make_fixture(a_cluster(feature_level=ROUTES_LEVEL - 1))
 
     with pytest.raises(FailedPrecondition, match="upgrade all managers"):

@@ -51,6 +51,6 @@ def test_an_image_that_cannot_be_pulled_is_reported_with_the_routes(swarm):
     assert "--with-registry-auth" in str(swarm.ask("list_routes").warnings)
 
 
-def test_paths_are_not_kept_while_an_older_node_would_let_them_leave_their_route(swarm):
+def test_keep_paths_is_refused_while_a_node_runs_an_older_release(swarm):
     with pytest.raises(FailedPrecondition, match="needs a newer Swarmlet on one"):
         set_router(swarm, keep_paths=True)

@@ -80,7 +80,7 @@ def test_a_provider_or_binding_without_usable_credentials_is_refused(settings, r
         check_acme_secrets(view_with(), pb.ClusterSpec(acme=pb.ACMEConfig(**settings)))
 
 
-def test_a_swarm_keeps_a_provider_that_needs_packages():
+def test_an_already_configured_provider_is_accepted_although_it_needs_packages():
     settings = DNS | {"dns_provider": "route53"}
 
     check_acme_secrets(view_with(**settings), pb.ClusterSpec(acme=pb.ACMEConfig(**settings, **BINDING)))

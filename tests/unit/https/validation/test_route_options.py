@@ -34,7 +34,7 @@ def test_a_missing_login_service_is_refused_unless_the_route_had_it_before():
         check_options(make_store().view, service.spec)
 
 
-def test_only_a_redirect_that_comes_back_is_refused():
+def test_only_a_redirect_loop_is_refused():
     view = make_store(routed("old", "old.test", "/shop", redirect_to="https://shop.test")).view
     for target in ("https://old.test/blog", "https://shop.test:8443"):
         check_options(view, routed(redirect_to=target).spec)
@@ -58,7 +58,7 @@ def test_a_password_file_must_be_usable_and_within_the_limit(monkeypatch, secret
         check_passwords(view, routed(basic_auth=secret).spec)
 
 
-def test_proxies_are_trusted_only_by_their_own_addresses():
+def test_proxy_protocol_needs_a_trusted_proxy_and_trusting_everyone_is_refused():
     check_proxies(
         Tables(), pb.ClusterSpec(router=pb.RouterConfig(proxy_protocol=True, trusted_proxies=["10.0.0.0/8"]))
     )
@@ -76,7 +76,7 @@ def test_proxies_are_trusted_only_by_their_own_addresses():
         ("traefik.enable", "route"),
     ],
 )
-def test_labels_of_traefik_protect_nothing(label, advice):
+def test_traefik_labels_cause_a_warning_that_they_have_no_effect(label, advice):
     spec = routed().spec
     spec.labels[label] = "x"
 
@@ -85,7 +85,7 @@ def test_labels_of_traefik_protect_nothing(label, advice):
     assert f"protect nothing: use {advice}" in warning
 
 
-def test_ways_around_a_routes_access_rules_are_named():
+def test_routes_and_ports_that_bypass_access_rules_cause_warnings():
     spec = routed(host="*.shop.test", allow=["10.0.0.0/8"]).spec
     spec.endpoint_spec.routes.add(host="www.shop.test", target_port=80)
     for protocol in (pb.PORT_PROTOCOL_TCP, pb.PORT_PROTOCOL_UDP):
@@ -119,7 +119,7 @@ async def test_a_preview_leaves_only_the_password_file_that_its_stack_will_store
         assert [each.name for each in response.services] == ["web"]
 
 
-def test_the_options_of_a_services_routes_are_limited_together(monkeypatch):
+def test_the_options_of_a_services_routes_have_a_total_size_limit(monkeypatch):
     spec = routed(allow=["10.0.0.0/8"]).spec
     (route,) = spec.endpoint_spec.routes
     monkeypatch.setattr(routes, "OPTIONS_BYTES_MAX", route.options.ByteSize())
