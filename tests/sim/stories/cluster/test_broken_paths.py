@@ -15,7 +15,7 @@ def nodes_used_by(stage, name):
 
 
 @story(workers=1, probes_paths=True)
-async def test_the_node_is_avoided_through_a_lost_leader_and_an_update_and_used_again_afterwards(stage):
+async def test_a_node_with_a_broken_overlay_is_avoided_until_it_heals_even_by_a_new_leader(stage):
     world = stage.world
     # Simulated nodes have no ingress address, so only those with tasks are probed.
     await stage.create(a_spec("everywhere", is_global=True, port=8081))

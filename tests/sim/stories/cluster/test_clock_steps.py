@@ -72,7 +72,7 @@ async def stepping(name: str, directory: Path, seconds: int, how: str = "all") -
 
 
 @story(stepping, *ALL_WAYS)
-async def test_a_failure_within_the_monitor_is_rolled_back(s: Stepping) -> None:
+async def test_a_failure_within_the_monitor_time_is_rolled_back_despite_a_clock_step(s: Stepping) -> None:
     spec = a_spec("web", monitor_seconds=40.0, on_failure=pb.FAILURE_ACTION_ROLLBACK, constraints=ON_WORKERS)
     service_id = await s.stage.create(spec)
     await s.update(service_id)
@@ -85,7 +85,7 @@ async def test_a_failure_within_the_monitor_is_rolled_back(s: Stepping) -> None:
 
 
 @story(stepping, *BOTH_WAYS, {"seconds": -30})
-async def test_a_monitor_lasts_as_long_as_it_was_set(s: Stepping) -> None:
+async def test_a_clock_step_does_not_change_the_monitor_time_of_an_update(s: Stepping) -> None:
     service_id = await s.stage.create(a_spec("web", monitor_seconds=40.0))
     await s.update(service_id)
 
@@ -113,7 +113,7 @@ async def test_a_task_that_was_made_after_the_step_can_fail_the_update(s: Steppi
 
 
 @story(stepping, *BOTH_WAYS)
-async def test_canaries_are_held_for_their_wait(s: Stepping) -> None:
+async def test_a_clock_step_does_not_change_the_canary_wait(s: Stepping) -> None:
     service_id = await s.stage.create(a_spec("web", 2, canary=1, canary_wait_seconds=100.0))
     await s.update(service_id)
     await asyncio.sleep(30.0)
@@ -126,7 +126,7 @@ async def test_canaries_are_held_for_their_wait(s: Stepping) -> None:
 
 
 @story(stepping, *BOTH_WAYS)
-async def test_a_restart_waits_for_its_delay(s: Stepping) -> None:
+async def test_a_clock_step_does_not_change_the_restart_delay(s: Stepping) -> None:
     service_id = await s.stage.create(a_spec("web", restart_seconds=90.0))
     s.crash_task(service_id)
     await asyncio.sleep(5.0)
@@ -162,7 +162,7 @@ async def test_a_restart_window_counts_the_attempts_that_were_within_it(s: Stepp
 
 
 @story(stepping, {"seconds": 3600})
-async def test_a_step_of_pre_start_has_its_time(s: Stepping) -> None:
+async def test_a_clock_step_does_not_time_out_a_pre_start_step(s: Stepping) -> None:
     service_id = await s.stage.begin_service(a_spec("web", pre_start_seconds=100.0))
     await asyncio.sleep(10.0)
 
@@ -172,7 +172,7 @@ async def test_a_step_of_pre_start_has_its_time(s: Stepping) -> None:
 
 
 @story(stepping, {"seconds": 2 * 86400})
-async def test_a_silent_node_has_its_time_to_return(s: Stepping) -> None:
+async def test_a_clock_step_does_not_shorten_the_return_window_of_a_lost_node(s: Stepping) -> None:
     stage = s.stage
     service_id = await stage.create(a_spec("db", is_named=True, constraints=ON_WORKERS))
     (task,) = stage.running(service_id)
@@ -206,7 +206,7 @@ async def test_a_slots_history_keeps_its_order(s: Stepping) -> None:
 
 
 @story(stepping, {"seconds": -120}, {"seconds": -120, "how": "failover"})
-async def test_a_daily_job_does_not_run_again(s: Stepping) -> None:
+async def test_a_daily_job_does_not_run_again_when_the_clock_is_set_back(s: Stepping) -> None:
     stage = s.stage
     due = stage.world.hosts[stage.leader()].now() + timedelta(minutes=1)
     spec = a_spec("nightly", runs_to_end=True)
@@ -226,7 +226,7 @@ def offsets(stage: Scenario) -> set[int]:
 
 
 @story(stepping, {"seconds": 600})
-async def test_no_clock_differs_after_a_step_that_the_leader_was_slow_to_store(s: Stepping) -> None:
+async def test_no_node_has_a_clock_offset_after_a_step_that_the_leader_was_slow_to_store(s: Stepping) -> None:
     with mock.patch.object(leader_clock, "PAUSE_SECONDS", 20.0):
         await s.step()
         await asyncio.sleep(30.0)
@@ -235,7 +235,7 @@ async def test_no_clock_differs_after_a_step_that_the_leader_was_slow_to_store(s
 
 
 @story(stepping, {"seconds": 600})
-async def test_a_node_that_returns_is_not_judged_by_the_clock_that_it_had(s: Stepping) -> None:
+async def test_a_node_that_was_down_during_a_clock_step_returns_without_a_clock_offset(s: Stepping) -> None:
     stage = s.stage
     stage.world.crash("w0")
     await s.step()

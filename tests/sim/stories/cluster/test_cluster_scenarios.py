@@ -13,7 +13,7 @@ from tests.sim.harness.world.users import a_spec
 
 
 @story()
-async def test_an_update_goes_on_under_a_new_leader(stage: Scenario) -> None:
+async def test_an_update_continues_under_a_new_leader(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6, port=0, parallelism=2, delay_seconds=1.0))
     await stage.update(service_id, image="ok:2")
     await asyncio.sleep(2.0)
@@ -42,7 +42,7 @@ async def test_agents_find_the_next_leader_while_the_disk_of_the_last_one_hangs(
 
 
 @story(sync_seconds=0.05, delay_seconds=0.05)
-async def test_updates_end_on_busy_machines(stage: Scenario) -> None:
+async def test_updates_complete_on_busy_machines(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6, port=0, parallelism=2))
     for name in stage.world.hosts:
         stage.world.slow_down(name, 0.2)
@@ -66,7 +66,7 @@ async def test_a_clock_that_goes_back_holds_up_neither_updates_nor_restarts(stag
 
 
 @story()
-async def test_an_update_goes_on_under_a_leader_whose_clock_is_behind(stage: Scenario) -> None:
+async def test_an_update_continues_under_a_leader_whose_clock_is_behind(stage: Scenario) -> None:
     stage.world.jump(stage.leader(), timedelta(hours=10))
     service_id = await stage.create(a_spec("web", 4, parallelism=2, delay_seconds=1.0, monitor_seconds=5.0))
     await stage.update(service_id, image="ok:2")
@@ -90,7 +90,7 @@ async def test_no_update_begins_before_its_delay_is_over_because_the_leader_chan
 
 
 @story(workers=3)
-async def test_what_a_node_loses_during_the_delay_of_an_update_is_replaced_and_nothing_else(
+async def test_losing_a_node_during_an_update_delay_replaces_only_its_task(
     stage: Scenario,
 ) -> None:
     service_id = await stage.create(a_spec("web", 3, delay_seconds=30.0, constraints=("node.role==worker",)))
@@ -108,7 +108,9 @@ async def test_what_a_node_loses_during_the_delay_of_an_update_is_replaced_and_n
 
 
 @story(workers=1)
-async def test_tasks_leave_a_node_that_fits_no_more_while_an_update_waits_for_room(stage: Scenario) -> None:
+async def test_tasks_leave_a_node_that_violates_their_constraints_during_a_stuck_update(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 2, parallelism=1, constraints=("node.labels.zone==a",)))
     await stage.update(service_id, image="hang:2")
     await asyncio.sleep(5.0)
@@ -137,7 +139,7 @@ async def test_daemons_that_are_started_again_adopt_their_tasks(stage: Scenario)
 
 
 @story(workers=1)
-async def test_tasks_go_on_without_any_manager(stage: Scenario) -> None:
+async def test_tasks_keep_running_while_all_managers_are_unreachable(stage: Scenario) -> None:
     await stage.create(a_spec("web", 4, constraints=("node.role==worker",)))
 
     for name in stage.world.manager_names:
@@ -148,7 +150,7 @@ async def test_tasks_go_on_without_any_manager(stage: Scenario) -> None:
 
 
 @story(workers=1)
-async def test_what_ended_while_there_was_no_leader_is_known_to_the_next(stage: Scenario) -> None:
+async def test_the_next_leader_learns_of_a_task_that_failed_during_the_election(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 3, constraints=("node.role==worker",)))
     (first, *_) = stage.in_engine("w0")
 
@@ -162,7 +164,7 @@ async def test_what_ended_while_there_was_no_leader_is_known_to_the_next(stage: 
 
 
 @story(workers=2)
-async def test_a_status_that_the_leader_took_with_it_is_reported_again(stage: Scenario) -> None:
+async def test_a_task_status_that_a_crashed_leader_did_not_commit_is_reported_again(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 3, constraints=("node.role==worker",)))
     leader = stage.leader()
 
@@ -176,7 +178,7 @@ async def test_a_status_that_the_leader_took_with_it_is_reported_again(stage: Sc
 
 
 @story(workers=2)
-async def test_agents_leave_a_leader_that_has_lost_the_others(stage: Scenario) -> None:
+async def test_agents_leave_a_leader_that_has_lost_its_quorum(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6, port=0, image="ok:1"))
     old = stage.leader()
 
@@ -206,7 +208,7 @@ async def test_a_node_that_is_cut_off_is_replaced_and_stops_its_tasks_when_it_re
 
 
 @story(managers=1, workers=2)
-async def test_the_only_manager_suspects_its_own_link_when_all_workers_fall_silent(stage: Scenario) -> None:
+async def test_a_single_manager_replaces_no_task_when_it_briefly_loses_all_workers(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 6, port=0))
     nodes = stage.world.invariants.truth.view.nodes
 
@@ -255,7 +257,9 @@ async def test_stand_ins_stay_when_a_host_returns_from_a_reboot(stage: Scenario)
 
 
 @story(workers=1)
-async def test_a_host_that_lost_its_power_says_so_and_runs_nothing_twice(stage: Scenario) -> None:
+async def test_a_host_that_lost_power_gets_new_tasks_and_does_not_restart_the_old_ones(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 2, constraints=("node.role==worker",)))
     before = {task.id for task in stage.running(service_id)}
 
@@ -268,7 +272,7 @@ async def test_a_host_that_lost_its_power_says_so_and_runs_nothing_twice(stage: 
 
 
 @story()
-async def test_a_leader_that_is_stopped_for_a_while_is_none_when_it_goes_on(stage: Scenario) -> None:
+async def test_an_update_completes_although_a_frozen_former_leader_resumes(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 3, port=0))
     old = stage.leader()
 
@@ -282,7 +286,7 @@ async def test_a_leader_that_is_stopped_for_a_while_is_none_when_it_goes_on(stag
 
 
 @story(workers=1, sync_seconds=0.2)
-async def test_a_leader_that_was_stopped_for_a_while_tells_nobody_its_old_state(stage: Scenario) -> None:
+async def test_a_frozen_former_leader_sends_no_stale_assignments_when_it_resumes(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 1, port=0, constraints=("node.role==worker",)))
     old, others = stage.leader(), stage.followers()
     stage.world.pause(old)
@@ -327,7 +331,7 @@ async def test_start_first_runs_two_tasks_of_a_slot_at_most(stage: Scenario) -> 
 
 
 @story(workers=2)
-async def test_an_image_that_cannot_be_had_takes_no_task_down_whoever_leads(stage: Scenario) -> None:
+async def test_an_update_to_a_missing_image_stops_no_task_despite_a_leader_change(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, parallelism=2, constraints=("node.role==worker",)))
     before = {task.id for task in stage.running(service_id)}
 
@@ -341,7 +345,7 @@ async def test_an_image_that_cannot_be_had_takes_no_task_down_whoever_leads(stag
 
 
 @story(workers=1)
-async def test_an_update_ends_where_two_tasks_have_no_room_beside_each_other(stage: Scenario) -> None:
+async def test_a_start_first_update_completes_on_a_node_with_room_for_only_one_task(stage: Scenario) -> None:
     spec = a_spec("web", 1, cpus=3, start_first=True, constraints=("node.role==worker",))
     service_id = await stage.create(spec)
 
@@ -352,7 +356,7 @@ async def test_an_update_ends_where_two_tasks_have_no_room_beside_each_other(sta
 
 
 @story(workers=1)
-async def test_a_node_that_is_left_during_updates_gives_no_slot_a_third_task(stage: Scenario) -> None:
+async def test_draining_a_node_during_updates_gives_no_slot_a_third_task(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 3, image="slow:1", parallelism=2, start_first=True))
     (first, *_) = stage.running(service_id)
 
@@ -366,7 +370,7 @@ async def test_a_node_that_is_left_during_updates_gives_no_slot_a_third_task(sta
 
 
 @story(workers=1)
-async def test_a_drained_node_is_left_and_used_again(stage: Scenario) -> None:
+async def test_a_drained_node_is_emptied_and_gets_tasks_again_once_active(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 8, port=0))
 
     await stage.set_node("w0", availability=pb.NODE_AVAILABILITY_DRAIN)
@@ -378,7 +382,9 @@ async def test_a_drained_node_is_left_and_used_again(stage: Scenario) -> None:
 
 
 @story(workers=1)
-async def test_a_removed_service_leaves_nothing_on_nodes_that_were_away(stage: Scenario) -> None:
+async def test_a_returning_node_removes_the_tasks_of_a_service_removed_in_its_absence(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 4, constraints=("node.role==worker",)))
 
     stage.world.crash("w0")
@@ -391,7 +397,7 @@ async def test_a_removed_service_leaves_nothing_on_nodes_that_were_away(stage: S
 
 
 @story(workers=2)
-async def test_a_job_goes_on_under_new_leaders_and_repeats_nothing(stage: Scenario) -> None:
+async def test_a_job_continues_under_new_leaders_and_repeats_nothing(stage: Scenario) -> None:
     spec = a_spec("job", 12, parallelism=2, runs_to_end=True)
     job_id = await stage.begin_service(spec)
 
@@ -408,7 +414,7 @@ async def test_a_job_goes_on_under_new_leaders_and_repeats_nothing(stage: Scenar
 
 
 @story()
-async def test_a_schedule_is_kept_by_whoever_leads(stage: Scenario) -> None:
+async def test_a_cron_job_runs_once_per_period_across_leader_changes(stage: Scenario) -> None:
     spec = a_spec("job", runs_to_end=True)
     spec.mode.replicated_job.schedule.cron = "*/10 * * * * *"
     job_id = await stage.begin_service(spec)
@@ -430,7 +436,7 @@ def _images(stage: Scenario, service_id: str) -> list[str]:
 
 
 @story(workers=1)
-async def test_tasks_move_to_a_node_that_takes_new_ones_again(stage: Scenario) -> None:
+async def test_a_rebalance_moves_tasks_to_a_reactivated_node(stage: Scenario) -> None:
     await stage.set_node("w0", availability=pb.NODE_AVAILABILITY_PAUSE)
     service_id = await stage.create(a_spec("web", 8, port=0))
     await stage.set_node("w0", availability=pb.NODE_AVAILABILITY_ACTIVE)
@@ -442,7 +448,7 @@ async def test_tasks_move_to_a_node_that_takes_new_ones_again(stage: Scenario) -
 
 
 @story()
-async def test_replicas_follow_what_tasks_use_of_processors(stage: Scenario) -> None:
+async def test_autoscaling_follows_the_cpu_usage_of_tasks_up_and_down(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 2, port=0))
     for host in stage.world.hosts.values():
         host.engine.cpus_used = 0.9

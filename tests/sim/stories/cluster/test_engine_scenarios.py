@@ -1,4 +1,4 @@
-"""Stories of whole clusters in which one engine is half alive."""
+"""Whole clusters in which one engine hangs, restarts or has a broken disk."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_a_node_stays_down_while_its_engine_starts_and_the_stand_in_stays(
 
 
 @story(workers=1)
-async def test_a_task_returns_from_a_gap_only_when_its_engine_has_answered(stage: Scenario) -> None:
+async def test_a_task_returns_from_a_partition_only_when_its_engine_has_answered(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, port=0))
     before, engine = ids(stage.running(service_id)), stage.world.hosts["w0"].engine
     stage.world.cut_off("w0", stage.world.manager_names)
@@ -87,7 +87,7 @@ async def test_a_pinned_task_says_why_it_waits_for_a_node_that_is_back(stage: Sc
 
 
 @story(workers=1)
-async def test_tasks_that_wait_for_a_silent_engine_say_so(stage: Scenario) -> None:
+async def test_tasks_that_wait_for_an_unresponsive_engine_report_that_reason(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", constraints=["node.hostname==w0"]))
     engine = stage.world.hosts["w0"].engine
 
@@ -121,7 +121,7 @@ async def test_a_single_writer_starts_again_when_its_full_disk_is_freed(stage: S
 
 
 @story(workers=1)
-async def test_an_update_goes_on_elsewhere_when_a_disk_turns_read_only(stage: Scenario) -> None:
+async def test_an_update_continues_elsewhere_when_a_disk_turns_read_only(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, port=0, parallelism=0, restart_seconds=1.0))
 
     stage.world.hosts["w0"].engine.break_disk(READ_ONLY)

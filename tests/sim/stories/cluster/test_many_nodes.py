@@ -19,7 +19,7 @@ GRACE_SECONDS = MISSED_PERIODS * HEARTBEAT_SECONDS + RETURN_SECONDS * NODES
 
 
 @story(workers=NODES - 3)
-async def test_no_node_is_called_down_and_no_task_moves_because_managers_come_and_go(stage: Scenario) -> None:
+async def test_manager_restarts_mark_no_worker_down_and_move_no_task(stage: Scenario) -> None:
     service_id = await stage.create(
         a_spec("web", REPLICAS, port=80, parallelism=5, constraints=("node.role==worker",))
     )

@@ -41,7 +41,9 @@ async def assert_nothing_moves(stage: Scenario, service_id: str, name: str, seco
 
 
 @story(**SMALL)
-async def test_a_worker_that_reaches_only_the_followers_stays_ready_and_returns(stage: Scenario) -> None:
+async def test_a_worker_that_reaches_only_the_followers_is_relayed_until_the_cut_heals(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 5, port=0))
 
     stage.world.cut_off("w0", [stage.leader()])
@@ -58,7 +60,7 @@ async def test_a_worker_that_reaches_only_the_followers_stays_ready_and_returns(
 
 
 @story(delay_seconds=0.25, heartbeat_seconds=0.25, election_seconds=1.0, **SMALL)
-async def test_slow_links_leave_it_enough_time_to_change_over(stage: Scenario) -> None:
+async def test_a_worker_on_slow_links_switches_to_a_relay_before_it_is_marked_down(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 5))
 
     stage.world.network.cut(stage.leader(), "w0")
@@ -70,7 +72,9 @@ async def test_slow_links_leave_it_enough_time_to_change_over(stage: Scenario) -
 
 
 @story(managers=5, **SMALL)
-async def test_it_finds_the_one_manager_that_both_it_and_the_leader_reach(stage: Scenario) -> None:
+async def test_a_worker_is_relayed_by_the_one_manager_that_both_it_and_the_leader_reach(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 7))
     useless, *unreachable, last = stage.followers()
     stage.world.cut_off(useless, [stage.leader()])
@@ -83,7 +87,7 @@ async def test_it_finds_the_one_manager_that_both_it_and_the_leader_reach(stage:
 
 
 @story(**SMALL)
-async def test_it_takes_part_in_an_update_and_a_drain(stage: Scenario) -> None:
+async def test_a_relayed_worker_takes_part_in_an_update_and_a_drain(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 5, port=0, parallelism=2))
     stage.world.cut_off("w0", [stage.leader()])
 
@@ -97,7 +101,7 @@ async def test_it_takes_part_in_an_update_and_a_drain(stage: Scenario) -> None:
 
 
 @story(**SMALL)
-async def test_it_answers_the_leaders_calls(stage: Scenario) -> None:
+async def test_a_relayed_worker_answers_the_leaders_calls(stage: Scenario) -> None:
     leader = stage.world.leader()
     stage.world.cut_off("w0", [leader.address])
     await stage.until(lambda: bool(relay_of(stage, "w0")))
@@ -111,7 +115,7 @@ async def test_it_answers_the_leaders_calls(stage: Scenario) -> None:
 
 
 @story(**SMALL)
-async def test_it_outlives_the_loss_of_its_relay(stage: Scenario) -> None:
+async def test_a_relayed_worker_stays_ready_after_the_loss_of_its_relay(stage: Scenario) -> None:
     stage.world.cut_off("w0", [stage.leader()])
     await stage.until(lambda: bool(relay_of(stage, "w0")))
     await asyncio.sleep(5.0)
@@ -122,7 +126,9 @@ async def test_it_outlives_the_loss_of_its_relay(stage: Scenario) -> None:
 
 
 @story(managers=5, **SMALL)
-async def test_it_outlives_a_new_leader_that_it_cannot_reach_either(stage: Scenario) -> None:
+async def test_a_relayed_worker_stays_ready_under_a_new_leader_that_it_cannot_reach_either(
+    stage: Scenario,
+) -> None:
     first, reachable = stage.leader(), stage.followers()[0]
     stage.world.cut_off("w0", [name for name in stage.world.manager_names if name != reachable])
     await stage.until(lambda: bool(relay_of(stage, "w0")))
@@ -136,7 +142,7 @@ async def test_it_outlives_a_new_leader_that_it_cannot_reach_either(stage: Scena
 
 
 @story(**SMALL)
-async def test_a_worker_that_starts_without_a_way_to_the_leader_becomes_ready(stage: Scenario) -> None:
+async def test_a_worker_that_starts_without_a_link_to_the_leader_becomes_ready(stage: Scenario) -> None:
     stage.world.crash("w0")
     await stage.until(lambda: is_down(stage, "w0"))
     stage.world.cut_off("w0", [stage.leader()])
@@ -147,7 +153,7 @@ async def test_a_worker_that_starts_without_a_way_to_the_leader_becomes_ready(st
 
 
 @story(**SMALL)
-async def test_a_relayed_worker_that_dies_is_down_as_soon_as_any(stage: Scenario) -> None:
+async def test_a_relayed_worker_that_dies_is_down_as_quickly_as_a_direct_one(stage: Scenario) -> None:
     stage.world.cut_off("w0", [stage.leader()])
     await stage.until(lambda: bool(relay_of(stage, "w0")))
 
@@ -157,7 +163,7 @@ async def test_a_relayed_worker_that_dies_is_down_as_soon_as_any(stage: Scenario
 
 
 @story(**SMALL)
-async def test_after_a_short_gap_a_worker_is_soon_with_the_leader_again(stage: Scenario) -> None:
+async def test_after_a_short_partition_a_worker_reconnects_directly_to_the_leader(stage: Scenario) -> None:
     stage.world.cut_off("w0", stage.world.manager_names)
     await asyncio.sleep(6.0)
 
@@ -167,7 +173,9 @@ async def test_after_a_short_gap_a_worker_is_soon_with_the_leader_again(stage: S
 
 
 @story(**SMALL)
-async def test_a_follower_without_a_link_to_the_leader_stays_ready_and_names_it(stage: Scenario) -> None:
+async def test_a_follower_without_a_link_to_the_leader_stays_ready_and_reports_the_cut(
+    stage: Scenario,
+) -> None:
     service_id = await stage.create(a_spec("web", 5))
     leader, (apart, other) = stage.leader(), stage.followers()
     manager = manager_on(stage.world, apart)

@@ -12,7 +12,7 @@ from tests.sim.harness.world.cluster_hosts import manager_on
 
 
 @story(workers=1)
-async def test_a_replaced_leader_does_not_call_done_what_would_change_nothing_in_its_old_state(
+async def test_a_deposed_leader_rejects_an_update_that_is_a_no_op_only_in_its_stale_state(
     stage: Scenario,
 ) -> None:
     old, others = stage.leader(), stage.followers()

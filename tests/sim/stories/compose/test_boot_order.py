@@ -159,7 +159,7 @@ async def test_a_database_does_not_count_as_running_before_its_node_has_said_so(
 
 
 @story(shop)
-async def test_the_time_in_which_the_servers_were_switched_off_one_by_one_does_not_count(shop):
+async def test_time_spent_powered_off_does_not_count_towards_the_dependency_timeout(shop):
     await shop.deploy("==w0", web=app("db", on="==w0"))
     shop.world.crash("w0", power=True)
     await asyncio.sleep(150)
@@ -172,7 +172,7 @@ async def test_the_time_in_which_the_servers_were_switched_off_one_by_one_does_n
 
 
 @story(shop)
-async def test_every_display_says_what_the_task_waits_for(shop):
+async def test_ps_status_and_scale_name_the_dependency_that_a_task_waits_for(shop):
     await shop.deploy()
     shop.behaviours["db"] = Behaviour(start_seconds=60)
     await shop.cut_power()
@@ -190,7 +190,7 @@ async def test_every_display_says_what_the_task_waits_for(shop):
 
 
 @story(shop, {"step": timedelta(hours=1)}, {"step": timedelta(hours=-1)}, workers=0)
-async def test_the_wait_ends_after_two_minutes_whatever_the_clock_does(shop):
+async def test_the_dependency_wait_ends_after_two_minutes_despite_clock_steps(shop):
     await shop.deploy()
     await shop.lose_database()
     shop.kill("web")
@@ -232,7 +232,7 @@ async def test_status_says_how_to_start_a_service_whose_attempts_are_used_up(sho
 
 
 @story(shop, managers=3, workers=1)
-async def test_a_new_leader_continues_the_wait_and_does_not_begin_it_again(shop):
+async def test_a_new_leader_continues_the_dependency_wait_without_resetting_it(shop):
     await shop.deploy("==w0", web=app("db", on="==w0"))
     await shop.lose_database()
     shop.kill("web")
@@ -268,7 +268,7 @@ async def test_a_database_that_has_been_down_for_long_delays_no_failover(shop):
 
 @pytest.mark.slow
 @story(shop, managers=3, workers=1)
-async def test_nor_does_it_when_the_replica_is_lost_with_the_leader(shop):
+async def test_a_long_database_outage_delays_no_failover_of_a_replica_lost_with_the_leader(shop):
     await shop.deploy("==w0", web=app("db", on="!=w0", replicas=3))
     shop.world.crash("w0", power=True)
     await asyncio.sleep(130)
@@ -312,7 +312,7 @@ async def test_a_database_that_has_recovered_is_waited_for_again(shop):
     {"command": "service update --detach --restart-condition none shop_db"},
     workers=0,
 )
-async def test_nothing_waits_for_a_service_that_is_not_to_run(shop):
+async def test_no_task_waits_for_a_dependency_that_is_stopped_removed_or_not_restarted(shop):
     await shop.deploy()
     await shop.lose_database()
     shop.kill("web")
@@ -357,7 +357,7 @@ async def test_an_update_keeps_the_old_task_while_the_new_one_waits(shop):
 
 
 @story(shop)
-async def test_a_drain_moves_a_waiting_task_and_it_goes_on_waiting(shop):
+async def test_a_drain_moves_a_waiting_task_and_it_still_waits_for_its_dependency(shop):
     await shop.deploy("==m0", web=app("db", on="!=m0"))
     shop.kill("db")
     await shop.until(lambda: not shop.tasks("db"), 5)

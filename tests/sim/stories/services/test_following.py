@@ -98,7 +98,7 @@ async def test_a_restored_swarm_follows_no_tag_until_it_is_resumed(stage: Scenar
 
 
 @story()
-async def test_an_image_that_was_rolled_back_is_left_alone_by_every_leader(stage: Scenario) -> None:
+async def test_an_image_that_was_rolled_back_is_not_deployed_again_by_a_new_leader(stage: Scenario) -> None:
     service_id = await following(stage, on_failure=pb.FAILURE_ACTION_ROLLBACK, monitor_seconds=5.0)
     stage.world.registry.digests[TAG] = digest(2, is_broken=True)
     await stage.until(
@@ -166,7 +166,7 @@ async def test_a_tag_may_return_to_a_digest_that_a_user_replaced_with_a_newer_on
 
 
 @story()
-async def test_a_login_that_worked_is_stored_without_an_update(stage: Scenario) -> None:
+async def test_a_working_registry_login_is_stored_without_an_update(stage: Scenario) -> None:
     service_id = await following(stage)
     stage.world.registry.digests[TAG] = digest(2)
     await until_running(stage, service_id, digest(2))
@@ -186,7 +186,7 @@ async def test_a_login_that_worked_is_stored_without_an_update(stage: Scenario) 
 
 
 @story()
-async def test_the_next_image_mends_an_update_that_a_broken_one_has_paused(stage: Scenario) -> None:
+async def test_the_next_image_fixes_an_update_that_a_broken_one_has_paused(stage: Scenario) -> None:
     service_id = await following(stage, monitor_seconds=5.0)
     stage.world.registry.digests[TAG] = digest(2, is_broken=True)
     await stage.until(lambda: stage.service(service_id).update_status.state == pb.UPDATE_STATE_PAUSED)
@@ -222,7 +222,9 @@ async def test_a_pushed_image_is_held_at_its_canary_and_the_next_one_waits_for_t
 
 
 @story()
-async def test_a_call_of_a_hook_outlives_the_leader_and_waits_for_the_present_update(stage: Scenario) -> None:
+async def test_a_webhook_call_survives_a_leader_change_and_waits_for_the_running_update(
+    stage: Scenario,
+) -> None:
     service_id = await with_hook(stage, delay_seconds=20.0)
     await push_and_call(stage, digest(2))
     await replace_leader(stage)
@@ -238,7 +240,7 @@ async def test_a_call_of_a_hook_outlives_the_leader_and_waits_for_the_present_up
 
 
 @story()
-async def test_a_call_during_a_check_gets_a_check_of_its_own(stage: Scenario) -> None:
+async def test_a_webhook_call_during_a_tag_check_triggers_another_check(stage: Scenario) -> None:
     service_id = await with_hook(stage)
     stage.world.registry.delay_seconds = 5.0
     await push_and_call(stage, digest(1))
@@ -281,7 +283,9 @@ async def test_a_registrys_rate_limit_holds_for_all_its_tags_and_the_next_leader
 
 @pytest.mark.slow
 @story()
-async def test_300_services_on_100_tags_ask_100_times_an_interval_spread_out(stage: Scenario) -> None:
+async def test_300_services_on_100_tags_check_each_tag_once_per_interval_at_spread_times(
+    stage: Scenario,
+) -> None:
     created = [await following(stage, f"s{n}", 0, tag=f"ok:{n % 100}", seconds=30) for n in range(300)]
     await asyncio.sleep(31.0)
     stage.world.registry.requests.clear()

@@ -58,7 +58,7 @@ def crash_task(stage: Scenario, service_id: str, image: str) -> None:
 
 
 @story(workers=2)
-async def test_a_hold_outlasts_leaders_crashes_and_scaling(stage: Scenario) -> None:
+async def test_a_canary_hold_survives_leader_changes_crashes_and_scaling(stage: Scenario) -> None:
     service_id = await held(stage, a_spec("web", 4, port=0, canary=1))
     assert images(stage, service_id) == {"ok:1": 3, "ok:2": 1}
 
@@ -124,7 +124,7 @@ async def test_a_global_service_keeps_its_canaries_while_nodes_come_and_go(stage
 
 
 @story(workers=2)
-async def test_a_canary_on_a_paused_node_remains_one(stage: Scenario) -> None:
+async def test_a_canary_on_a_paused_node_still_counts_as_the_canary(stage: Scenario) -> None:
     service_id = await held(stage, a_spec("agent", is_global=True, canary=1))
     node = next(t.node_id for t in stage.running(service_id) if t.spec.container_spec.image == "ok:2")
 
@@ -140,7 +140,7 @@ async def test_a_canary_on_a_paused_node_remains_one(stage: Scenario) -> None:
 
 
 @story()
-async def test_a_wait_is_neither_cut_short_nor_begun_again_by_a_new_leader(stage: Scenario) -> None:
+async def test_a_new_leader_neither_shortens_nor_resets_the_canary_wait(stage: Scenario) -> None:
     service_id = await held(stage, a_spec("web", 3, canary=1, canary_wait_seconds=40.0))
 
     await asyncio.sleep(20.0)
@@ -152,7 +152,7 @@ async def test_a_wait_is_neither_cut_short_nor_begun_again_by_a_new_leader(stage
 
 
 @story()
-async def test_a_clock_that_is_set_back_does_not_end_a_wait(stage: Scenario) -> None:
+async def test_a_clock_that_is_set_back_does_not_end_the_canary_wait(stage: Scenario) -> None:
     service_id = await held(stage, a_spec("web", 3, canary=1, canary_wait_seconds=100.0))
 
     stage.world.jump(stage.leader(), timedelta(hours=-10))
