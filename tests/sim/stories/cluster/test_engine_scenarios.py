@@ -1,4 +1,4 @@
-"""Stories of whole clusters in which one engine is half alive."""
+"""Whole clusters in which one engine hangs, restarts or has a broken disk."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_a_node_stays_down_while_its_engine_starts_and_the_stand_in_stays(
 
 
 @story(workers=1)
-async def test_a_task_returns_from_a_gap_only_when_its_engine_has_answered(stage: Scenario) -> None:
+async def test_a_task_returns_from_a_partition_only_when_its_engine_has_answered(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, port=0))
     before, engine = ids(stage.running(service_id)), stage.world.hosts["w0"].engine
     stage.world.cut_off("w0", stage.world.manager_names)
@@ -87,7 +87,7 @@ async def test_a_pinned_task_says_why_it_waits_for_a_node_that_is_back(stage: Sc
 
 
 @story(workers=1)
-async def test_tasks_that_wait_for_a_silent_engine_say_so(stage: Scenario) -> None:
+async def test_tasks_that_wait_for_an_unresponsive_engine_report_that_reason(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", constraints=["node.hostname==w0"]))
     engine = stage.world.hosts["w0"].engine
 
@@ -114,14 +114,14 @@ async def test_a_single_writer_starts_again_when_its_full_disk_is_freed(stage: S
     errors = {each.id == task.id: each.status.err for each in stage.tasks(service_id)}
     assert errors[True].endswith(f"the engine's disk on {task.node_id} is full")
     assert "out of disk space" in errors[False]
-    engine.mend_disk()
+    engine.repair_disk()
 
     await stage.until(lambda: [each.node_id for each in stage.running(service_id)] == [task.node_id], 5)
     assert task.id in engine.stale
 
 
 @story(workers=1)
-async def test_an_update_goes_on_elsewhere_when_a_disk_turns_read_only(stage: Scenario) -> None:
+async def test_an_update_continues_elsewhere_when_a_disk_turns_read_only(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, port=0, parallelism=0, restart_seconds=1.0))
 
     stage.world.hosts["w0"].engine.break_disk(READ_ONLY)
@@ -149,7 +149,7 @@ async def test_a_global_service_is_updated_on_a_node_once_its_disk_is_writable(s
     await stage.until_updated(service_id)
     assert images() == before
 
-    engine.mend_disk()
+    engine.repair_disk()
     await stage.until(lambda: images() == ["ok:2"], 15)
 
 
