@@ -1,4 +1,4 @@
-"""Open pages whose manager is lost, whose computer sleeps, whose right ends, and that are told too much.
+"""Open pages through a lost manager, a sleeping computer, an ended session, and a flood of logs.
 
 The managers are in this process, before one store.
 """
@@ -46,7 +46,7 @@ def a_desk(*names: str) -> Desk:
     return make_desk(a_cluster(), SERVICE, *nodes, consensus=consensus)
 
 
-async def test_a_page_goes_on_with_another_manager_once_nobody_writes_in_it(browser: Browser) -> None:
+async def test_a_page_fails_over_to_another_manager_once_its_dialog_is_closed(browser: Browser) -> None:
     desk = a_desk("one", "two")
     async with AsyncExitStack() as first, the_pages(desk=desk, hostname="two", host="127.0.0.3") as two:
         one = await first.enter_async_context(
@@ -77,7 +77,7 @@ async def test_a_page_goes_on_with_another_manager_once_nobody_writes_in_it(brow
             page.errors.clear()
 
 
-async def test_a_browser_that_slept_for_an_hour_shows_what_is_now(
+async def test_a_page_catches_up_and_reconnects_after_the_browser_slept(
     browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed, "FRAMES_KEPT", 5)
@@ -150,7 +150,7 @@ async def test_pages_of_other_sites_change_nothing(browser: Browser) -> None:
         assert found is not None and not found.spec.mode.replicated.replicas
 
 
-async def test_of_logs_that_come_too_fast_a_page_keeps_what_it_can_and_says_what_is_missing(
+async def test_a_flooded_log_page_bounds_its_memory_and_reports_dropped_lines(
     browser: Browser,
 ) -> None:
     desk = a_desk("one")
@@ -188,7 +188,7 @@ class Diary:
         await asyncio.Event().wait()
 
 
-async def test_after_an_interruption_a_log_goes_on_without_a_gap_or_a_repetition(browser: Browser) -> None:
+async def test_an_interrupted_log_resumes_without_missing_or_repeated_lines(browser: Browser) -> None:
     desk = a_desk("one")
     desk.control.log_source = Diary()
     async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:

@@ -25,7 +25,7 @@ FIRST_LOAD_BYTES_MAX = 60_000
 
 
 @needs_packages
-async def test_every_page_is_for_everybody_in_both_themes_and_on_a_phone(
+async def test_every_page_is_accessible_in_both_themes_and_on_a_phone(
     browser: Browser, lab: Commands
 ) -> None:
     wrong: dict[str, list[str]] = {}
@@ -196,7 +196,9 @@ async def test_a_stack_is_edited_with_the_difference_shown_first(browser: Browse
     assert "THEME=winter" in lab.swarmlet("service", "inspect", "shop_web")
 
 
-async def test_a_shell_runs_in_a_task_for_who_has_the_right_to_one(browser: Browser, lab: Commands) -> None:
+async def test_the_service_page_opens_a_shell_in_a_task_but_not_for_viewers(
+    browser: Browser, lab: Commands
+) -> None:
     async with visiting(browser, lab) as page:
         await page.click("Services", within="nav")
         await page.click("shop_cart")
@@ -290,7 +292,7 @@ async def test_a_held_update_is_shown_and_promoted(browser: Browser, lab: Comman
     lab.until(lambda: [task["Image"] for task in lab.tasks("shop")] == ["shop:2"] * 2, "the update")
 
 
-async def test_services_with_one_cause_share_an_entry_that_leads_to_each(
+async def test_services_with_the_same_problem_share_one_entry_that_links_to_each(
     browser: Browser, lab: Commands
 ) -> None:
     names = [f"zoned{number}" for number in range(8)]
@@ -309,7 +311,7 @@ async def test_services_with_one_cause_share_an_entry_that_leads_to_each(
             lab.swarmlet("service", "rm", *names)
 
 
-async def test_who_lost_power_is_named_and_without_a_majority_the_last_state_is_shown_with_the_way_out(
+async def test_pages_name_a_down_node_and_show_stale_state_and_advice_without_quorum(
     browser: Browser, lab: Commands
 ) -> None:
     lab.create("db", "db:1", "sleep", "3600", replicas=3)

@@ -26,7 +26,7 @@ def lab(tmp_path):
         Lab.load(lab.directory).load_image(tmp_path / "image.tar", "db:1")
         address = lab.status()["manager1"]["address"]
         restart_daemon(lab, "manager1", "--dashboard-addr", f"{address}:8377")
-        lab.mend()
+        lab.recover_nodes()
         yield lab
 
 
@@ -95,7 +95,7 @@ async def test_last_backup_is_shown_and_a_failed_one_is_a_problem_and_a_metric(b
         restart_daemon(
             lab, "manager1", "--dashboard-addr", f"{address}:8377", "--metrics-addr", f"{address}:9323"
         )
-        lab.mend()
+        lab.recover_nodes()
         site.serve("db", "--backup-command", "cat /data/log")
 
         await browser.call("Security.setIgnoreCertificateErrors", ignore=True)

@@ -12,7 +12,7 @@ CHANGE_PYTHON = (
 )
 
 
-def test_upgrade_brings_the_only_manager_back_and_site_says_so():
+def test_site_yml_points_to_upgrade_yml_which_repairs_the_only_manager():
     with bare_site(["node1"]) as site:
         site.play("site")
         site.machines.run("node1", "sh", "-c", CHANGE_PYTHON)

@@ -113,7 +113,7 @@ def test_a_copy_of_the_only_manager_does_not_lead_even_after_a_reboot_without_th
     until(lambda: orders(client) == "new", "the database answers")
 
 
-def test_a_copy_of_one_of_three_managers_leaves_it_its_address_and_its_vote(client):
+def test_a_cloned_manager_takes_neither_the_address_nor_the_vote_of_the_original(client):
     client.swarmlet("node promote node2 node3")
     managers = "node ls --format {{.ManagerStatus}}"
     until(lambda: client.swarmlet(managers).count("Reachable") == 2, "three managers")

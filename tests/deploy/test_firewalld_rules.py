@@ -1,4 +1,4 @@
-"""What the role writes for firewalld, in a real one: the other nodes come in, and nothing else changes."""
+"""The Ansible role's rules in a real firewalld: they admit other nodes, and change nothing else."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def firewalld(host: Host, configuration: Path) -> Iterator[None]:
 
 
 @pytest.mark.root
-def test_other_nodes_come_in_and_what_was_open_to_all_still_is(tmp_path: Path) -> None:
+def test_the_cluster_port_opens_only_to_nodes_and_public_ports_stay_open(tmp_path: Path) -> None:
     if reason := why_not("firewalld", "firewall-cmd", "dbus-daemon", "gdbus"):
         pytest.skip(reason)
     configuration = tmp_path / "firewalld"

@@ -153,7 +153,7 @@ def test_a_checkout_without_the_configuration_is_refused(shop):
     shop.check("2")
 
 
-def test_a_renamed_database_never_runs_beside_its_orphan(shop):
+def test_a_renamed_database_service_is_refused_without_remove_orphans(shop):
     text = (shop.folder / "compose.yaml").read_text().replace("  db:", "  postgres:")
 
     said = shop.up({"compose.yaml": text, "config/host": "postgres"}, status=1)

@@ -88,7 +88,7 @@ def test_a_new_manager_enters_the_context_and_a_second_run_changes_nothing(clien
     assert "Nothing to upgrade" in client.swarmlet("node upgrade")
 
 
-def test_add_finishes_after_a_join_that_did_not(client):
+def test_node_add_succeeds_after_interrupted_joins(client):
     add = f"node add --role manager {SHARED_KERNEL} {host(client, 2)}"
     client.swarmlet("node demote node2")
     client.swarmlet(f"-H ssh://{host(client, 2)} swarm leave")

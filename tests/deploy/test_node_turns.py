@@ -39,7 +39,7 @@ def client():
         yield client
 
 
-def test_two_reboots_at_once_take_turns(client):
+def test_two_concurrent_reboot_commands_reboot_one_node_at_a_time(client):
     events = []
 
     def reboot(name):

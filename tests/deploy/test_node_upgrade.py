@@ -108,7 +108,7 @@ def client():
 
 
 @pytest.mark.parametrize("set_up", [by_hand_with_0_1, by_a_colleague_with_0_2])
-def test_nodes_are_upgraded_in_turn_and_end_as_they_were(client, set_up):
+def test_nodes_are_upgraded_one_by_one_keeping_their_specs_and_all_requests(client, set_up):
     manager, worker = map(client.machines.address, NODES)
     user = set_up(client, manager, worker)
     for name in NODES:

@@ -1,4 +1,4 @@
-"""What somebody with a bare host and the checkout does first, and then does again."""
+"""The playbook site.yml on bare hosts: the first run, and a repeated one."""
 
 from __future__ import annotations
 

@@ -175,7 +175,9 @@ def go_back(client, name):
         assert container in copies(client, each)[name][0]
 
 
-def test_the_first_host_stays_until_dockers_swarm_is_ready(client, services, writer, first_rows):
+def test_the_first_host_is_refused_until_blocking_docker_services_are_fixed(
+    client, services, writer, first_rows
+):
     output = client.swarmlet(f"swarm import --dry-run ssh://{host(client, 'host1')}", status=1)
 
     assert all(f"service s_{name}" in output for name in HOMES.keys() - {"moved"})
@@ -243,7 +245,7 @@ def test_the_last_host_ends_dockers_swarm(client, writer):
     client.machines.power_off([LOST])
 
 
-def test_the_old_file_is_refused_until_it_has_the_edits(client, services):
+def test_the_old_stack_file_is_refused_while_it_would_undo_the_imports_changes(client, services):
     deploy = "stack deploy --detach=false --resolve-image never -c s.yml s"
     (client.directory / "s.yml").write_text(stack_file(services))
     tasks = set(client.swarmlet("stack ps -q --filter desired-state=running s").split())

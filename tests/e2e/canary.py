@@ -1,4 +1,4 @@
-"""Where a text can be found on this machine: to show that nobody gets to see a secret."""
+"""Searches this machine's files and processes for a marker text, to show that a secret does not leak."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ MEMORY = Path("/dev/shm")
 
 
 def fresh() -> str:
-    """A text that is nowhere yet."""
+    """Returns a new random marker text."""
     return f"canary-{secrets.token_hex(12)}"
 
 
@@ -29,7 +29,7 @@ def files_with(text: str, *directories: Path) -> list[Path]:
 
 
 def processes_with(text: str) -> list[str]:
-    """What any process list shows of processes that have the text as an argument or in their environment."""
+    """Returns the command line and environment of each process that has the text in either."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:

@@ -13,13 +13,13 @@ __all__ = ["daemons", "short_tmp"]
 
 @pytest.fixture(scope="package")
 def shared_lab() -> Iterator[Commands]:
-    """Three managers for tests that harm nobody but their own services."""
+    """A lab of three managers that tests share. Each test must leave it healthy."""
     with running_lab("--managers", "3") as commands:
         yield commands
 
 
 @pytest.fixture
-def calm(shared_lab: Commands) -> Iterator[Commands]:
+def healthy_lab(shared_lab: Commands) -> Iterator[Commands]:
     """The shared lab, with every service of the test removed at its end."""
     before = set(shared_lab.swarmlet("service", "ls", "-q").split())
     yield shared_lab
@@ -29,14 +29,14 @@ def calm(shared_lab: Commands) -> Iterator[Commands]:
 
 
 @pytest.fixture
-def lab(calm: Commands) -> Iterator[Commands]:
-    """The shared lab for a test that kills, pauses and cuts off its nodes: they are mended afterwards."""
-    yield calm
-    calm.mend()
+def lab(healthy_lab: Commands) -> Iterator[Commands]:
+    """The shared lab for a test that kills, pauses or partitions nodes. They are recovered afterwards."""
+    yield healthy_lab
+    healthy_lab.recover_nodes()
 
 
 @pytest.fixture
-def lost_lab() -> Iterator[Commands]:
-    """Three managers for a test after which they are a swarm no more."""
+def disposable_lab() -> Iterator[Commands]:
+    """A private lab of three managers, for a test that destroys its swarm."""
     with running_lab("--managers", "3") as commands:
         yield commands

@@ -1,4 +1,4 @@
-"""The `swarmlet` that the documentation's commands find: the real one, told what a lab of programs lacks."""
+"""Wraps `swarmlet` so that the documentation's commands work in a lab with the process runtime."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from swarmlet.cli.main import main
 from tests.commandline import parsed
 
 STAND_IN = ("sleep", "infinity")
-"""Runs where the documentation gives an image alone."""
+"""The command of a service for which the documentation names only an image."""
 
 
 def adapted(words: Sequence[str]) -> list[str]:
+    """Returns the arguments with additions that avoid registries and shorten waits."""
     context = parsed(words)
     if context.command_path == "swarmlet stack deploy":
         return [*words, "--resolve-image=never", "--detach"]

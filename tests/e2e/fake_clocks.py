@@ -64,7 +64,7 @@ class HostCommands(Commands):
 
 
 class Hosts(Daemons):
-    """Those of MANAGERS and WITH_WORKERS. All are off at first, and their clocks are right."""
+    """The hosts of MANAGERS and WITH_WORKERS, each with its own clock. All begin off, at the right time."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, workers=2)
@@ -111,7 +111,7 @@ class Hosts(Daemons):
         first.swarmlet("swarm", "init", "--dispatcher-heartbeat", "2s", "--election-timeout", "2s", *flags)
         for name in names[1:]:
             self.join(name, names[0])
-        self.until_well(names)
+        self.until_ready(names)
         return first
 
     def join(self, name: str, manager: str, *, role: str = "", fails: bool = False) -> str:
@@ -120,7 +120,7 @@ class Hosts(Daemons):
         words = ("swarm", "join", "--token", token, self.nodes[manager].cluster_address)
         return self.on(name).swarmlet(*words, fails=fails, errors=True)
 
-    def until_well(self, names: Sequence[str], timeout: float = 90.0) -> None:
+    def until_ready(self, names: Sequence[str], timeout: float = 90.0) -> None:
         """Waits until these nodes are Ready and reachable, as the first of them sees it."""
         commands = self.on(names[0])
 
@@ -130,7 +130,7 @@ class Hosts(Daemons):
         commands.until(lambda: well() >= set(names), f"{', '.join(names)} are well", timeout=timeout)
 
     def log(self, name: str) -> str:
-        """What all daemons of this host have written."""
+        """Returns the log of this host's daemon, across restarts."""
         return self.nodes[name].log.read_text()
 
     def _wait_for(self, name: str) -> None:

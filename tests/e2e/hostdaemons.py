@@ -5,7 +5,7 @@ from tests.e2e.labs import Commands
 
 
 def restart_daemon(lab: Commands, node: str, *flags: str) -> None:
-    """Has the daemon of a lab's host start anew, with more flags."""
+    """Restarts the daemon of a lab's host with additional flags."""
     directory = lab.directory / node
     plan = hostinit.Plan.load(directory)
     (daemon,) = (service for service in plan.services if service.name == "daemon")

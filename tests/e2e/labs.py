@@ -64,7 +64,7 @@ class Commands:
         errors: bool = False,
         timeout: float = COMMAND_TIMEOUT_SECONDS,
     ) -> str:
-        """What the command wrote: to standard output, or with `fails` or `errors` all that it said."""
+        """Runs a command and returns its stdout, followed by its stderr with `fails` or `errors`."""
         host = self.host if not node else f"unix://{self.directory / node / 'swarmlet.sock'}"
         environment = {**os.environ, "SWARMLET_LAB_DIR": str(self.directory), "SWARMLET_HOST": host}
         # `running_lab` has chosen the root, which may be none.
@@ -86,23 +86,23 @@ class Commands:
         return self.swarmlet("lab", *words, fails=fails)
 
     def shell(self, node: str, script: str) -> str:
-        """What a script prints on a host of the lab."""
+        """Runs a shell script on a host of the lab, and returns its output."""
         return self.lab("exec", node, "--", "sh", "-c", script).strip()
 
     def binary(self, *words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-        """For commands whose input or output is not text. They may fail."""
+        """Runs a command with binary input and output, without checking its exit status."""
         command = [sys.executable, "-m", "swarmlet", "-H", self.host, *words]
         return subprocess.run(command, input=stdin, capture_output=True, timeout=120, check=False)
 
     def kill_daemon(self, node: str, number: int = signal.SIGKILL) -> None:
-        """Signals the daemon alone, and returns when its last thread has ended: the node's tasks go on."""
+        """Signals the daemon and waits until its last thread has ended. The node's tasks keep running."""
         for pid in cluster.Lab.load(self.directory).daemon_pids(node):
             with suppress(ProcessLookupError), os.fdopen(syscalls.pidfd_open(pid)) as process:
                 os.kill(pid, number)
                 assert wait([process], COMMAND_TIMEOUT_SECONDS), f"the daemon of {node} does not end"
 
     def channel(self, node: str) -> grpc.Channel:
-        """For generated stubs: asks without a command's start, which costs more than all else."""
+        """Returns a gRPC channel to the node's daemon, which is much faster than starting a command."""
         return cast(grpc.Channel, BlockingChannel(self.directory / node / "swarmlet.sock"))
 
     def rows(self, *words: str, node: str = "") -> list[dict[str, Any]]:
@@ -122,7 +122,7 @@ class Commands:
     def use_live_manager(self) -> None:
         self.host = self.lab("env").strip().removeprefix("export SWARMLET_HOST=")
 
-    def mend(self) -> None:
+    def recover_nodes(self) -> None:
         """Starts, resumes and reconnects all nodes that need it."""
         ways = {"killed": "start", "paused": "resume", "cut": "heal"}
         for name, node in self.status().items():
@@ -146,7 +146,7 @@ class Commands:
         )
 
     def tasks(self, service: str, *, running: bool = True) -> list[dict[str, Any]]:
-        """The service's tasks as `service ps` shows them; with `running` those that do and should."""
+        """Returns the rows of `service ps`; with `running`, only tasks that run and should run."""
         rows = self.rows("service", "ps", "--no-trunc", service)
         if not running:
             return rows
@@ -160,7 +160,7 @@ class Commands:
         return next(str(row["Replicas"]) for row in self.rows("service", "ls") if row["Name"] == service)
 
     def create(self, name: str, *words: str, replicas: int = 1) -> None:
-        """A service that heals at once and is not watched for long after its start."""
+        """Creates a service with no restart delay, and a short update monitor and grace period."""
         self.swarmlet(
             # The images of tests are in no registry.
             *("service", "create", "--no-resolve-image", "--name", name, "--replicas", str(replicas)),
@@ -170,11 +170,10 @@ class Commands:
 
     @staticmethod
     def until(response: Callable[[], T], what: str, *, timeout: float = 45.0) -> T:
-        """The first answer that is true: what only other processes know announces itself by no event here.
+        """Polls `response` and returns its first truthy result. Fails after `timeout`, naming `what`.
 
-        Use it instead of asking again, which may have another answer a moment later.
-        Two thirds of the time are left to those that are waited for: they need it on a busy machine.
-        A daemon that cannot answer yet, because its manager has no leader for instance, is asked again.
+        Use that result instead of querying again, since the state may change. It sleeps about two thirds of
+        the time, to leave CPU to the daemons. An unavailable daemon or a missing leader is retried.
         """
         deadline = time.monotonic() + timeout
         while True:
@@ -285,7 +284,7 @@ class Daemons:
         flags: Sequence[str] = (),
         build: Path | None = None,
     ) -> subprocess.Popen[str]:
-        """Starts one: with `state_of` on the state directory of another, with `build` from its packages."""
+        """Starts a daemon. `state_of` selects another node's state directory, and `build` other code."""
         node = self.nodes[name]
         node.directory.mkdir(exist_ok=True)
         words = [*cluster.daemon_command(node, "process"), *flags]
@@ -318,7 +317,7 @@ class Daemons:
         return {} if build is None else {"PYTHONPATH": str(build)}
 
     def ready(self, name: str, *, flags: Sequence[str] = (), build: Path | None = None) -> Commands:
-        """Starts one and waits until its socket answers."""
+        """Starts a daemon, waits until its socket responds, and returns its command line."""
         process = self.start(name, flags=flags, build=build)
         commands = Commands(self.directory, host=self.nodes[name].host)
         commands.until(
@@ -344,12 +343,12 @@ class Daemons:
             self.kill(name)
 
     def stop(self, name: str) -> int:
-        """Stops the daemon in order; returns its exit status."""
+        """Stops the daemon with SIGTERM, and returns its exit status."""
         self._by_name[name].terminate()
         return self._by_name[name].wait(COMMAND_TIMEOUT_SECONDS)
 
     def log(self, name: str) -> str:
-        """What the daemon that was killed last had written."""
+        """Returns the stderr of the node's latest daemon, which must have ended."""
         stderr = self._by_name[name].stderr
         assert stderr is not None
         return stderr.read()

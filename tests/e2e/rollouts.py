@@ -20,7 +20,7 @@ UPDATE = ("service", "update", "--no-resolve-image")
 def started(
     commands: Commands, *words: str, node: str = "", **streams: Any
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """`service run`, with its streams left to the test."""
+    """Starts `service run`, yields its process, and kills it afterwards."""
     host = f"unix://{commands.directory / node / 'swarmlet.sock'}" if node else commands.host
     process = subprocess.Popen(
         [*cluster.program(), "service", "run", *words],
@@ -35,7 +35,7 @@ def started(
 
 
 def typed(commands: Commands, *words: str, keys: bytes) -> tuple[bytes, int]:
-    """What `service run -it` shows on a terminal, where the keys are typed once it has said "ready"."""
+    """Runs `service run -it`, types `keys` once it prints "ready", and returns its output and exit status."""
     ours, theirs = pty.openpty()
     shown = b""
     with started(commands, "-it", *words, stdin=theirs, stdout=theirs, stderr=theirs) as process:

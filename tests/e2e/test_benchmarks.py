@@ -1,4 +1,4 @@
-"""The measurements still run: nothing here looks at a time."""
+"""Smoke tests of the benchmarks. No timing is asserted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lab's own commands: making a cluster, hurting it, and leaving nothing behind."""
+"""The `lab` commands: creating a cluster, injecting faults, and cleaning up."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_status_names_what_a_client_needs(shared_lab: Commands) -> None:
         assert shared_lab.swarmlet("--host", node["host"], "node", "ls", "-q")
 
 
-def test_a_daemon_runs_short_commands_for_the_program(
+def test_a_command_run_by_the_daemon_prints_the_same_as_in_the_client(
     shared_lab: Commands, capfd: pytest.CaptureFixture[str]
 ) -> None:
     host = shared_lab.status()["manager2"]["host"]
@@ -57,7 +57,7 @@ FOR_SOME_DAEMONS = {
 """What a daemon imports when somebody first asks for what needs it. Joining needs aiohttp."""
 
 
-def test_daemons_start_and_join_without_what_only_some_need(short_tmp: Path) -> None:
+def test_daemons_start_and_join_without_importing_optional_modules(short_tmp: Path) -> None:
     commands = Commands(short_tmp / "lab")
     size = ("--runtime", "process", "--managers", "2", "--workers", "1")
     subprocess.run(
@@ -133,7 +133,7 @@ def test_a_lab_in_a_directory_of_somebody_elses_files_is_refused(short_tmp: Path
     assert (short_tmp / "notes.txt").read_text() == "mine"
 
 
-def test_two_labs_beside_each_other(shared_lab: Commands) -> None:
+def test_two_labs_run_at_once_on_different_addresses(shared_lab: Commands) -> None:
     with running_lab("--managers", "1", "--workers", "1") as other:
         nodes = other.status()
 
@@ -173,7 +173,7 @@ def test_down_clears_what_a_killed_up_left(short_tmp: Path, moment: str) -> None
     assert not commands.directory.exists()
 
 
-def test_down_works_by_markers_when_the_files_are_gone(short_tmp: Path) -> None:
+def test_down_removes_a_lab_whose_layout_file_is_missing(short_tmp: Path) -> None:
     commands = Commands(short_tmp / "lab")
     commands.lab("up", "--runtime", "process", "--managers", "1")
     (commands.directory / "lab.json").unlink()
@@ -237,7 +237,7 @@ def test_cutting_without_root_says_that_it_needs_it(shared_lab: Commands) -> Non
     assert "root" in shared_lab.lab("cut", "manager1", fails=True)
 
 
-def test_power_loss_takes_the_tasks_along(lab: Commands) -> None:
+def test_power_loss_also_kills_the_nodes_tasks(lab: Commands) -> None:
     lab.create("lost", replicas=3)
     victim = next(name for name in lab.status() if name != lab.leader())
     node = layout.load(lab.directory).node(victim)

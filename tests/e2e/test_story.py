@@ -10,8 +10,8 @@ from tests.e2e.labs import web_command
 pytestmark = pytest.mark.timeout(300)
 
 
-async def test_a_service_answers_through_an_update_and_recovers_from_a_lost_leader(lost_lab):
-    lab = lost_lab
+async def test_a_service_answers_through_an_update_and_recovers_from_a_lost_leader(disposable_lab):
+    lab = disposable_lab
     lab.create("web", "--publish", "18070:8000", *web_command(8000), replicas=3)
     urls = {name: f"http://{node['address']}:18070/" for name, node in lab.status().items()}
     before = {task["ID"] for task in lab.tasks("web")}

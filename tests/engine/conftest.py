@@ -36,7 +36,7 @@ def private_engine() -> Iterator[PrivateEngine]:
 
 @pytest.fixture(scope="package")
 def engine_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Where an engine answers that has the test image."""
+    """The URL of a running engine that has the test image."""
     if not default_engine_answers():
         engine: PrivateEngine = request.getfixturevalue("private_engine")
         yield engine.url
@@ -53,7 +53,7 @@ def engine_url(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture
 async def runtime(engine_url: str) -> AsyncIterator[DockerRuntime]:
-    """Of a node of its own, of which no container is left."""
+    """A Docker runtime with a unique owner. Its containers are removed afterwards."""
     runtime = DockerRuntime(engine_url, owner=f"test{uuid.uuid4().hex[:12]}", hostname="host1")
     yield runtime
     for task_id in await runtime.leftovers():

@@ -1,4 +1,4 @@
-"""A Docker Engine of one's own, and an image without a registry. For tests and benchmarks; needs root."""
+"""A private Docker Engine, and an image without a registry. For tests and benchmarks; needs root."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEFAULT_SOCKET = Path("/var/run/docker.sock")
 _UNANSWERED = socket.socket()
 _UNANSWERED.bind(("127.0.0.1", 0))
 REGISTRY = f"127.0.0.1:{_UNANSWERED.getsockname()[1]}"
-"""Nothing listens at this port of ours. A tag is always asked for: so no registry of others is."""
+"""A reserved local port that refuses connections. Tags are always pulled, and must reach no real registry."""
 IMAGE = f"{REGISTRY}/swarmlet-test:1"
 REMAPPED_ROOT = 231072
 _WITH_RANGES = 'mount --bind "$0" /etc/subuid && mount --bind "$0" /etc/subgid && exec "$@"'
@@ -51,7 +51,7 @@ FREE_SUBNET = "10.214.77.0/24"
 
 
 class EngineMissing(Exception):
-    """Why no engine can be had here."""
+    """An engine, or another program that a test needs, is unavailable. The message says why."""
 
 
 class PrivateEngine:
@@ -67,10 +67,10 @@ class PrivateEngine:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, *, live_restore: bool = False, remaps_users: bool = False) -> None:
-        """Returns when it answers. Raises EngineMissing with the end of its log when it does not.
+        """Starts dockerd and waits until it responds. Raises EngineMissing with the end of its log otherwise.
 
-        With `live_restore` this start takes up what still runs, instead of ending it. With `remaps_users`
-        root of a container is `REMAPPED_ROOT` here, and the engine has other images.
+        With `live_restore` it adopts running containers instead of ending them. With `remaps_users` a
+        container's root is `REMAPPED_ROOT` on the host, and the engine has a separate image store.
         """
         _ip("link", "add", self._bridge, "type", "bridge", may_fail=True)
         _ip("addr", "replace", self._subnet, "dev", self._bridge)
@@ -120,7 +120,7 @@ class PrivateEngine:
         (self.directory / "daemon.json").write_text(json.dumps(config))
 
     def _end_live_restore(self, config: dict[str, object]) -> None:
-        """An engine that goes on with it refuses to be in a swarm, which later tests ask of it."""
+        """Turns live restore off, since it prevents swarm mode, which later tests need."""
         assert self._process is not None
         self._configure(config | {"live-restore": False})
         with contextlib.closing(docker.APIClient(base_url=self.url, version="auto")) as client:
@@ -131,7 +131,7 @@ class PrivateEngine:
             assert not client.info()["LiveRestoreEnabled"]
 
     def kill(self) -> None:
-        """kill -9, of its containerd too: its containers go on until it is started again."""
+        """Kills dockerd and its containerd. Containers keep running until the next start."""
         assert self._process is not None
         self._process.kill()
         self._process.wait()
@@ -163,14 +163,14 @@ class PrivateEngine:
                 (root / self._cgroup_parent).rmdir()
 
     def _end_shims(self) -> None:
-        """Where the engine did not come up again, nobody else ends what its containers ran under."""
+        """Kills the containerd shims, which remain if a killed engine was not restarted."""
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
                 if f"\0-address\0{self.directory}/" in (process / "cmdline").read_text(errors="replace"):
                     os.kill(int(process.name), signal.SIGKILL)
 
     def _end_containerd(self, signal_number: int) -> None:
-        """dockerd leaves its containerd behind when it is killed, and its next start trips over the files."""
+        """Ends containerd and removes its pid file and sockets, which would break dockerd's next start."""
         directory = self.directory / "exec" / "containerd"
         with contextlib.suppress(FileNotFoundError, ValueError, ProcessLookupError):
             pid = int((directory / "containerd.pid").read_text())
@@ -217,7 +217,7 @@ def make_image(url: str, name: str = IMAGE) -> str:
 
 
 def root_file_system() -> bytes:
-    """The tar of one with busybox. Raises EngineMissing without busybox."""
+    """Returns a tar of a root file system with busybox. Raises EngineMissing without busybox."""
     busybox = shutil.which("busybox")
     if busybox is None:
         raise EngineMissing("no test image: busybox is not installed (Debian's busybox-static)")

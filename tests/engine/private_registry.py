@@ -40,7 +40,7 @@ class Registry:
         self.users.write_text(f"{USER}:{_HASHED}\n{user}:{_HASHED}\n")
 
     def push(self, label: str = "", *, change: str = "", base: str = IMAGE) -> None:
-        """Another image under the same name, of which the engine keeps nothing."""
+        """Pushes a new image under the same tag, and removes it from the local engine."""
         made = self.engine.create_container(base, "true")["Id"]
         repository, _, tag = self.image.rpartition(":")
         self.engine.commit(made, repository, tag, changes=change or f"LABEL which={label}")

@@ -137,7 +137,7 @@ async def test_container_restarted_by_hand_does_not_run_on_beside_its_replacemen
     await eventually(node.only(second))
 
 
-async def test_container_of_a_task_whose_turn_has_not_come_is_not_started_by_hand(
+async def test_container_started_by_hand_is_stopped_if_its_desired_state_is_ready(
     node: Node, client: docker.APIClient
 ) -> None:
     first, second = node.task(), node.task()

@@ -89,7 +89,7 @@ def inspected(client: docker.APIClient, controller: DockerController) -> dict[st
     return found
 
 
-async def test_container_is_what_the_flags_of_its_service_say(
+async def test_service_flags_take_effect_in_the_container(
     command_line: FakeDaemon, runtime: DockerRuntime, client: docker.APIClient, tmp_path: Path
 ) -> None:
     (tmp_path / "env").write_text("# comment\nFROM_FILE=yes\n")
@@ -136,7 +136,7 @@ async def test_container_is_what_the_flags_of_its_service_say(
     client.remove_volume(f"{volume}-3")
 
 
-async def test_container_has_the_power_that_its_service_was_given(
+async def test_device_security_tty_and_swap_flags_take_effect_in_the_container(
     command_line: FakeDaemon, runtime: DockerRuntime, client: docker.APIClient
 ) -> None:
     look = "ls /dev/nothing; cat /proc/self/status; test -t 1 && echo terminal"
@@ -169,7 +169,7 @@ async def test_container_has_the_power_that_its_service_was_given(
     assert (host["MaskedPaths"], host["ReadonlyPaths"]) == ([], [])
 
 
-async def test_privileged_container_is_one_to_the_engine(
+async def test_privileged_flag_reaches_the_engine(
     command_line: FakeDaemon, runtime: DockerRuntime, client: docker.APIClient
 ) -> None:
     controller = runtime.controller(
@@ -182,7 +182,9 @@ async def test_privileged_container_is_one_to_the_engine(
     assert inspected(client, controller)["HostConfig"]["Privileged"] is True
 
 
-async def test_gpu_that_no_driver_finds_is_said(command_line: FakeDaemon, runtime: DockerRuntime) -> None:
+async def test_gpus_flag_without_a_driver_fails_the_task_with_the_reason(
+    command_line: FakeDaemon, runtime: DockerRuntime
+) -> None:
     controller = runtime.controller(
         task_of(command_line, "--gpus", "all", IMAGE, "true"), RESOURCES, no_progress
     )

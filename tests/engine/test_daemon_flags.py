@@ -70,7 +70,7 @@ def answers(url: str, root_pem: str = "", **headers: str) -> bool:
         return False
 
 
-def test_no_flag_is_left_out() -> None:
+def test_the_tested_flags_are_all_flags_of_the_daemon() -> None:
     assert {max(flag.opts, key=len) for flag in daemon.params} - {"--help"} == {*FLAGS}
 
 

@@ -1,4 +1,4 @@
-"""Commands in containers, what these use, and what the engine keeps."""
+"""Exec and attach in containers, their resource usage, and pruning."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def said(execution: Execution) -> dict[int, bytes]:
     return written
 
 
-async def test_command_has_its_streams_apart_and_its_exit_code(daemon: Daemon) -> None:
+async def test_command_returns_separate_streams_and_its_exit_code(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("sleep", "60"))
 
     execution = await controller.execute(
@@ -79,7 +79,7 @@ async def test_detached_command_runs_by_itself(daemon: Daemon) -> None:
         await controller.execute_detached(pb.ExecSpec(command=["true"]))
 
 
-async def test_whoever_attaches_reads_the_containers_own_program_and_its_exit_code(daemon: Daemon) -> None:
+async def test_attach_gives_the_streams_and_exit_code_of_the_main_process(daemon: Daemon) -> None:
     task = make_task("sh", "-c", "read line; echo got $line; exit 5", open_stdin=True)
     controller = await started(daemon(), task)
 

@@ -102,7 +102,7 @@ async def test_a_preparation_that_was_cut_short_is_completed_by_the_next_daemon(
     await again.remove()
 
 
-async def test_a_name_that_another_network_has_is_no_obstacle(
+async def test_a_network_gets_a_suffix_if_its_name_is_taken_on_the_engine(
     daemon: Daemon, client: docker.APIClient
 ) -> None:
     theirs = client.create_network("net-taken")["Id"]
@@ -115,7 +115,7 @@ async def test_a_name_that_another_network_has_is_no_obstacle(
         client.remove_network(theirs)
 
 
-async def test_a_subnet_is_taken_over_from_a_network_that_only_ended_tasks_remember(
+async def test_a_subnet_is_reused_if_only_ended_tasks_are_on_its_old_network(
     daemon: Daemon, client: docker.APIClient
 ) -> None:
     runtime = daemon()
@@ -140,7 +140,7 @@ async def test_a_node_without_overlays_rejects_tasks_on_them_and_says_why(daemon
         await prepared(runtime, on(make_task(*SLEEPER), overlay))
 
 
-async def test_the_ingress_network_is_nothing_to_a_node_without_overlays(
+async def test_a_node_without_overlays_ignores_a_tasks_ingress_attachment(
     daemon: Daemon, client: docker.APIClient
 ) -> None:
     runtime = daemon()

@@ -32,7 +32,7 @@ async def test_engine_describes_the_node(daemon: Daemon) -> None:
     assert any(plugin.type == "Network" for plugin in description.engine.plugins)
 
 
-async def test_engine_that_is_not_there_is_told_in_dockers_words() -> None:
+async def test_missing_engine_is_reported_with_dockers_message() -> None:
     runtime = DockerRuntime("unix:///nowhere/docker.sock", owner="o", hostname="h")
 
     with pytest.raises(
@@ -166,7 +166,7 @@ async def test_container_removed_by_somebody_else_fails_the_task(
     await controller.remove()
 
 
-async def test_successor_adopts_the_running_container(daemon: Daemon) -> None:
+async def test_restarted_daemon_adopts_the_running_container(daemon: Daemon) -> None:
     task = make_task("sleep", "600")
     first = daemon()
     before = status_of(await started(first, task))
@@ -181,7 +181,9 @@ async def test_successor_adopts_the_running_container(daemon: Daemon) -> None:
         await waiting
 
 
-async def test_successor_learns_how_a_task_ended_meanwhile(daemon: Daemon, client: docker.APIClient) -> None:
+async def test_restarted_daemon_learns_how_a_task_ended_meanwhile(
+    daemon: Daemon, client: docker.APIClient
+) -> None:
     task = make_task("sleep", "600")
     first = daemon()
     container_id = status_of(await started(first, task)).container_id
@@ -223,7 +225,7 @@ async def test_leftovers_of_another_owner_are_not_ours(daemon: Daemon, engine_ur
     await stranger.close()
 
 
-async def test_start_that_is_given_up_midway_is_stopped_all_the_same(
+async def test_terminate_stops_a_container_whose_start_was_cancelled(
     daemon: Daemon, client: docker.APIClient
 ) -> None:
     controller = await prepared(daemon(), make_task("sleep", "600"))
@@ -386,7 +388,7 @@ async def test_logs_of_a_terminal_come_as_one_stream(daemon: Daemon) -> None:
     ]
 
 
-async def test_following_can_be_given_up_while_nothing_is_written(daemon: Daemon) -> None:
+async def test_following_an_idle_log_can_be_cancelled(daemon: Daemon) -> None:
     controller = await started(daemon(), make_task("sleep", "600"))
 
     async def follow() -> None:

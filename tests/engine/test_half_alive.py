@@ -142,7 +142,7 @@ async def test_a_disk_that_is_read_only_for_the_daemon_alone_has_no_fault(runtim
     assert not any("write-check" in volume["Name"] for volume in volumes)
 
 
-async def test_an_engine_that_has_stopped_is_away_although_its_socket_accepts(private_engine, small_disk):
+async def test_a_stopped_engine_is_unavailable_although_its_socket_accepts(private_engine, small_disk):
     runtime = DockerRuntime(private_engine.url, owner="test", hostname="host1")
     await runtime.ready()
     lost = asyncio.Event()
@@ -175,7 +175,7 @@ async def ended_after_writing(runtime, mib: int) -> str:
     return status_of(controller).container_id
 
 
-async def test_ended_tasks_give_up_a_full_disk_largest_first_and_keep_their_volumes(runtime):
+async def test_a_full_disk_removes_the_largest_ended_containers_but_no_volumes(runtime):
     async def containers():
         return {entry["Id"] for entry in await runtime.engine.containers()}
 

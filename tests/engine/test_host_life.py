@@ -143,7 +143,7 @@ def test_a_task_says_that_it_ran_out_of_memory_or_what_its_health_check_said(lab
     assert "task: unhealthy: no route to database" in lab.until(lambda: lab.errors("sick"), "an error")
 
 
-def test_status_reports_a_killed_child_of_a_task_that_goes_on(lab: Commands) -> None:
+def test_status_reports_a_killed_child_of_a_task_that_keeps_running(lab: Commands) -> None:
     script = """busybox awk 'BEGIN {s = "x"; while (1) s = s s}'; exec sleep 600"""
     flags = ("--limit-memory", "16m", "--memory-swap", "0", "--stop-grace-period", "1ms")
     lab.create("parent", *flags, IMAGE, "sh", "-c", script)
@@ -153,7 +153,7 @@ def test_status_reports_a_killed_child_of_a_task_that_goes_on(lab: Commands) -> 
     assert not lab.errors("parent")
 
 
-def test_logs_go_on_after_a_prune_and_scaling_to_zero_waits(lab: Commands) -> None:
+def test_logs_continue_after_a_prune_and_scaling_to_zero_waits(lab: Commands) -> None:
     script = 'trap "sleep 3; exit 0" TERM; echo ready; sleep 3600 & wait'
     lab.create("slow", "--stop-grace-period", "30s", IMAGE, "sh", "-c", script)
     lab.swarmlet("service", "update", "--force", "slow")

@@ -1,4 +1,4 @@
-"""A lab whose nodes share an engine: each hurts its own containers only."""
+"""In a lab whose nodes share an engine, a node's fault affects only its own containers."""
 
 from __future__ import annotations
 

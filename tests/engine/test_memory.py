@@ -1,4 +1,4 @@
-"""What the real kernel knows of the memory of tasks: their sizes, and whom it would kill first."""
+"""The memory usage and OOM scores of tasks, on the real kernel."""
 
 from __future__ import annotations
 

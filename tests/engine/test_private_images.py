@@ -26,7 +26,7 @@ networks:
 """
 
 
-def test_the_image_that_was_meant_is_the_one_that_runs(engine_url, tmp_path, monkeypatch):
+def test_a_stack_runs_the_right_private_image_as_logins_and_tags_change(engine_url, tmp_path, monkeypatch):
     monkeypatch.setenv("DOCKER_HOST", engine_url)
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "manager"))
     with (

@@ -90,7 +90,7 @@ async def test_without_the_flag_nodes_are_denied_and_every_message_names_it(
         await runtime.controller(task, RESOURCES, no_progress).prepare()
 
 
-async def test_tag_is_asked_for_each_time_and_taken_as_it_is_here_when_nobody_answers(
+async def test_tag_is_pulled_for_each_task_and_the_local_image_is_the_fallback(
     registry: Registry, runtime: DockerRuntime
 ) -> None:
     registry.push("first")

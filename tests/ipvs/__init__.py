@@ -1,1 +1,1 @@
-"""What needs IPVS in the kernel: run in Debian's stock kernel under QEMU, on top of this machine's files."""
+"""Tests that need IPVS. They run in Debian's stock kernel under QEMU, on top of this machine's files."""

@@ -24,11 +24,11 @@ SILENCE_TIMEOUT_SECONDS = 1800.0
 TEST_TIMEOUT_SECONDS = 600
 _POLL_SECONDS = 0.2
 
-_kernel = pytest.StashKey["Inside"]()
+_kernel = pytest.StashKey["GuestRun"]()
 
 
-class Inside:
-    """The tests as they run in the other kernel."""
+class GuestRun:
+    """A pytest run of the selected tests in the QEMU guest."""
 
     def __init__(self, items: list[str], root: Path) -> None:
         self._kernel = Kernel()
@@ -45,7 +45,7 @@ class Inside:
         self._kernel.start(command, directory=root, **environment)
 
     def outcome(self, item: str) -> tuple[str, str]:
-        """Passed, failed or skipped, and the text that goes with it; waits for it."""
+        """Waits for a test's result. Returns "passed", "failed" or "skipped", and the report's text."""
         deadline, seen = time.monotonic() + SILENCE_TIMEOUT_SECONDS, 0
         while True:
             running = self._kernel.running
@@ -66,17 +66,17 @@ class Inside:
         self._kernel.stop()
 
 
-class FailedInside(Exception):
-    """With the text of the failure."""
+class FailedInGuest(Exception):
+    """A test failed in the guest. The message is its report."""
 
 
-class TestInside(pytest.Item):
-    """One test that runs in the other kernel."""
+class GuestItem(pytest.Item):
+    """A pytest item that reports the result of one test in the guest."""
 
     __test__ = False
 
     def __init__(self, *, inside: str, **of_item: Any) -> None:
-        """`inside`: its id there."""
+        """`inside` is the test's node id in the guest."""
         # As if all were in one file: tests that run side by side, file by file, need one kernel then.
         directory, _, name = inside.rpartition("/")
         super().__init__(nodeid=f"{directory}::{name}", **of_item)
@@ -91,21 +91,21 @@ class TestInside(pytest.Item):
             chosen = [
                 item.inside
                 for item in self.session.items
-                if isinstance(item, TestInside) and not item.get_closest_marker("skip")
+                if isinstance(item, GuestItem) and not item.get_closest_marker("skip")
             ]
-            stash[_kernel] = Inside(chosen, self.config.rootpath)
+            stash[_kernel] = GuestRun(chosen, self.config.rootpath)
             self.config.add_cleanup(stash[_kernel].stop)
         outcome, text = stash[_kernel].outcome(self.inside)
         if outcome == "skipped":
             pytest.skip(text)
         if outcome == "failed":
-            raise FailedInside(text)
+            raise FailedInGuest(text)
 
     def reportinfo(self) -> tuple[Path, int, str]:
         return self.path, 0, self.name
 
     def repr_failure(self, excinfo: pytest.ExceptionInfo[BaseException], style: object = None) -> str:
-        return str(excinfo.value) if excinfo.errisinstance(FailedInside) else str(excinfo.getrepr())
+        return str(excinfo.value) if excinfo.errisinstance(FailedInGuest) else str(excinfo.getrepr())
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -120,7 +120,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     here = Path(__file__).parent
     for number, item in enumerate(items):
         if item.path.parent == here and item.parent is not None:
-            items[number] = TestInside.from_parent(item.parent, name=item.name, inside=item.nodeid)
+            items[number] = GuestItem.from_parent(item.parent, name=item.name, inside=item.nodeid)
             # The kernel has its own timeouts.
             items[number].add_marker(pytest.mark.timeout(0))
             if item.get_closest_marker("ipvs"):

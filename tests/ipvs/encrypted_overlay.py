@@ -21,7 +21,7 @@ ESP = 50
 
 
 def generation(number: int) -> EncryptionKeys:
-    """As the cluster has them one after the other."""
+    """Returns the key ring with key `number` as the primary, plus the previous and the next key."""
     return EncryptionKeys(
         number, {clock: SECRETS[clock] for clock in (number - 1, number, number + 1) if clock}
     )
@@ -29,19 +29,19 @@ def generation(number: int) -> EncryptionKeys:
 
 @dataclass
 class Wire:
-    """What host one sends and receives on the underlay."""
+    """A packet capture on the underlay interface of host one."""
 
     listening: socket.socket
     frames: list[bytes] = field(default_factory=list)
 
     def read(self) -> list[bytes]:
-        """IPv4 packets so far."""
+        """Returns the IPv4 packets captured so far."""
         self.listening.setblocking(False)
         while True:
             try:
                 frame = self.listening.recv(65536)
             except BlockingIOError:
-                return [each[14:] for each in self.frames if each[12:14] == b"\x08\x00"]
+                return [captured[14:] for captured in self.frames if captured[12:14] == b"\x08\x00"]
             self.frames.append(frame)
 
     def protocols(self) -> set[int]:
@@ -52,6 +52,8 @@ class Wire:
 
 
 class Encrypted:
+    """An encrypted overlay between two hosts, with one container on each."""
+
     def __init__(self, made: Cluster) -> None:
         self.made = made
         self.ends: Mapping[str, Host] = {}
@@ -67,13 +69,15 @@ class Encrypted:
     async def start(self, keys: EncryptionKeys | None) -> None:
         for name in ("one", "two"):
             await self.sync(name, keys)
-        self.ends = {each.node: await self.made.nodes[each.node].start(each) for each in (A, B)}
+        self.ends = {
+            container.node: await self.made.nodes[container.node].start(container) for container in (A, B)
+        }
 
     def pings(self) -> bool:
         return Client(self.ends["one"]).pings(B.address) and Client(self.ends["two"]).pings(A.address)
 
-    def sing(self) -> None:
-        """Both containers send the other what must not be seen."""
+    def send_canary(self) -> None:
+        """Sends CANARY over UDP from each container to the other."""
 
         def send(to: str) -> None:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
@@ -87,12 +91,12 @@ class Encrypted:
         return self.made.nodes[name]
 
     def on(self, name: str, *words: str) -> str:
-        """A command in the host's namespace."""
+        """Runs `ip` in the host's namespace, and returns its output."""
         command = ["ip", "-n", self.node(name).host.namespace.path.name, *words]
         return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
     def firewall(self, *words: str) -> str:
-        """On host one."""
+        """Runs a firewall command on host one, and returns its output."""
         return self.node("one").host.run(lambda: subprocess.check_output(words, text=True))
 
     @contextmanager

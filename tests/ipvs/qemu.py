@@ -87,7 +87,7 @@ class Kernel:
         return bool(self._processes) and self._processes[-1].poll() is None
 
     def said(self, characters_max: int = 4000) -> str:
-        """The end of what it printed."""
+        """Returns the end of the logs of QEMU, the kernel and the console."""
         texts = []
         for name in ("qemu.log", "kernel.log", "console.log"):
             with suppress(FileNotFoundError):
@@ -95,7 +95,7 @@ class Kernel:
         return "\n".join(texts)[-characters_max:]
 
     def stop(self) -> None:
-        """Ends it and removes what it wrote."""
+        """Kills the virtual machine and removes its output directory."""
         while self._processes:
             process = self._processes.pop()
             process.kill()

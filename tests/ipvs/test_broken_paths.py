@@ -4,14 +4,14 @@ from functools import partial
 
 import pytest
 
-from tests.network.path_lab import NODES, VXLAN, running_paths
+from tests.network.path_lab import NODES, VXLAN, running_path_lab
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    with running_paths(tmp_path_factory.mktemp("paths")) as lab:
+    with running_path_lab(tmp_path_factory.mktemp("paths")) as lab:
         assert "ipvs" in lab.swarmlet("node", "inspect", "--pretty", NODES[0]).lower()
         yield lab
 

@@ -64,10 +64,10 @@ async def test_this_kernel_can_encrypt() -> None:
     assert await can_encrypt() == ""
 
 
-async def test_nobody_on_the_way_sees_what_containers_say(pair: Encrypted) -> None:
+async def test_container_traffic_is_only_esp_on_the_underlay(pair: Encrypted) -> None:
     with pair.wire() as wire:
         assert pair.pings()
-        pair.sing()
+        pair.send_canary()
         _fill_the_mtu(pair)
 
         assert wire.protocols() == {ESP}
@@ -91,13 +91,13 @@ async def test_nobody_on_the_way_sees_what_containers_say(pair: Encrypted) -> No
     )
 
 
-async def test_without_keys_or_policies_there_is_silence_until_they_are_back(pair: Encrypted) -> None:
+async def test_no_plaintext_is_sent_while_keys_or_policies_are_missing(pair: Encrypted) -> None:
     for name in ("one", "two"):
         pair.on(name, "xfrm", "state", "flush")
         pair.node(name).restart()
         await pair.sync(name, None)
     with pair.wire() as wire:
-        pair.sing()
+        pair.send_canary()
         assert not wire.has_canary()
         assert UDP not in wire.protocols()
     for name in ("one", "two"):
@@ -106,7 +106,7 @@ async def test_without_keys_or_policies_there_is_silence_until_they_are_back(pai
 
     pair.on("one", "xfrm", "state", "flush")
     with pair.wire() as wire:
-        pair.sing()
+        pair.send_canary()
         assert not wire.has_canary()
 
     assert await pair.sync("one", generation(1)) == Repairs(drift={"xfrm_state": 3})
@@ -114,7 +114,7 @@ async def test_without_keys_or_policies_there_is_silence_until_they_are_back(pai
     for name in ("one", "two"):
         pair.on(name, "xfrm", "policy", "flush")
     with pair.wire() as wire:
-        pair.sing()
+        pair.send_canary()
         assert not wire.has_canary()
     for name in ("one", "two"):
         assert await pair.sync(name, generation(1)) == Repairs(drift={"xfrm_policy": 2})
@@ -127,7 +127,7 @@ async def test_without_keys_or_policies_there_is_silence_until_they_are_back(pai
     assert await pair.sync("one", generation(1)) == Repairs()
 
 
-async def test_nothing_is_taken_in_that_was_not_encrypted(pair: Encrypted) -> None:
+async def test_unencrypted_incoming_packets_are_dropped(pair: Encrypted) -> None:
     mac = bytes.fromhex(B.mac.replace(":", ""))
 
     def receive() -> socket.socket:
@@ -174,7 +174,7 @@ def to_port(opening):
     return ["--dport", opening["port"].replace("-", ":")] if "port" in opening else []
 
 
-async def test_rotation_loses_nothing_whoever_hears_of_it_first(pair: Encrypted) -> None:
+async def test_key_rotation_loses_no_packet_whichever_node_rotates_first(pair: Encrypted) -> None:
     lost: list[int] = []
     stop = threading.Event()
     stream = threading.Thread(target=lambda: pair.ends["one"].run(lambda: _count_lost(stop, lost)))

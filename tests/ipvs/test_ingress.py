@@ -26,36 +26,36 @@ from tests.network.ingress.ingress_contract import (
     own_mesh,
     pytestmark,
     test_a_client_that_reuses_the_port_of_an_unanswered_attempt_reaches_another_task,
-    test_a_connection_that_was_given_up_is_reset_even_if_its_task_has_returned,
     test_a_flow_of_datagrams_from_before_the_port_was_published_reaches_it,
     test_a_flow_of_datagrams_leaves_a_task_that_drains,
     test_a_flow_of_datagrams_that_was_refused_reaches_the_first_task,
+    test_a_loopback_port_is_unreachable_through_the_ingress_link_address,
     test_a_node_reaches_its_ports_though_it_rejects_link_local_addresses,
     test_a_node_reaches_ports_by_its_own_addresses_and_by_loopback,
     test_a_port_is_reached_on_every_node_and_the_server_sees_that_node,
     test_a_port_on_one_address_is_published_there_alone,
-    test_a_port_that_is_published_no_more_is_the_hosts_again,
+    test_a_ports_traffic_is_counted_whichever_task_serves_it,
     test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones,
+    test_an_abandoned_connection_is_reset_even_if_its_task_has_returned,
+    test_an_unpublished_port_is_released_to_the_host,
     test_connections_go_to_every_task_in_turn,
     test_connections_to_a_task_that_is_gone_are_reset,
     test_containers_and_the_tasks_themselves_reach_ports,
     test_large_answers_fit_the_smaller_packets_of_the_ingress_network,
     test_one_port_may_preserve_the_source_and_another_not,
     test_one_port_of_a_client_reaches_the_same_task_through_two_nodes,
+    test_rules_in_the_docker_user_chain_apply_to_published_ports,
     test_sctp_is_published,
     test_segments_fit_the_link_to_the_host_on_a_network_with_jumbo_frames,
-    test_the_ingress_namespace_leads_tasks_nowhere,
+    test_tasks_cannot_reach_the_host_through_the_ingress_namespace,
     test_the_server_sees_the_client_itself_where_the_port_asks_for_it,
-    test_the_way_to_a_port_of_one_address_is_no_way_around_it,
     test_udp_is_published,
-    test_what_goes_through_a_port_is_counted_whichever_task_serves_it,
-    test_what_the_engines_users_refuse_is_refused_to_published_ports,
     test_without_a_task_callers_are_refused_at_once,
 )
 from tests.network.ingress.upkeep_contract import (
     refuse,
-    test_a_successor_takes_over_what_a_killed_daemon_left,
-    test_the_same_again_changes_nothing,
+    test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one,
+    test_syncing_the_same_state_again_changes_nothing,
 )
 from tests.network.mesh import Mesh
 from tests.network.namespace_hosts import TCP, Client, again, segment
@@ -67,32 +67,32 @@ __all__ = [
     "own_mesh",
     "pytestmark",
     "test_a_client_that_reuses_the_port_of_an_unanswered_attempt_reaches_another_task",
-    "test_a_connection_that_was_given_up_is_reset_even_if_its_task_has_returned",
     "test_a_flow_of_datagrams_from_before_the_port_was_published_reaches_it",
     "test_a_flow_of_datagrams_leaves_a_task_that_drains",
     "test_a_flow_of_datagrams_that_was_refused_reaches_the_first_task",
+    "test_a_loopback_port_is_unreachable_through_the_ingress_link_address",
+    "test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one",
     "test_a_node_reaches_its_ports_though_it_rejects_link_local_addresses",
     "test_a_node_reaches_ports_by_its_own_addresses_and_by_loopback",
     "test_a_port_is_reached_on_every_node_and_the_server_sees_that_node",
     "test_a_port_on_one_address_is_published_there_alone",
-    "test_a_port_that_is_published_no_more_is_the_hosts_again",
-    "test_a_successor_takes_over_what_a_killed_daemon_left",
+    "test_a_ports_traffic_is_counted_whichever_task_serves_it",
     "test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones",
+    "test_an_abandoned_connection_is_reset_even_if_its_task_has_returned",
+    "test_an_unpublished_port_is_released_to_the_host",
     "test_connections_go_to_every_task_in_turn",
     "test_connections_to_a_task_that_is_gone_are_reset",
     "test_containers_and_the_tasks_themselves_reach_ports",
     "test_large_answers_fit_the_smaller_packets_of_the_ingress_network",
     "test_one_port_may_preserve_the_source_and_another_not",
     "test_one_port_of_a_client_reaches_the_same_task_through_two_nodes",
+    "test_rules_in_the_docker_user_chain_apply_to_published_ports",
     "test_sctp_is_published",
     "test_segments_fit_the_link_to_the_host_on_a_network_with_jumbo_frames",
-    "test_the_ingress_namespace_leads_tasks_nowhere",
-    "test_the_same_again_changes_nothing",
+    "test_syncing_the_same_state_again_changes_nothing",
+    "test_tasks_cannot_reach_the_host_through_the_ingress_namespace",
     "test_the_server_sees_the_client_itself_where_the_port_asks_for_it",
-    "test_the_way_to_a_port_of_one_address_is_no_way_around_it",
     "test_udp_is_published",
-    "test_what_goes_through_a_port_is_counted_whichever_task_serves_it",
-    "test_what_the_engines_users_refuse_is_refused_to_published_ports",
     "test_without_a_task_callers_are_refused_at_once",
 ]
 
@@ -164,9 +164,7 @@ async def test_connections_survive_changes_of_other_ports(built: Mesh) -> None:
     ],
     ids=["jump", "service", "source", "sysctl"],
 )
-async def test_what_somebody_else_broke_is_put_right(
-    built: Mesh, damage: Callable[[], None], is_inside: bool
-) -> None:
+async def test_external_damage_is_repaired(built: Mesh, damage: Callable[[], None], is_inside: bool) -> None:
     port = built.port(PORT, "red")
     await built.publish(port)
     node = built.nodes["one"]
@@ -188,7 +186,7 @@ async def test_what_somebody_else_broke_is_put_right(
     assert (await built.publish(port, verify=True))["one"] == 0
 
 
-async def test_who_has_another_back_end_by_now_takes_out_all_of_this_one(built: Mesh) -> None:
+async def test_leaving_the_ipvs_backend_removes_its_services_and_rules(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red"))
     names = built.names("one")
     with closing(Namespace(names.namespace)) as inside:
@@ -222,7 +220,7 @@ async def test_a_node_changes_to_nftables_and_back_and_resets_what_it_took_over(
             again(held)
 
 
-async def test_nothing_of_it_is_left_when_it_is_removed() -> None:
+async def test_removing_the_ingress_leaves_nothing_in_the_kernel() -> None:
     with segment("one") as made:
         host = made.hosts["one"]
         ingress = Ingress(host.namespace.path.name, refuse, backend=IPVS, host=host.namespace.path)

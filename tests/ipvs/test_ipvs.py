@@ -73,7 +73,7 @@ class TestIpvs(BalancerConformance):
         bench.sync(bench.service("two"))
         assert listed(bench) == {MARK: Listed("rr", {TWO: (MASQUERADE, 1)})}
 
-    def test_nothing_of_it_is_left_in_the_kernel(self, bench: Bench) -> None:
+    def test_a_removed_balancer_leaves_nothing_in_the_kernel(self, bench: Bench) -> None:
         bench.sync(bench.service("one"), bench.service(vip=OTHER_VIP))
 
         bench.caller.run(bench.balancer.remove)
@@ -98,7 +98,7 @@ class TestIpvs(BalancerConformance):
         assert bench.caller.run(IpSet(CHAIN, ADDRESSES).present) == {IPv4Address(VIP): MARK}
         assert bench.caller.run(present_routes) == {}
 
-    def test_what_the_kernel_refuses_is_told_and_the_rest_is_done(self, bench: Bench) -> None:
+    def test_a_batch_reports_refused_changes_and_applies_the_rest(self, bench: Bench) -> None:
         add, delete = ipvs_netlink.add_service, ipvs_netlink.delete_service
 
         for commands, refused in (([add(7), delete(8), add(9)], 1), ([delete(7), delete(9), delete(8)], 1)):
@@ -154,7 +154,7 @@ class TestRepair:
             "address", "strange-address", "mark", "pings", "jump", "route", "timeout", "sysctl",
         ],
     )  # fmt: skip
-    async def test_what_somebody_else_broke_is_put_right(
+    async def test_external_damage_is_repaired(
         self, bench: Bench, damage: Callable[[], object], services: int
     ) -> None:
         desired = [bench.service("caller", "one", "two"), bench.service(vip=OTHER_VIP)]

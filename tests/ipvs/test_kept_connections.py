@@ -3,20 +3,23 @@
 import pytest
 
 from tests.network import kept_lab
-from tests.network.kept_lab import NODES, running_kept
+from tests.network.kept_lab import NODES, running_idle_connection_lab
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    with running_kept(tmp_path_factory.mktemp("kept"), has_router=False) as lab, lab.heartbeats("1s"):
+    with (
+        running_idle_connection_lab(tmp_path_factory.mktemp("kept"), has_router=False) as lab,
+        lab.heartbeats("1s"),
+    ):
         assert "ipvs" in lab.swarmlet("node", "inspect", "--pretty", NODES[0]).lower()
         yield lab
 
 
-def test_a_gap_of_20_seconds_costs_the_only_task_no_connection(lab):
-    kept_lab.a_gap_costs_the_only_task_no_connection(lab, seconds=20)
+def test_connections_to_the_only_task_survive_a_partition_of_20_seconds(lab):
+    kept_lab.connections_to_the_only_task_survive_a_partition(lab, seconds=20)
 
 
 @pytest.mark.parametrize("victim", ["follower", "leader"])

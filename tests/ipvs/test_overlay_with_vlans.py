@@ -8,14 +8,14 @@ from __future__ import annotations
 from tests.network.overlay.fixtures import bare, pair
 from tests.network.overlay.overlay_contract import (
     pytestmark,
-    test_a_restarted_daemon_takes_up_what_is_there_and_collects_what_nobody_wants,
-    test_ipv6_goes_the_same_way,
+    test_a_restarted_daemon_adopts_overlays_and_removes_stale_interfaces,
+    test_containers_on_two_hosts_connect_over_ipv6,
 )
 
 __all__ = [
     "bare",
     "pair",
     "pytestmark",
-    "test_a_restarted_daemon_takes_up_what_is_there_and_collects_what_nobody_wants",
-    "test_ipv6_goes_the_same_way",
+    "test_a_restarted_daemon_adopts_overlays_and_removes_stale_interfaces",
+    "test_containers_on_two_hosts_connect_over_ipv6",
 ]

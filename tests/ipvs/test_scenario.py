@@ -161,7 +161,7 @@ async def test_an_encrypted_network_shows_only_esp() -> None:
         pair = Encrypted(made)
         await pair.start(generation(1))
         with pair.wire() as wire:
-            pair.sing()
+            pair.send_canary()
 
             assert pair.pings()
             assert wire.protocols() == {ESP}

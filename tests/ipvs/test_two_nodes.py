@@ -146,7 +146,7 @@ async def test_a_port_of_one_node_is_answered_by_a_container_of_the_other(
         assert Client(two.made.segment.hosts[node]).send_request("127.0.0.1", PORT, protocol) == response
 
 
-async def test_a_port_drains_and_refuses(two: TwoNodes) -> None:
+async def test_a_draining_port_keeps_open_connections_and_refuses_new_ones(two: TwoNodes) -> None:
     await two.publish(THERE)
     with two.outside.connect(two.address_of("one"), PORT) as held:
         again(held)

@@ -36,7 +36,7 @@ class BackupLab:
         return self.lab.swarmlet("volume", "restore", *words, errors=True, fails=fails, timeout=300)
 
     def start_restore(self, *words):
-        """Returns the command once the filling has begun."""
+        """Starts `volume restore`, and returns its process once it has begun to restore."""
         command = [sys.executable, "-m", "swarmlet", "-H", self.lab.host, "volume", "restore", *words]
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         assert "Restoring" in process.stdout.readline()

@@ -1,4 +1,4 @@
-"""What every balancer must do, with real packets between namespaces; each back end is held to all of it."""
+"""Contract tests for every balancer backend, with real packets between namespaces."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from tests.network.namespace_hosts import (
     Client,
     Segment,
     again,
-    give_up_soon,
     ip_batch,
     segment,
+    shorten_neighbour_timeout,
 )
 
 VIP = "10.99.0.100"
@@ -114,7 +114,7 @@ class BalancerConformance:
     @classmethod
     def hosts(cls) -> Iterator[Segment]:
         with segment("caller", "one", "two", "three") as made:
-            made.hosts["caller"].run(give_up_soon)
+            made.hosts["caller"].run(shorten_neighbour_timeout)
             yield made
 
     @pytest.fixture
@@ -130,7 +130,7 @@ class BalancerConformance:
 
         assert sorted(bench.who(6)) == ["one", "one", "three", "three", "two", "two"]
 
-    def test_services_that_are_called_alternately_each_take_their_own_turns(self, bench: Bench) -> None:
+    def test_each_service_has_its_own_round_robin(self, bench: Bench) -> None:
         bench.serve("one", "two", "three")
         bench.sync(bench.service("one", "two"), bench.service("one", "two", "three", vip=OTHER_VIP))
         bench.sync(bench.service("one", "two"), bench.service("two", "three", vip=OTHER_VIP))
@@ -308,14 +308,14 @@ class BalancerConformance:
         assert bench.who(vip=OTHER_VIP) == ["one"]
         assert not bench.client.pings(bench.at(VIP))
 
-    def test_the_same_again_changes_nothing(self, bench: Bench) -> None:
+    def test_syncing_the_same_state_again_changes_nothing(self, bench: Bench) -> None:
         services = [bench.service("one", "two"), bench.service(vip=OTHER_VIP)]
         bench.sync(*services)
 
         assert bench.sync(*services) == 0
         assert bench.sync(*services, verify=True) == 0
 
-    def test_a_successor_takes_over_what_a_killed_daemon_left(self, bench: Bench) -> None:
+    def test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one(self, bench: Bench) -> None:
         bench.serve("one", "two")
         bench.sync(bench.service("one"), bench.service("one", vip=OTHER_VIP))
         with bench.client.connect(bench.at(VIP), PORT) as held:
@@ -328,7 +328,7 @@ class BalancerConformance:
         assert bench.who(2) == ["two", "two"]
         assert not bench.client.pings(bench.at(OTHER_VIP))
 
-    def test_nothing_is_left_when_it_is_removed(self, bench: Bench) -> None:
+    def test_removal_leaves_nothing_in_the_kernel(self, bench: Bench) -> None:
         bench.sync(bench.service("one"))
 
         bench.caller.run(bench.balancer.remove)

@@ -112,7 +112,7 @@ def _postgres_image(volume, data):
 
 
 def image(name):
-    """`postgres` has the paths of the official image up to 17; its other two have the later ones."""
+    """Returns an image's settings. `postgres` has the official paths up to 17, its variants those of 18."""
     if name == "postgres":
         return _postgres_image("/var/lib/postgresql/data", "/var/lib/postgresql/data")
     if name in ("postgres18", NEW_POSTGRES):
@@ -126,13 +126,15 @@ def image(name):
 
 
 def write_root(kind, file: Path) -> None:
-    """Writes the root file system of one of the three, or of NEW_POSTGRES. Raises EngineMissing."""
+    """Writes the root file system of postgres, mariadb, mysql or NEW_POSTGRES. Raises EngineMissing."""
     files, texts = {"postgres": _postgres, NEW_POSTGRES: _new_postgres, "mariadb": _mariadb, "mysql": _mysql}[
         kind
     ]()
     files |= {f"/usr/bin/{name}": shutil.which(name) for name in ("bash", "setpriv", "sed", "find")}
     if scripts := os.environ.get("SWARMLET_TEST_ENTRY_SCRIPTS"):
-        files |= {f"/usr/local/bin/{each.name}": each for each in Path(scripts, image(kind).kind).glob("*")}
+        files |= {
+            f"/usr/local/bin/{script.name}": script for script in Path(scripts, image(kind).kind).glob("*")
+        }
     for program in [Path(source) for source in files.values() if Path(source).is_file()]:
         linked = subprocess.run(["ldd", program], capture_output=True, text=True).stdout
         for library in map(os.path.normpath, re.findall(r"(/\S+) \(0x", linked)):

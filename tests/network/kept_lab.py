@@ -1,4 +1,4 @@
-"""Three managers, and connections to their tasks on which nobody writes, by every path."""
+"""A lab of three managers that holds idle connections to tasks over every data path."""
 
 import errno
 import json
@@ -43,7 +43,7 @@ done & wait"""
 
 
 @dataclass
-class Kept:
+class IdleConnection:
     """An open connection to a server that has named its node, and echoes from now on."""
 
     path: str
@@ -54,7 +54,7 @@ class Kept:
         return f"{self.path} to {self.node}"
 
     def has_ended(self):
-        """Whether a program that only reads has learned of the end."""
+        """Returns whether a client that only reads has seen the connection close or reset."""
         while select.select([self.socket], [], [], 0)[0]:
             self.socket.settimeout(1)
             try:
@@ -78,7 +78,7 @@ class Kept:
             return False
 
 
-class KeptLab(RouterLab):
+class IdleConnectionLab(RouterLab):
     has_router = False
 
     def serve(self, name, *flags):
@@ -98,12 +98,15 @@ class KeptLab(RouterLab):
         """The service's virtual IPs on the inner network, and its tasks' addresses there."""
         network = json.loads(self.swarmlet("network", "inspect", "inner"))[0]["Id"]
         (inspected,) = json.loads(self.swarmlet("service", "inspect", service))
-        virtual = [
-            each["Addr"] for each in inspected["Endpoint"]["VirtualIPs"] if each["NetworkID"] == network
-        ]
+        virtual = [vip["Addr"] for vip in inspected["Endpoint"]["VirtualIPs"] if vip["NetworkID"] == network]
         tasks = json.loads(self.swarmlet("inspect", *(task["ID"] for task in self.commands.tasks(service))))
-        attachments = (each for task in tasks for each in task["NetworksAttachments"])
-        own = [text for each in attachments if each["Network"]["ID"] == network for text in each["Addresses"]]
+        attachments = (attachment for task in tasks for attachment in task["NetworksAttachments"])
+        own = [
+            text
+            for attachment in attachments
+            if attachment["Network"]["ID"] == network
+            for text in attachment["Addresses"]
+        ]
         return [[text.partition("/")[0] for text in some] for some in (virtual, own)]
 
     @contextmanager
@@ -118,7 +121,7 @@ class KeptLab(RouterLab):
             def from_container(address):
                 return caller.call(partial(socket.create_connection, (address, TARGET), WAIT_SECONDS))
 
-            paths = {f"service address {each}": partial(from_container, each) for each in virtual}
+            paths = {f"service address {vip}": partial(from_container, vip) for vip in virtual}
             paths["published port"] = partial(socket.create_connection, (outside, plain), WAIT_SECONDS)
             paths["source=preserve"] = partial(socket.create_connection, (outside, preserving), WAIT_SECONDS)
             if has_ipv6():
@@ -145,18 +148,20 @@ class KeptLab(RouterLab):
     def clients_of(self, service, node):
         """How many connections the servers in this task have."""
         with self.namespace(node, service) as namespace:
-            return sum(each.ends.own_port == TARGET for each in namespace.call(waiting_sockets))
+            return sum(connection.ends.own_port == TARGET for connection in namespace.call(waiting_sockets))
 
     def abort_clients_of(self, service, node):
-        """As the server's own timeout would."""
+        """Destroys the server side of the task's connections, as the server's own timeout would."""
         with self.namespace(node, service) as namespace:
             namespace.call(
-                lambda: destroy(each for each in waiting_sockets() if each.ends.own_port == TARGET)
+                lambda: destroy(
+                    connection for connection in waiting_sockets() if connection.ends.own_port == TARGET
+                )
             )
 
     def until_ended(self, connections):
         def still_open():
-            connections[:] = [each for each in connections if not each.has_ended()]
+            connections[:] = [connection for connection in connections if not connection.has_ended()]
             return connections
 
         connections = list(connections)
@@ -167,12 +172,13 @@ class KeptLab(RouterLab):
             raise AssertionError(f"still open: {connections}") from error
 
     def roles(self, *, victim):
-        """Returns the node at fault, `victim` being "leader" or "follower", and a follower that is not."""
+        """Returns the node to fail (`victim` is "leader" or "follower"), and another follower."""
         leader = self.commands.leader()
         followers = [node for node in NODES if node != leader]
         return (leader if victim == "leader" else followers[1]), followers[0]
 
-    def until_whole(self):
+    def until_healthy(self):
+        """Waits until `status` passes, and ensures that `web` has a replica on each node."""
         self.commands.use_live_manager()
         self.until(lambda: self.commands.binary("status").returncode == 0, "all is well")
         self.until(lambda: len(self.commands.tasks("web")) == len(NODES), "web has all its replicas")
@@ -181,7 +187,7 @@ class KeptLab(RouterLab):
 
     @contextmanager
     def heartbeats(self, period):
-        """The lab's own period is long, so that a busy machine marks no node as Down."""
+        """Sets the heartbeat period for the block. The lab's usual one is long, to suit a busy machine."""
         self.swarmlet("swarm", "update", "--dispatcher-heartbeat", period)
         try:
             yield
@@ -209,7 +215,7 @@ class KeptLab(RouterLab):
 
     @contextmanager
     def unplugged(self, node):
-        """Unlike `cut_off`, this parts the node from outside clients too."""
+        """Takes the node's link down for the block. Unlike `cut_off`, this affects outside clients too."""
         self.commands.lab("cut", node)
         try:
             yield
@@ -247,12 +253,12 @@ def _greeted(path, connection, name):
         if not (more := connection.recv(4096)):
             raise ConnectionResetError(errno.ECONNRESET, f"{path} gave {received!r}")
         received += more
-    return Kept(path, received.partition(b"<")[2].partition(b">")[0].decode(), connection)
+    return IdleConnection(path, received.partition(b"<")[2].partition(b">")[0].decode(), connection)
 
 
 @contextmanager
-def running_kept(directory, *, has_router):
-    """`web` has a replica on each node, and `pinned` a single one with a volume on the last."""
+def running_idle_connection_lab(directory, *, has_router):
+    """Yields a lab in which `web` has a replica on each node, and `pinned` one with a volume on the last."""
     image = directory / "image.tar"
     try:
         postgres.write_image(image)
@@ -261,7 +267,7 @@ def running_kept(directory, *, has_router):
     except EngineMissing as reason:
         pytest.skip(str(reason))
     with running_lab("--managers=3", "--hosts", runtime="docker") as commands:
-        lab = KeptLab(commands)
+        lab = IdleConnectionLab(commands)
         lab.has_router = has_router
         lab.lab.load_image(image, IMAGE)
         if has_router:
@@ -278,38 +284,38 @@ def running_kept(directory, *, has_router):
         yield lab
 
 
-# ---- stories that both balancers pass
+# ---- scenarios that both balancers pass
 
 
 def power_loss_ends_the_connections_of_its_tasks_and_no_others(lab, victim):
-    lab.until_whole()
+    lab.until_healthy()
     lost, entry = lab.roles(victim=victim)
 
     with lab.connections("web", entry) as kept, lab.without_power(lost):
-        lab.until_ended(each for each in kept if each.node == lost)
+        lab.until_ended(connection for connection in kept if connection.node == lost)
 
-        assert [each for each in kept if each.node != lost and not each.works()] == []
+        assert [connection for connection in kept if connection.node != lost and not connection.works()] == []
 
 
-def a_gap_costs_the_only_task_no_connection(lab, seconds):
-    """The gap lasts at least until the connections to a replica, which has others, have been given up."""
-    lab.until_whole()
+def connections_to_the_only_task_survive_a_partition(lab, seconds):
+    """Partitions a node for at least `seconds`, and until the connections to its `web` replica have ended."""
+    lab.until_healthy()
     entry, away = NODES[0], NODES[-1]
 
     with lab.connections("pinned", entry) as only, lab.connections("web", entry) as replicas:
         with lab.cut_off(away):
             began = time.monotonic()
-            lab.until_ended(each for each in replicas if each.node == away)
+            lab.until_ended(connection for connection in replicas if connection.node == away)
             time.sleep(max(began + seconds - time.monotonic(), 0))
 
-        assert [each for each in only if not each.works()] == []
+        assert [connection for connection in only if not connection.works()] == []
         lab.until(
             lambda: lab.clients_of("web", away) == 0, "the replica's server knows that its clients left"
         )
 
 
 def a_successor_gets_the_lock_of_a_worker_that_has_lost_power(lab):
-    lab.until_whole()
+    lab.until_healthy()
     lost, home = lab.roles(victim="follower")
     create = ("service", "create", "--no-resolve-image", "--network=inner", "--update-monitor=500ms")
     lab.swarmlet(*create, "--name=db", "--user=70", f"--constraint=node.hostname=={home}", IMAGE, "/start")

@@ -30,7 +30,7 @@ class Uploader:
             connection.close()
 
     def first_answer(self, path, port=WEB_PORT):
-        """Asks again only while nobody answers, so that a wrong answer is not waited out."""
+        """Returns the first response. Only unanswered requests are retried, so a wrong response is seen."""
         return Commands.until(lambda: self.get(path, port), f"an answer to {path}", timeout=WAIT_SECONDS)
 
     def upload(self):
@@ -39,7 +39,7 @@ class Uploader:
         self.uploads.append(name)
 
     def check(self, theme):
-        """Both services serve all uploads, also one more, and the theme is that one."""
+        """Asserts that `theme` is served, adds an upload, and checks that both services serve all uploads."""
         assert self.first_answer("/theme") == theme
         self.upload()
         assert [self.first_answer(f"/uploads/{name}") for name in self.uploads] == self.uploads
@@ -80,8 +80,8 @@ class Project(Uploader):
     def down(self):
         self.lab.swarmlet("compose", "--project-directory", str(self.folder), "down", timeout=WAIT_SECONDS)
 
-    def give_up(self):
-        """Releases the data too. Else the next project of this shape is taken for this one, renamed."""
+    def remove_and_release(self):
+        """Removes the project and releases its volumes, or the next similar one would count as its rename."""
         self.down()
         for name in self.claims():
             self.lab.swarmlet("volume", "release", name)
@@ -89,12 +89,12 @@ class Project(Uploader):
 
 @contextmanager
 def projects(lab, directory):
-    """Yields a function that makes a project from a name and files. All are given up at the end."""
+    """Yields a function that makes a project from a name and files. All are removed at the end."""
     with ExitStack() as stack:
 
         def make(name, files):
             project = Project(lab, directory / name, files)
-            stack.callback(project.give_up)
+            stack.callback(project.remove_and_release)
             return project
 
         yield make

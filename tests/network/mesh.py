@@ -86,7 +86,7 @@ class Mesh:
         self.tasks: dict[str, Task] = {}
         self.attached: list[str] = []
         self.refusals = 0
-        """How many times more the network refuses to be attached to."""
+        """The number of further attempts to attach that will fail."""
         self.iptables = ""
         """The variant that this kernel takes."""
         self._stack, self._bridge, self._backend = stack, bridge, backend
@@ -94,7 +94,7 @@ class Mesh:
         """By MAC: the bridge's port."""
 
     def names(self, node: str) -> Names:
-        """Of what the kernel has for a node's ingress."""
+        """Returns the names of the kernel objects of a node's ingress."""
         return Names.of(self.nodes[node].host.namespace.path.name)
 
     def address_of(self, node: str) -> str:
@@ -107,14 +107,14 @@ class Mesh:
         namespace = host.namespace.path
         commands = ["link add gw0 type bridge", "addr add 172.18.0.1/24 dev gw0", "link set gw0 up"]
         ip_batch(namespace.name, commands)
-        self.iptables = host.run(_raise_firewall)
+        self.iptables = host.run(_install_firewall)
         host.run(lambda: Path("/proc/sys/net/ipv4/conf/all/rp_filter").write_text("1"))
 
         self.nodes[name] = Node(host, self._daemon(host), IPv4Interface(f"10.98.0.{last}/24"))
         self._stack.callback(self._take_down, self.nodes[name])
 
     def replace_daemon(self, node: str, backend: PortBackend | None = None) -> None:
-        """As if it had been killed and started again; with a `backend`, all daemons use that from now on."""
+        """Simulates a crash and restart of the node's daemon. Later daemons use `backend`, if given."""
         self._backend = backend or self._backend
         self.nodes[node].ingress.close()
         self.nodes[node].ingress = self._daemon(self.nodes[node].host)
@@ -198,7 +198,7 @@ class Mesh:
     # ---- acting
 
     async def publish(self, *ports: Forward, verify: bool = False) -> dict[str, int]:
-        """On every node, and the ways back where they are needed. Returns what was repaired."""
+        """Publishes the ports on every node, with return paths where needed. Returns each node's repairs."""
         repaired = {}
         for name, node in self.nodes.items():
             network = IngressNetwork(NETWORK_ID, node.address)
@@ -214,10 +214,11 @@ class Mesh:
         }
         for task in self.tasks.values():
             if task.address in preserving:
-                self.give_way_back(task)
+                self.sync_return_paths(task)
         return repaired
 
-    def give_way_back(self, task: Task, *, verify: bool = False) -> int:
+    def sync_return_paths(self, task: Task, *, verify: bool = False) -> int:
+        """Syncs the routes by which a task replies through the entry node. Returns the number of repairs."""
         if task.paths is None:
             task.paths = task.host.run(lambda: ReturnPaths(task.address))
         paths = task.paths
@@ -243,8 +244,8 @@ class Mesh:
         )
 
 
-def _raise_firewall() -> str:
-    """Returns the variant of iptables that it is in."""
+def _install_firewall() -> str:
+    """Installs rules like Docker Engine's, and returns the variant of iptables that accepted them."""
     for variant in ("iptables", "iptables-legacy"):
         command = [f"{variant}-restore", "--noflush"]
         if not subprocess.run(command, input=_FIREWALL, text=True, capture_output=True).returncode:
@@ -267,7 +268,7 @@ def mesh(backend: PortBackend) -> Iterator[Mesh]:
 
 @contextmanager
 def serving_mesh(backend: PortBackend = NFTABLES) -> Iterator[Mesh]:
-    """With the task `green` on node one, and `red` on two; they answer over TCP and UDP."""
+    """Yields a mesh with the TCP and UDP servers `green` on node one and `red` on node two."""
     with mesh(backend) as built:
         for last, (name, node) in enumerate((("red", "two"), ("green", "one")), 11):
             task = built.add_task(name, node, last)

@@ -28,7 +28,7 @@ TCP, UDP, SCTP = socket.IPPROTO_TCP, socket.IPPROTO_UDP, socket.IPPROTO_SCTP
 
 T = TypeVar("T")
 _RESOLVE_MILLISECONDS = 200
-"""Between a kernel's questions for the hardware address of a neighbour; it gives up after three."""
+"""The interval between ARP or NDP requests. The kernel sends three."""
 _IP_RECVERR, _IPV6_RECVERR = 11, 25
 _numbers = count(1)
 
@@ -38,7 +38,7 @@ def can_make_namespaces() -> bool:
 
 
 def has_ipv6() -> bool:
-    """Whether this machine's new interfaces get it."""
+    """Returns whether IPv6 is enabled for this machine's new interfaces."""
     setting = Path("/proc/sys/net/ipv6/conf/default/disable_ipv6")
     return setting.exists() and setting.read_text().strip() == "0"
 
@@ -56,7 +56,7 @@ class Host:
     address6: str = ""
 
     def run(self, work: Callable[[], T]) -> T:
-        """In this host's namespace; every call in the same thread."""
+        """Calls `work` in this host's network namespace, and returns its result."""
         return self.namespace.call(work)
 
 
@@ -94,7 +94,7 @@ def segment(*names: str) -> Iterator[Segment]:
     with ExitStack() as stack:
         stack.callback(delete_namespaces, [bridge, *full.values()])
         # Starting `ip` is what takes the time, so every namespace gets all its commands at once.
-        ip_batch(None, [f"netns add {each}" for each in (bridge, *full.values())])
+        ip_batch(None, [f"netns add {netns}" for netns in (bridge, *full.values())])
         plugs = [
             line
             for number, name in enumerate(names, 1)
@@ -117,8 +117,8 @@ def segment(*names: str) -> Iterator[Segment]:
         yield made
 
 
-def give_up_soon() -> None:
-    """Has the calling thread's namespace know sooner that nobody has an address."""
+def shorten_neighbour_timeout() -> None:
+    """Makes neighbour resolution fail sooner in the calling thread's namespace."""
     for family in ("ipv4", "ipv6"):
         file = Path("/proc/sys/net", family, "neigh/eth0/retrans_time_ms")
         if file.exists():
@@ -162,8 +162,8 @@ class Server:
     def stop(self) -> None:
         self._wake.send(b"x")
         self._thread.join(RESPONSE_TIMEOUT_SECONDS)
-        for each in (self._listener, self._wake, self._woken):
-            each.close()
+        for sock in (self._listener, self._wake, self._woken):
+            sock.close()
 
     def _answer_datagrams(self) -> None:
         while self._woken not in select.select([self._listener, self._woken], [], [])[0]:
@@ -176,13 +176,13 @@ class Server:
             ready, _, _ = select.select([self._listener, self._woken, *connections], [], [])
             if self._woken in ready:
                 break
-            for each in ready:
-                if each is self._listener:
+            for sock in ready:
+                if sock is self._listener:
                     connection, peer = self._listener.accept()
                     connections[connection] = peer[0]
-                elif not self._answer(each, connections[each]):
-                    del connections[each]
-                    each.close()
+                elif not self._answer(sock, connections[sock]):
+                    del connections[sock]
+                    sock.close()
         for connection in connections:
             connection.close()
 
@@ -198,7 +198,7 @@ class Server:
 
 @dataclass
 class Client:
-    """Asks from inside a host."""
+    """Sends requests from inside a host's namespace."""
 
     host: Host
 
@@ -219,7 +219,7 @@ class Client:
         return self.host.run(connect)
 
     def send_request(self, address: str, port: int, protocol: int = TCP) -> tuple[str, str]:
-        """Who answers on a new connection, and what address he sees."""
+        """Sends a request on a new connection. Returns the server's name and the source that it saw."""
         with self.connect(address, port, protocol) as connection:
             return again(connection)
 
@@ -268,7 +268,7 @@ def family_of(address: str) -> socket.AddressFamily:
 
 
 def echo_request(number: int, sequence: int) -> bytes:
-    """RFC 792."""
+    """Builds an ICMP echo request (RFC 792)."""
     body = struct.pack("!HH", number, sequence)
     checksum = 0xFFFF ^ _ones_sum(struct.pack("!BBH", 8, 0, 0) + body)
     return struct.pack("!BBH", 8, 0, checksum) + body
@@ -280,7 +280,7 @@ def _ones_sum(data: bytes) -> int:
 
 
 def again(connection: socket.socket) -> tuple[str, str]:
-    """Asks once more on a connection that is there."""
+    """Sends a request on an open connection. Returns the server's name and the source that it saw."""
     connection.sendall(b"who?")
     name, _, peer = connection.recv(2048).decode().partition(" ")
     return name, peer

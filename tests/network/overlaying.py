@@ -25,7 +25,7 @@ _numbers = count(1)
 
 
 def has_esp() -> bool:
-    """Whether this kernel may be able to encrypt networks; one that does not say how it was made may."""
+    """Returns whether this kernel is built with ESP, or True if its configuration is unreadable."""
     try:
         config = gzip.decompress(Path("/proc/config.gz").read_bytes()).decode()
     except OSError:
@@ -35,7 +35,7 @@ def has_esp() -> bool:
 
 @dataclass(frozen=True)
 class Container:
-    """On one network: 10.0.1.NUMBER, known to all."""
+    """A container on the test network, with the address 10.0.1.NUMBER."""
 
     node: str
     number: int
@@ -61,15 +61,15 @@ class Node:
 
     @property
     def namespace(self) -> str:
-        """The one of its overlay."""
+        """The name of the overlay's network namespace."""
         return self.overlays.namespace_name(VNI)
 
     def restart(self) -> None:
-        """A daemon that was killed, as far as the kernel is concerned."""
+        """Simulates a daemon restart: a new `Overlays` finds the kernel's state unchanged."""
         self.overlays = Overlays(self.owner, host=self.host.namespace.path)
 
     async def start(self, container: Container) -> Host:
-        """What an engine does with the interface that it is given."""
+        """Attaches a new namespace to the overlay, as an engine does for a container, and returns it."""
         name = await self.overlays.attach(NETWORK, container.mac)
         holder = self.stack.enter_context(_namespace())
         ip("-n", self.host.namespace.path.name, "link", "set", name, "netns", holder, "name", "eth0")
@@ -92,27 +92,28 @@ class Node:
         links = _shown("ip", "-d", "-n", self.namespace, "link")
         return {
             "links": sorted(
-                (each["ifname"], "UP" in each["flags"], each["mtu"], each.get("master")) for each in links
+                (entry["ifname"], "UP" in entry["flags"], entry["mtu"], entry.get("master"))
+                for entry in links
             ),
             "ports": sorted(
-                (each["ifname"], data.get("learning"), data.get("flood"))
-                for each in links
-                for data in [each.get("linkinfo", {}).get("info_slave_data", {})]
+                (entry["ifname"], data.get("learning"), data.get("flood"))
+                for entry in links
+                for data in [entry.get("linkinfo", {}).get("info_slave_data", {})]
             ),
-            "vxlan": [each["linkinfo"]["info_data"] for each in links if each["ifname"] == "vxlan0"],
+            "vxlan": [entry["linkinfo"]["info_data"] for entry in links if entry["ifname"] == "vxlan0"],
             "fdb": sorted(
-                (each["mac"], each.get("dst", each["ifname"]), each["state"])
-                for each in _shown("bridge", "-n", self.namespace, "fdb")
-                if "dst" in each or each["state"] == "static"
+                (entry["mac"], entry.get("dst", entry["ifname"]), entry["state"])
+                for entry in _shown("bridge", "-n", self.namespace, "fdb")
+                if "dst" in entry or entry["state"] == "static"
             ),
             "neighbours": sorted(
-                (each["dst"], each["lladdr"], each["state"][0])
-                for each in _shown("ip", "-n", self.namespace, "neigh")
+                (entry["dst"], entry["lladdr"], entry["state"][0])
+                for entry in _shown("ip", "-n", self.namespace, "neigh")
             ),
             "addresses": sorted(
                 (address["local"], address["prefixlen"])
-                for each in _shown("ip", "-n", self.namespace, "addr", "show", "dev", "br0")
-                for address in each.get("addr_info", ())
+                for entry in _shown("ip", "-n", self.namespace, "addr", "show", "dev", "br0")
+                for address in entry.get("addr_info", ())
             ),
         }
 
@@ -124,12 +125,14 @@ class Cluster:
     containers: list[Container]
 
     def spec(self, node: str, **changes: Any) -> OverlaySpec:
-        """What the endpoint table says to one node."""
+        """Returns the node's desired overlay, with `changes` applied."""
         values: dict[str, Any] = {
             "network_id": NETWORK,
             "vni": VNI,
             "gateways": frozenset([ip_interface("10.0.1.1/24")]),
-            "peers": frozenset(self.peer(each) for each in self.containers if each.node != node),
+            "peers": frozenset(
+                self.peer(container) for container in self.containers if container.node != node
+            ),
             "attachments": self.attachments(node),
         }
         return OverlaySpec(**(values | changes))
@@ -139,20 +142,22 @@ class Cluster:
         return OverlayPeer(IPv4Address(container.address), container.mac, IPv4Address(where))
 
     def attachments(self, node: str) -> frozenset[str]:
-        """Of the containers that have been started."""
+        """Returns the MAC addresses of the node's started containers."""
         started = self.nodes[node].containers
         return frozenset(
-            each.mac for each in self.containers if each.node == node and each.address in started
+            container.mac
+            for container in self.containers
+            if container.node == node and container.address in started
         )
 
     async def sync(self, node: str, *, verify: bool = True, **changes: Any) -> Repairs:
         return await self.nodes[node].overlays.sync([self.spec(node, **changes)], verify=verify)
 
     async def start(self) -> list[Host]:
-        """All containers, on overlays that know them."""
+        """Syncs every node's overlay, then starts and returns all containers."""
         for name in self.nodes:
             await self.sync(name)
-        return [await self.nodes[each.node].start(each) for each in self.containers]
+        return [await self.nodes[container.node].start(container) for container in self.containers]
 
 
 @asynccontextmanager
@@ -179,7 +184,7 @@ def container(made: Cluster, which: Container) -> Client:
 
 
 def reaches(made: Cluster, sender: Container, *receivers: Container) -> bool:
-    return all(container(made, sender).pings(each.address) for each in receivers)
+    return all(container(made, sender).pings(receiver.address) for receiver in receivers)
 
 
 async def port_of(made: Cluster) -> str:

@@ -19,7 +19,7 @@ AFFECTED, OTHERS = NODES[2], NODES[:2]
 PORT = 8080
 VXLAN = "udp dport 4789"
 FAILURES_SECONDS_MAX = 3.0
-"""What the documentation promises."""
+"""How long requests may fail after a path breaks, according to the documentation."""
 _SERVER = "echo $NODE >/tmp/index.html; trap exit TERM; httpd -f -p 8000 -h /tmp & wait"
 
 
@@ -36,10 +36,10 @@ class PathLab(RouterLab):
         return {body.strip() or status for status, body in responses}
 
     def through_address(self, node, service="web"):
-        """The same for requests of this node's replica to its own service."""
+        """Returns the nodes whose replicas answer this node at the virtual IP, and any "failed"."""
         (inspected,) = json.loads(self.swarmlet("service", "inspect", service))
         (network,) = inspected["Spec"]["TaskTemplate"]["Networks"]
-        addresses = {each["NetworkID"]: each["Addr"] for each in inspected["Endpoint"]["VirtualIPs"]}
+        addresses = {vip["NetworkID"]: vip["Addr"] for vip in inspected["Endpoint"]["VirtualIPs"]}
         request = (
             f"busybox timeout 5 busybox wget -qO- http://{addresses[network['Target']].split('/')[0]}:8000/"
         )
@@ -58,7 +58,7 @@ class PathLab(RouterLab):
 
     @contextmanager
     def dropping(self, match, *, one_way=False):
-        """The block begins when no request may fail any more."""
+        """Drops matching packets between AFFECTED and OTHERS. The block begins after FAILURES_SECONDS_MAX."""
         with ExitStack() as firewalls:
             switch = faults.switch_of(self.lab)
             senders = {AFFECTED: OTHERS} | ({} if one_way else dict.fromkeys(OTHERS, (AFFECTED,)))
@@ -96,7 +96,7 @@ class PathLab(RouterLab):
 
 
 @contextmanager
-def running_paths(directory):
+def running_path_lab(directory):
     image = directory / "image.tar"
     try:
         image.write_bytes(root_file_system())

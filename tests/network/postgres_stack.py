@@ -1,4 +1,4 @@
-"""A stack whose service `db` is a PostgreSQL with a pinned volume, and what the stories ask of it."""
+"""A stack whose service `db` is a PostgreSQL with a pinned volume, and assertions about its rows."""
 
 import tempfile
 from dataclasses import dataclass
@@ -34,7 +34,7 @@ class PostgresStack:
     name: str = "shop"
 
     def deploy(self, text):
-        """PROGRAMS in the text stands for the directory of PostgreSQL's programs."""
+        """Deploys a stack file, in which PROGRAMS stands for the directory of PostgreSQL's programs."""
         text = text.replace("PROGRAMS", str(postgres.programs()))
         words = ("stack", "deploy", "--resolve-image", "never", "-c", "-", self.name)
         self.lab.swarmlet(*words, stdin=text, timeout=WAIT_SECONDS)
@@ -50,13 +50,14 @@ class PostgresStack:
         return task["Node"]
 
     def copies(self, volume="", column="Claim"):
-        """That column of each node's copy, by default of the database's volume."""
+        """Returns a column of `volume ls` by node, by default for the database's volume."""
         volume = volume or f"{self.name}_data"
         template = "{{.Node}}={{." + column + "}}"
         listed = self.lab.swarmlet("volume", "ls", "-f", f"name={volume}", "--format", template)
         return dict(line.split("=") for line in listed.splitlines())
 
     def home(self):
+        """Returns the node on which the database's volume is claimed."""
         (home,) = (node for node, claim in self.copies().items() if claim)
         return home
 
@@ -74,7 +75,7 @@ class PostgresStack:
         return [int(number) for number in answer.split()]
 
     def assert_no_row_is_lost(self):
-        """Also checks that the client can still write."""
+        """Asserts that the client can still write, and that every acknowledged row is stored."""
         count = len(self.writer.acknowledged)
         self.until(lambda: len(self.writer.acknowledged) > count + 2, "new rows")
         acknowledged = set(self.writer.acknowledged)

@@ -21,7 +21,7 @@ _PASSWORDS = f"RESTIC_PASSWORD={PASSWORD}\nSWARMLET_BACKUP_PASSPHRASE={PASSPHRAS
 
 
 def program(name):
-    """Raises EngineMissing."""
+    """Returns the path of an installed program. Raises EngineMissing."""
     found = shutil.which(name, path=f"{_INSTALLED}/bin:{os.environ.get('PATH', '')}:/usr/sbin")
     if found is None:
         raise EngineMissing(f"not installed: {name}; .ci/run installs restic, Garage and OpenSSH")

@@ -31,7 +31,9 @@ def serve_grpc():
     sys.path.append("/packages")
     import grpc
 
-    echo = grpc.stream_stream_rpc_method_handler(lambda requests, _: (each.upper() for each in requests))
+    echo = grpc.stream_stream_rpc_method_handler(
+        lambda requests, _: (request.upper() for request in requests)
+    )
     server = grpc.server(ThreadPoolExecutor(), [grpc.method_handlers_generic_handler("Test", {"Echo": echo})])
     server.add_insecure_port("0.0.0.0:9000")
     server.start()

@@ -30,7 +30,7 @@ _SOURCE_ADDRESS = slice(6, 12)
 
 @dataclass
 class Wire:
-    """When frames arrive. Each sender has a queue of its own, like a server's uplink."""
+    """Computes when frames arrive. Each sender has its own queue, like a server's uplink."""
 
     delay_seconds: float
     loss: float

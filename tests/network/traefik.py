@@ -10,7 +10,7 @@ _INSTALLED = "/var/cache/swarmlet/traefik"
 
 
 def program():
-    """Raises EngineMissing."""
+    """Returns the path of Traefik. Raises EngineMissing."""
     found = router_image.find_program(f"{_INSTALLED}/bin:{os.environ.get('PATH', '')}")
     if found is None:
         raise EngineMissing(f"no Traefik: micromamba create -p {_INSTALLED} -c conda-forge traefik")

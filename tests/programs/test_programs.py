@@ -38,7 +38,7 @@ def slow_results(request):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("case", QUICK, ids=lambda case: case.name)
-def test_a_guard_does_no_harm(case, quick_results):
+def test_a_program_of_the_quick_set_meets_its_expectations(case, quick_results):
     _check(case, quick_results)
 
 

@@ -278,7 +278,7 @@ def test_the_faults_of_earlier_releases_are_gone():
 
 
 @pytest.mark.slow
-def test_projects_that_the_last_release_deployed_go_on_with_all_their_data(tmp_path):
+def test_projects_that_the_last_release_deployed_keep_all_their_data(tmp_path):
     sources.extract(sources.LAST_RELEASE, tmp_path / "source", "swarmlet")
 
     def deploy(script):

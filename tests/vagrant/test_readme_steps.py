@@ -159,7 +159,7 @@ def test_the_machine_comes_back_and_gets_a_replica(host: Host) -> None:
     until_answers(host, "node3")
 
 
-def test_the_last_machine_answers_but_changes_nothing(host: Host) -> None:
+def test_a_manager_without_quorum_serves_traffic_but_refuses_changes(host: Host) -> None:
     power_off(host, "node2")
     power_off(host, "node3")
 

@@ -56,7 +56,7 @@ def demo(user):
     return printed
 
 
-def test_the_demo_holds_and_no_request_fails_in_its_update(demo):
+def test_the_demo_passes_and_no_request_fails_in_its_update(demo):
     assert "The machines are emulated" in demo
     assert re.search(r"✓ [1-9]\d+ requests during the update, 0 failed", demo)
     assert "Everything held" in demo
@@ -109,7 +109,7 @@ def test_the_host_reaches_the_dashboard_and_dockers_api_and_listens_only_on_loop
 @pytest.mark.parametrize(
     ("fault", "shown", "remedy"), [("cut", "cut", "heal"), ("pause", "paused", "resume")]
 )
-def test_a_machine_that_falls_silent_goes_down_and_comes_back(user, demo, fault, shown, remedy):
+def test_a_machine_that_misses_heartbeats_goes_down_and_comes_back(user, demo, fault, shown, remedy):
     name = user.node()
 
     user.run(f"swarmlet lab {fault} {name}")

@@ -63,7 +63,7 @@ def logged_in(user, port: int) -> bool:
     return user.attempt(f"curl -fsm 20 -b cookies http://127.0.0.1:{port}/api/who").stdout.startswith("{")
 
 
-def test_the_lab_without_machines_names_the_flag(user):
+def test_lab_commands_without_vms_suggest_that_flag(user):
     for command in ("demo", "up"):
         assert f"`swarmlet lab {command} --vms`" in user.attempt(f"swarmlet lab {command}").stderr
 
@@ -101,7 +101,7 @@ def test_machines_use_the_proxy_of_the_host(user):
     assert of_engine == f"http://192.168.76.2:{PROXY_PORT}\n"
 
 
-def test_a_clock_that_has_stood_still_is_set(user):
+def test_a_guests_clock_is_corrected_after_the_host_slept(user):
     user.run("swarmlet lab exec manager3 sh -c 'echo 28800 >/run/slept'")
 
     user.until(lambda: abs(int(user.run("swarmlet lab exec manager3 cat /run/slept"))) < 60, "the right time")

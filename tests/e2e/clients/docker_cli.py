@@ -25,23 +25,23 @@ class Docker:
         self.commands = commands
 
     def at(self, node: str) -> Docker:
-        """The same through the socket of that node."""
+        """Returns a client that uses the socket of `node`."""
         other = Docker(self.commands, self._home)
         path = layout.load(self.commands.directory).node(node).docker_socket
         other._environment["DOCKER_HOST"] = f"unix://{path}"
         return other
 
     def discovered(self, label: str, directory: Path) -> set[str]:
-        """What Prometheus reads here of the role that has this label."""
+        """Returns the values of a label, such as `node_id`, that Prometheus's service discovery finds."""
         role = f"{label.partition('_')[0]}s"
         file = directory / f"{role}.json"
         sd = {"host": self._environment["DOCKER_HOST"], "role": role}
         file.write_text(json.dumps({"scrape_configs": [{"job_name": "x", "dockerswarm_sd_configs": [sd]}]}))
-        look = ["promtool", "check", "service-discovery", "--timeout=2s", str(file), "x"]
-        output = subprocess.run(look, capture_output=True, text=True, check=False).stdout
+        command = ["promtool", "check", "service-discovery", "--timeout=2s", str(file), "x"]
+        output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
         return {
-            each["discoveredLabels"][f"__meta_dockerswarm_{label}"]
-            for each in json.loads(output or "null") or ()
+            target["discoveredLabels"][f"__meta_dockerswarm_{label}"]
+            for target in json.loads(output or "null") or ()
         }
 
     def __call__(self, *words: str, stdin: str = "", fails: bool = False, cwd: Path | None = None) -> str:

@@ -71,7 +71,7 @@ def test_a_rotated_token_no_longer_works(daemons: Daemons) -> None:
     assert "token" in output
 
 
-def test_text_that_is_no_token_is_called_so(daemons: Daemons) -> None:
+def test_a_join_with_a_malformed_token_is_refused(daemons: Daemons) -> None:
     commands = daemons.ready("manager1")
 
     output = commands.swarmlet("swarm", "join", "--token", "hello", "127.0.0.1:2377", fails=True)
@@ -108,7 +108,7 @@ def test_commands_of_a_swarm_outside_of_one_say_what_to_do(daemons: Daemons) -> 
     assert "swarm init" in output and "swarm join" in output
 
 
-def test_an_address_that_others_may_have_for_this_node_is_doubted_and_works_here(daemons: Daemons) -> None:
+def test_init_with_an_unreachable_advertise_address_warns_and_succeeds(daemons: Daemons) -> None:
     """As a public one in front of a host in a cloud, which does not lead back from the host."""
     commands = daemons.ready("manager1")
     elsewhere = daemons.nodes["manager2"].address
@@ -123,7 +123,7 @@ def test_an_address_that_others_may_have_for_this_node_is_doubted_and_works_here
 # ---- a daemon's surroundings --------------------------------------------
 
 
-def test_two_daemons_on_one_state_directory(daemons: Daemons) -> None:
+def test_a_second_daemon_on_the_same_state_directory_refuses_to_start(daemons: Daemons) -> None:
     first = daemons.ready("manager1")
 
     second = daemons.start("manager2", state_of="manager1")
@@ -134,7 +134,7 @@ def test_two_daemons_on_one_state_directory(daemons: Daemons) -> None:
     first.swarmlet("swarm", "init")
 
 
-def test_two_daemons_on_one_socket(daemons: Daemons) -> None:
+def test_a_second_daemon_on_the_same_socket_refuses_to_start(daemons: Daemons) -> None:
     first = daemons.ready("manager1")
 
     second = daemons.start("manager2", socket=daemons.nodes["manager1"].socket)
@@ -145,7 +145,7 @@ def test_two_daemons_on_one_socket(daemons: Daemons) -> None:
     first.swarmlet("swarm", "init")
 
 
-def test_a_taken_cluster_port_is_told_by_init_and_the_daemon_lives(daemons: Daemons) -> None:
+def test_init_reports_a_cluster_port_in_use_and_can_be_retried(daemons: Daemons) -> None:
     commands = daemons.ready("manager1")
     address = daemons.nodes["manager1"].address
 
@@ -171,7 +171,7 @@ def test_a_damaged_membership_file_stops_the_daemon_with_its_name(daemons: Daemo
     assert str(path) in Commands(daemons.directory, host=host).swarmlet("node", "ls", fails=True)
 
 
-def test_a_manager_that_its_full_disk_ended_is_told_by_the_next_command(daemons: Daemons) -> None:
+def test_the_next_command_reports_that_a_full_disk_stopped_the_manager(daemons: Daemons) -> None:
     node = daemons.nodes["manager1"]
     disk = Disk(place() / f"{daemons.directory.name}.disk", node.state_dir, size_bytes=16 << 20)
     try:
@@ -236,53 +236,56 @@ def test_a_command_without_a_daemon_says_that_there_is_none(daemons: Daemons) ->
 # ---- services -----------------------------------------------------------
 
 
-def test_a_command_that_does_not_exist_is_told_in_service_ps(calm: Commands) -> None:
-    calm.swarmlet(
+def test_service_ps_reports_a_command_that_does_not_exist(healthy_lab: Commands) -> None:
+    healthy_lab.swarmlet(
         "service", "create", "-d", "--name", "absent", "--restart-condition", "none", "x", "/no/such/program"
     )
 
-    calm.until(lambda: "no such file" in calm.swarmlet("service", "ps", "--no-trunc", "absent"), "the reason")
+    healthy_lab.until(
+        lambda: "no such file" in healthy_lab.swarmlet("service", "ps", "--no-trunc", "absent"), "the reason"
+    )
 
 
-def test_a_command_that_exits_at_once_is_told_with_its_status(calm: Commands) -> None:
-    calm.swarmlet(
+def test_service_ps_reports_the_status_of_a_command_that_exits_at_once(healthy_lab: Commands) -> None:
+    healthy_lab.swarmlet(
         *("service", "create", "-d", "--name", "quits", "--restart-condition", "on-failure"),
         *("--restart-max-attempts", "2", "--restart-delay", "0s", "x", "sh", "-c", "exit 3"),
     )
 
-    calm.until(lambda: len(_failed(calm, "quits")) == 3, "the first attempt and two more")
-    assert all("(3)" in task["Error"] for task in _failed(calm, "quits"))
+    healthy_lab.until(lambda: len(_failed(healthy_lab, "quits")) == 3, "the first attempt and two more")
+    assert all("(3)" in task["Error"] for task in _failed(healthy_lab, "quits"))
 
 
-def test_a_constraint_that_no_node_meets_is_told_in_service_ps(calm: Commands) -> None:
-    calm.swarmlet(
+def test_service_ps_reports_a_constraint_that_no_node_meets(healthy_lab: Commands) -> None:
+    healthy_lab.swarmlet(
         "service", "create", "-d", "--name", "nowhere", "--constraint", "node.labels.moon==full", "x", "true"
     )
 
-    calm.until(
-        lambda: "no suitable node" in calm.swarmlet("service", "ps", "--no-trunc", "nowhere"), "the reason"
+    healthy_lab.until(
+        lambda: "no suitable node" in healthy_lab.swarmlet("service", "ps", "--no-trunc", "nowhere"),
+        "the reason",
     )
-    calm.swarmlet("service", "ls")
+    healthy_lab.swarmlet("service", "ls")
 
 
-def test_a_published_port_is_given_only_once(calm: Commands) -> None:
-    calm.create("first", "--no-port-check", "--publish", "18090:80", "x", "sleep", "100")
+def test_a_second_service_with_the_same_published_port_is_refused(healthy_lab: Commands) -> None:
+    healthy_lab.create("first", "--no-port-check", "--publish", "18090:80", "x", "sleep", "100")
 
-    output = calm.swarmlet(
+    output = healthy_lab.swarmlet(
         "service", "create", "--name", "second", "--publish", "18090:80", "x", "sleep", "100", fails=True
     )
 
     assert "18090" in output
-    assert "second" not in calm.swarmlet("service", "ls")
+    assert "second" not in healthy_lab.swarmlet("service", "ls")
 
 
-def test_a_name_is_given_only_once(calm: Commands) -> None:
-    calm.create("unique")
+def test_a_duplicate_name_is_refused(healthy_lab: Commands) -> None:
+    healthy_lab.create("unique")
 
-    assert "unique" in calm.swarmlet("service", "create", "--name", "unique", "x", "true", fails=True)
+    assert "unique" in healthy_lab.swarmlet("service", "create", "--name", "unique", "x", "true", fails=True)
 
 
-def test_wrong_flag_values_are_named(calm: Commands) -> None:
+def test_wrong_flag_values_are_named(healthy_lab: Commands) -> None:
     for flags in (
         ("--replicas", "many"),
         ("--replicas", "-1"),
@@ -293,23 +296,23 @@ def test_wrong_flag_values_are_named(calm: Commands) -> None:
         ("--limit-memory", "lots"),
         ("--mode", "everywhere"),
     ):
-        output = calm.swarmlet("service", "create", *flags, "--name", "wrong", "x", "true", fails=True)
+        output = healthy_lab.swarmlet("service", "create", *flags, "--name", "wrong", "x", "true", fails=True)
         assert flags[0].removeprefix("--") in output or flags[1] in output, (flags, output)
-    assert "wrong" not in calm.swarmlet("service", "ls")
+    assert "wrong" not in healthy_lab.swarmlet("service", "ls")
 
 
-def test_power_over_hosts_is_the_clusters_to_allow(calm: Commands) -> None:
+def test_a_privileged_service_is_refused_until_the_swarm_allows_it(healthy_lab: Commands) -> None:
     create = ("service", "create", "-d", "--replicas", "0", "--name", "strong", "--privileged", "x", "true")
 
-    output = calm.swarmlet(*create, fails=True)
+    output = healthy_lab.swarmlet(*create, fails=True)
     assert '"swarmlet swarm update --allow privileged"' in output
 
-    calm.swarmlet("swarm", "update", "--allow", "privileged")
-    calm.swarmlet(*create)
-    calm.swarmlet("swarm", "update", "--allow", "none")
+    healthy_lab.swarmlet("swarm", "update", "--allow", "privileged")
+    healthy_lab.swarmlet(*create)
+    healthy_lab.swarmlet("swarm", "update", "--allow", "none")
 
 
-def test_what_is_not_there_cannot_be_changed(calm: Commands) -> None:
+def test_commands_on_an_unknown_service_fail_and_name_it(healthy_lab: Commands) -> None:
     for words in (
         ("scale", "ghost=2"),
         ("update", "ghost"),
@@ -317,7 +320,7 @@ def test_what_is_not_there_cannot_be_changed(calm: Commands) -> None:
         ("ps", "ghost"),
         ("logs", "ghost"),
     ):
-        assert "ghost" in calm.swarmlet("service", *words, fails=True)
+        assert "ghost" in healthy_lab.swarmlet("service", *words, fails=True)
 
 
 def _failed(commands: Commands, service: str) -> list[dict[str, str]]:

@@ -57,7 +57,7 @@ def test_nodes_are_listed(docker: Docker) -> None:
     assert "Swarm: active" in docker("info")
 
 
-def test_a_service_from_its_creation_to_its_end(docker: Docker) -> None:
+def test_docker_creates_scales_updates_inspects_and_removes_a_service(docker: Docker) -> None:
     created = docker(
         "service", "create", "--detach", "--name", "web", "--stop-grace-period", "1s", *SAYS_HELLO
     )
@@ -80,7 +80,7 @@ def test_a_service_from_its_creation_to_its_end(docker: Docker) -> None:
 
 
 @pytest.mark.parametrize("noun", ["secret", "config"])
-def test_secrets_and_configs(noun: str, docker: Docker) -> None:
+def test_docker_creates_lists_and_removes_secrets_and_configs(noun: str, docker: Docker) -> None:
     created = docker(noun, "create", "--label", "a=b", "key", "-", stdin="data").strip()
 
     assert "key" in docker(noun, "ls", "--filter", "label=a=b")
@@ -113,7 +113,7 @@ def test_a_stack_is_deployed_again_in_one_revision_and_removed(docker: Docker, t
     assert "app" not in docker("network", "ls", "--filter", "scope=swarm")
 
 
-def test_what_is_an_engines_is_refused_in_words(docker: Docker) -> None:
+def test_docker_ps_explains_that_the_node_has_no_engine(docker: Docker) -> None:
     assert "it has no Docker Engine" in docker("ps", fails=True)
 
 
@@ -137,7 +137,7 @@ def test_prometheus_finds_every_service_task_and_node(docker: Docker, tmp_path: 
     docker("network", "rm", "seen")
 
 
-def test_what_is_asked_while_the_leader_dies_is_done_once(docker: Docker, tmp_path: Path) -> None:
+def test_changes_during_a_leader_failover_are_applied_exactly_once(docker: Docker, tmp_path: Path) -> None:
     (tmp_path / "compose.yml").write_text(STACK)
     (tmp_path / "key").write_text("data")
     leader = docker.commands.leader()

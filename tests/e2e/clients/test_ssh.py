@@ -68,7 +68,7 @@ def test_a_listing_over_the_shared_connection_imports_no_commands(user):
     user.lab.until(is_delegated, "a listing that the daemon runs")
 
 
-def test_files_are_those_of_the_laptop(user, tmp_path, monkeypatch):
+def test_file_arguments_are_read_and_written_on_the_client(user, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("large").write_text("x" * 400_000)
     Path("stack.yml").write_text(
@@ -144,7 +144,7 @@ def test_a_server_without_forwarding_serves_all_but_the_tunnel(user):
         assert "AllowTcpForwarding" in user.swarmlet("-H", user.url(port=port), "dashboard", status=1)
 
 
-def test_a_context_passes_over_a_dead_host_a_dead_daemon_and_a_worker(user):
+def test_a_context_skips_a_dead_host_a_dead_daemon_and_a_worker(user):
     urls = (user.url(port=free_port()), user.url("nobody"), user.url("worker1"), user.url())
     user.swarmlet("context", "create", "prod", *urls)
 
@@ -156,7 +156,7 @@ def test_a_context_passes_over_a_dead_host_a_dead_daemon_and_a_worker(user):
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
-def test_a_silent_host_is_overtaken_and_the_change_is_made_once(user, is_shared):
+def test_an_unresponsive_host_is_skipped_and_the_change_is_made_once(user, is_shared):
     with user.link_to("manager1") as first, user.link_to("manager1") as second:
         if is_shared:
             user.swarmlet("-H", urls_of(first), "node", "ls")

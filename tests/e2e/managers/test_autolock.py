@@ -1,4 +1,4 @@
-"""Managers that lock themselves: real daemons, killed, unlocked, and searched for what they must not tell."""
+"""Autolock with real daemons: restarts, unlocking, and no secrets in files or logs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WRONG = "SWMKEY-1-" + "A" * 43
 NAME = "name-that-nobody-may-read"
 
 
-def test_a_manager_that_was_killed_waits_for_the_unlock_key_and_goes_on(daemons: Daemons) -> None:
+def test_a_killed_manager_restarts_locked_and_keeps_its_tasks_when_unlocked(daemons: Daemons) -> None:
     node = daemons.ready("manager1")
     output = node.swarmlet("swarm", "init", "--autolock")
     key = unlock_key(node)
@@ -111,7 +111,7 @@ def test_a_manager_that_was_down_unlocks_with_the_key_it_knew_and_then_with_the_
     first.until(lambda: all(is_sealed(daemons, name) for name in daemons.nodes), "all managers locked")
 
 
-def test_who_lost_the_key_leaves_with_force(daemons: Daemons) -> None:
+def test_a_locked_manager_can_leave_with_force_without_the_key(daemons: Daemons) -> None:
     node = daemons.ready("manager1")
     node.swarmlet("swarm", "init", "--autolock")
     node.create("lasting")

@@ -50,7 +50,7 @@ def until_serving(hosts: Hosts, names) -> None:
     for name in names:
         on = hosts.on(name)
         on.until(lambda on=on: "Session Transport" in on.swarmlet("system", "info"), f"a session of {name}")
-    hosts.until_well(names)
+    hosts.until_ready(names)
     first.until(all_answer, "logs from all nodes")
     first.until(
         lambda: (first.replicas("web"), first.replicas("db")) == (f"{len(names)}/{len(names)}", "1/1"),
@@ -168,7 +168,7 @@ def test_a_swarm_of_the_last_release_comes_back_with_this_one(hosts, names, tmp_
 
 
 @slow
-def test_the_last_release_may_have_booted_before_this_one_is_installed(hosts, tmp_path):
+def test_an_expired_swarm_recovers_even_if_the_last_release_booted_first(hosts, tmp_path):
     sources.extract("c7be2a5a", released := tmp_path / "released", "swarmlet")
     first = serving(hosts, WITH_WORKERS, build=released)
     hosts.power_off(*WITH_WORKERS)
@@ -222,7 +222,7 @@ def test_a_worker_that_expired_while_the_swarm_ran_needs_a_token(hosts):
 
 
 @slow
-def test_a_manager_that_was_away_alone_returns_unless_it_was_removed(hosts):
+def test_a_manager_whose_certificate_expired_rejoins_unless_it_was_removed(hosts):
     first = serving(hosts, MANAGERS)
     offset = expire_alone(hosts, "manager3", MANAGERS[:2])
     hosts.boot("manager3")
@@ -265,7 +265,7 @@ def test_removed_and_foreign_nodes_and_old_disks_stay_out_of_a_swarm_that_is_bac
     assert "already part of a swarm" in hosts.join("worker1", "manager2", fails=True)
     hosts.on("worker2").swarmlet("swarm", "leave", "--force")
     hosts.join("worker2", "manager1")
-    hosts.until_well(["manager1", "worker2"])
+    hosts.until_ready(["manager1", "worker2"])
 
 
 @slow
@@ -326,7 +326,7 @@ def test_a_swarm_that_was_made_while_the_clocks_were_ahead_survives_a_restart(ho
 
 
 @slow
-def test_a_node_joins_under_a_leader_that_is_ahead_and_is_told_of_its_own_clock(hosts):
+def test_a_join_tolerates_a_fast_leader_clock_but_reports_a_large_skew(hosts):
     hosts.form(["manager1"])
     hosts.set_clock(DAY, "manager1")
     hosts.set_clock(-2 * DAY, "worker2")
@@ -336,12 +336,12 @@ def test_a_node_joins_under_a_leader_that_is_ahead_and_is_told_of_its_own_clock(
     assert "clocks" in hosts.join("worker2", "manager1", fails=True)
 
     hosts.set_clock(RIGHT, "manager1")
-    hosts.until_well(["manager1", "worker1"])
+    hosts.until_ready(["manager1", "worker1"])
 
 
 @slow
 @pytest.mark.parametrize("names", [MANAGERS, WITH_WORKERS], ids=["managers", "workers"])
-def test_a_step_past_the_expiry_leaves_nothing_for_the_next_restart(hosts, names):
+def test_a_clock_step_past_expiry_renews_certificates_without_a_restart(hosts, names):
     first = serving(hosts, names)
     tasks = {task["ID"] for task in first.tasks("web")}
 

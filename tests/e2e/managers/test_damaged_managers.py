@@ -63,7 +63,7 @@ def follow_advice(node: Commands, output: str, flag: str) -> str:
     return node.swarmlet(*shlex.split(command))
 
 
-def test_an_only_manager_that_lost_writes_says_so_and_continues_only_when_told(daemons: Daemons) -> None:
+def test_an_only_manager_that_lost_writes_starts_only_after_force_new_cluster(daemons: Daemons) -> None:
     (node,) = swarm_of(daemons, 1)
     create_configs(node, "manager1", "c", 20)
     daemons.kill("manager1")
@@ -81,7 +81,7 @@ def test_an_only_manager_that_lost_writes_says_so_and_continues_only_when_told(d
     create_configs(node, "manager1", "later", 1)
 
 
-def test_an_only_manager_without_its_log_is_led_to_a_backup(daemons: Daemons) -> None:
+def test_an_only_manager_without_its_log_can_be_reset_and_restored(daemons: Daemons) -> None:
     (node,) = swarm_of(daemons, 1)
     create_configs(node, "manager1", "c", 1)
     backup = str(daemons.directory / "backup")
@@ -97,7 +97,7 @@ def test_an_only_manager_without_its_log_is_led_to_a_backup(daemons: Daemons) ->
     assert configs(node) == {"c0"}
 
 
-def test_one_of_three_that_lost_writes_gets_them_again_and_votes(daemons: Daemons) -> None:
+def test_a_manager_that_lost_writes_catches_up_and_votes_after_a_reset(daemons: Daemons) -> None:
     first, second, _ = swarm_of(daemons, 3)
     create_configs(first, "manager1", "c", 20)
     written = configs(second)

@@ -1,4 +1,4 @@
-"""The way back when a majority is lost for good, when everything is lost, and when a disk lies."""
+"""Disaster recovery: a permanently lost quorum, the loss of all managers, and corrupt state."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def secret(tmp_path: Path) -> Iterator[Path]:
     yield path
 
 
-def test_one_surviving_manager_goes_on_with_everything(lost_lab: Commands) -> None:
-    lab = lost_lab
+def test_force_new_cluster_keeps_the_survivors_state_tokens_and_tasks(disposable_lab: Commands) -> None:
+    lab = disposable_lab
     lab.use_live_manager()
     lab.create("lasting", replicas=3)
     tokens = _tokens(lab, "manager1")
@@ -54,8 +54,8 @@ def test_one_surviving_manager_goes_on_with_everything(lost_lab: Commands) -> No
     lab.create("written-alone")
 
 
-def test_old_managers_that_come_back_are_workers_of_the_new_cluster(lost_lab: Commands) -> None:
-    lab = lost_lab
+def test_old_managers_that_come_back_are_workers_of_the_new_cluster(disposable_lab: Commands) -> None:
+    lab = disposable_lab
     lab.use_live_manager()
     lab.create("lasting", replicas=1)
     lab.lab("kill", "manager2", "manager3")
@@ -124,10 +124,10 @@ def test_force_new_cluster_is_for_managers_of_a_swarm(daemons: Daemons) -> None:
     assert "not a swarm manager" in output or "not part of" in output
 
 
-def test_a_backup_taken_under_load_brings_everything_back_and_rules_over_what_is_left(
-    lost_lab: Commands, secret: Path, tmp_path: Path
+def test_a_backup_taken_under_load_restores_all_and_old_managers_become_workers(
+    disposable_lab: Commands, secret: Path, tmp_path: Path
 ) -> None:
-    lab = lost_lab
+    lab = disposable_lab
     lab.use_live_manager()
     lab.create("lasting", replicas=3)
     tokens, trusted = _tokens(lab, "manager1"), _root(lab, "manager1")

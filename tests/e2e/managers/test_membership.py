@@ -1,4 +1,4 @@
-"""Managers that come, go, move and are lost, while a swarm goes on: real daemons, one lab for all."""
+"""Managers join, leave, change address and fail in a running swarm. Real daemons, in one lab."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def group() -> Iterator[Commands]:
         yield commands
 
 
-async def test_roles_change_under_load_and_no_task_notices(group: Commands) -> None:
+async def test_role_changes_under_load_disturb_no_task(group: Commands) -> None:
     before = _web_tasks(group)
     urls = [f"http://{node['address']}:18090/" for node in group.status().values()]
     leader = await asyncio.to_thread(group.leader)
@@ -65,7 +65,7 @@ async def test_roles_change_under_load_and_no_task_notices(group: Commands) -> N
     assert _web_tasks(group) == before
 
 
-def test_many_changes_asked_for_at_once_end_in_what_the_nodes_say(group: Commands) -> None:
+def test_concurrent_promotions_and_demotions_converge_to_the_desired_roles(group: Commands) -> None:
     requested = [
         (manager, verb, node)
         for verb, node in (
@@ -175,7 +175,7 @@ def test_a_manager_that_was_demoted_while_it_was_off_is_a_worker_wherever_it_com
         _until_managers(group, MANAGERS, ask=ask)
 
 
-def test_a_manager_that_was_off_while_all_others_were_replaced_hears_the_new_ones(group: Commands) -> None:
+def test_a_manager_rejoins_after_all_others_were_replaced_while_it_was_off(group: Commands) -> None:
     off = next(name for name in MANAGERS if name != group.leader())
     replaced = [name for name in MANAGERS if name != off]
     group.lab("kill", off)
@@ -199,7 +199,7 @@ def test_a_manager_that_was_off_while_all_others_were_replaced_hears_the_new_one
     _until_managers(group, MANAGERS, ask=off)
 
 
-def test_a_manager_that_leaves_without_a_majority_says_what_it_leaves_behind(group: Commands) -> None:
+def test_a_manager_that_leaves_without_quorum_warns_that_it_remains_a_voter(group: Commands) -> None:
     leaves, *others = MANAGERS
     group.lab("kill", *others)
 
@@ -217,7 +217,7 @@ def test_a_manager_that_leaves_without_a_majority_says_what_it_leaves_behind(gro
     _join_again(group, leaves, ask)
 
 
-def test_a_leader_that_leaves_hands_over_and_is_missed_by_nobody(group: Commands) -> None:
+def test_a_leader_that_leaves_hands_over_and_is_removed_from_raft(group: Commands) -> None:
     leader = group.leader()
     other, third = (name for name in MANAGERS if name != leader)
     output = group.swarmlet("swarm", "leave", node=leader, fails=True)
@@ -232,7 +232,7 @@ def test_a_leader_that_leaves_hands_over_and_is_missed_by_nobody(group: Commands
     _join_again(group, leader, other)
 
 
-def test_a_joiner_that_cannot_be_reached_is_told_so_and_never_counts(
+def test_an_unreachable_manager_fails_to_join_and_is_no_raft_member(
     group: Commands, daemons: Daemons
 ) -> None:
     token = group.swarmlet("swarm", "join-token", "-q", "manager", node="manager1").strip()

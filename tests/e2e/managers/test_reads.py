@@ -17,17 +17,19 @@ from tests.e2e.labs import SLEEPER, Commands
 NAMES = ("--format", "{{.Name}}")
 
 
-def test_what_was_written_is_read_at_once_on_every_manager(calm: Commands) -> None:
+def test_what_was_written_is_read_at_once_on_every_manager(healthy_lab: Commands) -> None:
     for number, writer in enumerate(("manager1", "manager2", "manager3") * 2):
         name = f"fresh{number}"
-        calm.swarmlet("service", "create", "-d", "--name", name, "--replicas", "0", *SLEEPER, node=writer)
+        healthy_lab.swarmlet(
+            "service", "create", "-d", "--name", name, "--replicas", "0", *SLEEPER, node=writer
+        )
 
         for reader in ("manager1", "manager2", "manager3"):
-            assert name in calm.swarmlet("service", "ls", *NAMES, node=reader).split()
+            assert name in healthy_lab.swarmlet("service", "ls", *NAMES, node=reader).split()
 
 
 @pytest.mark.root
-def test_a_leader_that_is_cut_off_answers_nothing_old(lab: Commands) -> None:
+def test_a_partitioned_leader_serves_no_stale_reads(lab: Commands) -> None:
     if os.geteuid() != 0:
         pytest.skip("cutting needs root")
     leader = lab.leader()

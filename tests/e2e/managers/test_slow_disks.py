@@ -46,7 +46,7 @@ def leader_id(commands: Commands) -> str:
 
 
 @pytest.mark.parametrize("seconds", [0.7, pytest.param(2.0, marks=pytest.mark.slow)])
-def test_the_leader_stays_and_has_a_successor(daemons: Daemons, seconds: float) -> None:
+def test_slow_syncs_keep_the_leader_and_still_allow_a_failover(daemons: Daemons, seconds: float) -> None:
     first, second, third = form_swarm(daemons, "--election-timeout", "1.5s")
     leader = leader_id(first)
     assert "Election Timeout: 1.5s" in third.swarmlet("system", "info")

@@ -124,7 +124,7 @@ def test_the_next_leader_posts_the_time_without_a_majority(lab, receiver, fault,
             lab.lab(fault, name)
         time.sleep(OUTAGE_MIN.total_seconds() + 2)
         returned_at = time.time()
-        lab.mend()
+        lab.recover_nodes()
         (posted,) = lab.until(lambda: [each for each in problems if each["kind"] == "majority"], "a post")
     finally:
         lab.swarmlet("swarm", "update", "--notify", "off")

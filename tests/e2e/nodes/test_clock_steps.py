@@ -68,7 +68,7 @@ def until_said(on: HostCommands, words: str, *command: str) -> str:
     return said[0]
 
 
-def test_a_step_ends_no_monitor_and_reorders_no_history(hosts: Hosts) -> None:
+def test_a_clock_step_neither_ends_update_monitoring_nor_reorders_tasks(hosts: Hosts) -> None:
     on = hosts.form([ALONE])
     create(
         on, "one", "--update-monitor", "5m", "--update-failure-action", "rollback", "--restart-delay", "0s"
@@ -166,7 +166,7 @@ def test_a_leader_that_is_a_year_ahead_is_named_on_all_managers(hosts: Hosts) ->
 
 
 @pytest.mark.slow
-def test_five_and_six_fields_run_once_in_the_hour_that_autumn_repeats(hosts: Hosts) -> None:
+def test_daily_cron_jobs_run_once_in_the_repeated_hour_when_dst_ends(hosts: Hosts) -> None:
     on = hosts.form([ALONE], "--cert-expiry", "87600h")
     year = datetime.now(UTC).year + 1
     sunday = next(day for day in range(25, 32) if datetime(year, 10, day, tzinfo=UTC).weekday() == 6)

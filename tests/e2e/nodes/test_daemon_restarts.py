@@ -29,7 +29,7 @@ def test_a_restart_moves_no_task_even_if_the_leader_changes_meanwhile(lab: Comma
     lab.lab("restart", lab.leader(), "--after", "4")
     lab.lab("start", leader)
 
-    lab.mend()
+    lab.recover_nodes()
     assert {task["ID"] for task in lab.tasks("web", running=False)} == before
 
 

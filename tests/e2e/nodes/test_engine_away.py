@@ -1,4 +1,4 @@
-"""A node with an engine that is away for a while, too old, or replaced: real daemons beside a mock of it."""
+"""A node whose engine is unreachable, too old, or replaced: real daemons with a mock engine."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ def test_leaving_without_the_engine_is_refused_at_once_or_forced(daemons: Daemon
     assert "Swarm: inactive" in worker.swarmlet("system", "info")
 
 
-def test_node_with_an_engine_waits_for_it_and_never_runs_programs(daemons: Daemons, short_tmp: Path) -> None:
+def test_runtime_auto_waits_for_the_engine_and_never_falls_back_to_processes(
+    daemons: Daemons, short_tmp: Path
+) -> None:
     socket = short_tmp / "docker.sock"
     flags = ("--runtime", "auto", "--docker-host", f"unix://{socket}")
     commands = daemons.ready("manager1", flags=flags)

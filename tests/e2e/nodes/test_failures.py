@@ -9,7 +9,7 @@ from swarmlet.lab.cluster import Lab
 from tests.e2e.labs import Commands
 
 
-def test_writes_go_on_after_the_leader_lost_power(lab: Commands) -> None:
+def test_writes_continue_after_the_leader_lost_power(lab: Commands) -> None:
     lab.create("before")
     leader = lab.leader()
 

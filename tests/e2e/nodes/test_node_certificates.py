@@ -197,7 +197,9 @@ def test_a_rotation_waits_for_a_node_that_is_down_and_lets_others_join(
     served.until(lambda: trusted(served) != before, "another root once nobody is missing")
 
 
-def test_a_second_rotation_starts_over_towards_the_users_own_root(served: Commands, short_tmp: Path) -> None:
+def test_a_rotation_to_a_custom_root_supersedes_the_running_rotation(
+    served: Commands, short_tmp: Path
+) -> None:
     served.until(lambda: len(task_ids(served)) == REPLICAS, "all replicas")
     tasks = task_ids(served)
     key = rsa_key(2048)
@@ -241,7 +243,7 @@ def test_a_removed_node_is_shut_out_at_once_and_told_why(served: Commands) -> No
 
 
 @pytest.mark.slow
-def test_certificates_are_renewed_before_they_end_and_nobody_notices(daemons: Daemons) -> None:
+def test_certificates_are_renewed_before_expiry_without_disruption(daemons: Daemons) -> None:
     lives = ("--cert-expiry-min", "1s")
     first = daemons.ready("manager1", flags=lives)
     first.swarmlet("swarm", "init", "--cert-expiry", "30s")
@@ -275,7 +277,7 @@ def test_certificates_are_renewed_before_they_end_and_nobody_notices(daemons: Da
     again.swarmlet("service", "rm", "written-afterwards")
 
 
-def test_a_lone_manager_that_was_off_until_its_certificate_expired_goes_on_by_itself(
+def test_a_lone_manager_whose_certificate_expired_while_off_recovers_by_itself(
     daemons: Daemons,
 ) -> None:
     lives = ("--cert-expiry-min", "1s")
@@ -337,16 +339,16 @@ async def write(socket: Path, times: int) -> None:
             await result_or_raise(client.control.UpdateCluster(request, timeout=20))
 
 
-def test_the_swarms_settings_are_updated(calm: Commands) -> None:
-    output = calm.swarmlet("swarm", "update", "--snapshot-interval", "50", "--task-history-limit", "4")
+def test_the_swarms_settings_are_updated(healthy_lab: Commands) -> None:
+    output = healthy_lab.swarmlet("swarm", "update", "--snapshot-interval", "50", "--task-history-limit", "4")
 
     assert output == "Swarm updated.\n"
-    assert "old snapshots are not kept" in calm.swarmlet(
+    assert "old snapshots are not kept" in healthy_lab.swarmlet(
         "swarm", "update", "--max-snapshots", "2", fails=True
     )
-    assert calm.swarmlet("swarm", "update", "--max-snapshots", "0") == "Swarm updated.\n"
-    here = Lab.load(calm.directory)
+    assert healthy_lab.swarmlet("swarm", "update", "--max-snapshots", "0") == "Swarm updated.\n"
+    here = Lab.load(healthy_lab.directory)
     snapshots = [node.state_dir / "raft" / "snapshot" for node in here.layout.nodes]
     asyncio.run(write(here.live_managers()[0].socket, 60))
-    calm.until(lambda: all(path.exists() for path in snapshots), "a snapshot on every manager")
-    calm.swarmlet("swarm", "update", "--snapshot-interval", "10000", "--task-history-limit", "5")
+    healthy_lab.until(lambda: all(path.exists() for path in snapshots), "a snapshot on every manager")
+    healthy_lab.swarmlet("swarm", "update", "--snapshot-interval", "10000", "--task-history-limit", "5")

@@ -1,4 +1,4 @@
-"""What carries the sessions of real daemons while their swarm grows past 100 nodes and shrinks again."""
+"""The transport of agent sessions while a real swarm grows past 100 nodes and shrinks again."""
 
 from __future__ import annotations
 
@@ -20,21 +20,23 @@ async def join_without_daemons(address: str, token: str, count: int) -> list[str
 
 
 @pytest.mark.timeout(240)
-def test_sessions_change_to_the_stream_and_back_without_a_node_going_down(calm: Commands) -> None:
-    calm.create("stays", replicas=3)
-    leader = calm.leader()
-    tasks = {task["ID"] for task in calm.tasks("stays")}
-    nodes = calm.nodes(leader)
-    token = calm.swarmlet("swarm", "join-token", "-q", "worker").strip()
-    calm.until(lambda: transports(calm) == {"grpc"}, "all sessions over gRPC")
-    assert " Session Transport: grpc\n" in calm.swarmlet("system", "info")
+def test_sessions_change_to_the_stream_and_back_without_a_node_going_down(healthy_lab: Commands) -> None:
+    healthy_lab.create("stays", replicas=3)
+    leader = healthy_lab.leader()
+    tasks = {task["ID"] for task in healthy_lab.tasks("stays")}
+    nodes = healthy_lab.nodes(leader)
+    token = healthy_lab.swarmlet("swarm", "join-token", "-q", "worker").strip()
+    healthy_lab.until(lambda: transports(healthy_lab) == {"grpc"}, "all sessions over gRPC")
+    assert " Session Transport: grpc\n" in healthy_lab.swarmlet("system", "info")
 
     added = asyncio.run(join_without_daemons(nodes[0].manager_status.addr, token, 100 - len(nodes)))
     try:
-        calm.until(lambda: transports(calm) == {"stream"}, "all sessions on the stream")
+        healthy_lab.until(lambda: transports(healthy_lab) == {"stream"}, "all sessions on the stream")
     finally:
-        calm.swarmlet("node", "rm", "--force", *added)
-    calm.until(lambda: transports(calm) == {"grpc"}, "all sessions over gRPC again")
+        healthy_lab.swarmlet("node", "rm", "--force", *added)
+    healthy_lab.until(lambda: transports(healthy_lab) == {"grpc"}, "all sessions over gRPC again")
 
-    assert {task["ID"] for task in calm.tasks("stays")} == tasks
-    assert {node.id: node.status for node in calm.nodes(leader)} == {node.id: node.status for node in nodes}
+    assert {task["ID"] for task in healthy_lab.tasks("stays")} == tasks
+    assert {node.id: node.status for node in healthy_lab.nodes(leader)} == {
+        node.id: node.status for node in nodes
+    }

@@ -1,4 +1,4 @@
-"""Joins that are interrupted or fail, with real daemons: their entries stand in the way of nothing."""
+"""Interrupted and failed joins of real daemons leave no node entry that blocks later commands."""
 
 import asyncio
 import signal
@@ -51,7 +51,7 @@ def test_the_next_join_replaces_the_entry_of_a_daemon_that_died_with_its_certifi
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_a_join_whose_command_is_ended_takes_its_entry_back(daemons, leader, number):
+def test_an_interrupted_join_removes_its_node_entry(daemons, leader, number):
     log = daemons.start("manager2").stderr
     assert any("daemon ready" in line for line in log)
     host, address = daemons.nodes["manager2"].host, daemons.nodes["manager1"].cluster_address
@@ -68,7 +68,7 @@ def test_a_join_whose_command_is_ended_takes_its_entry_back(daemons, leader, num
     check_nothing_is_in_the_way(leader)
 
 
-def test_a_manager_that_the_leader_cannot_reach_takes_its_entry_and_its_tasks_back(daemons, leader):
+def test_a_failed_join_of_an_unreachable_manager_removes_its_node_and_tasks(daemons, leader):
     leader.swarmlet("service", "create", "-d", "--mode", "global", "--no-resolve-image", *SLEEPER)
     joiner = daemons.ready("manager2")
     join = (
@@ -88,7 +88,7 @@ def test_a_manager_that_the_leader_cannot_reach_takes_its_entry_and_its_tasks_ba
     check_nothing_is_in_the_way(leader)
 
 
-def test_a_manager_whose_port_is_taken_takes_its_entry_back(daemons, leader):
+def test_a_join_that_fails_on_a_port_in_use_removes_its_node_entry(daemons, leader):
     joiner = daemons.ready("manager2")
     address = daemons.nodes["manager1"].cluster_address
     join = ("swarm", "join", "--token", token_of(leader, "manager"), address)

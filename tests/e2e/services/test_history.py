@@ -32,7 +32,7 @@ def revisions(lab, node):
     return lines.splitlines()
 
 
-def test_who_changed_what_outlives_the_leader_restarts_and_the_loss_of_all_managers(tmp_path):
+def test_revision_authors_survive_failover_restarts_and_the_loss_of_all_managers(tmp_path):
     with running_lab("--managers", "3", "--workers", "0") as lab:
         leader = lab.leader()
         follower = next(name for name in MANAGERS if name != leader)

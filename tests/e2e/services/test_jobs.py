@@ -7,37 +7,37 @@ from pathlib import Path
 from tests.e2e.labs import Commands
 
 
-def test_a_job_is_waited_for_and_run_again_by_force(calm: Commands) -> None:
+def test_a_job_is_waited_for_and_run_again_by_force(healthy_lab: Commands) -> None:
     job = ("--mode", "replicated-job", "--replicas", "3", "--max-concurrent", "2", "none", "true")
 
-    output = calm.swarmlet("service", "create", "--name", "job", *job)
+    output = healthy_lab.swarmlet("service", "create", "--name", "job", *job)
     assert output.endswith("job complete\n")
-    assert calm.replicas("job") == "0/2 (3/3 completed)"
+    assert healthy_lab.replicas("job") == "0/2 (3/3 completed)"
 
-    calm.swarmlet("service", "update", "--force", "job")
-    assert calm.replicas("job") == "0/2 (3/3 completed)"
-    assert len(calm.tasks("job", running=False)) == 6
+    healthy_lab.swarmlet("service", "update", "--force", "job")
+    assert healthy_lab.replicas("job") == "0/2 (3/3 completed)"
+    assert len(healthy_lab.tasks("job", running=False)) == 6
 
 
-def test_a_job_that_fails_for_good_fails_the_command(calm: Commands) -> None:
+def test_a_job_that_fails_for_good_fails_the_command(healthy_lab: Commands) -> None:
     job = ("--mode", "global-job", "--restart-condition", "none", "none", "sh", "-c", "exit 3")
 
-    output = calm.swarmlet("service", "create", "--name", "fails", *job, fails=True)
+    output = healthy_lab.swarmlet("service", "create", "--name", "fails", *job, fails=True)
 
     assert "failed and is not restarted: task: non-zero exit (3)" in output
 
 
-def test_a_scheduled_job_runs_by_itself(calm: Commands) -> None:
+def test_a_scheduled_job_runs_by_itself(healthy_lab: Commands) -> None:
     schedule = ("--mode", "replicated-job", "--cron", "* * * * * *")
 
-    output = calm.swarmlet("service", "create", "--name", "ticks", *schedule, "none", "true")
+    output = healthy_lab.swarmlet("service", "create", "--name", "ticks", *schedule, "none", "true")
 
     assert "next run: " in output
-    calm.until(lambda: len(calm.tasks("ticks", running=False)) >= 3, "three runs")
-    assert "Cron:\t\t* * * * * *" in calm.swarmlet("service", "inspect", "--pretty", "ticks")
+    healthy_lab.until(lambda: len(healthy_lab.tasks("ticks", running=False)) >= 3, "three runs")
+    assert "Cron:\t\t* * * * * *" in healthy_lab.swarmlet("service", "inspect", "--pretty", "ticks")
 
 
-def test_a_job_goes_on_through_the_death_of_the_leader_and_repeats_nothing(
+def test_a_job_continues_through_a_leader_failover_and_repeats_nothing(
     lab: Commands, short_tmp: Path
 ) -> None:
     leader, ledger, go = lab.leader(), short_tmp / "ledger", short_tmp / "go"
@@ -57,21 +57,23 @@ def test_a_job_goes_on_through_the_death_of_the_leader_and_repeats_nothing(
     assert sorted(map(int, ledger.read_text().split())) == list(range(1, 13))
 
 
-def test_a_command_that_a_long_restart_delay_repeats_has_converged_once_it_has_succeeded(calm, tmp_path):
+def test_a_command_that_a_long_restart_delay_repeats_has_converged_once_it_has_succeeded(
+    healthy_lab, tmp_path
+):
     runs, wait = tmp_path / "runs", "--wait-timeout=10s"
-    calm.swarmlet(
+    healthy_lab.swarmlet(
         *("service", "create", "--no-resolve-image", "--name", "nightly", "--restart-delay", "24h", wait),
         *("none", "sh", "-c", f"echo run $STEP >>{runs}; exit $STATUS"),
     )
 
-    calm.swarmlet("service", "update", wait, "--env-add", "STEP=2", "nightly")
+    healthy_lab.swarmlet("service", "update", wait, "--env-add", "STEP=2", "nightly")
 
     assert runs.read_text().splitlines() == ["run", "run 2"]
-    calm.swarmlet("service", "update", wait, "--env-add", "STATUS=3", "nightly", fails=True)
+    healthy_lab.swarmlet("service", "update", wait, "--env-add", "STATUS=3", "nightly", fails=True)
 
 
-def test_a_server_that_ends_at_once_fails_its_deployment_whatever_its_restart_delay(calm):
-    output = calm.swarmlet(
+def test_a_server_that_ends_at_once_fails_its_deployment_whatever_its_restart_delay(healthy_lab):
+    output = healthy_lab.swarmlet(
         *("service", "create", "--no-resolve-image", "--name", "server", "--restart-delay", "2m"),
         *("--publish", "target=80,mode=host", "--wait-timeout=3s", "none", "true"),
         fails=True,

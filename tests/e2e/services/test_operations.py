@@ -1,4 +1,4 @@
-"""What people do with running tasks from whatever node they are at."""
+"""Exec, stats, logs and events work from any node."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ def running(commands: Commands, node: str, *words: str) -> Iterator[subprocess.P
         process.communicate()
 
 
-def test_commands_and_stats_reach_every_node_from_any(calm: Commands) -> None:
-    calm.create("operated", replicas=3)
-    places = {task["Name"]: task["Node"] for task in calm.tasks("operated")}
+def test_commands_and_stats_reach_every_node_from_any(healthy_lab: Commands) -> None:
+    healthy_lab.create("operated", replicas=3)
+    places = {task["Name"]: task["Node"] for task in healthy_lab.tasks("operated")}
 
     for name, node in places.items():
-        elsewhere = next(each for each in calm.status() if each != node)
+        elsewhere = next(each for each in healthy_lab.status() if each != node)
         command = ("sh", "-c", "cat; echo $SWARMLET_NODE_HOSTNAME; exit 42")
-        with running(calm, elsewhere, "service", "exec", name, *command) as process:
+        with running(healthy_lab, elsewhere, "service", "exec", name, *command) as process:
             assert process.communicate(timeout=60)[0] == f"{node}\n"
             assert process.returncode == 42
 
-    rows = calm.rows("service", "stats", "--no-stream", "operated")
+    rows = healthy_lab.rows("service", "stats", "--no-stream", "operated")
     assert {row["Name"]: row["Node"] for row in rows} == places
     assert all(int(row["PIDs"]) >= 1 for row in rows)
 

@@ -11,52 +11,52 @@ from swarmlet.api.v1.control_pb2_grpc import ControlStub
 from tests.e2e.labs import SLEEPER, Commands
 
 
-def test_a_constraint_decides_the_node(calm: Commands) -> None:
-    calm.create("pinned", "--constraint", "node.hostname==manager3", *SLEEPER, replicas=2)
+def test_a_constraint_decides_the_node(healthy_lab: Commands) -> None:
+    healthy_lab.create("pinned", "--constraint", "node.hostname==manager3", *SLEEPER, replicas=2)
 
-    assert {task["Node"] for task in calm.tasks("pinned")} == {"manager3"}
+    assert {task["Node"] for task in healthy_lab.tasks("pinned")} == {"manager3"}
 
 
-def test_a_drained_node_loses_its_tasks_and_gets_some_again_when_it_is_back(calm: Commands) -> None:
-    calm.create("even", replicas=3)
-    calm.swarmlet("node", "update", "--availability", "drain", "--detach=false", "manager2")
+def test_a_drained_node_loses_its_tasks_and_gets_some_again_when_it_is_back(healthy_lab: Commands) -> None:
+    healthy_lab.create("even", replicas=3)
+    healthy_lab.swarmlet("node", "update", "--availability", "drain", "--detach=false", "manager2")
     try:
-        assert sorted(_per_node(calm, "even").values()) == [1, 2]
-        assert "manager2" not in _per_node(calm, "even")
-        calm.swarmlet("swarm", "update", "--rebalance", "on")
-        before = {task["ID"] for task in calm.tasks("even")}
+        assert sorted(_per_node(healthy_lab, "even").values()) == [1, 2]
+        assert "manager2" not in _per_node(healthy_lab, "even")
+        healthy_lab.swarmlet("swarm", "update", "--rebalance", "on")
+        before = {task["ID"] for task in healthy_lab.tasks("even")}
     finally:
-        calm.swarmlet("node", "update", "--availability", "active", "manager2")
+        healthy_lab.swarmlet("node", "update", "--availability", "active", "manager2")
 
-    calm.until(lambda: set(_per_node(calm, "even").values()) == {1}, "one on every node")
+    healthy_lab.until(lambda: set(_per_node(healthy_lab, "even").values()) == {1}, "one on every node")
 
-    calm.swarmlet("swarm", "update", "--rebalance", "off")
-    (moved,) = before - {task["ID"] for task in calm.tasks("even")}
-    ended = calm.until(
+    healthy_lab.swarmlet("swarm", "update", "--rebalance", "off")
+    (moved,) = before - {task["ID"] for task in healthy_lab.tasks("even")}
+    ended = healthy_lab.until(
         lambda: next(
-            (t for t in _history(calm, "even") if t.id == moved and is_terminal(t.status.state)), None
+            (t for t in _history(healthy_lab, "even") if t.id == moved and is_terminal(t.status.state)), None
         ),
         "the moved one stopped",
     )
-    successor = next(task for task in _history(calm, "even") if task.moves_from == moved)
+    successor = next(task for task in _history(healthy_lab, "even") if task.moves_from == moved)
     assert successor.running_since.ToNanoseconds() < ended.status.timestamp.ToNanoseconds()
 
 
-def test_replicas_follow_the_load_up_and_down(calm: Commands, tmp_path: Path) -> None:
+def test_replicas_follow_the_load_up_and_down(healthy_lab: Commands, tmp_path: Path) -> None:
     load = tmp_path / "load"
     work = f"while [ -e {load} ]; do :; done; exec sleep 3600"
     load.touch()
 
-    calm.swarmlet(
+    healthy_lab.swarmlet(
         # A hundredth of a processor is much: this machine may have other things to do.
         *("service", "create", "--detach", "--name", "busy", "--reserve-cpu", "0.1"),
         *("--autoscale", "min=1,max=3,cpu=10,interval=1s,window=2s", "none", "sh", "-c", work),
     )
-    calm.until(lambda: calm.replicas("busy") == "3/3", "as many as there may be")
+    healthy_lab.until(lambda: healthy_lab.replicas("busy") == "3/3", "as many as there may be")
     load.unlink()
-    calm.until(lambda: calm.replicas("busy") == "1/1", "one that idles")
+    healthy_lab.until(lambda: healthy_lab.replicas("busy") == "1/1", "one that idles")
 
-    output = calm.swarmlet("service", "inspect", "--pretty", "busy")
+    output = healthy_lab.swarmlet("service", "inspect", "--pretty", "busy")
     assert "the target is 10%" in output
 
 

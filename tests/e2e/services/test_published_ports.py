@@ -14,54 +14,56 @@ from swarmlet.lab.loadgen import LoadGenerator
 from tests.e2e.labs import Commands, web_command
 
 
-def answers(calm: Commands, port: int) -> dict[str, bool]:
+def answers(healthy_lab: Commands, port: int) -> dict[str, bool]:
     """By node: whether its published port answers now."""
 
     async def ask(address: str) -> bool:
         return (await LoadGenerator([f"http://{address}:{port}/"], rate=1, timeout=3).once()).ok == 1
 
     async def ask_all() -> dict[str, bool]:
-        nodes = {name: node["address"] for name, node in calm.status().items()}
+        nodes = {name: node["address"] for name, node in healthy_lab.status().items()}
         return dict(zip(nodes, await asyncio.gather(*map(ask, nodes.values())), strict=True))
 
     return asyncio.run(ask_all())
 
 
-def test_ports_of_a_running_service_change_and_its_tasks_stay(calm: Commands) -> None:
-    calm.create("ported", "--publish", "18080:8000", *web_command(8000))
-    (before,) = calm.tasks("ported")
+def test_ports_of_a_running_service_change_and_its_tasks_stay(healthy_lab: Commands) -> None:
+    healthy_lab.create("ported", "--publish", "18080:8000", *web_command(8000))
+    (before,) = healthy_lab.tasks("ported")
 
-    calm.swarmlet("service", "update", "--publish-rm", "18080:8000", "--publish-add", "18081:8000", "ported")
-    assert set(answers(calm, 18081).values()) == {True}
-    assert set(answers(calm, 18080).values()) == {False}
+    healthy_lab.swarmlet(
+        "service", "update", "--publish-rm", "18080:8000", "--publish-add", "18081:8000", "ported"
+    )
+    assert set(answers(healthy_lab, 18081).values()) == {True}
+    assert set(answers(healthy_lab, 18080).values()) == {False}
 
-    calm.swarmlet("service", "update", "--publish-add", "18082:8000", "ported")
-    assert set(answers(calm, 18082).values()) == set(answers(calm, 18081).values()) == {True}
+    healthy_lab.swarmlet("service", "update", "--publish-add", "18082:8000", "ported")
+    assert set(answers(healthy_lab, 18082).values()) == set(answers(healthy_lab, 18081).values()) == {True}
 
-    assert [task["ID"] for task in calm.tasks("ported")] == [before["ID"]]
+    assert [task["ID"] for task in healthy_lab.tasks("ported")] == [before["ID"]]
 
 
-def test_a_port_in_host_mode_is_published_where_the_task_is(calm: Commands) -> None:
-    calm.create("hosted", "--publish", "mode=host,published=18090,target=8000", *web_command(8000))
-    (task,) = calm.tasks("hosted")
+def test_a_port_in_host_mode_is_published_where_the_task_is(healthy_lab: Commands) -> None:
+    healthy_lab.create("hosted", "--publish", "mode=host,published=18090,target=8000", *web_command(8000))
+    (task,) = healthy_lab.tasks("hosted")
     assert task["Ports"] == "*:18090->8000/tcp"
-    assert {name for name, answered in answers(calm, 18090).items() if answered} == {task["Node"]}
+    assert {name for name, answered in answers(healthy_lab, 18090).items() if answered} == {task["Node"]}
 
-    calm.swarmlet(
+    healthy_lab.swarmlet(
         *("service", "update", "--publish-rm", "mode=host,published=18090,target=8000"),
         *("--publish-add", "mode=host,published=18091,target=8000", "hosted"),
     )
 
-    (task,) = calm.tasks("hosted")
-    assert {name for name, answered in answers(calm, 18091).items() if answered} == {task["Node"]}
-    assert set(answers(calm, 18090).values()) == {False}
+    (task,) = healthy_lab.tasks("hosted")
+    assert {name for name, answered in answers(healthy_lab, 18091).items() if answered} == {task["Node"]}
+    assert set(answers(healthy_lab, 18090).values()) == {False}
 
 
-def test_no_request_is_lost_while_published_ports_change(calm: Commands) -> None:
+def test_no_request_is_lost_while_published_ports_change(healthy_lab: Commands) -> None:
     """`benchmarks.port_changes`, made short."""
 
     async def play() -> None:
-        lab = Lab.load(calm.directory)
+        lab = Lab.load(healthy_lab.directory)
         async with changing(lab, seed=7, rate=10, in_containers=False) as service:
             for _ in range(6):
                 await service.change()
@@ -82,8 +84,10 @@ while True:
 """
 
 
-def test_a_udp_server_that_crashes_on_an_empty_datagram_answers_its_first_query(calm: Commands) -> None:
-    output = calm.swarmlet(
+def test_a_udp_server_that_crashes_on_an_empty_datagram_answers_its_first_query(
+    healthy_lab: Commands,
+) -> None:
+    output = healthy_lab.swarmlet(
         *("service", "create", "--no-resolve-image", "--name", "strict", "--restart-condition", "none"),
         *("-p", "18053-18055:8053-8055/udp", "-p", "mode=host,published=18056,target=8053,protocol=udp"),
         *("strict", "python3", "-c", UDP_SERVER, "{{.Task.Address}}"),
@@ -91,10 +95,10 @@ def test_a_udp_server_that_crashes_on_an_empty_datagram_answers_its_first_query(
     )
 
     assert output.count("nothing listens") == 1 and "nothing listens on port 8054-8055/udp" in output
-    (task,) = calm.tasks("strict")
+    (task,) = healthy_lab.tasks("strict")
     with socket.socket(type=socket.SOCK_DGRAM) as client:
         client.settimeout(10)
-        for name, node in calm.status().items():
+        for name, node in healthy_lab.status().items():
             for port in (18053, 18056) if name == task["Node"] else (18053,):
                 client.sendto(b"?", (node["address"], port))
                 assert client.recv(1) == b"?"

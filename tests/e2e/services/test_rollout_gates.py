@@ -49,25 +49,29 @@ configs: {{cf: {{content: config-{version}}}}}
 """
 
 
-def test_a_canary_is_held_shown_and_promoted(calm: Commands) -> None:
-    calm.create("held", "--update-canary", "1", "app:1", "sleep", "3600", replicas=3)
-    assert "no update that waits" in calm.swarmlet("service", "promote", "held", fails=True)
+def test_a_canary_is_held_shown_and_promoted(healthy_lab: Commands) -> None:
+    healthy_lab.create("held", "--update-canary", "1", "app:1", "sleep", "3600", replicas=3)
+    assert "no update that waits" in healthy_lab.swarmlet("service", "promote", "held", fails=True)
 
-    said = calm.swarmlet(*UPDATE, "--image", "app:2", "held")
+    said = healthy_lab.swarmlet(*UPDATE, "--image", "app:2", "held")
 
     assert "1 of 3 tasks on the new revision: go on with `swarmlet service promote held`" in said
-    assert calm.replicas("held") == "3/3 (canary held)"
-    assert [t["Image"] for t in calm.tasks("held") if t["CurrentState"].endswith("(canary)")] == ["app:2"]
-    assert "State:\t\theld" in calm.swarmlet("service", "inspect", "--pretty", "held")
-    assert "1 of 4 tasks" in calm.swarmlet("service", "scale", "held=4")
-    assert images(calm, "held") == {"app:1": 3, "app:2": 1}
-    assert "2 of 4 tasks" in calm.swarmlet(*UPDATE, "--update-canary", "2", "held")
-    assert "converged" in calm.swarmlet("service", "promote", "held")
-    assert images(calm, "held") == {"app:2": 4}
+    assert healthy_lab.replicas("held") == "3/3 (canary held)"
+    assert [t["Image"] for t in healthy_lab.tasks("held") if t["CurrentState"].endswith("(canary)")] == [
+        "app:2"
+    ]
+    assert "State:\t\theld" in healthy_lab.swarmlet("service", "inspect", "--pretty", "held")
+    assert "1 of 4 tasks" in healthy_lab.swarmlet("service", "scale", "held=4")
+    assert images(healthy_lab, "held") == {"app:1": 3, "app:2": 1}
+    assert "2 of 4 tasks" in healthy_lab.swarmlet(*UPDATE, "--update-canary", "2", "held")
+    assert "converged" in healthy_lab.swarmlet("service", "promote", "held")
+    assert images(healthy_lab, "held") == {"app:2": 4}
 
 
 @pytest.mark.skipif(not DOCKER, reason="needs the docker command line")
-def test_dockers_client_stops_at_the_hold_and_keeps_the_settings(calm: Commands, tmp_path: Path) -> None:
+def test_dockers_client_stops_at_the_hold_and_keeps_the_settings(
+    healthy_lab: Commands, tmp_path: Path
+) -> None:
     gates = (
         "--update-canary",
         "1",
@@ -76,8 +80,8 @@ def test_dockers_client_stops_at_the_hold_and_keeps_the_settings(calm: Commands,
         "--pre-start",
         "sh -c 'echo no; exit $CODE'",
     )
-    calm.create("gated", *gates, "--pre-start-timeout", "90s", "-e", "CODE=0", *SLEEPER, replicas=2)
-    docker = Docker(calm, tmp_path)
+    healthy_lab.create("gated", *gates, "--pre-start-timeout", "90s", "-e", "CODE=0", *SLEEPER, replicas=2)
+    docker = Docker(healthy_lab, tmp_path)
 
     failed = docker("service", "update", "--env-add", "CODE=3", "gated", fails=True)
     held = docker("service", "update", "--env-add", "CODE=00", "gated", fails=True)
@@ -85,28 +89,28 @@ def test_dockers_client_stops_at_the_hold_and_keeps_the_settings(calm: Commands,
     assert "pre_start failed: task: non-zero exit (3)\nno" in failed
     assert "swarmlet service promote gated" in held
     assert "pre_start" not in docker("service", "ps", "--no-trunc", "gated").replace("gated", "")
-    (spec,) = (each["Spec"] for each in json.loads(calm.swarmlet("service", "inspect", "gated")))
+    (spec,) = (each["Spec"] for each in json.loads(healthy_lab.swarmlet("service", "inspect", "gated")))
     assert spec["Canary"] == {"Tasks": 1, "Wait": 3600 * 10**9}
     assert spec["PreStart"]["Timeout"] == 90 * 10**9
     docker("service", "rollback", "--detach", "gated")
-    calm.until(lambda: calm.replicas("gated") == "2/2", "the rollback")
+    healthy_lab.until(lambda: healthy_lab.replicas("gated") == "2/2", "the rollback")
 
 
 def test_a_stack_says_why_pre_start_failed_and_deploying_again_tries_again(
-    calm: Commands, tmp_path: Path
+    healthy_lab: Commands, tmp_path: Path
 ) -> None:
     def deploy(version: int, *flags: str, fails: bool = False) -> str:
         (tmp_path / "stack.yml").write_text(STACK.format(version=version, directory=tmp_path))
         words = ("stack", "deploy", "--resolve-image=never", "-c", str(tmp_path / "stack.yml"))
-        return calm.swarmlet(*words, *flags, "shop", fails=fails)
+        return healthy_lab.swarmlet(*words, *flags, "shop", fails=fails)
 
     try:
         said = deploy(1, fails=True)
         assert "shop_app: pre_start step 2 of 2 failed: task: non-zero exit (1)" in said
         assert "| table is full\nNo task was started" in said
-        assert calm.replicas("shop_app") == "0/2 (pre_start failed)"
+        assert healthy_lab.replicas("shop_app") == "0/2 (pre_start failed)"
         assert "Tasks: 2 created; pre_start runs first\n" in deploy(1, "--dry-run")
-        assert "table is full" in calm.swarmlet("service", "logs", "shop_app.pre_start")
+        assert "table is full" in healthy_lab.swarmlet("service", "logs", "shop_app.pre_start")
         (tmp_path / "ok").touch()
         deploy(1)
         deploy(1)
@@ -115,22 +119,22 @@ def test_a_stack_says_why_pre_start_failed_and_deploying_again_tries_again(
         (tmp_path / "ok").unlink()
         assert "2 replaced; pre_start runs first; the update is held after 1" in deploy(2, "--dry-run")
         assert "The old tasks stay" in deploy(2, fails=True)
-        assert "still paused" in calm.swarmlet("service", "scale", "shop_app=3")
-        assert images(calm, "shop_app") == {"app:1": 3}
+        assert "still paused" in healthy_lab.swarmlet("service", "scale", "shop_app=3")
+        assert images(healthy_lab, "shop_app") == {"app:1": 3}
         (tmp_path / "ok").touch()
         assert "swarmlet service promote shop_app" in deploy(2)
-        assert images(calm, "shop_app") == {"app:1": 1, "app:2": 1}
+        assert images(healthy_lab, "shop_app") == {"app:1": 1, "app:2": 1}
     finally:
-        calm.swarmlet("stack", "rm", "shop")
+        healthy_lab.swarmlet("stack", "rm", "shop")
 
 
 def test_services_that_depend_on_a_failed_step_keep_their_image_and_config(
-    calm: Commands, tmp_path: Path
+    healthy_lab: Commands, tmp_path: Path
 ) -> None:
     def deploy(version: int, *, fails: bool = False) -> tuple[str, list[str]]:
         text = DEPENDENTS.format(version=version, log=tmp_path / "log", locked=tmp_path / "locked")
         (tmp_path / "log").write_text("")
-        said = calm.swarmlet(
+        said = healthy_lab.swarmlet(
             "stack", "deploy", "--resolve-image=never", "-c", "-", "site", stdin=text, fails=fails
         )
         return said, (tmp_path / "log").read_text().splitlines()
@@ -146,39 +150,45 @@ def test_services_that_depend_on_a_failed_step_keep_their_image_and_config(
         said, lines = deploy(2, fails=True)
         assert lines == ["migrated 2 config-2"]
         assert "service site_worker was not deployed, because it depends on site_web" in said
-        assert [images(calm, f"site_{name}") for name in ("web", "careful", "worker")] == [{"app:1": 1}] * 3
+        assert [images(healthy_lab, f"site_{name}") for name in ("web", "careful", "worker")] == [
+            {"app:1": 1}
+        ] * 3
 
         (tmp_path / "locked").unlink()
         assert started_in(2, deploy(2)[1])
     finally:
-        calm.swarmlet("stack", "rm", "site")
+        healthy_lab.swarmlet("stack", "rm", "site")
 
 
-def test_a_one_off_task_has_streams_a_terminal_and_an_exit_code(calm: Commands) -> None:
-    calm.swarmlet("secret", "create", "run-key", "-", stdin="sesame")
-    calm.create("idle", "-e", "A=service", "-e", "B=service", "--secret", "run-key", *SLEEPER, replicas=0)
+def test_a_one_off_task_has_streams_a_terminal_and_an_exit_code(healthy_lab: Commands) -> None:
+    healthy_lab.swarmlet("secret", "create", "run-key", "-", stdin="sesame")
+    healthy_lab.create(
+        "idle", "-e", "A=service", "-e", "B=service", "--secret", "run-key", *SLEEPER, replicas=0
+    )
     script = "printf $A,$B,; cat $SWARMLET_SECRETS_DIR/run-key; echo trouble >&2; cat; exit 42"
     data = os.urandom(1 << 20)
 
-    with started(calm, "-i", "-e", "B=own", "idle", "--", "sh", "-c", script) as process:
+    with started(healthy_lab, "-i", "-e", "B=own", "idle", "--", "sh", "-c", script) as process:
         assert process.communicate(data, timeout=60) == (b"service,own,sesame" + data, b"trouble\n")
         assert process.returncode == 42
-    with started(calm, "idle", "no-such-program") as process:
+    with started(healthy_lab, "idle", "no-such-program") as process:
         assert b"executable file not found" in process.communicate(timeout=60)[1]
         assert process.returncode == 127
     interrupted = "trap 'exit 7' INT; test -t 0 && echo ready >/dev/tty; while :; do sleep 0.1; done"
-    assert typed(calm, "idle", "sh", "-c", interrupted, keys=b"\x03")[1] == 7
+    assert typed(healthy_lab, "idle", "sh", "-c", interrupted, keys=b"\x03")[1] == 7
 
-    recorded = calm.swarmlet("system", "events", "--since", "1h", "--until", "0s", "--filter", "event=run")
+    recorded = healthy_lab.swarmlet(
+        "system", "events", "--since", "1h", "--until", "0s", "--filter", "event=run"
+    )
     assert "program=no-such-program" in recorded and "author=user:" in recorded
 
-    calm.until(lambda: not calm.tasks("idle", running=False), "no task is left")
-    calm.swarmlet("service", "rm", "idle")
-    calm.swarmlet("secret", "rm", "run-key")
+    healthy_lab.until(lambda: not healthy_lab.tasks("idle", running=False), "no task is left")
+    healthy_lab.swarmlet("service", "rm", "idle")
+    healthy_lab.swarmlet("secret", "rm", "run-key")
 
 
 @pytest.mark.parametrize("victim", ["client", "leader"])
-def test_nothing_is_left_of_a_one_off_task_when_somebody_dies(lab: Commands, victim: str) -> None:
+def test_a_one_off_task_is_removed_when_its_client_or_the_leader_dies(lab: Commands, victim: str) -> None:
     lab.create("busy", replicas=1)
     leader = lab.leader()
     follower = next(each for each in lab.status() if each != leader)

@@ -32,25 +32,25 @@ networks:
 """
 
 
-def test_a_stack_is_deployed_changed_pruned_and_removed(calm: Commands, tmp_path: Path) -> None:
+def test_a_stack_is_deployed_changed_pruned_and_removed(healthy_lab: Commands, tmp_path: Path) -> None:
     file = tmp_path / "shop.yml"
 
     def deploy(text: str, *flags: str) -> str:
         file.write_text(text)
-        return calm.swarmlet("stack", "deploy", *flags, "-c", str(file), "shop")
+        return healthy_lab.swarmlet("stack", "deploy", *flags, "-c", str(file), "shop")
 
     def services() -> dict[str, Any]:
-        names = calm.swarmlet("stack", "services", "--format", "{{.Name}}", "shop").split()
-        found = json.loads(calm.swarmlet("service", "inspect", *names))
+        names = healthy_lab.swarmlet("stack", "services", "--format", "{{.Name}}", "shop").split()
+        found = json.loads(healthy_lab.swarmlet("service", "inspect", *names))
         return {service["Spec"]["Name"]: service for service in found}
 
     output = deploy(SHOP)
 
     assert output.index("Creating service shop_db") < output.index("Creating service shop_web")
-    assert {"Name": "shop", "Services": "3"} in calm.rows("stack", "ls")
-    replicas = {row["Name"]: row["Replicas"] for row in calm.rows("stack", "services", "shop")}
+    assert {"Name": "shop", "Services": "3"} in healthy_lab.rows("stack", "ls")
+    replicas = {row["Name"]: row["Replicas"] for row in healthy_lab.rows("stack", "services", "shop")}
     assert replicas == {"shop_db": "1/1", "shop_extra": "1/1", "shop_web": "2/2"}
-    tasks = calm.swarmlet("stack", "ps", "--format", "{{.Name}}", "shop").split()
+    tasks = healthy_lab.swarmlet("stack", "ps", "--format", "{{.Name}}", "shop").split()
     assert tasks == ["shop_db.1", "shop_extra.1", "shop_web.1", "shop_web.2"]
 
     before = services()
@@ -70,7 +70,7 @@ def test_a_stack_is_deployed_changed_pruned_and_removed(calm: Commands, tmp_path
     assert after["shop_db"]["Version"] == before["shop_db"]["Version"]
     assert after["shop_web"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["COLOUR=blue"]
 
-    calm.swarmlet("stack", "rm", "shop")
+    healthy_lab.swarmlet("stack", "rm", "shop")
 
-    assert "shop" not in [row["Name"] for row in calm.rows("stack", "ls")]
-    assert "shop_back" not in [row["Name"] for row in calm.rows("network", "ls")]
+    assert "shop" not in [row["Name"] for row in healthy_lab.rows("stack", "ls")]
+    assert "shop_back" not in [row["Name"] for row in healthy_lab.rows("network", "ls")]

@@ -1,4 +1,4 @@
-"""With the oldest releases that pyproject.toml lets beside it: an installation keeps what it has."""
+"""Swarmlet runs with the oldest versions of its dependencies that pyproject.toml allows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deployments between this version and 0.6, which keeps neither records of work nor dependencies."""
+"""Deployments between this version and 0.6, which keeps neither command records nor dependencies."""
 
 import os
 import subprocess

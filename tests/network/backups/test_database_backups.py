@@ -321,7 +321,7 @@ def test_an_archive_of_pg_dump_is_refused_with_the_command_that_loads_it(site, t
         assert db.sql("SELECT COUNT(*) FROM orders") == "500"
 
 
-def test_only_a_database_s_files_replace_those_of_a_database(site):
+def test_restore_into_a_database_refuses_files_of_no_or_another_database(site):
     with deployed(site, "postgres") as db:
         site.serve("uploads")
         site.back_up("uploads")
@@ -336,7 +336,7 @@ def test_only_a_database_s_files_replace_those_of_a_database(site):
             site.lab.swarmlet("service", "rm", "uploads")
 
 
-def test_a_volume_that_is_mounted_too_high_fails_at_every_step(site):
+def test_backup_and_restore_fail_if_the_volume_is_mounted_above_the_data_path(site):
     with deployed(site, "postgres", target="/var/lib/postgresql") as db:
         advice = "Mount the named volume at /var/lib/postgresql/data"
         assert advice in db.output
@@ -353,7 +353,7 @@ def test_a_volume_that_is_mounted_too_high_fails_at_every_step(site):
         assert db.sql("SELECT COUNT(*) FROM orders") == "500"
 
 
-def test_own_commands_restore_everything_or_nothing(site):
+def test_custom_backup_commands_restore_everything_or_nothing(site):
     with deployed(site, "postgres") as db:
         db.use_commands(DUMPALL, PSQL)
         db.run("backup", "now", "db")

@@ -318,7 +318,7 @@ def test_a_hypertable_with_a_foreign_key_loads(new_server):
     assert restored.sql("\\connect shop\nSELECT COUNT(*) FROM m; SELECT COUNT(*) FROM ONLY m") == "31\n0"
 
 
-def test_the_history_of_rows_comes_back(new_server):
+def test_system_versioned_tables_are_restored_with_their_history(new_server):
     live, restored = new_server("mariadb"), new_server("mariadb")
     live.sql(
         """USE shop; CREATE TABLE prices (n int) COMMENT 'x' WITH SYSTEM VERSIONING;
@@ -339,7 +339,7 @@ def test_the_history_of_rows_comes_back(new_server):
 
 
 @pytest.mark.parametrize("name", ["mariadb", "mysql"])
-def test_the_name_of_a_database_is_no_option(new_server, name):
+def test_a_database_named_like_a_flag_is_dumped_normally(new_server, name):
     live = new_server(name)
     live.sql("CREATE DATABASE `--no-data`; CREATE TABLE shop.orders AS SELECT 7 AS n")
 
@@ -364,7 +364,7 @@ def read(dump):
         ("mysql", "MySQL", ["mysqldump shop"]),
     ],
 )
-def test_real_dumps_are_recognized_and_so_is_a_cut_before_their_last_row(new_server, name, title, commands):
+def test_real_dumps_are_recognized_and_truncation_is_detected(new_server, name, title, commands):
     server = new_server(name)
     server.sql(f"CREATE TABLE {'' if server.kind == 'postgres' else 'shop.'}notes AS SELECT 'last row' AS n")
     login = {"PGUSER": server.admin, "PGPASSWORD": server.password, "MYSQL_PWD": server.password}

@@ -22,7 +22,7 @@ def shared_site(tmp_path_factory):
 @pytest.fixture
 def site(shared_site):
     yield shared_site
-    shared_site.lab.mend()
+    shared_site.lab.recover_nodes()
     if services := shared_site.lab.swarmlet("service", "ls", "-q").split():
         shared_site.lab.swarmlet("service", "rm", *services)
     shared_site.wait_until_idle()
@@ -275,7 +275,7 @@ def test_node_that_dies_during_a_dump_leaves_no_snapshot(site):
     site.lab.until(lambda: site.job("lost")["State"] == "failed", "the failure", timeout=120)
     assert "worker1" in site.job("lost")["Error"]
     assert site.snapshots("lost") == []
-    site.lab.mend()
+    site.lab.recover_nodes()
     site.lab.until(lambda: site.lab.tasks("lost"), "the service runs again", timeout=120)
     site.back_up("lost")
     assert len(site.saved("/lost.dump")) == 5_000_000

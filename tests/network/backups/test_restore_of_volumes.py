@@ -123,7 +123,7 @@ def test_a_bad_restore_command_leaves_the_live_database_alone(site, shop, comman
     assert site.leftovers() == []
 
 
-def test_a_wrong_password_and_a_repository_that_is_away_are_named(site, shop):
+def test_a_wrong_password_and_an_unreachable_repository_are_reported(site, shop):
     photo = shop.inside("shop_web", "cat /data/photo")
     wrong = site.garage.credentials.replace("RESTIC_PASSWORD=", "RESTIC_PASSWORD=x")
     site.set_secret(wrong)
@@ -190,7 +190,7 @@ def test_the_next_restore_works_after_a_loss_during_one(site, shop, lost):
                 and ("a manager was lost" if lost == "leader" else target) in output
             )
             assert "Volume shop_data is unchanged" in output
-    lab.mend()
+    lab.recover_nodes()
 
     assert shop.stored_rows() == rows
     set_restore_command(shop, PSQL)
@@ -212,7 +212,7 @@ def test_a_volume_of_a_lost_node_comes_back_on_another_and_the_old_copy_stays_un
     site.restore("shop_uploads")
 
     assert shop.inside("shop_web", "cat /data/photo") == "second"
-    lab.mend()
+    lab.recover_nodes()
     assert shop.node_of("shop_web") != home
     copies = lab.rows("volume", "ls", "-f", "name=shop_uploads", "-f", f"node={home}")
     assert all("superseded" in copy["Copy"] for copy in copies)

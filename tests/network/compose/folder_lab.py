@@ -1,4 +1,4 @@
-"""Labs and a shared story for projects whose tasks write into mounted folders."""
+"""Labs and a shared scenario for projects whose tasks write into mounted folders."""
 
 import asyncio
 import os
@@ -67,7 +67,7 @@ def lab(tmp_path_factory):
 def project(lab, tmp_path):
     with projects(lab, tmp_path) as make:
         yield make
-    lab.mend()
+    lab.recover_nodes()
     for node in ("manager1", "worker1"):
         lab.swarmlet("node", "update", "--availability", "active", node)
 
@@ -104,7 +104,7 @@ def up_with_old_client(project):
 def upgrade(lab):
     for node in Lab.load(lab.directory).layout.nodes:
         sources.restart_daemon(lab, node.name, None)
-    lab.mend()
+    lab.recover_nodes()
     lab.until(lambda: f"Feature Level: {FEATURE_LEVEL}" in lab.swarmlet("system", "info"), "the level")
     lab.until(
         lambda: {n.description.feature_level for n in lab.nodes("manager1")} == {FEATURE_LEVEL}, "new nodes"

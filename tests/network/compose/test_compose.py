@@ -109,7 +109,7 @@ def test_a_project_goes_live_is_changed_rolled_back_and_removed_with_its_data_ke
 
     lab.swarmlet("service", "rollback", "shop_web")
     lab.lab("kill", "worker1")
-    lab.mend()
+    lab.recover_nodes()
     lab.until(lambda: lab.replicas("shop_web").startswith("2/2"), "both tasks", timeout=90)
 
     for slot in ("web.1", "web.2"):
@@ -139,7 +139,7 @@ volumes: {cache: }
 """
 
 
-def test_a_projects_daily_work(lab, tmp_path):
+def test_everyday_compose_commands_keep_a_projects_data(lab, tmp_path):
     (tmp_path / "compose.yaml").write_text(DAILY)
     (tmp_path / "site").mkdir()
     (tmp_path / "site/index").write_text("one")

@@ -82,7 +82,7 @@ def edit(directory, text):
         (directory / name).write_text(text + "\n")
 
 
-def test_run_restart_and_down_follow_the_files(compose, tmp_path):
+def test_run_restart_and_down_use_the_current_project_files(compose, tmp_path):
     compose("up", "db")
     compose("run", "db", "sh", "-c", "echo saved >/data/row")
     compose("down")
@@ -104,7 +104,7 @@ def test_run_restart_and_down_follow_the_files(compose, tmp_path):
     assert compose("run", "--no-deps", "app", "busybox", "cat", "/log/last") == "saved\n"
 
 
-def test_an_images_health_check_ends_no_migration_and_is_named_for_a_worker(lab, compose):
+def test_an_images_failing_health_check_spares_a_job_and_is_named_for_a_service(lab, compose):
     dockerfile = 'FROM base:1\nHEALTHCHECK --interval=1s --retries=1 CMD ["busybox", "false"]\n'
     for host in ("manager1", "worker1"):
         engine = {"DOCKER_HOST": f"unix://{lab.directory / host / 'docker.sock'}", "DOCKER_BUILDKIT": "0"}

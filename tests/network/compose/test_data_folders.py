@@ -116,7 +116,7 @@ volumes: {{db: {{driver_opts: {{type: none, o: bind, device: {device}}}}}}}
 
 
 @pytest.mark.parametrize("old_lab", [WITH_IMAGE_FILES], indirect=True)
-def test_an_upgraded_project_keeps_its_tasks_and_the_remedies_give_it_compose_s_meaning(old_lab, tmp_path):
+def test_an_upgraded_project_keeps_its_tasks_and_advice_shares_its_subfolders(old_lab, tmp_path):
     def tasks():
         return [task["ID"] for key in ("app", "web") for task in old_lab.tasks(f"shop_{key}")]
 

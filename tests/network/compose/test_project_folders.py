@@ -71,7 +71,7 @@ class TestOnTwoHosts:
         assert "keeping 2 deployed files that this checkout lacks: dist/js, pics/1" in blog.up(folder=clone)
         assert blog.inside("web", listing).split() == ["compose.yaml", "dist/js", "pics/1"]
 
-    def test_a_late_build_is_named_until_it_is_listed_and_then_arrives(self, lab, project):
+    def test_new_files_in_a_data_folder_are_reported_and_sent_only_once_listed(self, lab, project):
         text = (
             QUICK
             + 'services: {web: {<<: *quick, volumes: ["./dist:/site", "./conf:/conf", "./late:/late"]}}\n'
@@ -94,7 +94,7 @@ class TestOnTwoHosts:
         assert "NOT updated in volume late_dir-conf" in said
         assert "does not say who owns" not in said
 
-    def test_an_older_checkout_replaces_no_file_also_after_down_and_a_rollback_names_its_own(
+    def test_an_older_checkout_replaces_no_newer_file_and_rollback_names_restored_ones(
         self, lab, project, tmp_path
     ):
         text = QUICK + 'services: {web: {<<: *quick, volumes: ["./config:/config"]}}'
@@ -145,7 +145,7 @@ services:
         lab.lab("kill", "worker1")
         lab.until(lambda: saver.nodes("proxy") == ["manager1"] * 2, "both proxies", timeout=120)
         assert "manager1" not in saver.nodes("app")
-        lab.mend()
+        lab.recover_nodes()
         lab.until(lambda: saver.nodes("app") == ["worker1"], "the task is back", timeout=120)
         lab.swarmlet("volume", "move", "saver_dir-config.json", "manager1", timeout=240)
 
@@ -171,7 +171,7 @@ services:
             lab.swarmlet("node", "update", "--availability", "active", node)
         lab.lab("kill", "worker1")
         lab.until(lambda: code.nodes("web") == ["manager1"], "the task on the other host", timeout=120)
-        lab.mend()
+        lab.recover_nodes()
 
         assert code.inside("web", "cat /app/main.py; echo row >/app/rows") == "1"
         lab.until(code.claims, "a claim")

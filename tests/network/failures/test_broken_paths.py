@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.network.path_lab import OTHERS, PORT, VXLAN, running_paths
+from tests.network.path_lab import OTHERS, PORT, VXLAN, running_path_lab
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    with running_paths(tmp_path_factory.mktemp("paths")) as lab:
+    with running_path_lab(tmp_path_factory.mktemp("paths")) as lab:
         yield lab
 
 

@@ -116,7 +116,7 @@ def shop(lab, tmp_path):
 
 
 @pytest.mark.parametrize("line", [UP, DEPLOY])
-def test_a_deployment_that_wakes_up_leaves_a_newer_one_alone(shop, line):
+def test_a_resumed_deployment_fails_if_a_newer_one_superseded_it(shop, line):
     shop.run(line)
     with shop.started(line, "2") as older:
         shop.until("2", "1")

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.network.connections.resets import REPEAT_SECONDS
 from tests.network import kept_lab
-from tests.network.kept_lab import NODES, TARGET, running_kept
+from tests.network.kept_lab import NODES, TARGET, running_idle_connection_lab
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(600)]
 
@@ -15,16 +15,16 @@ ENTRY, AWAY = NODES[0], NODES[-1]
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    with running_kept(tmp_path_factory.mktemp("kept"), has_router=True) as lab:
+    with running_idle_connection_lab(tmp_path_factory.mktemp("kept"), has_router=True) as lab:
         yield lab
 
 
-def test_a_gap_costs_the_only_task_no_connection_and_leaves_none_half_open(lab):
-    kept_lab.a_gap_costs_the_only_task_no_connection(lab, seconds=0)
+def test_a_partition_keeps_connections_to_the_only_task_and_leaves_none_half_open(lab):
+    kept_lab.connections_to_the_only_task_survive_a_partition(lab, seconds=0)
 
 
-def test_clients_learn_after_a_gap_that_their_server_has_given_up_meanwhile(lab):
-    lab.until_whole()
+def test_connections_that_the_server_closed_in_a_partition_end_for_clients_afterwards(lab):
+    lab.until_healthy()
 
     with lab.connections("pinned", ENTRY) as only, lab.connections("web", ENTRY) as replicas:
         with lab.cut_off(AWAY):
@@ -34,8 +34,8 @@ def test_clients_learn_after_a_gap_that_their_server_has_given_up_meanwhile(lab)
         lab.until_ended(only)
 
 
-def test_outside_clients_learn_after_a_gap_of_their_entry_node_what_it_has_given_up(lab):
-    lab.until_whole()
+def test_abandoned_connections_end_for_outside_clients_when_their_entry_node_returns(lab):
+    lab.until_healthy()
 
     with lab.connections("web", ENTRY) as replicas:
         # The daemon itself passes on the clients that come over IPv6, and sends them one reset only.
@@ -49,7 +49,7 @@ def test_outside_clients_learn_after_a_gap_of_their_entry_node_what_it_has_given
 
 
 def test_containers_call_and_are_called_while_their_daemon_is_frozen(lab):
-    lab.until_whole()
+    lab.until_healthy()
     greeting = "echo | busybox timeout 30 busybox nc -w 20 {} " + str(TARGET)
 
     with (
@@ -78,8 +78,8 @@ def test_a_successor_gets_the_lock_of_a_worker_that_has_lost_power(lab):
 
 
 @pytest.mark.slow
-def test_both_ends_give_up_when_the_only_task_stays_away(lab):
-    lab.until_whole()
+def test_connections_end_on_both_sides_if_the_only_task_stays_unreachable(lab):
+    lab.until_healthy()
 
     with lab.connections("pinned", ENTRY) as kept, lab.cut_off(AWAY):
         lab.until_ended(kept)

@@ -90,7 +90,7 @@ def test_nodes_whose_daemons_are_down_keep_their_traffic(site):
     while time.monotonic() < ends_at:
         assert list(hosts_that_serve(site).values()) == [set(NODES)] * 3
 
-    site.commands.mend()
+    site.commands.recover_nodes()
     site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "1s")
 
 
@@ -117,7 +117,7 @@ async def test_a_restart_of_the_survivors_daemon_fails_no_request(site):
 
 
 def test_the_tasks_of_hosts_that_return_are_used_again(site):
-    site.commands.mend()
+    site.commands.recover_nodes()
 
     until_served_by(site, *NODES)
     assert "cannot reach" not in warnings_of(site)

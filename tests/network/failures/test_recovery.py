@@ -89,19 +89,21 @@ def test_a_new_overlay_avoids_the_subnets_of_hosts_and_engines(site):
 
 
 def test_a_network_that_clashes_says_with_what_and_leaves_the_others_alone(site):
-    before = site.until(lambda: site.twins(WORKER).get("other"), "the engine has the unused network")
+    before = site.until(
+        lambda: site.engine_networks(WORKER).get("other"), "the engine has the unused network"
+    )
     site.swarmlet("network", "create", "-d", "overlay", "--subnet", "10.0.1.0/24", "clashing")
 
     site.serve("rejected", WORKER, "--detach", "--network", "clashing", "--restart-condition", "none")
 
     error = site.until(lambda: site.commands.errors("rejected"), "the rejection")
     assert "overlaps the engine's network local (10.0.1.0/24)" in error
-    assert site.twins(WORKER)["other"]["Id"] == before["Id"]
+    assert site.engine_networks(WORKER)["other"]["Id"] == before["Id"]
     site.swarmlet("service", "rm", "rejected")
 
 
 def test_a_stopped_container_starts_after_its_network_was_pruned(site):
-    site.guest("resting", "other", aliases=["sleeper"])
+    site.start_standalone("resting", "other", aliases=["sleeper"])
     with site.engine(WORKER) as engine:
         engine.stop("resting", timeout=0)
 
@@ -111,7 +113,8 @@ def test_a_stopped_container_starts_after_its_network_was_pruned(site):
             return engine.inspect_container("resting")["NetworkSettings"]["Networks"]["other"]
 
         site.until(
-            lambda: endpoint()["NetworkID"] in ("", site.twins(WORKER).get("other", {}).get("Id")), "a new id"
+            lambda: endpoint()["NetworkID"] in ("", site.engine_networks(WORKER).get("other", {}).get("Id")),
+            "a new id",
         )
         assert engine.inspect_container("resting")["State"]["Status"] == "exited"
         engine.start("resting")
@@ -119,8 +122,8 @@ def test_a_stopped_container_starts_after_its_network_was_pruned(site):
 
 
 def test_containers_that_restart_always_are_back_after_a_boot_and_stopped_ones_are_not(site):
-    site.guest("always", "front", "always")
-    site.guest("stopped", "front", "unless-stopped")
+    site.start_standalone("always", "front", "always")
+    site.start_standalone("stopped", "front", "unless-stopped")
     with site.engine(WORKER) as engine:
         engine.stop("stopped", timeout=0)
 
@@ -157,10 +160,10 @@ def test_a_host_that_joins_with_a_new_state_directory_loses_what_its_earlier_nod
 
 
 def test_a_node_that_leaves_takes_its_networks_from_containers_that_still_run(site):
-    site.guest("staying", "front")
+    site.start_standalone("staying", "front")
 
     site.swarmlet("swarm", "leave", node=WORKER)
 
-    assert site.twins(WORKER) == {}
+    assert site.engine_networks(WORKER) == {}
     with site.engine(WORKER) as engine:
         assert engine.inspect_container("staying")["State"]["Running"]

@@ -75,7 +75,7 @@ def test_the_disk_where_containerd_has_the_images_is_watched(story: Story) -> No
 
 
 @pytest.mark.parametrize("story", [debians.CURRENT, "trixie"], indirect=True)
-def test_what_a_host_changes_is_its_own(story: Story) -> None:
+def test_a_file_written_on_one_host_is_invisible_to_the_others(story: Story) -> None:
     story.on("worker1", "touch", "/etc/changed")
 
     assert story.on("worker1", "ls", "/etc/changed") == "/etc/changed"
@@ -103,14 +103,14 @@ async def test_a_service_answers_by_its_name_and_at_its_port_on_every_host(story
     assert await story.answers(8080) == len(NODES)
 
 
-async def test_its_published_port_can_be_changed(story: Story) -> None:
+async def test_a_services_published_port_can_be_changed(story: Story) -> None:
     story.commands.swarmlet("service", "update", "--publish-rm", "80", "--publish-add", "8090:80", "web")
 
     assert await story.answers(8090) == len(NODES)
     assert await story.answers(8080) == 0
 
 
-async def test_no_request_is_lost_while_it_is_updated(story: Story) -> None:
+async def test_no_request_is_lost_while_a_service_is_updated(story: Story) -> None:
     async with LoadGenerator(story.urls(8090), rate=REQUESTS_PER_SECOND) as load:
         update = ("service", "update", "--env-add", "VERSION=2", "web")
         await asyncio.to_thread(story.commands.swarmlet, *update)
@@ -119,7 +119,7 @@ async def test_no_request_is_lost_while_it_is_updated(story: Story) -> None:
     assert {body.split()[0] for body in load.outcome.bodies} == {"1", "2"}
 
 
-def test_a_command_runs_in_a_task_and_what_tasks_say_is_read(story: Story) -> None:
+def test_exec_and_logs_work_for_tasks(story: Story) -> None:
     talk = ("sh", "-c", "echo hello from $(hostname); exec sleep 3600")
     story.commands.create("talker", "--hostname", "{{.Node.Hostname}}", IMAGE, *talk, replicas=len(NODES))
 

@@ -228,7 +228,7 @@ def test_at_boot_the_socket_is_there_before_the_engine_starts_containers(host: H
     host.assert_traefik_follows("after-the-boot")
 
 
-def test_a_task_is_replaced_if_its_socket_was(host: Host) -> None:
+def test_a_task_is_replaced_if_its_mounted_socket_was_recreated(host: Host) -> None:
     before, other = host.container("agent"), host.container("bare")
 
     host.commands.kill_daemon(NODE, signal.SIGTERM)

@@ -44,7 +44,7 @@ def put_up_firewall(lab: Commands, node: str, tcp: str, udp: str) -> None:
 
 
 @pytest.mark.parametrize("opened", OPENED)
-def test_a_swarm_forms_serves_and_fails_over_behind_a_firewall_opened(lab: Commands, opened: str) -> None:
+def test_a_swarm_forms_serves_and_fails_over_behind_a_firewall(lab: Commands, opened: str) -> None:
     first, *others = NODES
     for node in NODES:
         lab.swarmlet("swarm", "leave", "--force", node=node)

@@ -219,7 +219,7 @@ def test_a_killed_host_is_replaced_and_boots_again_with_what_it_had(lab: HostsLa
     assert {lab.containers(victim).get(name, "removed") for name in had} <= {"exited", "removed"}
 
 
-def test_start_brings_back_what_died_alone_on_a_host_that_lives(lab: HostsLab) -> None:
+def test_start_restarts_only_the_dead_engine_of_a_running_host(lab: HostsLab) -> None:
     victim = lab.follower()
     first = lab.here.pids(victim)
     lab.on(victim, "sh", "-c", "kill -9 $(cat /run/docker.pid)")

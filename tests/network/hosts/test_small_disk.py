@@ -128,7 +128,7 @@ def host(tmp_path):
         # The sizes are for the classic store. containerd keeps each image twice, and in another directory.
         host_files.configure_engine(host.hosts, "worker1", {"features": {"containerd-snapshotter": False}})
         lab.lab("kill", "worker1")
-        lab.mend()
+        lab.recover_nodes()
         make = f"truncate -s {DISK_MIB}M {disk}; mkfs.ext4 -q -m 0 -b 4096 -N 4096 -O ^has_journal {disk}"
         subprocess.run(["sh", "-ec", make], check=True)
         # In the host's own mount namespace, so that it ends with the host.
@@ -206,7 +206,7 @@ def test_small_disk_lives_through_updates_and_the_rollback_needs_no_registry(hos
     # An engine with a limit of its own keeps it.
     host_files.configure_engine(host.hosts, "worker1", {"log-opts": {"max-size": "77m"}})
     host.restart_engine("true")
-    lab.mend()
+    lab.recover_nodes()
     lab.swarmlet("service", "rollback", "app", timeout=120)
     assert host.of_task("{{.Config.Labels.number}}") == str(UPDATES - 1)
     assert json.loads(host.of_task("{{json .HostConfig.LogConfig.Config}}")) == {"max-size": "77m"}

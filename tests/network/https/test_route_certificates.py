@@ -66,7 +66,7 @@ def status(connection):
     return response.status
 
 
-def test_three_nodes_serve_one_order_once_the_name_points_at_them(site, pebble):
+def test_one_certificate_is_ordered_for_all_nodes_once_dns_points_at_them(site, pebble):
     site.create("shop", "--route", f"{SHOP}:8000")
     site.until(lambda: f"pending: {SHOP} has no address" in site.swarmlet("route", "ls"), "a reason")
     assert pebble.orders == []
@@ -93,7 +93,7 @@ def test_renewal_closes_no_connection(site, pebble):
     assert pebble.orders == [SHOP] * 2
 
 
-def test_own_certificate_and_then_the_rotating_root_take_over(site, pebble, tmp_path):
+def test_uploaded_and_swarm_signed_certificates_override_the_acme_one(site, pebble, tmp_path):
     authority = an_authority()
     own = a_leaf("*.example.com", issuer=authority)
     (tmp_path / "own.pem").write_bytes(own.key_pem + own.pem + authority.pem)
@@ -137,7 +137,7 @@ def test_next_leader_completes_the_order_of_one_that_has_died(site, pebble):
 
 @pytest.mark.timeout(1200)  # Each of three DNS challenges waits 90 s.
 @needs_knot
-def test_wildcard_that_no_authority_can_reach_outlives_a_leader_and_is_renewed(tmp_path):
+def test_wildcard_by_dns_challenge_survives_a_failover_and_is_renewed(tmp_path):
     wildcard, name, admin = (f"{label}.home.example.com" for label in ("*", "photos", "admin"))
     binding_key = base64.urlsafe_b64encode(secrets.token_bytes(32)).decode().rstrip("=")
     with ExitStack() as stack:

@@ -257,7 +257,7 @@ def test_only_allowed_addresses_pass_and_an_untrusted_proxy_cannot_vouch_for_one
     assert [proxy(listener, FRIEND, "office.test").status for listener in ("secure", "plain")] == [403, 301]
 
 
-def test_a_proxy_is_trusted(site):
+def test_trusting_a_proxy_does_not_trust_forwarded_headers_of_other_clients(site):
     change_router(site, "--router-trusted-proxy-add", own_address(site))
 
     assert from_manager(site, "office.test").status == 200

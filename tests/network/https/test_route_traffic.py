@@ -37,7 +37,7 @@ def site(tmp_path_factory):
         )
         dashboard = f"{site.addresses['manager1']}:8377"
         restart_daemon(site.commands, "manager1", "--metrics-addr", METRICS, "--dashboard-addr", dashboard)
-        site.commands.mend()
+        site.commands.recover_nodes()
         site.create("shop", "--route", f"{SHOP}:8000", "--constraint", "node.role==worker")
         yield site
 
@@ -90,7 +90,7 @@ def test_the_router_keeps_its_connections_to_a_task(site):
     assert opened() - before <= 60
 
 
-def test_paths_are_kept_on_request_but_cannot_leave_their_route(site):
+def test_unnormalized_paths_reach_the_task_but_dot_segments_are_refused(site):
     def seen(path):
         with closing(site.connect()) as connection:
             connection.request("GET", path)

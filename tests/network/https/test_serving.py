@@ -104,7 +104,7 @@ def test_an_update_of_the_only_replica_warns_unless_it_starts_first(site):
 async def test_the_dashboard_names_a_wrong_port(site):
     address = f"{site.addresses['manager1']}:8377"
     await asyncio.to_thread(restart_daemon, site.commands, "manager1", "--dashboard-addr", address)
-    await asyncio.to_thread(site.commands.mend)
+    await asyncio.to_thread(site.commands.recover_nodes)
     await asyncio.to_thread(site.create, "wrong", "--detach", "--route=wrong.test:8080")
 
     flags = ("--ignore-certificate-errors", "--no-proxy-server")

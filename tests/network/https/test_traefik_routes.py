@@ -126,7 +126,7 @@ def test_tasks_with_routes_cannot_reach_each_other(site):
 
 
 @pytest.mark.slow
-def test_without_its_daemon_the_router_serves_and_passes_over_a_dead_task(site):
+def test_without_its_daemon_the_router_serves_and_skips_a_dead_task(site):
     before = site.routers()
     site.swarmlet("swarm", "update", "--dispatcher-heartbeat", "100s")
 
@@ -180,7 +180,7 @@ def test_a_task_stops_only_after_its_requests(site):
 async def test_a_browser_follows_the_redirect_opens_a_websocket_and_finds_the_route_on_the_dashboard(site):
     manager = site.addresses["manager1"]
     await asyncio.to_thread(restart_daemon, site.commands, "manager1", "--dashboard-addr", f"{manager}:8377")
-    await asyncio.to_thread(site.commands.mend)
+    await asyncio.to_thread(site.commands.recover_nodes)
     echo = f"""new Promise((done) => {{
         const socket = new WebSocket("wss://{SHOP}/");
         socket.onopen = () => socket.send("hello");
@@ -205,7 +205,7 @@ async def test_a_browser_follows_the_redirect_opens_a_websocket_and_finds_the_ro
 
 
 @pytest.mark.slow
-def test_routes_are_no_fault_of_the_network_and_the_router_can_be_restarted(site):
+def test_diagnose_passes_with_routes_and_the_router_can_be_restarted(site):
     before = site.routers()
 
     site.swarmlet("network", "diagnose")
@@ -217,7 +217,7 @@ def test_routes_are_no_fault_of_the_network_and_the_router_can_be_restarted(site
 
 
 @pytest.mark.slow
-def test_an_image_that_cannot_be_had_leaves_the_routers_running(site):
+def test_an_unavailable_router_image_leaves_the_routers_running(site):
     before = site.routers()
 
     site.swarmlet("swarm", "update", "--router-image", "swarmlet.invalid/missing:1")
@@ -257,7 +257,7 @@ def test_a_port_that_a_program_of_the_host_has_is_reported(site):
     site.until_served(f"https://{SHOP}/", "shop")
 
 
-def test_the_router_and_its_files_go_with_the_last_route(site):
+def test_the_router_and_its_files_are_removed_with_the_last_route(site):
     # By the task's id: the hosts of all labs share this directory.
     (file,) = Path("/dev/shm").glob(f"swarmlet-*/{site.routers()['worker1']}*/router/routes.yml")
 

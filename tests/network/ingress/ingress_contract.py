@@ -113,7 +113,7 @@ async def test_containers_and_the_tasks_themselves_reach_ports(
             assert client.send_request(address, PORT)[0] == "red"
 
 
-async def test_what_goes_through_a_port_is_counted_whichever_task_serves_it(built: Mesh) -> None:
+async def test_a_ports_traffic_is_counted_whichever_task_serves_it(built: Mesh) -> None:
     services = {f"{PORT + 7}/tcp": "web", f"{PORT + 7}/udp": "names"}
     udp = built.port(PORT + 7, "red", protocol=pb.PORT_PROTOCOL_UDP)
 
@@ -263,7 +263,7 @@ async def test_connections_to_a_task_that_is_gone_are_reset(
 
 
 @pytest.mark.parametrize("preserves_source", [False, True])
-async def test_a_connection_that_was_given_up_is_reset_even_if_its_task_has_returned(
+async def test_an_abandoned_connection_is_reset_even_if_its_task_has_returned(
     built: Mesh, preserves_source: bool
 ) -> None:
     port = built.port(PORT, "red", preserves_source=preserves_source)
@@ -296,7 +296,7 @@ async def test_a_port_on_one_address_is_published_there_alone(built: Mesh, conta
             client.connect(address, port)
 
 
-async def test_what_the_engines_users_refuse_is_refused_to_published_ports(built: Mesh) -> None:
+async def test_rules_in_the_docker_user_chain_apply_to_published_ports(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red"))
     rule = f"DOCKER-USER -s {built.client.host.address} -p tcp -j REJECT --reject-with tcp-reset".split()
     firewalled = built.nodes["one"].host
@@ -310,7 +310,7 @@ async def test_what_the_engines_users_refuse_is_refused_to_published_ports(built
         firewalled.run(lambda: subprocess.run([built.iptables, "-D", *rule], check=True))
 
 
-async def test_the_way_to_a_port_of_one_address_is_no_way_around_it(built: Mesh) -> None:
+async def test_a_loopback_port_is_unreachable_through_the_ingress_link_address(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red", host_address="127.0.0.1"))
     name = built.client.host.namespace.path.name
     around = f"{INNER_END.ip}/32 via {built.address_of('one')}"
@@ -323,7 +323,7 @@ async def test_the_way_to_a_port_of_one_address_is_no_way_around_it(built: Mesh)
         ip_batch(name, [f"route del {around}"])
 
 
-async def test_the_ingress_namespace_leads_tasks_nowhere(built: Mesh) -> None:
+async def test_tasks_cannot_reach_the_host_through_the_ingress_namespace(built: Mesh) -> None:
     await built.publish(built.port(PORT, "green"))
     task = built.tasks["red"].host
     node = built.nodes["one"]
@@ -339,7 +339,7 @@ async def test_the_ingress_namespace_leads_tasks_nowhere(built: Mesh) -> None:
             ip_batch(name, [f"route del {route}"])
 
 
-async def test_a_port_that_is_published_no_more_is_the_hosts_again(built: Mesh) -> None:
+async def test_an_unpublished_port_is_released_to_the_host(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red"))
     built.segment.serve(built.nodes["one"].host, PORT)
     assert built.client.send_request(built.address_of("one"), PORT)[0] == "red"

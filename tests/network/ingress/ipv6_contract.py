@@ -126,7 +126,7 @@ def daemon(backend: PortBackend) -> Iterator[Daemon]:
             shell(task.host, "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
             own = IPv4Interface(f"{task.address}/24")
             task.host.run(lambda own=own: ingress_filter().write(own, TARGETS))
-            built.give_way_back(task)
+            built.sync_return_paths(task)
             daemon.give_ipv6(name)
             for protocol in (TCP, UDP):
                 built.segment.serve(task.host, TARGET, protocol, family)

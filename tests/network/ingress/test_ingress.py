@@ -26,30 +26,30 @@ from tests.network.ingress.ingress_contract import (
     own_mesh,
     pytestmark,
     test_a_client_that_reuses_the_port_of_an_unanswered_attempt_reaches_another_task,
-    test_a_connection_that_was_given_up_is_reset_even_if_its_task_has_returned,
     test_a_flow_of_datagrams_from_before_the_port_was_published_reaches_it,
     test_a_flow_of_datagrams_leaves_a_task_that_drains,
     test_a_flow_of_datagrams_that_was_refused_reaches_the_first_task,
+    test_a_loopback_port_is_unreachable_through_the_ingress_link_address,
     test_a_node_reaches_its_ports_though_it_rejects_link_local_addresses,
     test_a_node_reaches_ports_by_its_own_addresses_and_by_loopback,
     test_a_port_is_reached_on_every_node_and_the_server_sees_that_node,
     test_a_port_on_one_address_is_published_there_alone,
-    test_a_port_that_is_published_no_more_is_the_hosts_again,
+    test_a_ports_traffic_is_counted_whichever_task_serves_it,
     test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones,
+    test_an_abandoned_connection_is_reset_even_if_its_task_has_returned,
+    test_an_unpublished_port_is_released_to_the_host,
     test_connections_go_to_every_task_in_turn,
     test_connections_to_a_task_that_is_gone_are_reset,
     test_containers_and_the_tasks_themselves_reach_ports,
     test_large_answers_fit_the_smaller_packets_of_the_ingress_network,
     test_one_port_may_preserve_the_source_and_another_not,
     test_one_port_of_a_client_reaches_the_same_task_through_two_nodes,
+    test_rules_in_the_docker_user_chain_apply_to_published_ports,
     test_sctp_is_published,
     test_segments_fit_the_link_to_the_host_on_a_network_with_jumbo_frames,
-    test_the_ingress_namespace_leads_tasks_nowhere,
+    test_tasks_cannot_reach_the_host_through_the_ingress_namespace,
     test_the_server_sees_the_client_itself_where_the_port_asks_for_it,
-    test_the_way_to_a_port_of_one_address_is_no_way_around_it,
     test_udp_is_published,
-    test_what_goes_through_a_port_is_counted_whichever_task_serves_it,
-    test_what_the_engines_users_refuse_is_refused_to_published_ports,
     test_without_a_task_callers_are_refused_at_once,
 )
 from tests.network.mesh import NETWORK_ID, Mesh
@@ -63,30 +63,30 @@ __all__ = [
     "own_mesh",
     "pytestmark",
     "test_a_client_that_reuses_the_port_of_an_unanswered_attempt_reaches_another_task",
-    "test_a_connection_that_was_given_up_is_reset_even_if_its_task_has_returned",
     "test_a_flow_of_datagrams_from_before_the_port_was_published_reaches_it",
     "test_a_flow_of_datagrams_leaves_a_task_that_drains",
     "test_a_flow_of_datagrams_that_was_refused_reaches_the_first_task",
+    "test_a_loopback_port_is_unreachable_through_the_ingress_link_address",
     "test_a_node_reaches_its_ports_though_it_rejects_link_local_addresses",
     "test_a_node_reaches_ports_by_its_own_addresses_and_by_loopback",
     "test_a_port_is_reached_on_every_node_and_the_server_sees_that_node",
     "test_a_port_on_one_address_is_published_there_alone",
-    "test_a_port_that_is_published_no_more_is_the_hosts_again",
+    "test_a_ports_traffic_is_counted_whichever_task_serves_it",
     "test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones",
+    "test_an_abandoned_connection_is_reset_even_if_its_task_has_returned",
+    "test_an_unpublished_port_is_released_to_the_host",
     "test_connections_go_to_every_task_in_turn",
     "test_connections_to_a_task_that_is_gone_are_reset",
     "test_containers_and_the_tasks_themselves_reach_ports",
     "test_large_answers_fit_the_smaller_packets_of_the_ingress_network",
     "test_one_port_may_preserve_the_source_and_another_not",
     "test_one_port_of_a_client_reaches_the_same_task_through_two_nodes",
+    "test_rules_in_the_docker_user_chain_apply_to_published_ports",
     "test_sctp_is_published",
     "test_segments_fit_the_link_to_the_host_on_a_network_with_jumbo_frames",
-    "test_the_ingress_namespace_leads_tasks_nowhere",
+    "test_tasks_cannot_reach_the_host_through_the_ingress_namespace",
     "test_the_server_sees_the_client_itself_where_the_port_asks_for_it",
-    "test_the_way_to_a_port_of_one_address_is_no_way_around_it",
     "test_udp_is_published",
-    "test_what_goes_through_a_port_is_counted_whichever_task_serves_it",
-    "test_what_the_engines_users_refuse_is_refused_to_published_ports",
     "test_without_a_task_callers_are_refused_at_once",
 ]
 
@@ -96,7 +96,7 @@ def backend() -> PortBackend:
     return NFTABLES
 
 
-async def test_ports_that_are_called_alternately_each_take_their_own_turns(built: Mesh) -> None:
+async def test_each_port_has_its_own_round_robin(built: Mesh) -> None:
     ports = (PORT, PORT + 1)
     await built.publish(*(built.port(port, "red", "green") for port in ports))
 
@@ -105,7 +105,7 @@ async def test_ports_that_are_called_alternately_each_take_their_own_turns(built
     assert set(answers[::2]) == set(answers[1::2]) == {"red", "green"}
 
 
-async def test_a_client_that_came_before_the_way_back_is_answered_when_it_asks_again(built: Mesh) -> None:
+async def test_a_connection_begun_before_its_return_path_exists_succeeds(built: Mesh) -> None:
     task = built.tasks["green"]
     # Otherwise the kernel drops what comes from clients that it would not answer there.
     task.host.run(lambda: Path("/proc/sys/net/ipv4/conf/eth1/rp_filter").write_text("2"))
@@ -117,7 +117,7 @@ async def test_a_client_that_came_before_the_way_back_is_answered_when_it_asks_a
     with ThreadPoolExecutor(1) as clients:
         requested = clients.submit(built.client.send_request, built.address_of("one"), PORT)
         await asyncio.to_thread(task.host.run, until_half_open)
-        built.give_way_back(task)
+        built.sync_return_paths(task)
 
         assert requested.result() == ("green", built.client.host.address)
     task.host.run(lambda: Nft().run("delete table ip other"))

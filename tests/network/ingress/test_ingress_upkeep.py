@@ -24,14 +24,17 @@ from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.ingress.upkeep_contract import (
     PORT,
     refuse,
-    test_a_successor_takes_over_what_a_killed_daemon_left,
-    test_the_same_again_changes_nothing,
+    test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one,
+    test_syncing_the_same_state_again_changes_nothing,
 )
 from tests.network.mesh import NETWORK_ID, NODES, Mesh, serving_mesh
 from tests.network.namespace_hosts import UDP, Client, again, can_make_namespaces, ip_batch, segment
 from tests.network.watching import noticed
 
-__all__ = ["test_a_successor_takes_over_what_a_killed_daemon_left", "test_the_same_again_changes_nothing"]
+__all__ = [
+    "test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one",
+    "test_syncing_the_same_state_again_changes_nothing",
+]
 
 
 pytestmark = [
@@ -91,7 +94,7 @@ INNER_DAMAGE = [
     ("damage", "is_inside"),
     [*((each, False) for each in NODE_DAMAGE), *((each, True) for each in INNER_DAMAGE)],
 )
-async def test_what_somebody_else_broke_is_put_right(built: Mesh, damage: str, is_inside: bool) -> None:
+async def test_external_damage_is_repaired(built: Mesh, damage: str, is_inside: bool) -> None:
     port = built.port(PORT, "red")
     await built.publish(port)
     names = built.names("one")
@@ -125,20 +128,20 @@ async def test_what_somebody_else_broke_is_put_right(built: Mesh, damage: str, i
         "sysctl -qw net.ipv4.conf.eth1.rp_filter=1",
     ],
 )
-async def test_a_way_back_that_somebody_broke_is_put_right(built: Mesh, damage: str) -> None:
+async def test_a_damaged_return_path_is_repaired(built: Mesh, damage: str) -> None:
     await built.publish(built.port(PORT, "red", preserves_source=True))
     task = built.tasks["red"]
     task.host.run(lambda: subprocess.run(damage.split(), check=True))
 
-    repaired = built.give_way_back(task, verify=True)
+    repaired = built.sync_return_paths(task, verify=True)
 
     assert repaired >= 1
     for name in NODES:
         assert built.client.send_request(built.address_of(name), PORT) == ("red", built.client.host.address)
-    assert built.give_way_back(task, verify=True) == 0
+    assert built.sync_return_paths(task, verify=True) == 0
 
 
-async def test_flows_of_datagrams_leave_a_task_that_was_gone_before_the_successor_came(built: Mesh) -> None:
+async def test_a_new_daemon_moves_udp_flows_off_a_task_that_is_gone(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red", protocol=pb.PORT_PROTOCOL_UDP))
     with built.client.connect(built.address_of("one"), PORT, UDP) as flow:
         assert again(flow)[0] == "red"
@@ -191,7 +194,9 @@ async def test_a_network_that_cannot_be_attached_is_tried_again(built: Mesh) -> 
     assert built.client.send_request(node.host.address, PORT)[0] == "red"
 
 
-async def test_the_kernel_is_asked_whether_it_can_publish(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_backend_is_chosen_only_if_the_kernel_accepts_its_rules(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert await choose_backend("nftables") == (NFTABLES, "")
 
     monkeypatch.setattr(nftables, "PROTOCOLS", "{ tcp, unheard-of }")
@@ -201,7 +206,7 @@ async def test_the_kernel_is_asked_whether_it_can_publish(monkeypatch: pytest.Mo
     assert "nftables refused a change" in reason
 
 
-async def test_nothing_is_left_when_it_is_removed() -> None:
+async def test_removal_leaves_nothing_in_the_kernel() -> None:
     with segment("one") as made:
         host = made.hosts["one"]
         host.run(lambda: FORWARDING.write_text("0"))

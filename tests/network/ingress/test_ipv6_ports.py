@@ -81,7 +81,7 @@ def test_a_port_that_only_ipv6_clients_have_is_probed_at_its_tasks(daemon):
     assert daemon.probe() == pb.PortProbe(answered=True)
 
 
-def test_a_datagram_keeps_its_clients_port_unless_that_is_taken_and_a_connection_takes_none_early(daemon):
+def test_transparent_sockets_bind_the_clients_port_only_for_udp_and_if_free(daemon):
     client = ("2001:db8::7", 5060)
     with (
         closing(SocketNamespace(daemon.node.host.namespace.path)) as namespace,

@@ -1,4 +1,4 @@
-"""Published ports that change while the kernel leads requests to containers, and one that it forgets."""
+"""Published ports change under load, and diagnose finds one that is missing in the kernel."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def service() -> AsyncIterator[Changing]:
         yield made
 
 
-async def test_no_request_is_lost_and_a_port_without_backends_is_found(service: Changing) -> None:
+async def test_port_changes_lose_no_request_and_diagnose_finds_a_missing_port(service: Changing) -> None:
     for _ in range(CHANGES):
         await service.change()
     await service.end()

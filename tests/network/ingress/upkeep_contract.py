@@ -12,7 +12,7 @@ from tests.network.namespace_hosts import again
 PORT = 8080
 
 
-async def test_the_same_again_changes_nothing(built: Mesh) -> None:
+async def test_syncing_the_same_state_again_changes_nothing(built: Mesh) -> None:
     ports = [
         built.port(PORT, "red", "green", preserves_source=True),
         built.port(PORT, protocol=pb.PORT_PROTOCOL_UDP, host_address="127.0.0.1"),
@@ -22,10 +22,10 @@ async def test_the_same_again_changes_nothing(built: Mesh) -> None:
 
     for verify in (False, True):
         assert set((await built.publish(*ports, verify=verify)).values()) == {0}
-        assert built.give_way_back(built.tasks["red"], verify=verify) == 0
+        assert built.sync_return_paths(built.tasks["red"], verify=verify) == 0
 
 
-async def test_a_successor_takes_over_what_a_killed_daemon_left(built: Mesh) -> None:
+async def test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one(built: Mesh) -> None:
     await built.publish(built.port(PORT, "red"), built.port(PORT + 1, "red"))
     with built.client.connect(built.address_of("one"), PORT) as held:
         assert again(held)[0] == "red"

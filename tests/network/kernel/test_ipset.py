@@ -1,4 +1,4 @@
-"""Sets of addresses and ports in the kernel, and the one rule that asks them."""
+"""Kernel ipsets of addresses and ports, and rules that match on them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def host() -> Iterator[Host]:
         yield made.hosts["caller"]
 
 
-def test_addresses_come_with_their_marks_and_go(host: Host) -> None:
+def test_addresses_and_their_marks_are_added_changed_and_removed(host: Host) -> None:
     def work() -> list[object]:
         addresses = IpSet("OURS", ADDRESSES)
         found: list[object] = [addresses.present()]
@@ -48,7 +48,7 @@ def test_addresses_come_with_their_marks_and_go(host: Host) -> None:
     assert host.run(work) == [None, {ONE: int(ONE), TWO: 0}, {TWO: 7}, None]
 
 
-def test_ports_are_those_of_a_network(host: Host) -> None:
+def test_a_port_set_stores_network_protocol_and_port(host: Host) -> None:
     everywhere = {Port(IPv4Network(half), TCP, 80): 0 for half in ("0.0.0.0/1", "128.0.0.0/1")}
     on_one = {Port(IPv4Network(ONE), UDP, 53): 1}
 
@@ -63,7 +63,7 @@ def test_ports_are_those_of_a_network(host: Host) -> None:
     assert host.run(work) == everywhere | on_one
 
 
-def test_a_set_that_a_rule_asks_stays(host: Host) -> None:
+def test_a_set_cannot_be_removed_while_a_rule_uses_it(host: Host) -> None:
     def work() -> None:
         addresses = IpSet("OURS", ADDRESSES)
         addresses.make()
@@ -77,7 +77,7 @@ def test_a_set_that_a_rule_asks_stays(host: Host) -> None:
     host.run(work)
 
 
-def test_a_kernel_without_such_sets_is_told(host: Host) -> None:
+def test_an_unsupported_set_type_names_the_kernel_module_to_load(host: Host) -> None:
     nowhere = Kind("hash:dreams", 0, ADDRESSES.describe, ADDRESSES.read)
 
     with pytest.raises(FailedPrecondition, match="load the module ip_set_hash_dreams"):

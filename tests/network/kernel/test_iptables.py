@@ -47,7 +47,7 @@ def caller(host: Host) -> Iterator[Host]:
     host.run(lambda: Iptables("OURS").remove(["nat"]))
 
 
-def test_what_is_written_replaces_what_was_there(caller: Host) -> None:
+def test_a_write_replaces_the_previous_rules(caller: Host) -> None:
     iptables = Iptables("OURS")
     caller.run(lambda: iptables.write(pings(FIRST)))
 
@@ -69,7 +69,7 @@ def test_rules_are_written_again_when_somebody_changed_them(caller: Host) -> Non
     assert caller.run(lambda: iptables.settle(pings(FIRST))) == 0
 
 
-def test_a_successor_replaces_what_was_left(caller: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_daemon_replaces_leftover_rules(caller: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     caller.run(lambda: Iptables("OURS").write(pings(FIRST)))
     monkeypatch.setattr(Iptables, "_variant", None)
 
@@ -102,7 +102,7 @@ def test_a_rule_that_is_refused_changes_nothing(caller: Host) -> None:
     assert destinations(caller.run(iptables.read)) == [FIRST]
 
 
-def test_what_somebody_took_away_is_written_anew_at_the_next_attempt(caller: Host) -> None:
+def test_a_deleted_chain_fails_one_write_and_is_recreated_by_the_next(caller: Host) -> None:
     iptables = Iptables("OURS")
     caller.run(lambda: iptables.write(pings(FIRST)))
     caller.run(lambda: Iptables("OURS").remove(["nat"]))
@@ -116,7 +116,7 @@ def test_what_somebody_took_away_is_written_anew_at_the_next_attempt(caller: Hos
 
 
 @pytest.mark.parametrize("variant", ["iptables-nft", "iptables-legacy"])
-def test_looking_again_starts_no_program_until_a_rule_changes(
+def test_read_runs_iptables_save_only_after_a_rule_changes(
     caller: Host, monkeypatch: pytest.MonkeyPatch, variant: str
 ) -> None:
     monkeypatch.setattr(Iptables, "_variant", variant)

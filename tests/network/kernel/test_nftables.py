@@ -113,7 +113,7 @@ class TestNftablesForIPv6(BalancerConformance):
             f"delete table ip6 {TABLE}",
         ],
     )
-    def test_what_somebody_else_broke_is_put_right(self, bench: Bench, damage: str) -> None:
+    def test_external_damage_is_repaired(self, bench: Bench, damage: str) -> None:
         bench.serve("one", "two")
         desired = bench.service("one", "two")
         bench.sync(desired)
@@ -124,7 +124,7 @@ class TestNftablesForIPv6(BalancerConformance):
         assert set(bench.who(4)) == {"one", "two"}
         assert bench.sync(desired, verify=True) == 0
 
-    def test_a_change_is_written_without_beginning_anew(
+    def test_a_change_does_not_rewrite_the_whole_table(
         self, bench: Bench, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         bench.serve("one", "two")
@@ -136,7 +136,7 @@ class TestNftablesForIPv6(BalancerConformance):
         assert set(bench.who(4)) == {"one", "two"}
         assert not bench.client.pings(bench.at(OTHER_VIP))
 
-    def test_a_backend_is_replaced_without_touching_what_leads_to_the_others(
+    def test_replacing_a_backend_changes_only_its_own_map_element(
         self, bench: Bench, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         bench.serve("two", "three")
@@ -154,7 +154,7 @@ class TestNftablesForIPv6(BalancerConformance):
         assert touched == ["backends_2"] * 2
         assert set(bench.who(4)) == {"two", "three"}
 
-    def test_a_write_for_one_family_does_not_have_the_other_listed(
+    def test_a_write_for_one_ip_family_causes_no_listing_of_the_other(
         self, bench: Bench, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         four = VirtualService(
@@ -189,7 +189,7 @@ class TestNftables(BalancerConformance):
             (f"delete table ip {TABLE}", 2),
         ],
     )
-    def test_what_somebody_else_broke_is_put_right(self, bench: Bench, damage: str, services: int) -> None:
+    def test_external_damage_is_repaired(self, bench: Bench, damage: str, services: int) -> None:
         bench.serve("one", "two")
         desired = [bench.service("one", "two"), bench.service(vip=OTHER_VIP)]
         bench.sync(*desired)
@@ -202,7 +202,7 @@ class TestNftables(BalancerConformance):
         assert bench.client.pings(OTHER_VIP)
         assert bench.sync(*desired, verify=True) == 0
 
-    def test_a_chain_that_came_later_is_put_right_too(self, bench: Bench) -> None:
+    def test_a_chain_added_by_a_later_sync_is_repaired_too(self, bench: Bench) -> None:
         bench.serve("one", "two", "three")
         bench.sync(bench.service("one"))
         desired = bench.service("one", "two", "three")

@@ -1,4 +1,4 @@
-"""Many changes at once: each is done or refused by itself, and what is read is what is there."""
+"""Batched rtnetlink changes succeed or fail one by one, and reads return the kernel's state."""
 
 from __future__ import annotations
 
@@ -61,17 +61,17 @@ def test_a_refusal_stops_no_other_change_and_says_which_it_is(kernel: RouteSocke
     assert found == {address for number, address in enumerate(addresses) if number not in bad}
 
 
-def test_every_change_may_be_refused(kernel: RouteSocket) -> None:
+def test_a_batch_in_which_every_change_is_refused_reports_them_all(kernel: RouteSocket) -> None:
     changes = [fdb.add_neighbour(NOWHERE, bytes([10, 2, 0, number]), MAC) for number in range(250)]
 
     assert [each.change for each in kernel.apply(changes)] == changes
 
 
-def test_what_is_tolerated_is_no_refusal(kernel: RouteSocket, eth0: Link) -> None:
+def test_removing_a_missing_neighbour_is_no_error(kernel: RouteSocket, eth0: Link) -> None:
     assert kernel.apply([fdb.remove_neighbour(eth0.index, bytes([10, 3, 0, 1]))]) == []
 
 
-def test_a_refusal_has_the_kernels_own_words(kernel: RouteSocket, eth0: Link) -> None:
+def test_a_refusal_has_the_kernels_error_message(kernel: RouteSocket, eth0: Link) -> None:
     changes = [links.make_bridge("eth0"), links.set_mtu(eth0, 1)]
 
     refusals = kernel.apply(changes)
@@ -82,7 +82,7 @@ def test_a_refusal_has_the_kernels_own_words(kernel: RouteSocket, eth0: Link) ->
     ]
 
 
-def test_a_refusal_in_a_batch_has_the_kernels_own_words(kernel: RouteSocket, eth0: Link) -> None:
+def test_a_refusal_in_a_batch_has_the_kernels_error_message(kernel: RouteSocket, eth0: Link) -> None:
     without_address = encode(ndmsg, family=AF_INET, ifindex=eth0.index)
 
     (refusal,) = kernel.apply([NetlinkRequest(RTM_NEWNEIGH, 0, without_address, "writing a neighbour")])

@@ -1,4 +1,4 @@
-"""Elements that were exchanged one by one are in the kernel what they would be if written anew."""
+"""Incremental changes to an nftables table give the same result as a full rewrite."""
 
 from __future__ import annotations
 
@@ -70,9 +70,7 @@ def differences(host: Host, table: RuleTable[K, V], rules: str, desired: Mapping
 
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(steps=STEPS)
-def test_ports_that_change_are_in_the_kernel_as_they_were_written(
-    host: Host, steps: list[list[Forward]]
-) -> None:
+def test_incremental_port_changes_match_a_full_rewrite(host: Host, steps: list[list[Forward]]) -> None:
     inner = host.run(lambda: RuleTable[Key, Forward]("inner", nftables.ingress_elements))
     outer = host.run(lambda: RuleTable[Key, Forward]("outer", nftables.host_elements))
     chains = nftables.ingress_chains()
@@ -82,7 +80,7 @@ def test_ports_that_change_are_in_the_kernel_as_they_were_written(
         assert differences(host, outer, OUTER, by_port(*step)) == 0
 
 
-def test_a_port_with_more_tasks_than_there_are_chains_for_gets_its_chain(host: Host) -> None:
+def test_chains_are_added_when_a_port_gets_many_tasks(host: Host) -> None:
     table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.ingress_elements))
     chains = nftables.ingress_chains()
     for tasks in (16, 17, 100, 1):
@@ -107,7 +105,7 @@ def test_a_rule_whose_text_only_gets_longer_is_replaced(host: Host) -> None:
     host.run(table.remove)
 
 
-def test_nodes_that_change_are_in_the_kernel_as_they_were_written(host: Host) -> None:
+def test_incremental_node_changes_match_a_full_rewrite(host: Host) -> None:
     table = host.run(
         lambda: RuleTable[IPv4Address, IPv4Address](
             policy_routing.RETURNS_TABLE, policy_routing.return_elements
@@ -147,7 +145,7 @@ def test_rules_that_are_refused_change_nothing(host: Host) -> None:
     host.run(table.remove)
 
 
-def test_what_a_port_led_to_stays_until_the_next_change(host: Host) -> None:
+def test_a_ports_old_backends_stay_in_their_map_until_the_next_change(host: Host) -> None:
     """A packet that has just found the port's old chain still finds a backend there."""
     table = host.run(lambda: RuleTable[Key, Forward]("left", nftables.ingress_elements))
     chains = nftables.ingress_chains()
@@ -188,7 +186,7 @@ class Watched(Nft):
         super().run(commands)
 
 
-def test_a_copy_stands_in_while_a_table_is_written_anew() -> None:
+def test_a_temporary_copy_of_a_table_exists_during_its_rewrite() -> None:
     def numbered(number: int) -> str:
         return f"add set ip example numbers {{ type inet_service; elements = {{ {number} }}; }}"
 

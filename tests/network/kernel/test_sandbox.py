@@ -1,4 +1,4 @@
-"""What a daemon holds of a container's network namespace."""
+"""The daemon's DNS sockets, rules and handles in a container's network namespace."""
 
 from __future__ import annotations
 
@@ -213,7 +213,7 @@ async def test_a_closed_sandbox_holds_nothing_of_the_namespace(container: Path) 
         gc.enable()
 
 
-def test_only_a_connection_to_a_port_that_listens_is_a_client() -> None:
+def test_only_connections_to_a_listening_port_count_as_clients() -> None:
     def story() -> list[bool]:
         with socket.create_server(("127.0.0.1", 0)) as server:
             found = [_has_clients()]

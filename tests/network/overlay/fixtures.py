@@ -19,5 +19,6 @@ async def pair() -> AsyncIterator[Cluster]:
 
 @pytest.fixture
 async def bare() -> AsyncIterator[Cluster]:
+    """Two hosts for the containers A and B. No overlay is synced and no container is started yet."""
     async with cluster(A, B) as made:
         yield made

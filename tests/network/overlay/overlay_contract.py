@@ -25,7 +25,7 @@ pytestmark = [
 PORT = 8080
 
 
-async def test_a_restarted_daemon_takes_up_what_is_there_and_collects_what_nobody_wants(
+async def test_a_restarted_daemon_adopts_overlays_and_removes_stale_interfaces(
     pair: Cluster,
 ) -> None:
     two = pair.nodes["two"]
@@ -43,7 +43,7 @@ async def test_a_restarted_daemon_takes_up_what_is_there_and_collects_what_nobod
     assert "eth0" not in list_links(two.containers[C.address])
 
 
-async def test_ipv6_goes_the_same_way(bare: Cluster) -> None:
+async def test_containers_on_two_hosts_connect_over_ipv6(bare: Cluster) -> None:
     await bare.start()
     gateways = frozenset([ip_interface("10.0.1.1/24"), ip_interface("fd00:1::1/64")])
     for node, mine, theirs in (("one", A, B), ("two", B, A)):

@@ -22,7 +22,7 @@ SERVER = ("httpd", "-f", "-p", "80", "-h", "/etc")
 
 @dataclass
 class OverlayLab:
-    """`web` runs on the worker and has a published port; `dns_client` runs on the manager."""
+    """A lab with `web` on the worker, at a published port, and its client `asker` on the manager."""
 
     commands: Commands
 
@@ -55,8 +55,9 @@ class OverlayLab:
             return b"200 OK" in engine.exec_start(execution["Id"])
         return False
 
-    def guest(self, name, network, restart="no", **endpoint):
-        self.until(lambda: self.twins(WORKER).get(network), f"the engine has {network}")
+    def start_standalone(self, name, network, restart="no", **endpoint):
+        """Starts a standalone container on the worker, attached to `network`."""
+        self.until(lambda: self.engine_networks(WORKER).get(network), f"the engine has {network}")
         with self.engine(WORKER) as engine:
             engine.create_container(
                 IMAGE,
@@ -69,9 +70,12 @@ class OverlayLab:
             )
             engine.start(name)
 
-    def twins(self, node):
+    def engine_networks(self, node):
+        """Returns the networks of the node's engine that have Swarmlet's driver, by name."""
         with self.engine(node) as engine:
-            return {each["Name"]: each for each in engine.networks() if each["Driver"] == "swarmlet"}
+            return {
+                network["Name"]: network for network in engine.networks() if network["Driver"] == "swarmlet"
+            }
 
     def subnet(self, network):
         shown = lambda: json.loads(self.swarmlet("network", "inspect", network))[0]["IPAM"]["Config"]  # noqa: E731
@@ -84,7 +88,7 @@ class OverlayLab:
                 command, environment={**os.environ, "SWARMLET_HOST": self.commands.host}, timeout=60
             ).stdout
         )
-        return [each for each in output["findings"] if each["severity"] == "problem"]
+        return [finding for finding in output["findings"] if finding["severity"] == "problem"]
 
     def join(self):
         token = self.swarmlet("swarm", "join-token", "-q", "worker").strip()

@@ -18,7 +18,7 @@ SERVICE_LABEL = "com.docker.swarm.service.name"
 
 @dataclass
 class Overlay:
-    """`db` on worker1 is who asks; `web` has a replica on every host."""
+    """A lab in which `web` has a replica on every host, and `db` on worker1 is the client."""
 
     commands: Commands
 
@@ -29,7 +29,7 @@ class Overlay:
         return self.commands.lab("exec", node, "--", *command).strip()
 
     def inside(self, command: str, *, service: str = "db", node: str = "worker1") -> str:
-        """What a shell command says in the service's container on that node, whether it works or not."""
+        """Runs a shell command in the service's container on `node`. Returns its output, even if it fails."""
         engine = docker.APIClient(f"unix://{self.commands.directory / node / 'docker.sock'}", version="auto")
         try:
             label = f"{SERVICE_LABEL}={service}"
@@ -41,7 +41,7 @@ class Overlay:
         return output.decode()
 
     def addresses(self, name: str, *, service: str = "db", node: str = "worker1") -> list[str]:
-        """What a name leads to, in order."""
+        """Resolves a name in the service's container, and returns the sorted addresses."""
         response = self.inside(f"busybox nslookup {name}", service=service, node=node).partition("Name:")[2]
         return sorted(line.split()[1] for line in response.splitlines() if line.startswith("Address:"))
 

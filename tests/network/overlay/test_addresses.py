@@ -77,7 +77,7 @@ def task_addresses(site, name, network):
     return [address_of(site, node, site.container(name, node), network) for node in (MANAGER, WORKER)]
 
 
-def test_each_node_configures_a_network_itself_and_gets_no_task_before(site):
+def test_a_node_gets_tasks_only_once_it_has_the_config_only_network(site):
     template = ("network", "create", "--config-only", "--subnet", "172.31.47.0/24", "--ip-range")
     site.swarmlet(*template, "172.31.47.64/26", "here")
     site.swarmlet("network", "create", "-d", "bridge", "--scope", "swarm", "--config-from", "here", "own")
@@ -113,7 +113,7 @@ def test_tasks_on_the_hosts_lan_have_different_addresses_and_reach_each_other(si
     site.swarmlet("service", "rm", "onlan")
 
 
-def test_a_node_has_more_containers_than_its_share_has_addresses(site):
+def test_containers_get_addresses_beyond_their_nodes_initial_share(site):
     addresses = run_many(site, "plain", 12, restart="always")
 
     assert len(set(addresses)) == 12
@@ -137,7 +137,7 @@ def test_a_container_takes_any_free_address_and_is_told_who_has_a_taken_one(site
     assert "is reserved" in refusal(site, WORKER, "no4", str(subnet[1]))
 
 
-def test_they_are_back_after_a_reboot_without_a_manager(site):
+def test_standalone_containers_return_after_a_reboot_without_a_manager(site):
     fixed = address_of(site, WORKER, "fixed1", "front")
     site.commands.lab("kill", MANAGER)
     site.commands.lab("kill", WORKER)
@@ -169,7 +169,9 @@ def test_an_address_moves_to_another_node_when_its_container_is_gone(site):
 
 def test_a_hundred_containers_of_one_node_fit_into_a_subnet_and_give_their_addresses_back(site):
     site.swarmlet("network", "create", "--attachable", "--ipv6", "--subnet", "10.66.0.0/24", "wide")
-    site.until(lambda: all("wide" in site.twins(node) for node in (MANAGER, WORKER)), "the engines have it")
+    site.until(
+        lambda: all("wide" in site.engine_networks(node) for node in (MANAGER, WORKER)), "the engines have it"
+    )
     run(site, MANAGER, "caller", "wide")
     began = time.monotonic()
 

@@ -203,7 +203,7 @@ def test_overlay_service_address_and_mesh_work_with_full_size_packets_inside_the
     assert site.data_path(WORKER) == {"Addr": TUNNEL[WORKER], "Interface": "wg0"}
 
 
-def test_nothing_leaves_beside_a_tunnel_that_is_gone_and_all_works_when_it_is_back(site):
+def test_vxlan_never_bypasses_a_missing_tunnel_and_recovers_with_it(site):
     task = site.container("web", WORKER)
     gone = "the data path interface wg0 does not exist"
     down = "the data path interface wg0 is down"

@@ -1,4 +1,4 @@
-"""Names in a container whose node has no daemon at the moment: asked as its engine's resolver asks."""
+"""The DNS fallback, which resolves names for containers while their node's daemon is down."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def end_daemon_of(fallback: subprocess.Popen[bytes]) -> None:
     assert fallback.stdout.read() == b""
 
 
-def test_names_are_answered_from_the_daemons_end_until_the_next_one_relieves_the_fallback(
+def test_the_fallback_resolves_names_from_a_daemons_exit_until_the_next_starts(
     notes: tuple[Path, Path], container: Host
 ) -> None:
     with started(notes) as fallback:
@@ -197,7 +197,7 @@ def test_the_waiting_fallback_of_a_release_answers_after_an_upgrade_in_place(
         assert found == ["10.0.1.2"]
 
 
-def test_without_containers_there_is_nothing_to_do(notes: tuple[Path, Path]) -> None:
+def test_the_fallback_exits_if_there_are_no_containers(notes: tuple[Path, Path]) -> None:
     attachments, _ = notes
     attachments.write_text('{"networks": {}, "joined": []}')
 

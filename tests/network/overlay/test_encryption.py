@@ -1,4 +1,4 @@
-"""Encrypted overlays in a kernel that may have no ESP: what it says of that, and that it sends nothing."""
+"""Encrypted overlays on a kernel that may lack ESP: the reason is reported, and nothing is sent."""
 
 from __future__ import annotations
 

@@ -205,7 +205,7 @@ def test_on_the_ingress_network_only_the_mesh_reaches_a_task_and_only_its_publis
     assert_tasks_are_isolated(site)
 
 
-def test_the_ingress_network_is_no_way_to_the_other_addresses_of_a_task(site: IsolationLab) -> None:
+def test_a_tasks_other_addresses_are_unreachable_from_the_ingress_network(site: IsolationLab) -> None:
     private = site.address("b", "shut")
     run_in(site.neighbour(), "ip", "route", "add", private, "via", site.address("b"))
 

@@ -1,4 +1,4 @@
-"""The overlay with real packets: what reaches whom, and what becomes of what somebody else breaks."""
+"""Overlays with real packets: connectivity, MTU, attachments and syncs."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from tests.network.overlay.overlay_contract import (
     PORT,
     list_links,
     pytestmark,
-    test_a_restarted_daemon_takes_up_what_is_there_and_collects_what_nobody_wants,
-    test_ipv6_goes_the_same_way,
+    test_a_restarted_daemon_adopts_overlays_and_removes_stale_interfaces,
+    test_containers_on_two_hosts_connect_over_ipv6,
 )
 from tests.network.overlaying import (
     NETWORK,
@@ -47,8 +47,8 @@ from tests.network.overlaying import (
 
 __all__ = [
     "pytestmark",
-    "test_a_restarted_daemon_takes_up_what_is_there_and_collects_what_nobody_wants",
-    "test_ipv6_goes_the_same_way",
+    "test_a_restarted_daemon_adopts_overlays_and_removes_stale_interfaces",
+    "test_containers_on_two_hosts_connect_over_ipv6",
 ]
 
 IP_MTU_DISCOVER, IP_PMTUDISC_DO, IP_MTU = 10, 2, 14
@@ -76,7 +76,7 @@ async def test_the_gateway_answers_on_every_node(pair: Cluster) -> None:
     assert container(pair, B).pings("10.0.1.1")
 
 
-async def test_nothing_for_nobody_leaves_the_host(pair: Cluster) -> None:
+async def test_broadcasts_and_packets_for_unknown_addresses_stay_on_the_host(pair: Cluster) -> None:
     sender, receiver = container(pair, A), pair.segment.hosts["two"]
     assert reaches(pair, A, B)
     listening = receiver.run(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(0x0800)))
@@ -102,14 +102,14 @@ async def test_nothing_for_nobody_leaves_the_host(pair: Cluster) -> None:
     assert payloads == [B.address]
 
 
-async def test_an_interface_carries_what_the_underlay_does_less_the_headers(bare: Cluster) -> None:
+async def test_the_mtu_is_the_underlays_minus_the_vxlan_headers(bare: Cluster) -> None:
     ip("-n", bare.segment.hosts["one"].namespace.path.name, "link", "set", "eth0", "mtu", "1400")
     hosts = await bare.start()
 
     assert [_mtu(host) for host in hosts] == [1350, 1450]
 
 
-async def test_without_peers_the_nodes_own_interface_decides(bare: Cluster) -> None:
+async def test_without_peers_the_mtu_follows_the_nodes_own_interface(bare: Cluster) -> None:
     one = bare.nodes["one"]
     ip("-n", one.host.namespace.path.name, "link", "set", "eth0", "mtu", "1400")
     own = IPv4Address(one.host.address)
@@ -119,13 +119,13 @@ async def test_without_peers_the_nodes_own_interface_decides(bare: Cluster) -> N
     assert _mtu(await one.start(A)) == 1350
 
 
-async def test_a_network_may_say_its_mtu(bare: Cluster) -> None:
+async def test_a_network_can_set_its_own_mtu(bare: Cluster) -> None:
     await bare.sync("one", mtu=1280)
 
     assert _mtu(await bare.nodes["one"].start(A)) == 1280
 
 
-async def test_who_sends_more_than_an_underlay_that_shrank_carries_is_told_so(pair: Cluster) -> None:
+async def test_path_mtu_discovery_works_after_the_underlays_mtu_shrinks(pair: Cluster) -> None:
     for name in ("one", "two"):
         ip("-n", pair.segment.hosts[name].namespace.path.name, "link", "set", "eth0", "mtu", "1300")
         await pair.sync(name)
@@ -173,7 +173,7 @@ async def test_a_host_with_another_address_is_reached_there(pair: Cluster) -> No
     assert reaches(pair, A, B, C)
 
 
-async def test_networks_that_are_not_wanted_any_more_go_with_all_they_had(pair: Cluster) -> None:
+async def test_networks_that_are_no_longer_desired_are_removed_completely(pair: Cluster) -> None:
     one = pair.nodes["one"]
     stray = Path("/run/netns") / one.overlays.namespace_name(4999)
     stray.touch()
@@ -204,7 +204,7 @@ async def test_a_network_with_another_vni_is_made_anew(bare: Cluster) -> None:
     assert not old.exists()
 
 
-async def test_a_network_goes_by_the_port_that_the_swarm_was_made_with(bare: Cluster) -> None:
+async def test_vxlan_uses_the_swarms_data_path_port(bare: Cluster) -> None:
     """As where other equipment has the usual one. A daemon that did not know finds it changed."""
     await bare.sync("one")
     for name in bare.nodes:
@@ -216,7 +216,7 @@ async def test_a_network_goes_by_the_port_that_the_swarm_was_made_with(bare: Clu
     assert {node.tables()["vxlan"][0]["port"] for node in bare.nodes.values()} == {7789}
 
 
-async def test_two_daemons_on_one_host_do_not_meet(bare: Cluster) -> None:
+async def test_two_daemons_on_one_host_leave_each_others_overlays_alone(bare: Cluster) -> None:
     host = bare.segment.hosts["one"].namespace.path
     other = Overlays("another", host=host)
     try:
@@ -236,7 +236,7 @@ async def test_two_daemons_on_one_host_do_not_meet(bare: Cluster) -> None:
         await other.close()
 
 
-async def test_what_is_not_ours_stays(pair: Cluster) -> None:
+async def test_a_sync_leaves_foreign_devices_alone(pair: Cluster) -> None:
     one = pair.nodes["one"]
     one.run("ip", "link", "add", "mine", "type", "bridge")
     one.run("ip", "neigh", "add", "10.7.0.1", "lladdr", NOBODY, "dev", "mine", "nud", "permanent")
@@ -263,7 +263,7 @@ async def test_a_change_touches_what_changed_and_leaves_the_rest_to_the_full_syn
     assert await bare.sync("one") == Repairs()
 
 
-async def test_a_change_on_a_device_that_is_gone_mends_it_too(bare: Cluster) -> None:
+async def test_a_partial_sync_recreates_a_missing_vxlan_device(bare: Cluster) -> None:
     await bare.start()
     bare.nodes["one"].run("ip", "link", "del", "vxlan0")
     bare.containers.append(C)
@@ -312,7 +312,7 @@ async def test_a_container_that_is_gone_is_not_plugged_in_again(pair: Cluster) -
     assert reaches(pair, A, B)
 
 
-async def test_attaching_again_gives_the_interface_that_waits_or_a_new_one(pair: Cluster) -> None:
+async def test_attaching_again_returns_the_unused_interface_or_a_new_one(pair: Cluster) -> None:
     one = pair.nodes["one"]
     waiting = Container("one", 9)
     name = await one.overlays.attach(NETWORK, waiting.mac)
@@ -359,7 +359,7 @@ async def test_a_sync_that_the_kernel_stops_half_way_is_completed_by_the_next(
         await one.overlays.sync(())
 
 
-async def test_a_daemon_that_is_killed_half_way_goes_on_from_there(
+async def test_a_daemon_killed_half_way_resumes_after_its_restart(
     bare: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = bare.nodes["one"]
@@ -381,7 +381,7 @@ async def test_a_daemon_that_is_killed_half_way_goes_on_from_there(
         assert list_links(one.host) == ["lo", "eth0"]
 
 
-async def test_a_container_that_is_attached_during_a_sync_is_no_leftover(bare: Cluster) -> None:
+async def test_a_sync_keeps_interfaces_that_are_attached_concurrently(bare: Cluster) -> None:
     one = bare.nodes["one"]
     others = [Container("one", number) for number in range(20, 30)]
     nobody: frozenset[str] = frozenset()

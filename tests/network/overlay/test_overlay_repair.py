@@ -1,4 +1,4 @@
-"""What becomes of overlays that somebody else breaks."""
+"""Overlays are repaired after other programs have changed their kernel state."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ DAMAGE = [
 ]
 
 
-async def test_whatever_somebody_breaks_is_said_put_right_and_counted(pair: Cluster) -> None:
+async def test_external_damage_is_reported_repaired_and_counted(pair: Cluster) -> None:
     one = pair.nodes["one"]
     port = await port_of(pair)
     desired = one.tables()
@@ -87,7 +87,7 @@ async def test_whatever_somebody_breaks_is_said_put_right_and_counted(pair: Clus
     assert outcome == [(drift, True, True, True) for _, drift in DAMAGE]
 
 
-async def test_a_device_of_the_same_name_that_is_another_is_replaced(pair: Cluster) -> None:
+async def test_a_device_with_the_right_name_but_wrong_settings_is_replaced(pair: Cluster) -> None:
     one = pair.nodes["one"]
     desired = one.tables()
     of = ["type", "vxlan", "id", str(VNI), "dstport", "4789"]
@@ -109,7 +109,7 @@ async def test_a_device_of_the_same_name_that_is_another_is_replaced(pair: Clust
     assert outcome == [({"vxlan": 1}, True, True)] * 4
 
 
-async def test_a_setting_of_the_namespace_is_put_right(pair: Cluster) -> None:
+async def test_a_changed_setting_of_the_namespace_is_repaired(pair: Cluster) -> None:
     one = pair.nodes["one"]
     setting = Path("/proc/sys/net/ipv6/conf/default/disable_ipv6")
     inside = Namespace(Path("/run/netns") / one.namespace)
@@ -124,7 +124,7 @@ async def test_a_setting_of_the_namespace_is_put_right(pair: Cluster) -> None:
         inside.close()
 
 
-async def test_a_difference_is_told_in_words(pair: Cluster) -> None:
+async def test_drift_is_described_in_readable_text(pair: Cluster) -> None:
     one = pair.nodes["one"]
     one.run("bridge", "fdb", "del", B.mac, "dev", "vxlan0", "dst", "10.99.0.2")
     one.run("ip", "neigh", "replace", C.address, "lladdr", NOBODY, "dev", "vxlan0", "nud", "permanent")
@@ -139,7 +139,7 @@ async def test_a_difference_is_told_in_words(pair: Cluster) -> None:
     }
 
 
-async def test_a_namespace_that_somebody_let_go_of_is_held_again_and_traffic_never_stops(
+async def test_a_deleted_namespace_mount_is_restored_without_stopping_traffic(
     pair: Cluster,
 ) -> None:
     one = pair.nodes["one"]
@@ -210,7 +210,7 @@ async def test_a_container_can_join_a_network_whose_bridge_was_just_deleted(bare
     assert reaches(bare, A, B)
 
 
-async def test_new_peers_overtake_a_sync_and_are_not_undone_by_it(pair: Cluster) -> None:
+async def test_a_peer_update_is_not_blocked_or_undone_by_an_older_sync(pair: Cluster) -> None:
     overlays = pair.nodes["one"].overlays
     async with overlays._networks[NETWORK].lock:
         older = asyncio.create_task(pair.sync("one"))

@@ -298,7 +298,7 @@ def test_a_starting_task_sends_no_probe_that_other_nodes_cannot_answer(lab: Over
         lab.swarmlet("service", "rm", "slow")
 
 
-def test_a_diagnosis_tells_a_firewall_that_drops_the_overlays_packets(lab: Overlay) -> None:
+def test_diagnose_reports_a_firewall_that_drops_overlay_packets(lab: Overlay) -> None:
     rules = (
         "table inet hurt { chain arriving { type filter hook input priority -10; udp dport 4789 drop; }; }"
     )
@@ -313,7 +313,7 @@ def test_a_diagnosis_tells_a_firewall_that_drops_the_overlays_packets(lab: Overl
     assert found["text"].startswith("UDP 4789 is dropped between worker2")
 
 
-def test_a_diagnosis_tells_a_path_that_is_too_narrow(lab: Overlay) -> None:
+def test_diagnose_reports_a_path_whose_mtu_is_too_small(lab: Overlay) -> None:
     lab.on("worker1", "ip", "link", "set", "eth0", "mtu", "1300")
     try:
         output = lab.commands.swarmlet("network", "diagnose", "web", "--json", fails=True)
@@ -325,7 +325,7 @@ def test_a_diagnosis_tells_a_path_that_is_too_narrow(lab: Overlay) -> None:
     assert "its interface has MTU 1300, but needs 1500" in found["advice"]
 
 
-def test_a_container_that_no_task_made_reaches_services_and_is_reached(lab: Overlay) -> None:
+def test_a_standalone_container_reaches_services_and_is_reached(lab: Overlay) -> None:
     lab.swarmlet("network", "create", "-d", "overlay", "--attachable", "open")
     at_manager = ("--network", "open", "--constraint", "node.hostname==manager1")
     lab.commands.create("shop", *at_manager, IMAGE, "sh", "-c", WEB)
@@ -343,14 +343,14 @@ def test_a_container_that_no_task_made_reaches_services_and_is_reached(lab: Over
     assert in_probe(lab, fetch("shop")) == at_once
 
 
-def test_it_is_refused_where_a_network_is_for_services_alone(lab: Overlay) -> None:
+def test_a_standalone_container_is_refused_on_a_non_attachable_network(lab: Overlay) -> None:
     docker_run = ("docker", "run", "--rm", "--network", "front", IMAGE, "true")
     output = lab.commands.lab("exec", "worker1", "--", *docker_run, fails=True)
 
     assert "network front not manually attachable" in output
 
 
-def test_it_resolves_names_of_its_engines_networks_too(lab: Overlay) -> None:
+def test_a_standalone_container_also_resolves_names_of_local_networks(lab: Overlay) -> None:
     lab.on("worker1", "docker", "network", "create", "own")
     run(lab, "-d", "--name", "neighbour", "--network", "own", command="sleep 3600")
     lab.on("worker1", "docker", "network", "connect", "own", "probe")
@@ -386,7 +386,7 @@ def test_a_lone_task_that_starts_first_moves_without_a_lost_request(lab: Overlay
     lab.swarmlet("service", "rm", "lone")
 
 
-def test_traffic_and_names_go_on_without_any_manager(lab: Overlay) -> None:
+def test_traffic_and_dns_continue_without_any_manager(lab: Overlay) -> None:
     before = lab.task_ids("web", "db")
     vip = lab.virtual_ip()
     lab.commands.kill_daemon("manager1")
@@ -414,13 +414,13 @@ def test_traffic_and_names_go_on_without_any_manager(lab: Overlay) -> None:
     assert lab.task_ids("web", "db") == before
 
 
-def test_containers_that_no_task_made_outlive_daemons_too(lab: Overlay) -> None:
+def test_standalone_containers_outlive_daemons_too(lab: Overlay) -> None:
     lab.commands.until(lambda: fetched_from(lab, "probe") != "", "it is known again")
 
     assert "Name:\tshop" in in_probe(lab, "busybox nslookup shop")
 
 
-def test_they_leave_and_nothing_of_them_is_left(lab: Overlay) -> None:
+def test_a_network_can_be_removed_once_its_standalone_containers_leave(lab: Overlay) -> None:
     lab.swarmlet("service", "rm", "shop")
     in_use = "network open is in use by container probe on node worker1"
     lab.commands.until(lambda: in_use in why_it_stays(lab, "open"), "the service's tasks are gone")
@@ -449,7 +449,7 @@ networks: {{front: {{external: true}}}}
 """
 
 
-def test_a_short_name_leads_to_the_askers_own_stack(lab, tmp_path):
+def test_a_short_name_resolves_within_the_callers_stack(lab, tmp_path):
     (tmp_path / "app.yml").write_text(APP)
     for stack in ("live", "test"):
         lab.swarmlet("stack", "deploy", "-q", "--resolve-image=never", "-c", str(tmp_path / "app.yml"), stack)
@@ -481,7 +481,7 @@ def test_members_find_each_other_before_they_are_healthy(lab):
     lab.commands.until(lambda: not why_it_stays(lab, "inner"), "the network is removed")
 
 
-def test_a_new_replica_is_named_and_a_removed_service_is_not(lab: Overlay) -> None:
+def test_dns_adds_a_new_replica_and_drops_a_removed_service(lab: Overlay) -> None:
     create(lab.commands, "late", command="sleep 3600", replicas=2)
     lab.commands.until(lambda: len(lab.addresses("tasks.late")) == 2, "both replicas")
     lab.swarmlet("service", "scale", "-d", "late=3")

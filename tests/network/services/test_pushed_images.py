@@ -290,7 +290,7 @@ def test_an_image_that_was_removed_by_hand_comes_back_from_each_kind_of_engine(s
 
 
 @pytest.mark.parametrize("fault", ["lacks a layer", "ends early", "loses its connection"])
-def test_no_engine_keeps_an_image_whose_archive(site, fault, monkeypatch):
+def test_no_engine_keeps_an_image_whose_archive_is_incomplete(site, fault, monkeypatch):
     site.build("faulty", f"FROM scratch\nCOPY dependencies /one\nCOPY dependencies /two\nLABEL a='{fault}'")
     client = GlobalOptions(host=site.commands.host, timeout_seconds=30).connect()
 

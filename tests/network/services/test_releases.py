@@ -120,7 +120,7 @@ def test_a_release_waits_for_its_migration_survives_a_reboot_and_can_be_undone_w
     for command in ("kill", "start"):
         for node in ("manager1", "worker1"):
             shop.lab.lab(command, node)
-    shop.lab.mend()
+    shop.lab.recover_nodes()
     seen = set()
 
     def is_back() -> bool:

@@ -125,7 +125,7 @@ def shop(tmp_path_factory):
             yield shop
 
 
-def test_one_table(shop):
+def test_a_dropped_table_is_restored_while_the_database_keeps_running(shop):
     shop.sql("shop_db", "DROP TABLE coupons")
     task = shop.lab.tasks("shop_db")[0]["ID"]
 
@@ -137,7 +137,7 @@ def test_one_table(shop):
     shop.lab.until(lambda: "scratch" not in shop.shell("swarmlet volume ls"), "no scratch volume")
 
 
-def test_one_file(shop):
+def test_one_file_is_restored_with_its_owner_and_other_files_stay(shop):
     shop.inside("shop_web", f"rm {PHOTO}; echo second >/srv/uploads/note")
 
     shop.shell(FILE)
@@ -211,7 +211,7 @@ def test_an_exported_dump_warns_and_is_loaded_from_its_file(shop):
     assert shop.sql("staging_db", "SELECT COUNT(*) FROM big") == "600000"
 
 
-def test_a_dump_that_does_not_load_names_a_way_out_that_works(shop):
+def test_a_dump_that_does_not_load_gives_advice_that_works(shop):
     shop.sql(
         "staging_db",
         """DROP TABLE big; CREATE FUNCTION plain(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';

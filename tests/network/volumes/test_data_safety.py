@@ -76,7 +76,7 @@ def ledger(lab, tmp_path_factory):
     with writer:
         ledger.assert_serves_all_rows_on(NEW_WORKER)
         yield ledger
-    lab.mend()
+    lab.recover_nodes()
     lab.swarmlet("stack", "rm", "ledger")
     sources.restart_daemon(lab, OLD_WORKER, None)
     wait_for_daemon(lab, OLD_WORKER)
@@ -117,7 +117,7 @@ class TestPostgres:
         assert_all_is_as_before(ledger, before)
 
     @pytest.mark.parametrize("name", [NEW_WORKER, OLD_WORKER])
-    def test_a_worker_that_was_down_keeps_its_containers_and_the_stand_ins_go(self, lab, ledger, name):
+    def test_a_worker_that_was_down_keeps_its_containers_and_their_replacements_stop(self, lab, ledger, name):
         before = containers(lab)
 
         def has_stand_in():
@@ -131,7 +131,7 @@ class TestPostgres:
         assert_all_is_as_before(ledger, before)
         assert "Silent:" in lab.swarmlet("node", "inspect", "--pretty", name)
 
-    def test_the_only_manager_marks_no_worker_down_for_a_gap_of_its_own(self, lab, ledger):
+    def test_the_only_manager_marks_no_worker_down_when_it_is_partitioned_itself(self, lab, ledger):
         before, hosted = containers(lab), Lab.load(lab.directory)
         log = hosted.layout.node("manager1").log
         begin = len(log.read_text())
@@ -148,7 +148,7 @@ class TestPostgres:
         ledger.assert_serves_all_rows_on(NEW_WORKER)
         assert ledger.inside("ledger_db", "echo $VERSION") == "2"
 
-    def test_it_waits_for_a_lost_host_until_a_restore_brings_it_back_on_another(self, site, lab, ledger):
+    def test_a_database_waits_for_its_lost_host_until_it_is_restored_on_another(self, site, lab, ledger):
         saved = set(ledger.writer.acknowledged)
         site.back_up("ledger_db")
         ledger.assert_no_row_is_lost()
@@ -165,7 +165,7 @@ class TestPostgres:
         ledger.assert_serves_all_rows_on("manager1")
         assert unsaved not in ledger.stored_rows()
 
-        lab.mend()
+        lab.recover_nodes()
 
         ledger.until(
             lambda: ledger.copies(column="Copy").get(NEW_WORKER) == "superseded", "the old copy is marked"
@@ -173,7 +173,7 @@ class TestPostgres:
         ledger.assert_serves_all_rows_on("manager1")
 
 
-def test_stopped_volume_and_dump_and_state_reach_the_repository(site, lab):
+def test_a_backup_stores_a_stopped_services_volume_a_dump_and_the_swarms_state(site, lab):
     site.serve("files", "--backup-stop", "--constraint", "node.role==manager")
     site.serve("db", "--backup-command", "echo rows; echo remark >&2")
 

@@ -56,7 +56,7 @@ def test_database_waits_through_a_reboot_and_a_drain_and_outlives_its_stack(shop
     lab.lab("kill", home)
     lab.use_live_manager()
     waits("down")
-    lab.mend()
+    lab.recover_nodes()
     shop.assert_serves_all_rows_on(home)
 
     output = lab.swarmlet("node", "update", "--availability", "drain", home, errors=True)
@@ -194,7 +194,7 @@ def test_power_loss_during_a_move_leaves_one_complete_copy_in_use(shop, victim):
     else:
         lab.swarmlet("volume", "move", "--cancel", "shop_data")
     lab.until(lambda: not shop.copies()[source].startswith("moving"), "the move's end", timeout=300)
-    lab.mend()
+    lab.recover_nodes()
 
     move = json.loads(lab.swarmlet("volume", "inspect", "shop_data"))[0]["Claim"]["Move"]
     assert ("Error" in move) == (victim != "leader"), move
@@ -215,7 +215,7 @@ def test_released_volume_does_not_start_the_database_on_an_old_copy(shop):
 
     assert f"{old} (superseded by the copy on {new}" in warning
     shop.assert_waits("was superseded by the copy on")
-    lab.mend()
+    lab.recover_nodes()
     lab.swarmlet("volume", "claim", "shop_data", new)
     shop.assert_serves_all_rows_on(new)
 

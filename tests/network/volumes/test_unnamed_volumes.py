@@ -55,7 +55,7 @@ def test_written_volumes_are_kept_within_a_limit_and_can_be_read_and_removed(lab
 
     lab.until(lambda: len(engine_volumes(lab, "worker1")) == 4, "the three newest and the largest")
     lab.lab("kill", "worker1")
-    lab.mend()
+    lab.recover_nodes()
     names = {row["Name"] for row in listed(lab, "left by loose.1 at /var/lib/db")}
     assert names == engine_volumes(lab, "worker1")
     archives = [lab.binary("volume", "export", name).stdout for name in names]
