@@ -24,7 +24,7 @@ from swarmlet.monitoring import feed
 from tests.browser.chromium import WAIT_TIMEOUT_SECONDS, Browser, Page
 from tests.browser.visits import following
 from tests.builders import a_cluster, a_config, a_node, a_service, a_task
-from tests.unit.control.fakes import Desk, FakeConsensus, make_desk, scaled, updated
+from tests.unit.control.fakes import ControlFixture, FakeConsensus, make_fixture, scaled, updated
 from tests.unit.dashboard.pages import Pages, Torrent, the_pages
 
 OPERATOR = pb.AccessToken(name="ann", role=pb.ACCESS_ROLE_OPERATOR)
@@ -37,20 +37,20 @@ def visiting(
     return following(browser, f"{pages.origin}/login#{pages.authenticator.link(access)}")
 
 
-def a_desk(*names: str) -> Desk:
+def a_fixture(*names: str) -> ControlFixture:
     """Managers at 127.0.0.2 and what follows."""
     consensus = FakeConsensus(names[0], names)
     nodes = [a_node(name, id=name, role=pb.NODE_ROLE_MANAGER) for name in names]
     for number, member in enumerate(consensus.members, 2):
         member.address = f"127.0.0.{number}:2377"
-    return make_desk(a_cluster(), SERVICE, *nodes, consensus=consensus)
+    return make_fixture(a_cluster(), SERVICE, *nodes, consensus=consensus)
 
 
 async def test_a_page_fails_over_to_another_manager_once_its_dialog_is_closed(browser: Browser) -> None:
-    desk = a_desk("one", "two")
-    async with AsyncExitStack() as first, the_pages(desk=desk, hostname="two", host="127.0.0.3") as two:
+    fixture = a_fixture("one", "two")
+    async with AsyncExitStack() as first, the_pages(fixture=fixture, hostname="two", host="127.0.0.3") as two:
         one = await first.enter_async_context(
-            the_pages(desk=desk, hostname="one", host="127.0.0.2", port=two.client.port)
+            the_pages(fixture=fixture, hostname="one", host="127.0.0.2", port=two.client.port)
         )
         async with visiting(browser, one) as page:
             await page.click("Services", within="nav")
@@ -70,7 +70,7 @@ async def test_a_page_fails_over_to_another_manager_once_its_dialog_is_closed(br
             await page.sees("two, 1.2.3")
             await page.sees("ann, operator")
             # And it lives.
-            await updated(desk, SERVICE, scaled(SERVICE, 3))
+            await updated(fixture, SERVICE, scaled(SERVICE, 3))
             await page.sees("0 of 3")
             # Browsers complain of every manager that does not answer.
             assert all(lost in each for each in page.errors)
@@ -81,13 +81,13 @@ async def test_a_page_catches_up_and_reconnects_after_the_browser_slept(
     browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed, "FRAMES_KEPT", 5)
-    desk = a_desk("one")
-    async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:
+    fixture = a_fixture("one")
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         await page.click("Services", within="nav")
         await page.sees("0 of 0")
         await page.call("Page.setWebLifecycleState", state="frozen")
         for replicas in range(feed.FRAMES_KEPT + 2):
-            await updated(desk, SERVICE, scaled(SERVICE, replicas))
+            await updated(fixture, SERVICE, scaled(SERVICE, replicas))
         await page.call("Page.setWebLifecycleState", state="active")
 
         await page.sees(f"0 of {feed.FRAMES_KEPT + 1}")
@@ -107,10 +107,10 @@ async def test_a_session_that_ends_and_a_token_that_is_removed_log_open_pages_ou
     browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(websocket, "_CHECK_SECONDS", 0.1)
-    desk = a_desk("one")
+    fixture = a_fixture("one")
     token = pb.AccessToken(name="joe", digest=hashlib.sha256(b"a secret").digest())
-    await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
-    async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:
+    await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         await page.sees("ann, operator")
         with monkeypatch.context() as later:
             later.setattr(time, "monotonic", lambda now=time.monotonic: now() + auth.SESSION_SECONDS)
@@ -123,7 +123,7 @@ async def test_a_session_that_ends_and_a_token_that_is_removed_log_open_pages_ou
         await page.sees("joe, viewer")
         assert not await page.run("document.querySelector('#main button')")
 
-        await desk.control.remove_access_token(pb.RemoveAccessTokenRequest(name="joe"))
+        await fixture.control.remove_access_token(pb.RemoveAccessTokenRequest(name="joe"))
 
         await page.sees("Or use an access token")
         # What another manager's pass was for lets nobody in either.
@@ -132,8 +132,8 @@ async def test_a_session_that_ends_and_a_token_that_is_removed_log_open_pages_ou
 
 
 async def test_pages_of_other_sites_change_nothing(browser: Browser) -> None:
-    desk = a_desk("one")
-    async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:
+    fixture = a_fixture("one")
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         async with following(browser, "data:text/html,<main id=main><h1>Win a prize</h1></main>") as other:
             scale = '{"do": "service scale", "id": "web", "replicas": 9}'
             send = "{method: 'POST', mode: 'no-cors', credentials: 'include'"
@@ -146,17 +146,17 @@ async def test_pages_of_other_sites_change_nothing(browser: Browser) -> None:
             assert other.errors
             other.errors.clear()
         await page.sees("All is well")
-        found = desk.store.view.services.get(SERVICE.id)
+        found = fixture.store.view.services.get(SERVICE.id)
         assert found is not None and not found.spec.mode.replicated.replicas
 
 
 async def test_a_flooded_log_page_bounds_its_memory_and_reports_dropped_lines(
     browser: Browser,
 ) -> None:
-    desk = a_desk("one")
+    fixture = a_fixture("one")
     torrent = Torrent(batches=10, letters=4_000, pause_seconds=0.02)
-    desk.control.log_source = torrent
-    async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:
+    fixture.control.log_source = torrent
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         await page.run("history.pushState(null, '', '/logs?of=web')")
         await page.run("dispatchEvent(new PopStateEvent('popstate'))")
 
@@ -189,9 +189,9 @@ class Diary:
 
 
 async def test_an_interrupted_log_resumes_without_missing_or_repeated_lines(browser: Browser) -> None:
-    desk = a_desk("one")
-    desk.control.log_source = Diary()
-    async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:
+    fixture = a_fixture("one")
+    fixture.control.log_source = Diary()
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         await page.run("history.pushState(null, '', '/logs?of=web')")
         await page.run("dispatchEvent(new PopStateEvent('popstate'))")
         await page.sees("entry 0")
@@ -208,8 +208,8 @@ async def test_an_interrupted_log_resumes_without_missing_or_repeated_lines(brow
 
 
 async def test_an_open_service_shows_its_present_spec(browser: Browser) -> None:
-    desk = a_desk("one")
-    async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:
+    fixture = a_fixture("one")
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         await page.click("Services", within="nav")
         await page.click("web", within="table")
         # The last line of its log, which pushes down what is clicked.
@@ -217,7 +217,7 @@ async def test_an_open_service_shows_its_present_spec(browser: Browser) -> None:
         await page.click("Everything, as")
         await page.sees('"Replicas": 0')
 
-        await updated(desk, SERVICE, scaled(SERVICE, 7))
+        await updated(fixture, SERVICE, scaled(SERVICE, 7))
 
         await page.sees('"Replicas": 7')
 
@@ -226,8 +226,8 @@ async def test_a_variable_of_several_lines_survives_an_update_from_the_page(brow
     service = a_service("web", replicas=0)
     key = "KEY=-----BEGIN-----\nmore\n-----END-----"
     service.spec.task_template.container_spec.env.extend(["COLOUR=red", key])
-    desk = make_desk(a_cluster(), service, a_node("one", id="one", role=pb.NODE_ROLE_MANAGER))
-    async with the_pages(desk=desk) as pages, visiting(browser, pages) as page:
+    fixture = make_fixture(a_cluster(), service, a_node("one", id="one", role=pb.NODE_ROLE_MANAGER))
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
         await page.click("Services", within="nav")
         await page.click("web", within="table")
         await page.click("Update", within="header.page")
@@ -237,7 +237,7 @@ async def test_a_variable_of_several_lines_survives_an_update_from_the_page(brow
         await page.click("Update", within="dialog footer")
         await page.sees("Done: swarmlet service update --env-add COLOUR=blue web")
 
-    found = desk.store.view.services.get(service.id)
+    found = fixture.store.view.services.get(service.id)
     assert found is not None
     assert sorted(found.spec.task_template.container_spec.env) == ["COLOUR=blue", key]
 
@@ -245,9 +245,9 @@ async def test_a_variable_of_several_lines_survives_an_update_from_the_page(brow
 async def test_a_server_on_another_port_of_the_host_cannot_use_the_cookie_that_it_gets(
     browser: Browser,
 ) -> None:
-    desk = a_desk("one")
+    fixture = a_fixture("one")
     token = pb.AccessToken(name="joe", digest=hashlib.sha256(b"joes-token").digest())
-    await desk.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+    await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
 
     async def show_cookies(request: web.Request) -> web.Response:
         return web.Response(text=f"got {request.headers.get('Cookie')}")
@@ -266,7 +266,7 @@ async def test_a_server_on_another_port_of_the_host_cannot_use_the_cookie_that_i
         await page.go(pages.origin)
         await page.sees(name)
 
-    async with the_pages(desk=desk) as pages, RawTestServer(show_cookies) as service:
+    async with the_pages(fixture=fixture) as pages, RawTestServer(show_cookies) as service:
         cookie_name = f"swarmlet-{pages.client.port}"
         async with visiting(browser, pages) as page:
             await check_cookie_of("ann, operator")

@@ -21,7 +21,7 @@ from tests.engine.engine import IMAGE, PrivateEngine
 from tests.sidebyside.compare import Node, Swarm, differences, lines_of
 from tests.sidebyside.reasons import explained
 from tests.sidebyside.script import FILES, QUICK
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 from tests.unit.engineapi.api import FakeNode
 
 COMMAND_TIMEOUT_SECONDS = 60
@@ -39,7 +39,7 @@ Docker = Callable[..., Awaitable[bytes]]
 async def docker(private_engine: PrivateEngine, tmp_path: Path) -> AsyncIterator[Docker]:
     """`docker ...` at a node's socket; what it prints. It must succeed."""
     path = tmp_path / "docker.sock"
-    node = FakeNode(make_desk(), runtime="docker", engine_url=private_engine.url)
+    node = FakeNode(make_fixture(), runtime="docker", engine_url=private_engine.url)
     api = EngineAPI([open_socket(path, group="", flag="--docker-socket")], node)
     api.start()
     # Without the plugin for BuildKit, which not every machine has.
@@ -95,7 +95,7 @@ async def test_commands_say_what_they_say_on_dockers_own_swarm(
     """A selection: `python -m tests.sidebyside` types every command with every flag."""
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
-    path, fake = tmp_path / "docker.sock", FakeNode(make_desk(a_cluster(), a_node("one", id="one")))
+    path, fake = tmp_path / "docker.sock", FakeNode(make_fixture(a_cluster(), a_node("one", id="one")))
     ours, theirs = (
         # Both in the version of the engine.
         Swarm(node, node, tmp_path, {"IMAGE": IMAGE, "DOCKER_API_VERSION": "1.41"})

@@ -14,7 +14,7 @@ from swarmlet.api.networks import PREDEFINED_LABEL
 from tests import docker_client
 from tests.builders import a_network
 from tests.unit.cli.cluster import Cluster, served
-from tests.unit.control.fakes import make_desk
+from tests.unit.control.fakes import make_fixture
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 
@@ -50,7 +50,7 @@ async def test_the_export_has_every_network_that_a_service_is_on(tmp_path: Path)
                 await asyncio.to_thread(subprocess.run, shell, env=environment, cwd=tmp_path, check=True)
     except PeerMissing as reason:
         pytest.skip(str(reason))
-    cluster = Cluster(tmp_path / "s.sock", make_desk(a_network("host", labels={PREDEFINED_LABEL: "true"})))
+    cluster = Cluster(tmp_path / "s.sock", make_fixture(a_network("host", labels={PREDEFINED_LABEL: "true"})))
 
     with served(cluster):
         output = cluster.run("swarm", "import", str(tmp_path / "docker.json")).output
