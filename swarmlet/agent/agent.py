@@ -237,8 +237,6 @@ class Agent:
         """All tasks that run here, with what each has used so far."""
         return await usages(self._worker)
 
-    # ---- sessions
-
     async def _start_worker(self) -> None:
         """Starts the worker, which adopts earlier tasks. Retries until the runtime responds."""
         while True:

@@ -276,8 +276,6 @@ class ManagerClient:
             for channel in channels:
                 await channel.close(None)
 
-    # ---- when the leader is unreachable
-
     @property
     def _is_fallback(self) -> bool:
         """Whether the session is relayed only because the leader has not answered."""
@@ -341,8 +339,6 @@ class ManagerClient:
             log.info("the leader answers again", leader=self._leader)
             self._returned_at = asyncio.get_running_loop().time()
             raise _LeaderIsBack(self._leader)
-
-    # ---- connections
 
     async def _begin(self, address: str) -> _Connection:
         """Begins a session, on a standby connection if there is one. Raises Unavailable."""

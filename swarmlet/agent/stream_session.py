@@ -46,8 +46,6 @@ class StreamSession(Connection):
         self._error = _lost()
         self._resume_reading()
 
-    # ---- link.LinkSession
-
     async def send(self, message: pb.AgentMessage) -> None:
         """Sends the message once the write buffer has room. Raises SwarmletError if the session ended."""
         await self._may_write.wait()
@@ -64,8 +62,6 @@ class StreamSession(Connection):
             yield message
         if not isinstance(self._error, SessionEnded):
             raise self._error
-
-    # ---- asyncio.Protocol
 
     def pause_writing(self) -> None:
         self._may_write.clear()

@@ -187,8 +187,6 @@ class TaskMachine:
         await self._network.withdraw(self.task.id)
         await retry_until_done("remove", self.task.id, self.controller.remove)
 
-    # ---- starting
-
     async def _live(self) -> None:
         """Starts the task and waits for its end. An error ends the task as FAILED or REJECTED."""
         try:
@@ -345,8 +343,6 @@ class TaskMachine:
         except OSError as error:
             raise TaskFailed(f"cannot make the task reachable: {error}") from error
 
-    # ---- stopping
-
     async def _stop_requested(self) -> None:
         """Waits until the desired state requires the task to stop."""
         while taskstate.is_to_run(self.desired):
@@ -399,8 +395,6 @@ class TaskMachine:
 
         with self._explaining(lambda: failure or self.controller.wait_reason()):
             await retry_until_done(what, self.task.id, attempt)
-
-    # ---- reporting
 
     @contextmanager
     def _explaining(self, reason: Callable[[], str]) -> Iterator[None]:

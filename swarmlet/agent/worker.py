@@ -210,8 +210,6 @@ class Worker:
         self._remove_orphans(set(self._tasks))
         await asyncio.gather(*self._background.tasks, return_exceptions=True)
 
-    # ---- one task
-
     def _assign(self, task: pb.Task) -> None:
         """Adds a new task, or updates a known task's desired state and settings."""
         machine = self._tasks.get(task.id)
@@ -354,8 +352,6 @@ class Worker:
         """Whether the endpoint table has a task of the service that gets new connections."""
         entry = self._services.get(service_id)
         return entry is not None and any(task.state == pb.ENDPOINT_STATE_ACTIVE for task in entry.endpoints)
-
-    # ---- tasks of an earlier daemon that are no longer assigned
 
     def _remove_orphans(self, desired: set[str]) -> None:
         """Begins to remove the tasks that an earlier daemon left, except those whose ids are in `desired`.

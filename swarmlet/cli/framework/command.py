@@ -169,6 +169,7 @@ class Command(click.Command):
         return _as_documented(super().shell_complete(ctx, incomplete))
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Validates the flags by Docker's rules, lets click parse them, and counts the arguments."""
         if not ctx.resilient_parsing:
             args = self._checked(ctx, args)
         rest = super().parse_args(ctx, args)

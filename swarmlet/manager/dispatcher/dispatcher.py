@@ -107,8 +107,6 @@ class Dispatcher:
         self._descriptions = Descriptions(store)
         self._clocks = NodeClocks(store, now=now)
 
-    # ---- the leader's part
-
     async def run(self) -> None:
         """Runs the dispatcher's background loops: start it on leadership, cancel it when that ends.
 
@@ -388,8 +386,6 @@ class Dispatcher:
         """Returns the period, randomly lengthened or shortened by up to the fraction HEARTBEAT_JITTER."""
         return period_seconds * self._rng.uniform(1 - HEARTBEAT_JITTER, 1 + HEARTBEAT_JITTER)
 
-    # ---- what sessions read
-
     def caught_up(self, session: Session) -> None:
         """Records the endpoint table revision that the agent has applied, so that drained tasks may stop."""
         self.draining.confirmed(session.node_id, session.confirmed_revision)
@@ -432,8 +428,6 @@ class Dispatcher:
             measured_service_ids=sorted(service.id for service in measured),
             measure_interval_ns=int(min(intervals, default=INTERVAL_MAX).total_seconds() * 1e9),
         )
-
-    # ---- sessions
 
     async def open(
         self, node_id: str, peer_address: str, first: pb.AgentMessage, sink: MessageSink

@@ -162,8 +162,6 @@ class Session:
         self._requested: list[pb.ManagerMessage] = []
         self._is_send_scheduled = False
 
-    # ---- marking, by the dispatcher
-
     def tasks_changed(self, task_ids: Iterable[str]) -> None:
         """Schedules sending the changes of these tasks to the agent."""
         self._dirty_tasks.update(dict.fromkeys(task_ids))
@@ -281,8 +279,6 @@ class Session:
             self._registry.moved(self, network_id, is_on=False)
         self._registry.closed(self)
         self._sink.end()
-
-    # ---- sending
 
     def send_pending(self) -> None:
         """Sends pending messages, unless the agent has not read the earlier ones yet."""

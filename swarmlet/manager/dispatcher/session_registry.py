@@ -61,8 +61,6 @@ class Sessions:
         if self._by_node.get(session.node_id) is session:
             del self._by_node[session.node_id]
 
-    # ---- routing changes to sessions
-
     def near(self, network_ids: Iterable[str]) -> Iterable[Session]:
         """Returns the sessions of the nodes that are on any of these networks."""
         return dict.fromkeys(
@@ -119,8 +117,6 @@ class Sessions:
         pending, self._pending_sends = self._pending_sends, {}
         for session in pending:
             self._store.time_slicer.soon(session.send_pending)
-
-    # ---- for other parts of the manager
 
     def send_request(self, node_id: str, message: pb.ManagerMessage) -> bool:
         """Sends a request to a node; returns False if the node is not connected."""

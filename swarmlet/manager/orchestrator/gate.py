@@ -143,9 +143,6 @@ def after_pre_start(view: Tables, service: pb.Service, now: datetime) -> pb.Serv
     return after_event(view, service, updates.Promoted(), now)
 
 
-# ---- the canaries' stage
-
-
 @edit
 def hold_at_canaries(
     tx: Transaction, context: PlanContext, canaries: int, slots: int, since: datetime

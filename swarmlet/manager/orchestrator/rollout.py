@@ -111,9 +111,6 @@ def _plan_first_batch(context: PlanContext, slots: list[SlotUpdate], plan: Recon
         _advance(context, batch, plan)
 
 
-# ---- canaries
-
-
 def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: ReconcilePlan) -> None:
     """Updates as many slots as the spec wants canaries, and holds the update once the canaries run."""
     canaries = [slot for slot in slots if slot.progress in (Progress.CHANGING, Progress.DONE)]
@@ -185,9 +182,6 @@ def _hold_at_canaries(context: PlanContext, canaries: int, slots: int, plan: Rec
         plan.edits.append(gate.hold_at_canaries(context, canaries, slots, since))
     elif context.canary_wait:
         plan.requeue_at(since + context.canary_wait)
-
-
-# ---- steps
 
 
 def _is_in_progress(slot: SlotUpdate) -> bool:

@@ -161,9 +161,6 @@ def remove_all(context: PlanContext, tasks: Iterable[pb.Task], plan: ReconcilePl
     )
 
 
-# ---- replicated services
-
-
 def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:
     """Plans the replicated slots on a node. Queues the whole service if it has an update or a budget."""
     contexts: dict[str, PlanContext] = {}
@@ -257,9 +254,6 @@ def _superfluous(
         yield
     order.sort(key=lambda entry: entry[:-1], reverse=True)
     return [entry[-1] for entry in order[:count]]
-
-
-# ---- global services
 
 
 def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan: ReconcilePlan) -> None:

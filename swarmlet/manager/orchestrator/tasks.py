@@ -105,9 +105,6 @@ def mode_of(service: pb.Service) -> str:
     return service.spec.mode.WhichOneof("mode") or "replicated"
 
 
-# ---- time
-
-
 def time_of(stamp: Timestamp) -> datetime:
     """Converts a protobuf timestamp to a timezone-aware datetime in UTC."""
     return stamp.ToDatetime(tzinfo=UTC)
@@ -121,9 +118,6 @@ def is_over(end: datetime, duration: timedelta, now: datetime) -> bool:
     """
     remaining = end - now
     return remaining <= timedelta(0) or remaining > duration + CLOCK_SLACK
-
-
-# ---- making and changing
 
 
 def new_task(

@@ -54,6 +54,7 @@ def address(value: Address) -> Word:
 
 
 def protocol(name: str, number: int) -> Word:
+    """Returns an IP protocol as a part of an nftables key, in text and binary form."""
     return Word(name, bytes([number, 0, 0, 0]))
 
 

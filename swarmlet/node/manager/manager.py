@@ -585,6 +585,7 @@ class _CertificatesServicer(ca_pb2_grpc.CertificatesServicer):
     async def Withdraw(  # noqa: N802 - the service's name
         self, request: pb.WithdrawRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> pb.WithdrawResponse:
+        """Removes the entry of the calling node, which has abandoned its join."""
         async with reporting_errors(context):
             await self._authority.withdraw(peer_of(context))
             return pb.WithdrawResponse()

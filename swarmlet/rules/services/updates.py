@@ -213,9 +213,6 @@ def stored_templates(service: pb.Service) -> list[pb.TaskSpec]:
     return [*(spec.task_template for spec in specs), service.gate.stable.spec]
 
 
-# ---- the events of users
-
-
 def _submit(service: pb.Service, spec: pb.ServiceSpec, now: datetime) -> None:
     """Gives the service a user's new spec, and adjusts the status of its update.
 
@@ -330,9 +327,6 @@ def _promote(service: pb.Service, now: datetime) -> None:
     service.gate.CopyFrom(pb.RolloutGate(spec_version=service.gate.spec_version, digest=service.gate.digest))
 
 
-# ---- the events of the orchestrator
-
-
 def _start(service: pb.Service, now: datetime) -> None:
     """Sets the service's update status to UPDATING, and records the revision to roll back to.
 
@@ -425,9 +419,6 @@ def _rotate_secrets(service: pb.Service, new_ids: Mapping[str, str]) -> None:
         for secret in template.container_spec.secrets:
             secret.secret_id = new_ids.get(secret.secret_id, secret.secret_id)
     service.gate.stable_digest = revision_digest(service.previous_spec) if is_previous_stable else b""
-
-
-# ---- fields
 
 
 def _last_good(service: pb.Service) -> pb.LastGoodRevision:

@@ -152,8 +152,6 @@ class SlotTasks:
         _ = self.phase, self.awaited, self.failures, self.errors, self.next_run
         return self
 
-    # ---- its update
-
     @cached_property
     def recent(self) -> list[pb.Task]:
         """The tasks after the last outdated task. Earlier tasks may belong to an update long ago."""

@@ -184,7 +184,7 @@ services:
         lab.until(lambda: code.nodes("web") == ["manager1"], "the task is back")
         assert code.inside("web", "cat /app/rows") == "row"
 
-    def test_replicas_keep_their_own_copies(self, lab, project):
+    def test_replicas_keep_their_nodes_and_written_files_in_a_redeploy(self, lab, project):
         deploy = "deploy: {replicas: 3, update_config: {monitor: 500ms, order: start-first}}"
         text = QUICK + f'services: {{web: {{<<: *quick, volumes: [".:/app"], {deploy}}}}}'
         many = project("many", {"compose.yaml": text, "main.py": "1"})

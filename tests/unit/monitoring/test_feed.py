@@ -225,7 +225,7 @@ async def test_a_log_may_end_while_its_tab_is_being_closed() -> None:
         async with pages.tab() as open_tab:
             await open_tab.socket.send_json({"id": 1, "do": "logs", "of": "web", "tail": 3})
             await open_tab.until("lines")
-            (sending,) = (each for each in asyncio.all_tasks() if "_Tab._send" in repr(each))
+            (sending,) = (each for each in asyncio.all_tasks() if "_Tab._send()" in repr(each))
 
             # The tab waits for the answer to that, which the browser does not give yet.
             await open_tab.socket.send_str("nonsense")

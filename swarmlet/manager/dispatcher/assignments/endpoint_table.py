@@ -66,8 +66,6 @@ class ClusterEndpointTable:
         """The services on the network, except those whose entries are broadcast."""
         return self._services_on.get(network_id, {}).keys()
 
-    # ---- messages for nodes
-
     def everything_for_all(self) -> bytes:
         """Returns the complete serialised entries of the services that every node receives."""
         return self._for_all.everything(
@@ -100,8 +98,6 @@ class ClusterEndpointTable:
         if self.is_for_all(service_id):
             return self.deltas_of(service_id, revision)
         return part(pb.Assignments(removed_service_ids=[service_id]))
-
-    # ---- what changes
 
     def refresh(
         self, view: Tables, service_id: str, task_ids: Collection[str] | None = None

@@ -38,8 +38,6 @@ class MessageConnection(Connection):
         self._left.extend(map(memoryview, parts))
         self._write_pending()
 
-    # ---- asyncio.Protocol
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keeps the transport, and makes it pause writing above PIECE_BYTES until its buffer is empty."""
         super().connection_made(transport)

@@ -324,8 +324,6 @@ class _Link(Connection):
             self.report.ended.append(number)
             self.report_soon()
 
-    # ---- to the leader
-
     def report_soon(self, seconds: float = COLLECT_SECONDS, *, size_bytes: int = 0) -> None:
         """Schedules sending the batch in `self.report` to the leader within `seconds`; at once if full.
 
@@ -365,8 +363,6 @@ class _Link(Connection):
         self.report.is_heartbeat = True
         self._send()
         self._beating = self._loop.call_later(BEAT_SECONDS, self._beat)
-
-    # ---- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keeps the transport, and starts sending heartbeats to the leader."""

@@ -98,8 +98,6 @@ class _Link(Connection):
         """The agents' sessions that this link carries, except those that are still being opened."""
         return [relayed.session for relayed in self._sessions.values() if relayed.session is not None]
 
-    # ---- asyncio.Protocol
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Limits the write buffer, starts the idle check, and accepts the link once this manager leads."""
         super().connection_made(transport)
@@ -166,8 +164,6 @@ class _Link(Connection):
         for relayed in sessions.values():
             self.dispatcher.store.time_slicer.soon(relayed.lose)
 
-    # ---- from the other manager
-
     def _take_heartbeats(self, report: pb.RelayReport) -> None:
         """Records the heartbeats at once, so that no node counts as silent because this manager is busy."""
         for relayed in self._named(report.heartbeats):
@@ -206,8 +202,6 @@ class _Link(Connection):
     def _named(self, numbers: Iterable[int]) -> Iterable[_Relayed]:
         """Returns the sessions with these numbers that still exist."""
         return [relayed for number in numbers if (relayed := self._sessions.get(number)) is not None]
-
-    # ---- to the other manager
 
     def notify(self, number: int, head: bytes | None, tail: bytes, *, is_end: bool = False) -> None:
         """Queues the message `head` + `tail` for session `number`; `is_end` also ends that session.
@@ -291,8 +285,6 @@ class _Relayed:
         if session.closed.is_set():
             self.end()
 
-    # ---- messages from the agent
-
     def receive(self, message: bytes) -> None:
         """Passes a serialised AgentMessage to the dispatcher; closes the session if it is malformed."""
         if self.session is None:
@@ -333,8 +325,6 @@ class _Relayed:
         if self.session is not None:
             self._dispatcher.expect_back(self.session)
         self.close()
-
-    # ---- session.MessageSink
 
     @property
     def is_full(self) -> bool:

@@ -100,8 +100,6 @@ class _Stream(MessageConnection):
     def end(self) -> None:
         """Does nothing: `_serve` sees that the session is closed."""
 
-    # ---- asyncio.Protocol
-
     def resume_writing(self) -> None:
         """Writes the buffered data and the session's pending messages, now that the transport has room."""
         super().resume_writing()
@@ -140,8 +138,6 @@ class _Stream(MessageConnection):
             self.send(HEARTBEAT_ACK)
             # Only an agent that violates the protocol sends more before the response to its hello.
             self._transport.pause_reading()
-
-    # ---- sessions
 
     async def _serve(self) -> None:
         """Serves one session after the other, if the agent keeps the connection until this manager leads."""

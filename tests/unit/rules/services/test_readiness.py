@@ -172,7 +172,7 @@ def test_the_ports_of_a_new_revision_are_tentative_again():
         ([80, 81, 50000], [50000]),
     ],
 )
-def test_other_random_ports_cause_a_write_only_if_there_are_more_or_a_port_is_learned(ports, other):
+def test_stored_random_ports_are_replaced_only_if_their_number_grows_or_a_port_is_learned(ports, other):
     before = learned(replica(80, 40000, 40001))
 
     assert learned(replica(*ports), known=before).other == other

@@ -59,6 +59,6 @@ def test_a_mounted_socket_directory_gets_the_swarm_socket_unless_the_mount_propa
     assert mounted(sockets, bind(directory), bind("/dev/null", "/s/engine"))["/s/engine"] == "/dev/null"
 
 
-def test_another_value_of_the_label_is_refused(sockets):
+def test_the_docker_socket_label_must_be_swarm_or_engine(sockets):
     with pytest.raises(TaskRejected, match='want "swarm" or "engine"'):
         mounted(sockets, bind("/run/docker.sock"), labels={SOCKET_LABEL: "true"})
