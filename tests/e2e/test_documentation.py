@@ -16,7 +16,7 @@ from swarmlet.client.errors import DaemonError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.lab import cluster
 from tests.documentation import ON_HOSTS, PAGES, ROOT, blocks
-from tests.e2e.labs import Commands, Daemons
+from tests.e2e.labs import Commands, Daemons, running_lab
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -74,10 +74,17 @@ RUN_IN_SHARED_LAB = [
 ]
 
 
+@pytest.fixture(scope="module")
+def pages_lab() -> Iterator[Commands]:
+    """A lab that only the pages share: they run `status`, which reports other tests' faults for an hour."""
+    with running_lab("--managers", "3") as commands:
+        yield commands
+
+
 @pytest.fixture
-def tidy(shared_lab: Commands) -> Iterator[Commands]:
-    """The shared lab, without what the page has made in it at its end."""
-    client = GlobalOptions(host=shared_lab.host, timeout_seconds=30).connect()
+def tidy(pages_lab: Commands) -> Iterator[Commands]:
+    """The pages' lab. Whatever a page has created in it is removed afterwards."""
+    client = GlobalOptions(host=pages_lab.host, timeout_seconds=30).connect()
 
     def present(kind: str) -> set[str]:
         request = getattr(pb, f"List{kind}sRequest")()
@@ -94,10 +101,10 @@ def tidy(shared_lab: Commands) -> Iterator[Commands]:
         return True
 
     before = {kind: present(kind) for kind in KINDS}
-    yield shared_lab
+    yield pages_lab
     for kind in KINDS:
         for made in present(kind) - before[kind]:
-            shared_lab.until(partial(is_removed, kind, made), f"{kind} {made} removed")
+            pages_lab.until(partial(is_removed, kind, made), f"{kind} {made} removed")
 
 
 @pytest.mark.parametrize("page", RUN_IN_SHARED_LAB, ids=lambda page: f"{page.parent.name}/{page.stem}")
