@@ -105,7 +105,9 @@ async def test_each_port_has_its_own_round_robin(built: Mesh) -> None:
     assert set(answers[::2]) == set(answers[1::2]) == {"red", "green"}
 
 
-async def test_a_connection_begun_before_its_return_path_exists_succeeds(built: Mesh) -> None:
+async def test_a_connection_begun_before_its_return_path_exists_succeeds(own_mesh: Mesh) -> None:
+    # In the shared mesh, earlier tests leave return paths.
+    built = own_mesh
     task = built.tasks["green"]
     # Otherwise the kernel drops what comes from clients that it would not answer there.
     task.host.run(lambda: Path("/proc/sys/net/ipv4/conf/eth1/rp_filter").write_text("2"))
@@ -120,7 +122,6 @@ async def test_a_connection_begun_before_its_return_path_exists_succeeds(built: 
         built.sync_return_paths(task)
 
         assert requested.result() == ("green", built.client.host.address)
-    task.host.run(lambda: Nft().run("delete table ip other"))
 
 
 def until_half_open() -> None:

@@ -138,7 +138,8 @@ async def test_a_relayed_worker_stays_ready_under_a_new_leader_that_it_cannot_re
     stage.world.crash(first, power=True)
 
     assert not await stage.world.until(lambda: is_down(stage, "w0"), 20.0)
-    assert relay_of(stage, "w0") == reachable
+    await stage.until(lambda: is_down(stage, "w0") or relay_of(stage, "w0") == reachable)
+    assert not is_down(stage, "w0")
 
 
 @story(**SMALL)

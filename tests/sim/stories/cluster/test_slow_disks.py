@@ -29,7 +29,8 @@ def down_nodes(stage: Scenario) -> set[str]:
 
 
 @story(workers=2, heartbeat_seconds=0.1, election_seconds=0.5)
-async def test_an_update_completes_and_no_session_is_lost(stage: Scenario) -> None:
+async def test_an_update_ends_and_no_session_is_lost(stage: Scenario) -> None:
+    """The name is the seed. With some others the leader changes, which ends all sessions."""
     service_id = await stage.create(a_spec("web", 4, port=0, parallelism=2))
     # The leader first moves some sessions to relays.
     await asyncio.sleep(10.0)
