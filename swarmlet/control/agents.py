@@ -68,9 +68,9 @@ async def request_all(
     """Sends the request to the nodes concurrently, and yields (node id, response or error) as they arrive.
 
     Without `follow`, an error ends a node's responses. With it, a call that ends is repeated, and `follow` is
-    polled for further nodes to call.
+    polled for further nodes to call. An exception that is no SwarmletError ends all calls, and is raised.
     """
-    queue: asyncio.Queue[tuple[str, pb.AgentAnswer | SwarmletError] | None] = asyncio.Queue(
+    queue: asyncio.Queue[tuple[str, pb.AgentAnswer | SwarmletError] | Exception | None] = asyncio.Queue(
         PENDING_RESPONSES_MAX
     )
 
@@ -94,11 +94,15 @@ async def request_all(
         calls = {node_id: asyncio.create_task(send_request(node_id)) for node_id in node_ids}
         try:
             while running := [call for call in calls.values() if not call.done()]:
-                await asyncio.wait(running, timeout=None if follow is None else RETRY_SECONDS)
+                timeout = None if follow is None else RETRY_SECONDS
+                ended, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_EXCEPTION)
+                for call in ended:
+                    call.result()
                 for node_id in () if follow is None else follow():
                     if node_id not in calls:
                         calls[node_id] = asyncio.create_task(send_request(node_id))
-            await asyncio.gather(*calls.values())
+        except Exception as error:
+            await queue.put(error)
         finally:
             await cancel(*calls.values())
         await queue.put(None)
@@ -106,6 +110,8 @@ async def request_all(
     requesting = asyncio.create_task(request_from_all())
     try:
         while (response := await queue.get()) is not None:
+            if isinstance(response, Exception):
+                raise response
             yield response
     finally:
         await cancel(requesting)
