@@ -20,7 +20,7 @@ from swarmlet.ca.root import MANAGER_NAME, join_certificates, root_digest, split
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host import advertise
 from swarmlet.node.state.directory import Membership
-from swarmlet.transport.addresses import split_address
+from swarmlet.transport.addresses import join_address, split_address
 from swarmlet.transport.bootstrap import join
 from swarmlet.transport.grpc_credentials import channel
 
@@ -53,7 +53,7 @@ async def request_identity(
         advertise_address=advertised,
     )
     _, port = split_address(listen)
-    address = advertised or f"{response.observed_address}:{port}"
+    address = advertised or join_address(response.observed_address, port)
     membership = advertise.new_membership(
         identity, address, response.manager_addresses, config, request, listen
     )
