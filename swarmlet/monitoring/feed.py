@@ -63,7 +63,8 @@ class Feed(SharedPoller):
         self._frames: deque[Frame] = deque(maxlen=FRAMES_KEPT)
         self._number = 0
         """Of the last frame."""
-        self._snapshot: tuple[int, Frame] | None = None
+        self._snapshot: tuple[str, Frame] | None = None
+        """The latest frame with the whole view, after its mark."""
         self._updates = asyncio.Event()
         self._changed = asyncio.Event()
         self._is_loading = True
@@ -91,15 +92,20 @@ class Feed(SharedPoller):
 
     async def _snapshot_frame(self) -> Frame:
         """Returns a frame with the whole view, cached until the next change."""
-        if self._snapshot is None or self._snapshot[0] != self._number:
+        if self._snapshot is None or self._snapshot[0] != self._mark:
             text = self._with_mark(self._view_model.snapshot())
             # Several that come at once share it.
-            self._snapshot = self._number, await asyncio.to_thread(packed, text)
+            self._snapshot = self._mark, await asyncio.to_thread(packed, text)
         return self._snapshot[1]
 
+    @property
+    def _mark(self) -> str:
+        """The era and the number of the last frame: the position at which a reader resumes."""
+        return f"{self._era}.{self._number}"
+
     def _with_mark(self, message: str) -> str:
-        """Wraps JSON members in an object, with the mark (era and frame number) at which a reader resumes."""
-        return f'{{"mark":"{self._era}.{self._number}",{message}}}'
+        """Wraps JSON members in an object, together with the current mark."""
+        return f'{{"mark":"{self._mark}",{message}}}'
 
     def _forget(self) -> None:
         """Discards the view and all frames."""
@@ -162,7 +168,6 @@ class Feed(SharedPoller):
                 # The first frame of a new era: every reader needs a snapshot.
                 self._era, self._number = f"{random.getrandbits(48):x}", 0
                 self._frames.clear()
-                self._snapshot = None
                 self._wake_readers()
             elif message:
                 self._number += 1

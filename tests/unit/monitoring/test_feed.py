@@ -6,6 +6,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncGenerator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -75,6 +76,40 @@ async def test_a_reader_who_is_too_slow_gets_a_new_snapshot_and_no_queue(monkeyp
         await slow.aclose()
         await quick.aclose()
         await source.stop()
+
+
+async def test_a_snapshot_that_was_being_compressed_during_a_reload_is_not_reused(monkeypatch) -> None:
+    watched: asyncio.Queue[pb.WatchResponse] = asyncio.Queue()
+    compressing, may_finish = asyncio.Event(), asyncio.Event()
+
+    async def watch_cluster(request):
+        while True:
+            yield await watched.get()
+
+    async def delay_the_first(function, text):
+        if not compressing.is_set():
+            compressing.set()
+            await may_finish.wait()
+        return function(text)
+
+    source = feed.Feed(SimpleNamespace(control=lambda options: SimpleNamespace(watch=watch_cluster)))
+    monkeypatch.setattr(source, "_poll_quorum_status", asyncio.Event().wait)
+    monkeypatch.setattr(asyncio, "to_thread", delay_the_first)
+    slow, quick = source.frames(), source.frames()
+    watched.put_nowait(pb.WatchResponse(snapshot=True))
+    outdated = asyncio.ensure_future(anext(slow))
+    await compressing.wait()
+    await anext(quick)
+    watched.put_nowait(pb.WatchResponse(snapshot=True))
+    current = await anext(quick)
+
+    may_finish.set()
+
+    assert await outdated != current
+    assert await anext(slow) == current
+    await slow.aclose()
+    await quick.aclose()
+    await source.stop()
 
 
 async def test_the_first_frame_has_the_whole_cluster(monkeypatch) -> None:
