@@ -10,6 +10,7 @@ import base64
 import json
 import re
 from collections.abc import Callable, Mapping
+from itertools import pairwise
 from typing import Any
 from urllib.parse import quote_plus
 
@@ -103,8 +104,11 @@ def _printf(pattern: str, *values: Any) -> str:
 
 
 def _print(*values: Any) -> str:
-    """Go's `print`: returns the concatenated texts of the values."""
-    return "".join(map(go_text, values))
+    """Go's `print`: joins the texts of the values, with a space between two of which neither is a string."""
+    return "".join(
+        go_text(value) if isinstance(previous, str) or isinstance(value, str) else f" {go_text(value)}"
+        for previous, value in pairwise(("", *values))
+    )
 
 
 def _slice(value: Any, *bounds: int) -> Any:

@@ -33,6 +33,7 @@ def render(text: str, **fields: Any) -> str:
         ('{{index .Labels "k"}}', "v"),
         ("{{.Labels.k}}{{.Labels.none}}", "v<no value>"),
         ("{{.Tags}} {{.Labels}} {{.On}}", "[a b] map[k:v] true"),
+        ("{{print 1 .Count .Name 2 .On}} {{print .Name .Name}}", "1 3web2 true webweb"),
         ("{{println .Name}}", "web\n"),
         ('{{printf "%s=%v" .Name .Count}}', "web=3"),
         ("{{if .On}}yes{{else}}no{{end}}", "yes"),
