@@ -100,6 +100,8 @@ class Host:
     boots: int = 0
     sync_seconds: float = 0.0
     """What writing takes here beyond what it takes everywhere."""
+    sync_share_min: float = 0.0
+    """Each write takes a random share of that time, and at least this one."""
     disk_fails: str = ""
     """"full" while nothing can be written, "kept" while what is written is there but not confirmed."""
     disk_has_failed: bool = False
@@ -270,7 +272,7 @@ class SimManager(Manager):
     async def _in_thread(self, work: Callable[[], object]) -> object:
         # A crash may come in here, before the disk has it.
         host = self._host
-        share, waited = self._rng.random(), 0.0
+        share, waited = self._rng.uniform(host.sync_share_min, 1.0), 0.0
         # What hangs goes on when the disk does.
         while waited < (needed := share * (self._ground.sync_seconds + host.sync_seconds)):
             await asyncio.sleep(min(needed - waited, HANG_SECONDS))

@@ -207,9 +207,10 @@ class ClusterWorld:
         if seconds:
             self.disturb()
 
-    def slow_disk(self, name: str, seconds: float) -> None:
+    def slow_disk(self, name: str, seconds: float, share_min: float = 0.0) -> None:
         self.invariants.note(f"disk of {name} takes up to {seconds} s more")
         self.hosts[name].sync_seconds = seconds
+        self.hosts[name].sync_share_min = share_min
         if seconds:
             self.disturb()
 

@@ -10,12 +10,14 @@ from tests.sim.harness.story import story
 from tests.sim.harness.world.users import a_spec
 
 SYNC_SECONDS_MAX = 4.0
-"""Syncs take up to this long, and half of it on average."""
+"""Syncs take a random time up to this."""
+SIMILAR_SHARE_MIN = 0.3
+"""No sync is then four times as fast as another, which would rightly make the leader hand over."""
 
 
-def slow_down_disks(stage: Scenario) -> None:
+def slow_down_disks(stage: Scenario, share_min: float = 0.0) -> None:
     for name in stage.world.manager_names:
-        stage.world.slow_disk(name, SYNC_SECONDS_MAX)
+        stage.world.slow_disk(name, SYNC_SECONDS_MAX, share_min)
 
 
 def sessions(stage: Scenario) -> set[object]:
@@ -29,14 +31,13 @@ def down_nodes(stage: Scenario) -> set[str]:
 
 
 @story(workers=2, heartbeat_seconds=0.1, election_seconds=0.5)
-async def test_an_update_ends_and_no_session_is_lost(stage: Scenario) -> None:
-    """The name is the seed. With some others the leader changes, which ends all sessions."""
+async def test_an_update_completes_and_no_session_is_lost(stage: Scenario) -> None:
     service_id = await stage.create(a_spec("web", 4, port=0, parallelism=2))
     # The leader first moves some sessions to relays.
     await asyncio.sleep(10.0)
     before = sessions(stage)
 
-    slow_down_disks(stage)
+    slow_down_disks(stage, SIMILAR_SHARE_MIN)
     await stage.update(service_id, image="ok:2")
     await stage.until_updated(service_id, 240.0)
 
