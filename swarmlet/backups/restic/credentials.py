@@ -38,6 +38,11 @@ _SSH_OPTIONS = (
     f"-i {DIRECTORY}/key -o UserKnownHostsFile={DIRECTORY}/known_hosts -o StrictHostKeyChecking=yes "
     "-o BatchMode=yes -o ConnectTimeout=20 -o ServerAliveInterval=15"
 )
+_SET_SSH_LOG = 'ssh_log=; if (true 2>/dev/null >>/proc/$$/fd/2); then ssh_log=" -E /proc/$$/fd/2"; fi'
+"""Makes ssh write its errors directly to the task's standard error: restic often drops them when ssh exits.
+
+ssh would not start with a log that it cannot open.
+"""
 
 
 @dataclass(repr=False)
@@ -119,7 +124,7 @@ def setup_line(repository: str, credentials: Credentials) -> bytes:
         f"(umask 077; printf %s {shlex.quote(text)} >{DIRECTORY}/{name})" for name, text in files.items()
     ]
     if repository.startswith("sftp:"):
-        script.append(f'set -- -o {shlex.quote(f"sftp.args={_SSH_OPTIONS}")} "$@"')
+        script += [_SET_SSH_LOG, f'set -- -o {shlex.quote(f"sftp.args={_SSH_OPTIONS}")}"$ssh_log" "$@"']
     return "\n".join(script).replace("\\", "\\\\").replace("\n", "\\n").encode() + b"\n"
 
 

@@ -1,5 +1,6 @@
 """Parsing of the backup secret, and the shell code that passes credentials and framed data to restic."""
 
+import shutil
 import subprocess
 
 import pytest
@@ -63,6 +64,21 @@ def test_restic_gets_the_password_unchanged_and_never_the_passphrase(tmp_path, m
     assert output.decode() == f"{password}|backup|data"
     assert (tmp_path / "key").read_text() == KEY
     assert b"hidden2" not in line
+
+
+@pytest.mark.skipif(not shutil.which("ssh"), reason="ssh is not installed")
+def test_ssh_reports_its_error_even_if_restic_drops_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(credentials, "DIRECTORY", str(tmp_path))
+    as_restic = "(exec ssh -F none ${2#sftp.args=} -o ProxyCommand=true backup.invalid 2>/dev/null); exit 1"
+    (tmp_path / "restic").write_text(f"#!/bin/sh\n{as_restic}")
+    (tmp_path / "restic").chmod(0o755)
+    line = setup_line(SFTP, parse_credentials((PASSWORDS + KEY + HOST_KEY).encode(), SFTP))
+
+    done = subprocess.run(
+        ENTRYPOINT, input=line, env={"PATH": f"{tmp_path}:/usr/bin:/bin"}, capture_output=True
+    )
+
+    assert b"UNKNOWN port 65535" in done.stderr  # ssh's name for a server behind a proxy command.
 
 
 def read_frames(data):
