@@ -146,7 +146,7 @@ def health_of(
             # It has succeeded in the end, so its failed attempts are no news.
             continue
         # A task that the probe has ended is replaced at once, and without a probe.
-        past = _past_interruptions(slot) | {task.id for task in slot.tasks if task.status.ended_after_probe}
+        past = _past_failures(slot) | {task.id for task in slot.tasks if task.status.ended_after_probe}
         failed = (task for task in failed_tasks(slot) if task.id not in past)
         failures += (task for task in failed if task.spec_version.index == service["version"])
         # A lost node has its own problem, and the replacement has its time to start.
@@ -195,10 +195,17 @@ def _is_completed(slot: SlotTasks, now: float) -> bool:
     return slot.phase is Phase.DONE and (has_completed(slot.task) or not is_server(slot.task))
 
 
-def _past_interruptions(slot: SlotTasks) -> set[str]:
-    """Returns the ids of the tasks that their host has ended, and after which the slot has served again."""
+def _past_failures(slot: SlotTasks) -> set[str]:
+    """Returns the ids of the slot's tasks whose failures have been overcome.
+
+    That is so once a later task has served until it was stopped. For a task that its host has ended, it is
+    enough that a later one has served.
+    """
     last_served = max((index for index, task in enumerate(slot.tasks) if has_been_ready(task)), default=0)
-    return {task.id for task in slot.tasks[:last_served] if was_interrupted(task)}
+    interrupted = {task.id for task in slot.tasks[:last_served] if was_interrupted(task)}
+    stopped = (task for task in slot.tasks if task.status.state == pb.TASK_STATE_SHUTDOWN)
+    recovered_at = max((seconds(task.running_since) for task in stopped if has_been_ready(task)), default=0)
+    return interrupted | {task.id for task in slot.failures if since_of(task) < recovered_at}
 
 
 def _note_outage(health: Health, slot: SlotTasks) -> None:

@@ -30,6 +30,7 @@ _COMMAND_ALTERNATIVES: Mapping[str, str] = {
     "cp": "swarmlet service exec TASK cat FILE",
     "deploy": "swarmlet stack deploy -c FILE STACK",
     "down": "swarmlet compose down, or swarmlet stack rm STACK",
+    "image prune": "swarmlet system prune",
     "kill": "swarmlet service rm SERVICE",
     "login": "docker login on this host, and --with-registry-auth for services whose images need it",
     "ls": "swarmlet service ls",
@@ -55,6 +56,7 @@ _COMMAND_ALTERNATIVES: Mapping[str, str] = {
     "top": "swarmlet service stats SERVICE",
     "up": "swarmlet compose up, or swarmlet stack deploy -c FILE STACK",
     "volume": "swarmlet system df --verbose",
+    "volume prune": "swarmlet system prune --volumes",
 }
 """What to type instead of a command that does not exist here, by "group command" or by command alone."""
 

@@ -56,6 +56,7 @@ REPLACE_ADVICE: Final = (
 LATE_REASON: Final = f"A task has not started within {START_SECONDS:.0f} s, and reports no error."
 STATS_ADVICE: Final = '"swarmlet service stats" shows what the tasks use.'
 _DEPLOY_ADVICE: Final = "Deploy a version that works."
+_FAILURES_NOTE: Final = f"A failure counts for {FAILURE_SECONDS / 60:.0f} minutes, even if its cause is gone."
 _NO_ROOM_ADVICE: Final = (
     "Add a node, free memory on one, or run fewer replicas. "
     "A service with --reserve-memory is placed by that figure instead."
@@ -192,8 +193,8 @@ def service_problem(
             evidence=Evidence.PRESENT,
         )
 
-    def rollback_problem(title: str, since: float, reason: str) -> Problem:
-        found = problem(WARNING, title, since, reason, deploy_advice)
+    def rollback_problem(title: str, since: float, reason: str, more_advice: str = "") -> Problem:
+        found = problem(WARNING, title, since, reason, deploy_advice + more_advice)
         return replace(found, cause_id=f"rollback {update['started']}", evidence=None)
 
     # Older leaders do not store when an update has failed.
@@ -225,7 +226,8 @@ def service_problem(
         return found if is_undoable or blamed else replace(found, name=name, group=_group_of(health))
     if health.failed and (update["state"] == "updating" or health.failed >= _FAILURES_MIN):
         what = "The update of " if update["state"] == "updating" else ""
-        return problem(WARNING, f"{what}{name} keeps failing, {count}", health.failing_since, blamed)
+        advice = f"{task_advice(name, health)} {_FAILURES_NOTE}"
+        return problem(WARNING, f"{what}{name} keeps failing, {count}", health.failing_since, blamed, advice)
     if budget["isStalled"] or stalled:
         title = f"The {rolling} of {name} is stalled" if rolling else f"A task of {name} cannot be stopped"
         advice = f'To go on anyway, run "{budget["remedy"]}".' if budget["isStalled"] else ""
@@ -241,7 +243,8 @@ def service_problem(
         return rollback_problem(title, failed_at, failure or update["message"])
     if update["state"] == "rollback_completed" and now - update["completed"] < ROLLBACK_SECONDS:
         title = f"The last update of {name} failed and was rolled back"
-        return rollback_problem(title, update["failed"] or update["completed"], failure)
+        keep = f' To keep the present one, "swarmlet service update {name}" clears this warning.'
+        return rollback_problem(title, update["failed"] or update["completed"], failure, keep)
     return None
 
 

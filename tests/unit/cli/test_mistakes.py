@@ -16,6 +16,8 @@ COMMONEST = [
         "backup restore db",
         "Instead: swarmlet volume restore VOLUME, or swarmlet swarm restore USER@HOST for a whole swarm",
     ),
+    ("image prune", "Instead: swarmlet system prune"),
+    ("volume prune", "Instead: swarmlet system prune --volumes"),
     ("run nginx", "Instead: swarmlet service create IMAGE"),
     ("service stop web", "Instead: swarmlet service scale SERVICE=0"),
     ("node drain manager1", "Instead: swarmlet node update --availability drain NODE"),

@@ -310,6 +310,23 @@ def test_failures_of_a_former_version_are_not_held_against_the_present_one() -> 
     )
 
 
+def test_failures_of_a_service_that_runs_again_say_how_long_they_count() -> None:
+    service = a_service("web")
+    failed = [task_of(service, "failed", error="exit 1", desired="shutdown", ago=60) for _ in range(3)]
+
+    assert "counts for 5 minutes" in problem_of(service, *failed, task_of(service, "running")).advice
+
+
+def test_the_outage_of_a_drain_does_not_date_from_a_failure_that_was_overcome() -> None:
+    service = a_service("db")
+    failed = task_of(service, "failed", error="exit 1", desired="shutdown", ago=280)
+    drained = task_of(service, "shutdown", desired="shutdown", ago=41)
+    drained.running_since.FromDatetime(NOW - timedelta(seconds=270))
+    waiting = task_of(service, "pending", error="no suitable node", node="", ago=40)
+
+    assert problem_of(service, failed, drained, waiting).since == NOW_SECONDS - 40
+
+
 def test_tasks_that_ended_with_their_nodes_are_not_held_against_the_service() -> None:
     service = a_service("web")
     lost = [

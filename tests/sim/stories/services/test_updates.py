@@ -86,6 +86,20 @@ async def test_a_change_during_an_automatic_rollback_does_not_hide_the_failure(o
 
 
 @story(on_workers)
+async def test_the_advised_command_clears_the_warning_of_an_automatic_rollback(operator):
+    await operator.run(f"{CREATE} {WATCHED} ok:1")
+    await operator.until_at_rest()
+    await operator.run(f"{UPDATE} --image late:2 web")
+    assert await operator.world.until(lambda: state_of(operator) == pb.UPDATE_STATE_ROLLBACK_COMPLETED, 120)
+    (problem,) = operator.problems()
+    assert '"swarmlet service update web" clears this warning' in problem.advice
+
+    await operator.run("service update web")
+
+    assert not operator.problems()
+
+
+@story(on_workers)
 async def test_a_rollback_keeps_a_budget_that_is_off(operator):
     await operator.run(f"{CREATE} --replicas 3 --max-unavailable 0 ok:1")
     await operator.until_at_rest()
