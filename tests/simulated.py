@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -155,6 +155,13 @@ class SimulatedRuntime:
 
     async def disk_space(self) -> pb.Disk | None:
         return None
+
+    async def image_call(
+        self, call: pb.ImageCall, inputs: AsyncIterator[pb.ExecInput]
+    ) -> AsyncGenerator[pb.ImageAnswer, None]:
+        """Supports only `inspect`, and has every image."""
+        assert call.HasField("inspect"), call
+        yield pb.ImageAnswer(facts=pb.ImageFacts(exists=True), is_done=True)
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
         return pb.NodePruned()

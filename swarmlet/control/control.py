@@ -39,6 +39,7 @@ from swarmlet.control.streams.executions import execute, service_stats
 from swarmlet.control.streams.logs import LogSource, read_logs
 from swarmlet.control.streams.usage_history import usage_history
 from swarmlet.control.streams.watch import Watches
+from swarmlet.store.in_use import local_images
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -156,6 +157,7 @@ class Control(
 
     def prune(self, request: pb.PruneRequest) -> AsyncGenerator[pb.NodePruned, None]:
         call = pb.AgentCall(prune=request.options)
+        call.prune.spared_images.extend(local_images(self.store.view))
         return self._collected(request_each(self.store.view, self.agents, call, lambda a: a.pruned))
 
     async def _collected(self, responses: AsyncGenerator[R, None]) -> AsyncGenerator[R, None]:

@@ -1,4 +1,4 @@
-"""Finds the users of a secret, config, network or pushed image, for removals, prunes and garbage collection.
+"""Finds the users of a secret, config, network or image, for removals, prunes and garbage collection.
 
 `rules.services.in_use` has the definition.
 """
@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from swarmlet.api import pb
 from swarmlet.api.taskstate import needs_no_service
 from swarmlet.rules.services.in_use import Reference, references, rollback_specs
+from swarmlet.rules.services.unpinned_images import may_be_local
 from swarmlet.store.tables import Tables
 from swarmlet.store.updates import is_update_due
 
@@ -18,6 +19,16 @@ def is_referenced(view: Tables, reference: Reference) -> bool:
     """Whether garbage collection must keep the object: it is in use, or a user could roll back to it."""
     has_users = view.services.count("reference", reference) or view.tasks.count("reference", reference)
     return bool(has_users) or view.history.refers_to(reference[1])
+
+
+def local_images(view: Tables) -> list[str]:
+    """Returns the images that new tasks may need on any node, and that no registry is known to have."""
+    images = {
+        spec.task_template.container_spec.image
+        for service in view.services
+        for spec in (service.spec, *rollback_specs(service))
+    }
+    return sorted(filter(may_be_local, images))
 
 
 def describe_other_user(view: Tables, reference: Reference) -> str:

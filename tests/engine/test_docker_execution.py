@@ -124,28 +124,29 @@ async def test_pruning_spares_what_a_task_uses_and_volumes_with_names(private_en
 
 
 @pytest.mark.parametrize("is_tagged", [True, False])
-async def test_pruning_spares_the_image_of_a_rollback(
+async def test_pruning_spares_the_images_of_a_rollback_and_of_services_on_other_nodes(
     private_engine: PrivateEngine, tmp_path: Path, is_tagged: bool
 ) -> None:
     runtime = DockerRuntime(private_engine.url, owner="pruner", hostname="host1")
     runtime.cleanup.load(tmp_path / "images.json")
     client = docker.APIClient(base_url=private_engine.url, version="auto")
     source = client.create_container(IMAGE, ["true"])
-    needed, unused = (
+    needed, elsewhere, unused = (
         client.commit(
             source, f"example.invalid/{name}" if is_tagged else None, changes=[f"LABEL release={name}"]
         )["Id"]
-        for name in ("needed", "unused")
+        for name in ("needed", "elsewhere", "unused")
     )
     client.remove_container(source)
     task = make_task("sleep", "60")
     task.rollback_image = needed
     controller = await started(runtime, task)
+    spared = ["example.invalid/elsewhere" if is_tagged else elsewhere, "example.invalid/absent", "Malformed"]
 
-    await runtime.prune(pb.PruneOptions(all_images=is_tagged, labels=["release"]))
+    await runtime.prune(pb.PruneOptions(all_images=is_tagged, labels=["release"], spared_images=spared))
 
     left, holders = client.images(quiet=True), client.containers(all=True, filters={"ancestor": needed})
     await controller.remove()
     await runtime.close()
     client.close()
-    assert needed in left and unused not in left and not holders
+    assert needed in left and elsewhere in left and unused not in left and not holders

@@ -465,6 +465,7 @@ class PruneOptions(_message.Message):
     UNTIL_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     WITHOUT_LABEL_FIELD_NUMBER: _builtins.int
+    SPARED_IMAGES_FIELD_NUMBER: _builtins.int
     all_images: _builtins.bool
     """Every image that no container uses, not only those without a name."""
     volumes: _builtins.bool
@@ -478,6 +479,10 @@ class PruneOptions(_message.Message):
     def labels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"key" or "key=value": only what has all of them, and what does not have that one."""
 
+    @_builtins.property
+    def spared_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Images that stay. The leader adds those of services that no registry is known to have."""
+
     def __init__(
         self,
         *,
@@ -486,10 +491,11 @@ class PruneOptions(_message.Message):
         until: _timestamp_pb2.Timestamp | None = ...,
         labels: _abc.Iterable[_builtins.str] | None = ...,
         without_label: _builtins.str = ...,
+        spared_images: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_images", b"all_images", "labels", b"labels", "until", b"until", "volumes", b"volumes", "without_label", b"without_label"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_images", b"all_images", "labels", b"labels", "spared_images", b"spared_images", "until", b"until", "volumes", b"volumes", "without_label", b"without_label"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

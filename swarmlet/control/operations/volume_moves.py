@@ -11,16 +11,17 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.updatestate import UPDATING
-from swarmlet.control.agents import AgentCaller, TransientError
+from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
 from swarmlet.control.operations.volume_calls import call_node
 from swarmlet.control.operations.volume_companions import describe_move, with_companions
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
 from swarmlet.placement.fit import NEW_DATA_FILTERS, model_task, why_never_fit, why_unfit
 from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving, is_path
+from swarmlet.rules.services.unpinned_images import may_be_local
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import (
@@ -86,7 +87,7 @@ async def move_volume(
         plan = await _plan(view, agents, key, target, takes_others=request.takes_others)
         claim_ids = [moved.claim_id for moved in plan.moves]
         is_accepted = not request.takes_others or set(request.accepted_claim_ids) == set(claim_ids)
-        if not is_accepted and (warnings := _warnings(view, plan)):
+        if not is_accepted and (warnings := await _warnings(view, agents, plan)):
             yield pb.MoveVolumeResponse(is_proposal=True, claim_ids=claim_ids, warnings=warnings)
             return
         await store.update(lambda tx: _begin(tx, key, plan, request), operation_id=request.operation_id)
@@ -169,14 +170,31 @@ def _describe_copies(view: Tables, node: pb.Node, names: Sequence[str]) -> str:
     )
 
 
-def _warnings(view: Tables, plan: _MovePlan) -> list[str]:
+async def _warnings(view: Tables, agents: AgentCaller, plan: _MovePlan) -> list[str]:
     """Returns what a user has to know before the move begins."""
     warnings = describe_move(view, plan.moves, plan.staying, plan.target)
     tasks = {slot_key(task): task for key in plan.moves for task in following_tasks(view, key)}
     beside = [task for task in view.tasks.find("node", plan.target.id) if slot_key(task) not in tasks]
     if reason := why_unfit(plan.target, tasks.values(), beside=beside):
         warnings.append(f"{reason}, so it will have nowhere to run until there is room")
+    for image in sorted({task.spec.container_spec.image for task in tasks.values()}):
+        if may_be_local(image) and await _lacks_image(agents, plan.target, image):
+            warnings.append(
+                f"node {view.hostname(plan.target.id)} does not have the image {image}, and no registry is "
+                "known to have it. If the node cannot pull it, its services are down after the move: first "
+                'run "docker pull" or "docker load" there'
+            )
     return warnings
+
+
+async def _lacks_image(agents: AgentCaller, node: pb.Node, image: str) -> bool:
+    """Whether the node reports that it does not have the image; False if it cannot tell."""
+    call = pb.AgentCall(image=pb.ImageCall(name=image, inspect=pb.ImageLayers()))
+    try:
+        responses = agents.call(node.id, call, seconds=RESPONSE_TIMEOUT_SECONDS)
+        return not any([response.image.facts.exists async for response in responses])
+    except SwarmletError:
+        return False
 
 
 def _begin(transaction: Transaction, key: VolumeKey, plan: _MovePlan, request: pb.MoveVolumeRequest) -> None:

@@ -15,6 +15,11 @@ def is_unpinned(image: str) -> bool:
     return not ("@" in image or image.startswith("sha256:") or is_pushed(image))
 
 
+def may_be_local(image: str) -> bool:
+    """Whether a node that lacks the image may be unable to get it: it has no digest, and was not pushed."""
+    return bool(image) and "@" not in image and not is_pushed(image)
+
+
 def misses_rebuild(service: pb.Service, after: pb.ServiceSpec) -> bool:
     """Whether the update leaves tasks running on whichever build of their tag they have started with."""
     if service.update_status.state in (*UPDATING, *PAUSED):

@@ -186,7 +186,9 @@ class DockerRuntime(Containers):
         return self.pushed_images.answer(call, inputs)
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
-        protected = partial(self.cleanup.protected, with_tagged=options.all_images)
+        protected = partial(
+            self.cleanup.protected, with_tagged=options.all_images, spared=options.spared_images
+        )
         return await docker_usage.prune(self.engine, options, protected, self.ended)
 
     async def close(self) -> None:

@@ -106,9 +106,9 @@ def move(
     """Move a volume to another node, with its services and their other volumes
 
     Stops the tasks that use the volumes, copies and verifies them, and starts the tasks on NODE. The old
-    copies are marked as superseded, and stay until you remove them with "volume rm --node". If anything
+    copies are marked as superseded, and stay until you remove them with "volume rm --node". If a copy
     fails, no volume moves, and the tasks start again where they were. If other volumes have to move too, or
-    cannot, the command says so first, and asks at a terminal.
+    cannot, or NODE may be unable to get an image, the command says so first, and asks at a terminal.
     """
     from swarmlet.cli.output.screen import display_for
 

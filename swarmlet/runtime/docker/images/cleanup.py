@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
@@ -142,12 +142,17 @@ class ImageCleanup:
         await self._save_records()
 
     @asynccontextmanager
-    async def protected(self, *, with_tagged: bool) -> AsyncIterator[None]:
+    async def protected(self, *, with_tagged: bool, spared: Iterable[str] = ()) -> AsyncIterator[None]:
         """Keeps pushed images and those in use from a prune, which spares only those that have a container.
 
-        `with_tagged` says whether the prune also removes images that have a tag.
+        `with_tagged` says whether the prune also removes images that have a tag. `spared` names further
+        images to keep.
         """
         needed, _ = await self._in_use(with_ended_tasks=False)
+        for name in spared:
+            # A service with a malformed name of an image must not prevent the prune.
+            with suppress(EngineRefused):
+                needed.add(await self._engine.image_id(name))
         needed -= {container["ImageID"] for container in await self._engine.call(APIClient.containers)}
         async with AsyncExitStack() as containers:
 

@@ -10,9 +10,10 @@ from tests.unit.control.volumes import a_database, fixture_with
 
 
 class Nodes:
-    """Node a has the volume, and node b has room."""
+    """Node a has the volume, and node b has room and, by default, all images."""
 
-    def __init__(self, **facts):
+    def __init__(self, *, has_images=True, **facts):
+        self.has_images = has_images
         self.facts = {
             "a": pb.VolumeFacts(exists=True, size_bytes=GIB),
             "b": pb.VolumeFacts(free_bytes=2 * GIB),
@@ -22,7 +23,11 @@ class Nodes:
     async def call(self, node_id, request, inputs=None, *, seconds):
         if isinstance(self.facts[node_id], str):
             raise FailedPrecondition(self.facts[node_id])
-        yield pb.AgentAnswer(volume=pb.VolumeAnswer(facts=self.facts[node_id]))
+        if request.HasField("image"):
+            yield pb.AgentAnswer(image=pb.ImageAnswer(facts=pb.ImageFacts(exists=self.has_images)))
+            yield pb.AgentAnswer(image=pb.ImageAnswer(is_done=True))
+        else:
+            yield pb.AgentAnswer(volume=pb.VolumeAnswer(facts=self.facts[node_id]))
 
 
 async def move(fixture, nodes, name="data", node="b"):
@@ -124,6 +129,21 @@ def with_two_volumes(**placement):
 async def propose(fixture, nodes):
     request = pb.MoveVolumeRequest(operation_id="all", name="data", node="b", takes_others=True)
     return await anext(move_volume(fixture.store, nodes, request, own_id="a"))
+
+
+@pytest.mark.parametrize(
+    ("image", "has_images", "asks"),
+    [("db:1", False, True), ("db:1", True, False), (f"db:1@sha256:{'0' * 64}", False, False)],
+)
+async def test_a_move_asks_first_if_its_target_lacks_an_image_without_a_digest(image, has_images, asks):
+    service = a_database()
+    service.spec.task_template.container_spec.image = image
+    fixture = fixture_with(*in_use(service))
+
+    response = await propose(fixture, Nodes(has_images=has_images))
+
+    assert response.is_proposal == asks
+    assert ["node b does not have the image db:1" in text for text in response.warnings] == [True] * asks
 
 
 async def test_the_target_needs_room_for_all_volumes_together():

@@ -159,4 +159,18 @@ async def test_disk_usage_and_pruning_return_a_result_or_an_error_for_every_node
 
     assert {response.node_id: response.error for response in usage} == {"n1": "", "n2": "it is not available"}
     assert {response.node_id: list(response.images) for response in pruned} == {"n1": [], "n2": ["i"]}
-    assert fixture.agents.asked[-1][1].prune == options
+    assert fixture.agents.asked[-1][1].prune.all_images
+
+
+async def test_every_node_spares_the_images_of_services_that_it_might_not_get_again() -> None:
+    loaded, pulled = a_service("db"), a_service("web")
+    loaded.spec.task_template.container_spec.image = "db:2"
+    loaded.previous_spec.task_template.container_spec.image = "db:1"
+    loaded.update_status.state = pb.UPDATE_STATE_PAUSED
+    pulled.spec.task_template.container_spec.image = f"web:1@sha256:{'0' * 64}"
+    fixture = make_fixture(loaded, pulled, a_node("one"), a_node("two"))
+
+    async for _ in fixture.control.prune(pb.PruneRequest()):
+        pass
+
+    assert [call.prune.spared_images for _, call, *_ in fixture.agents.asked] == [["db:1", "db:2"]] * 2
