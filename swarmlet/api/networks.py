@@ -249,3 +249,14 @@ def unused_options(spec: pb.NetworkSpec) -> list[str]:
     known = (ENCRYPTED_OPTION, MTU_OPTION, VXLAN_IDS_OPTION)
     of_overlay = spec.driver_configuration.options if driver_of(spec) == OVERLAY else ()
     return sorted([*(name for name in of_overlay if name not in known), *spec.ipam_options.driver.options])
+
+
+def short_names(specs: Iterable[pb.ServiceSpec]) -> dict[str, set[str]]:
+    """Returns the services' aliases and fixed hostnames, by the network as the specs name it."""
+    names: dict[str, set[str]] = {}
+    for spec in specs:
+        hostname = spec.task_template.container_spec.hostname
+        fixed = [hostname] if hostname and "{{" not in hostname else []
+        for attachment in spec.task_template.networks:
+            names.setdefault(attachment.target, set()).update(attachment.aliases, fixed)
+    return names

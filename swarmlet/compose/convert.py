@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from swarmlet.api import pb
 from swarmlet.api.docker_json import from_docker
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.networks import short_names
 from swarmlet.compose.host_settings import set_bind_options, set_host_settings
 from swarmlet.compose.interpolation import OutsideValues
 from swarmlet.compose.project import Project, read_bytes
@@ -67,6 +68,8 @@ class Stack:
     """The names of the variables that a project's files use, and that have a value; None if unknown."""
     overridden_name: str = ""
     """The name that a project has from its files or its folder, if the user has given it another."""
+    dns_names: Mapping[str, Set[str]] | None = field(default=None, compare=False)
+    """By network name, the short names that the files give services; None if it comes from no files."""
 
 
 def convert(project: Project, stack: str) -> Stack:
@@ -101,7 +104,7 @@ def convert(project: Project, stack: str) -> Stack:
         outside_values=project.variables.outside,
     )
     project.findings.check()
-    return found
+    return replace(found, dns_names=short_names(found.services.values()))
 
 
 def awaited_to_complete(services: Mapping[str, Any]) -> set[str]:

@@ -158,6 +158,7 @@ class ControlBase(ControlInterface):
             case pb.Network():
                 value.ClearField("next_places")
                 value.ClearField("former_virtual_ips")
+                value.ClearField("stack_names")
             case pb.Node():
                 self._set_manager_status(value)
             case _:

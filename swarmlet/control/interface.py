@@ -203,6 +203,7 @@ class ControlInterface:
     get_network = _read(pb.GetNetworkRequest, pb.GetNetworkResponse)
     create_network = _write(pb.CreateNetworkRequest, pb.CreateNetworkResponse)
     remove_network = _write(pb.RemoveNetworkRequest, pb.RemoveNetworkResponse)
+    reserve_names = _write(pb.ReserveNamesRequest, pb.ReserveNamesResponse)
     diagnose_networks = _collect(
         pb.DiagnoseNetworksRequest, pb.DiagnoseNetworksResponse, what="nodes' reports"
     )

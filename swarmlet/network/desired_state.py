@@ -65,6 +65,7 @@ class _Task:
     """The address that identifies it on its node."""
     addresses: tuple[Address, ...]
     """`own`, and an IPv6 address if the network has IPv6."""
+    aliases: Sequence[str]
 
 
 class Reader:
@@ -208,7 +209,14 @@ def _named_networks(table: EndpointTable, services: Mapping[str, Sequence[_OnNet
             )
             stack = network.spec.labels.get(STACK_LABEL, "")
             found.append(
-                NamedNetwork(network.id, network.spec.name, tuple(named), stack, network.spec.internal_only)
+                NamedNetwork(
+                    network.id,
+                    network.spec.name,
+                    tuple(named),
+                    stack,
+                    network.spec.internal_only,
+                    tuple(network.stack_names),
+                )
             )
     return found
 
@@ -228,7 +236,9 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
             addresses = [ipaddress.ip_interface(text).ip for text in attachment.addresses]
             own = next((address for address in addresses if isinstance(address, IPv4Address)), None)
             if own is not None:
-                tasks[attachment.network_id].append(_Task(endpoint, own, tuple(addresses)))
+                tasks[attachment.network_id].append(
+                    _Task(endpoint, own, tuple(addresses), attachment.aliases)
+                )
     targets = _target_ports(service, pb.TaskEndpoint())
     for network_id in dict.fromkeys((*reported, *tasks)):
         network = reported.get(network_id, pb.ServiceNetwork())
@@ -245,6 +255,8 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
         unreachable = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_UNREACHABLE]
         texts = (network.virtual_ip, "" if without_ipv6 else network.virtual_ip6)
         virtual_ips = tuple(ipaddress.ip_interface(text).ip for text in texts if text)
+        # Tasks from before an update keep the aliases that it takes away, for as long as they serve.
+        aliases = [*network.aliases, *(alias for task in named for alias in task.aliases)]
         yield _OnNetwork(
             network_id=network_id,
             served=tuple(
@@ -257,13 +269,15 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
             draining=tuple((task.endpoint.node_id, task.own) for task in draining),
             named=NamedService(
                 name=service.service_name,
-                aliases=tuple(network.aliases),
+                aliases=tuple(dict.fromkeys(aliases)),
                 virtual_ips=virtual_ips,
                 tasks=tuple(_named_task(service, task) for task in named),
                 starting=tuple(_named_task(service, task) for task in here if _lacks_health(task.endpoint)),
                 unreachable=tuple(_named_task(service, task) for task in unreachable),
                 stack=service.stack,
                 members=tuple(address for task in here for address in task.addresses),
+                backend_count=len(active),
+                is_removed=not reported,
             ),
             service_id=service.service_id,
             targets=targets,

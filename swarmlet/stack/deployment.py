@@ -14,7 +14,7 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
-from swarmlet.api.errors import Conflict, NotFound, SwarmletError
+from swarmlet.api.errors import Conflict, NotFound, SwarmletError, TooOld
 from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.rules.services.dependencies import dependencies_of
@@ -102,6 +102,7 @@ class Deployment:
         for service in plan.removed:
             if not self._moves_from(service, Handover.REMOVED):
                 await self._remove(service)
+        await self._reserve_names()
         for move in plan.moves:
             target = next(change.spec.name for change in plan.services if change.key == move.target)
             self._progress.report(
@@ -119,6 +120,23 @@ class Deployment:
         while self.pending:
             await self._deploy_next(postponed)
         await self._finish_moves()
+
+    async def _reserve_names(self) -> None:
+        """Keeps the names of services that do not exist yet from leading to other stacks."""
+        stack = self._plan.stack
+        if stack.dns_names is None:
+            return
+        networks = [
+            pb.NamesOnNetwork(network_id=self._ids.get(("network", network), network), names=sorted(names))
+            for network, names in stack.dns_names.items()
+        ]
+        with suppress(TooOld):
+            await self._cluster(
+                "reserve_names",
+                name=stack.name,
+                networks=networks,
+                other_service_names=sorted(stack.inactive),
+            )
 
     def _moves_from(self, service: pb.Service | None, handover: Handover) -> list[RouteMove]:
         """Returns the planned moves of routes away from the service that use this kind of handover."""

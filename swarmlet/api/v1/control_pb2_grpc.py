@@ -236,6 +236,11 @@ class ControlStub:
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.SerializeToString,
                 response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.FromString,
                 _registered_method=True)
+        self.ReserveNames = channel.unary_unary(
+                '/swarmlet.v1.Control/ReserveNames',
+                request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReserveNamesRequest.SerializeToString,
+                response_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReserveNamesResponse.FromString,
+                _registered_method=True)
         self.ListRoutes = channel.unary_unary(
                 '/swarmlet.v1.Control/ListRoutes',
                 request_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ListRoutesRequest.SerializeToString,
@@ -656,6 +661,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReserveNames(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListRoutes(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1069,6 +1080,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveNetwork,
                     request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.FromString,
                     response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.SerializeToString,
+            ),
+            'ReserveNames': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReserveNames,
+                    request_deserializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReserveNamesRequest.FromString,
+                    response_serializer=swarmlet_dot_api_dot_v1_dot_control__pb2.ReserveNamesResponse.SerializeToString,
             ),
             'ListRoutes': grpc.unary_unary_rpc_method_handler(
                     servicer.ListRoutes,
@@ -2326,6 +2342,33 @@ class Control:
             '/swarmlet.v1.Control/RemoveNetwork',
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkRequest.SerializeToString,
             swarmlet_dot_api_dot_v1_dot_control__pb2.RemoveNetworkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReserveNames(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmlet.v1.Control/ReserveNames',
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ReserveNamesRequest.SerializeToString,
+            swarmlet_dot_api_dot_v1_dot_control__pb2.ReserveNamesResponse.FromString,
             options,
             channel_credentials,
             insecure,

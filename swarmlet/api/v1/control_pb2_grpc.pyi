@@ -88,6 +88,7 @@ class ControlStub:
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]
     CreateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]
+    ReserveNames: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReserveNamesRequest, _control_pb2.ReserveNamesResponse]
     ListRoutes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]
     ListImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]
     PushImage: _grpc.StreamStreamMultiCallable[_control_pb2.PushImageRequest, _control_pb2.PushImageResponse]
@@ -168,6 +169,7 @@ class ControlAsyncStub(ControlStub):
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetNetworkRequest, _control_pb2.GetNetworkResponse]  # type: ignore[assignment]
     CreateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]  # type: ignore[assignment]
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNetworkRequest, _control_pb2.RemoveNetworkResponse]  # type: ignore[assignment]
+    ReserveNames: _aio.UnaryUnaryMultiCallable[_control_pb2.ReserveNamesRequest, _control_pb2.ReserveNamesResponse]  # type: ignore[assignment]
     ListRoutes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]  # type: ignore[assignment]
     ListImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]  # type: ignore[assignment]
     PushImage: _aio.StreamStreamMultiCallable[_control_pb2.PushImageRequest, _control_pb2.PushImageResponse]  # type: ignore[assignment]
@@ -485,6 +487,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveNetworkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveNetworkResponse, _abc.Awaitable[_control_pb2.RemoveNetworkResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ReserveNames(
+        self,
+        request: _control_pb2.ReserveNamesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ReserveNamesResponse, _abc.Awaitable[_control_pb2.ReserveNamesResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListRoutes(

@@ -3818,6 +3818,7 @@ class Network(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     NODE_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FORMER_VIRTUAL_IPS_FIELD_NUMBER: _builtins.int
+    STACK_NAMES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     node_feature_level: _builtins.int
     """The feature level that a node must know to get tasks on this network."""
@@ -3851,6 +3852,8 @@ class Network(_message.Message):
     def former_virtual_ips(self) -> _containers.RepeatedCompositeFieldContainer[Global___FormerVirtualIP]:
         """Of removed services, the oldest first. A new service of the same name gets its address back."""
 
+    @_builtins.property
+    def stack_names(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackNames]: ...
     def __init__(
         self,
         *,
@@ -3866,14 +3869,48 @@ class Network(_message.Message):
         leases: _abc.Iterable[Global___AddressLease] | None = ...,
         node_feature_level: _builtins.int = ...,
         former_virtual_ips: _abc.Iterable[Global___FormerVirtualIP] | None = ...,
+        stack_names: _abc.Iterable[Global___StackNames] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "ipam_options", b"ipam_options", "share", b"share", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "former_virtual_ips", b"former_virtual_ips", "id", b"id", "ipam_options", b"ipam_options", "leases", b"leases", "next_places", b"next_places", "node_feature_level", b"node_feature_level", "share", b"share", "spec", b"spec", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver_state", b"driver_state", "former_virtual_ips", b"former_virtual_ips", "id", b"id", "ipam_options", b"ipam_options", "leases", b"leases", "next_places", b"next_places", "node_feature_level", b"node_feature_level", "share", b"share", "spec", b"spec", "stack_names", b"stack_names", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Network: _TypeAlias = Network  # noqa: Y015
+
+@_typing.final
+class StackNames(_message.Message):
+    """The DNS names of a stack on one network, which do not lead its tasks to another stack."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STACK_FIELD_NUMBER: _builtins.int
+    DEFINED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    stack: _builtins.str
+    @_builtins.property
+    def defined(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In the files that were deployed last, whether or not their services exist."""
+
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of services that were removed since then. They count only for the tasks of removed services."""
+
+    def __init__(
+        self,
+        *,
+        stack: _builtins.str = ...,
+        defined: _abc.Iterable[_builtins.str] | None = ...,
+        removed: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["defined", b"defined", "removed", b"removed", "stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackNames: _TypeAlias = StackNames  # noqa: Y015
 
 @_typing.final
 class FormerVirtualIP(_message.Message):

@@ -10,6 +10,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.modes import is_job
+from swarmlet.api.networks import short_names
 from swarmlet.compose.build import service_contexts
 from swarmlet.compose.convert import (
     COMPLETED,
@@ -138,6 +139,7 @@ def translate(
         stack,
         completing=completing,
         inactive={service_name(name, key) for key in application.inactive},
+        dns_names=_dns_names(application, project, stack),
         resolutions={
             service: "never" if policy == "never" else "always"
             for service, policy in policies.items()
@@ -159,6 +161,16 @@ def translate(
         checkout_notices=checkout_notices,
         proposal=mounts.propose(),
     )
+
+
+def _dns_names(application: Application, project: Project, stack: Stack) -> dict[str, set[str]]:
+    """Returns `Stack.dns_names`, with the keys of the services that the command has merely not selected."""
+    names = short_names(stack.services.values())
+    for key, service in application.inactive.items():
+        if not service.get("profiles") and "network_mode" not in service:
+            for network in service.get("networks") or [DEFAULT_NETWORK]:
+                names.setdefault(project.name_of("networks", network), set()).add(key)
+    return names
 
 
 def with_builds(stack: Stack, application: Application, keys: Iterable[str]) -> Stack:

@@ -22,6 +22,7 @@ from swarmlet.control.validation.network_spec import (
     make_canonical,
     validate_network_spec,
 )
+from swarmlet.store.stack_names import reserve_names
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
 
@@ -76,6 +77,18 @@ class Networks(ControlBase):
 
         index = await self._commit(request.operation_id, remove)
         return pb.RemoveNetworkResponse(index=index)
+
+    async def reserve_names(self, request: pb.ReserveNamesRequest) -> pb.ReserveNamesResponse:
+        """Records the DNS names of a stack's files, before a deployment creates their services."""
+
+        def reserve(transaction: Transaction) -> None:
+            others = filter(None, map(transaction.view.services.by_name, request.other_service_names))
+            names = networks.short_names(service.spec for service in others)
+            for network in request.networks:
+                names.setdefault(network.network_id, set()).update(network.names)
+            reserve_names(transaction, request.name, names)
+
+        return pb.ReserveNamesResponse(index=await self._commit(request.operation_id, reserve))
 
 
 def resolve_networks(view: Tables, spec: pb.ServiceSpec) -> None:

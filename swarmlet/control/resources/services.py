@@ -65,6 +65,7 @@ from swarmlet.rules.services.revision import (
 from swarmlet.rules.services.secret_variables import variable_value
 from swarmlet.store.following import add_follow_status
 from swarmlet.store.former_addresses import remember_virtual_ips
+from swarmlet.store.stack_names import remember_names
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX
@@ -240,6 +241,7 @@ class Services(ControlBase):
             check_removable(transaction.view, service)
             save_import_guard(transaction, service.spec)
             remember_virtual_ips(transaction, service)
+            remember_names(transaction, service)
             transaction.delete(pb.Service, service.id)
 
         index = await self._commit(request.operation_id, remove)

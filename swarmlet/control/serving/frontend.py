@@ -36,7 +36,7 @@ class Node(Protocol):
         """Returns the control that answers on this node now, as `Daemon.control` does."""
 
 
-async def send_request(control: ControlInterface, name: str, **fields: Any) -> Any:
+async def send_request(control: ControlInterface, name: str, /, **fields: Any) -> Any:
     """Calls the operation `name` with a request built from `fields`, and returns its response."""
     operation: Unary[Any, Any] = getattr(ControlInterface, name)
     return await operation.of(control)(operation.request(**fields))

@@ -77,6 +77,7 @@ def make_ready(tx: Transaction, service: pb.Service, task: pb.Task, now: datetim
         attachment = pb.NetworkAttachment(network=network, aliases=requested.aliases)
         attachment.network.ClearField("next_places")
         attachment.network.ClearField("former_virtual_ips")
+        attachment.network.ClearField("stack_names")
         if networks.has_cluster_addresses(network):
             attachment.addresses.extend(addresses.take(tx, network.id))
         attachments.append(attachment)

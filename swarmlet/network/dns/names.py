@@ -5,14 +5,21 @@ As in Docker, a name stands for a service's virtual IP (or all of its tasks' add
 one network only.
 
 Services of several stacks may be called `db` on a network that they share. A container of one of these stacks
-gets the `db` of its own stack, on whatever network that is. Docker would return all of them.
+gets the `db` of its own stack, on whatever network that is. Docker would return all of them. While its own
+`db` does not exist, it gets none (see `store.stack_names`).
+
+An update may change a service's networks. Its name leads to the network on which most of its tasks serve.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
+from operator import attrgetter
+from typing import NamedTuple
 
+from swarmlet.api import pb
 from swarmlet.network.virtual_services import Address
 
 TASKS_PREFIX = "tasks."
@@ -42,6 +49,10 @@ class NamedService:
     stack: str = ""
     members: tuple[Address, ...] = ()
     """The addresses of all its tasks in every state: a query from one of them comes from `stack`."""
+    backend_count: int = 0
+    """The number of its tasks to which this node's balancers send new connections."""
+    is_removed: bool = False
+    """Whether only its last tasks are left on the cluster's networks."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +62,7 @@ class NamedNetwork:
     services: tuple[NamedService, ...] = ()
     stack: str = ""
     is_internal: bool = False
+    stack_names: tuple[pb.StackNames, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -69,17 +81,46 @@ class DnsClient:
     networks: tuple[str, ...]
     """Ids, in the order in which they are searched."""
     stack: str = ""
+    is_removed: bool = False
+    """Whether it is a task of a removed service."""
+
+
+class _Record(NamedTuple):
+    """What a name stands for in one service on one network."""
+
+    network_id: str
+    service: NamedService
+    addresses: Addresses
+
+    @property
+    def rank(self) -> tuple[int, int, bool]:
+        """Orders the records of one service on several networks; the highest is the best."""
+        service = self.service
+        return service.backend_count, len(service.tasks) + len(service.starting), bool(service.virtual_ips)
+
+    @property
+    def refuses_connections(self) -> bool:
+        """Whether the addresses are virtual IPs without a backend."""
+        return self.addresses.addresses == self.service.virtual_ips and not self.service.backend_count
 
 
 @dataclass
 class _Zone:
+    network_id: str
     name: str
     stack: str = ""
     is_internal: bool = False
-    forward: dict[str, list[tuple[str, Addresses]]] = field(default_factory=dict)
-    """By name, the addresses of each service and task that has it, with its stack."""
+    forward: dict[str, list[_Record]] = field(default_factory=dict)
+    """By name, the addresses of each service and task that has it."""
     reverse: dict[Address, str] = field(default_factory=dict)
-    stacks: dict[Address, str] = field(default_factory=dict)
+    members: dict[Address, NamedService] = field(default_factory=dict)
+    stack_names: dict[str, pb.StackNames] = field(default_factory=dict)
+
+    def reserves(self, dns_client: DnsClient, name: str) -> bool:
+        """Whether the name belongs to the client's stack here, even if no service has it at the moment."""
+        record = self.stack_names.get(dns_client.stack, pb.StackNames())
+        names = (*record.defined, *(record.removed if dns_client.is_removed else ()))
+        return name.removeprefix(TASKS_PREFIX) in map(str.lower, names)
 
 
 class NameTable:
@@ -102,14 +143,15 @@ class NameTable:
         stack made, then by name.
         """
         zones = {network_id: self._zones[network_id] for network_id in addresses if network_id in self._zones}
-        found = (zone.stacks.get(addresses[network_id], "") for network_id, zone in zones.items())
-        stack = next(filter(None, found), "")
+        found = (zone.members.get(addresses[network_id]) for network_id, zone in zones.items())
+        service = next(filter(None, found), None)
+        stack, is_removed = (service.stack, service.is_removed) if service else ("", False)
 
         def search_order_key(network_id: str) -> tuple[bool, str, str]:
             zone = zones[network_id]
             return not stack or zone.stack != stack, zone.name, network_id
 
-        return DnsClient(tuple(sorted(zones, key=search_order_key)), stack)
+        return DnsClient(tuple(sorted(zones, key=search_order_key)), stack, is_removed)
 
     def are_internal(self, network_ids: Iterable[str]) -> bool:
         """Whether none of these networks leads outside."""
@@ -122,20 +164,15 @@ class NameTable:
         """
         desired = name.lower()
         zones = [self._zones[network_id] for network_id in dns_client.networks]
-        here = [zone.forward.get(desired, []) for zone in zones]
+        here = [(zone, desired) for zone in zones]
         with_network = [
-            zone.forward.get(desired.removesuffix(f".{zone.name}"), [])
+            (zone, desired.removesuffix(f".{zone.name}"))
             for zone in zones
             if desired.endswith(f".{zone.name}")
         ]
-        for per_zone in (here, with_network):
-            own = [
-                [entry for entry in found if dns_client.stack and entry[0] == dns_client.stack]
-                for found in per_zone
-            ]
-            for found in (*own, *per_zone):
-                if found:
-                    return _merge([addresses for _, addresses in found])
+        for queries in (here, with_network):
+            if per_zone := _visible_records(dns_client, queries):
+                return _merge([record.addresses for record in _best_records(per_zone)])
         return None
 
     def reverse(self, dns_client: DnsClient, address: Address) -> str | None:
@@ -146,27 +183,57 @@ class NameTable:
         return None
 
 
+def _visible_records(dns_client: DnsClient, queries: Sequence[tuple[_Zone, str]]) -> list[list[_Record]]:
+    """Returns the records of each zone that has its name; of no other stack if it is the client's stack's."""
+    per_zone = [zone.forward[name] for zone, name in queries if name in zone.forward]
+    stacks = {record.service.stack for records in per_zone for record in records}
+    if dns_client.stack and dns_client.stack in stacks:
+        stacks = {dns_client.stack}
+    elif stacks and any(zone.reserves(dns_client, name) for zone, name in queries):
+        # A container or service of no stack may stand in for the missing service.
+        stacks = {""}
+    visible = ([record for record in records if record.service.stack in stacks] for records in per_zone)
+    return [records for records in visible if records]
+
+
+def _best_records(per_zone: Sequence[Sequence[_Record]]) -> list[_Record]:
+    """Returns the records of the first zone's services, each from the zone in which it serves best.
+
+    Other services that have the name in later zones are no substitutes: they may hold other data.
+    """
+    candidates: dict[str, list[_Record]] = {record.service.name: [] for record in per_zone[0]}
+    for record in chain.from_iterable(per_zone):
+        if record.service.name in candidates:
+            candidates[record.service.name].append(record)
+    best: list[_Record] = []
+    for records in candidates.values():
+        network_id = max(records, key=attrgetter("rank")).network_id
+        best += (record for record in records if record.network_id == network_id)
+    return [record for record in best if not record.refuses_connections] or best
+
+
 def _zone(network: NamedNetwork) -> _Zone:
     """Builds a network's forward and reverse DNS records."""
-    zone = _Zone(network.name.lower(), network.stack, network.is_internal)
+    zone = _Zone(network.network_id, network.name.lower(), network.stack, network.is_internal)
+    zone.stack_names = {record.stack: record for record in network.stack_names}
     for service in network.services:
         all_tasks = (*service.tasks, *service.starting)
         # Tasks that are not healthy yet count only if no others are: they may be waiting for each other.
         serving = service.tasks or service.starting
         addresses = Addresses(service.virtual_ips) if service.virtual_ips else _task_addresses(serving)
         for name in dict.fromkeys((service.name, *service.aliases)):
-            _add_name(zone, service.stack, name, addresses)
-            _add_name(zone, service.stack, TASKS_PREFIX + name, _task_addresses(all_tasks))
+            _add_name(zone, service, name, addresses)
+            _add_name(zone, service, TASKS_PREFIX + name, _task_addresses(all_tasks))
         for address in service.virtual_ips:
             zone.reverse.setdefault(address, service.name)
-        zone.stacks.update(dict.fromkeys(service.members, service.stack))
+        zone.members.update(dict.fromkeys(service.members, service))
     # Tasks often have their service's name as their hostname: the name keeps meaning the service.
-    taken = {(stack, name) for name, found in zone.forward.items() for stack, _ in found}
+    taken = {(record.service.stack, name) for name, found in zone.forward.items() for record in found}
     for service in network.services:
         for task in (*service.tasks, *service.starting, *service.unreachable):
             for name in dict.fromkeys(task.names):
                 if (service.stack, name.lower()) not in taken:
-                    _add_name(zone, service.stack, name, Addresses(task.addresses))
+                    _add_name(zone, service, name, Addresses(task.addresses))
             for address in task.addresses:
                 zone.reverse.setdefault(address, task.names[0])
     return zone
@@ -176,8 +243,8 @@ def _task_addresses(tasks: Iterable[NamedTask]) -> Addresses:
     return Addresses(tuple(address for task in tasks for address in task.addresses), rotates=True)
 
 
-def _add_name(zone: _Zone, stack: str, name: str, addresses: Addresses) -> None:
-    zone.forward.setdefault(name.lower(), []).append((stack, addresses))
+def _add_name(zone: _Zone, service: NamedService, name: str, addresses: Addresses) -> None:
+    zone.forward.setdefault(name.lower(), []).append(_Record(zone.network_id, service, addresses))
 
 
 def _merge(found: Sequence[Addresses]) -> Addresses:

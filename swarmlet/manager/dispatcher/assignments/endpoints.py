@@ -44,7 +44,9 @@ def endpoints_of(view: Tables, service_id: str) -> pb.ServiceEndpoints | None:
     for task in sorted(view.tasks_of(service_id), key=lambda member: member.id):
         endpoint = endpoint_of(view, task.id, entry)
         if endpoint is not None:
-            entry.service_name = entry.service_name or task.service_name
+            if service is None:
+                entry.service_name = task.service_name
+                entry.stack = task.service_labels.get(STACK_LABEL, "")
             entry.endpoints.append(endpoint)
     return entry if entry.ports or entry.routes or entry.networks or entry.endpoints else None
 

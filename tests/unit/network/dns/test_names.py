@@ -147,3 +147,17 @@ def test_members_that_are_not_healthy_yet_find_each_other():
         str(FIRST),
         str(SECOND),
     )
+
+
+def test_a_shared_alias_leaves_out_a_service_without_backends():
+    blue = NamedService("blue", ("app",), (FIRST,), backend_count=1)
+    green = NamedService("green", ("app",), (SECOND,))
+
+    assert addresses("app", {"n": VIP}, NameTable([NamedNetwork("n", "net", (blue, green))])) == (str(FIRST),)
+
+
+def test_a_service_without_backends_is_not_replaced_by_its_namesake_on_another_network():
+    first = NamedNetwork("a", "a", (NamedService("one_db", ("db",), (FIRST,)),))
+    second = NamedNetwork("b", "b", (NamedService("two_db", ("db",), (SECOND,), backend_count=1),))
+
+    assert addresses("db", {"a": VIP, "b": VIP}, NameTable([first, second])) == (str(FIRST),)

@@ -1,0 +1,214 @@
+"""Where names lead during deployments and removals, by the real resolver and the nodes' endpoint tables."""
+
+import asyncio
+import random
+from collections import Counter
+from contextlib import asynccontextmanager
+from ipaddress import IPv4Address, ip_interface
+from unittest import mock
+
+import yaml
+from dnslib import DNSRecord
+
+from swarmlet.api import networks
+from swarmlet.network.desired_state import Reader
+from swarmlet.network.dns.responder import Responder
+from swarmlet.network.table import EndpointTable
+from tests.sim.harness.operators.member_operator import MemberEngine, on_workers
+from tests.sim.harness.story import story
+from tests.sim.harness.world import cluster_hosts
+from tests.sim.harness.world.engine import RecordingProxy
+from tests.simulated import Behaviour
+
+UP = "up --pull=never"
+SHARED = {"image": "ok:1", "networks": ["default", "front"]}
+
+
+class TableKeepingProxy(RecordingProxy):
+    """Keeps the last table that the node's agent has handed to its networks."""
+
+    table = EndpointTable()
+
+    async def apply(self, table):
+        self.table = table
+        await super().apply(table)
+
+
+@asynccontextmanager
+async def swarm(name, directory, **case):
+    describe = MemberEngine.describe
+
+    async def with_overlays(engine):
+        description = await describe(engine)
+        description.engine.runtime = networks.ATTACHED_RUNTIME
+        return description
+
+    with (
+        mock.patch.object(cluster_hosts, "RecordingProxy", TableKeepingProxy),
+        mock.patch.object(MemberEngine, "describe", with_overlays),
+    ):
+        async with on_workers(name, directory, **case) as operator:
+            operator.directory = directory
+            yield operator
+
+
+async def run(operator, *lines):
+    for line in lines:
+        result = await operator.run(line)
+        assert result.status == 0, result.stderr
+
+
+def compose(operator, project, content):
+    """Writes the file, and returns the beginning of a command for it."""
+    (operator.directory / "compose.yaml").write_text(yaml.safe_dump(content))
+    return f"compose --project-directory {operator.directory} -p {project}"
+
+
+def containers(operator, service=""):
+    """Returns the tasks that the engines really run."""
+    engines = [host.engine for host in operator.world.hosts.values()]
+    tasks = [engine.known[task_id] for engine in engines for task_id in engine.running_task_ids()]
+    return [task for task in tasks if service in ("", task.service_name)]
+
+
+def addresses_of(task):
+    return {place.network.id: ip_interface(place.addresses[0]).ip for place in task.networks_attachments}
+
+
+def reached(operator, caller, name):
+    """Returns the services that get a container's connections to a name, by its node's DNS and balancer."""
+    desired = Reader().read(operator.world.hosts[caller.node_id].daemon.proxy.table)
+    responder, own = Responder(random.Random(1)), addresses_of(caller)
+    responder.use(desired.names)
+    answer = responder.respond(bytes(DNSRecord.question(name).pack()), own, over_tcp=False)
+    records = DNSRecord.parse(answer).rr if isinstance(answer, bytes) else []
+    backends = {service.address: service.active for service in desired.virtual_services(own)}
+    owners = {ip: task.service_name for task in containers(operator) for ip in addresses_of(task).values()}
+    found = [IPv4Address(str(record.rdata)) for record in records]
+    targets = [target for ip in found for target in backends.get(ip, [ip]) or [None]]
+    return {owners.get(target, "refused") for target in targets} or {"no address"}
+
+
+async def seconds_by_outcome(operator, service, name, line):
+    """Runs the command and waits a minute. Meanwhile the service's containers call the name each second."""
+    seen = Counter()
+
+    async def call():
+        while True:
+            for caller in containers(operator, service):
+                seen.update(reached(operator, caller, name))
+            await asyncio.sleep(1)
+
+    calling = asyncio.create_task(call())
+    await run(operator, line)
+    await asyncio.sleep(60)
+    if calling.done():
+        calling.result()
+    calling.cancel()
+    return dict(seen)
+
+
+def on_front(operator, project, **services):
+    return compose(operator, project, {"services": services, "networks": {"front": {"external": True}}})
+
+
+async def beside_production(operator, **services):
+    """Deploys the project shop, and returns the beginning of a command for its copy, staging."""
+    await run(operator, "network create -d overlay front", f"{on_front(operator, 'shop', **services)} {UP}")
+    return on_front(operator, "staging", **services)
+
+
+@story(
+    swarm,
+    {"line": "COMPOSE down"},
+    {"line": "service rm staging_worker"},
+    {"line": "service rm staging_api"},
+    {"line": "stack rm staging"},
+)
+async def test_staging_does_not_call_production_during_a_removal(operator):
+    worker = SHARED | {"image": "slowstop:1", "depends_on": ["api"]}
+    staging = await beside_production(operator, api=SHARED, worker=worker)
+    await run(operator, f"{staging} {UP}", f"{staging} {UP} --no-deps worker")
+
+    line = operator.case["line"].replace("COMPOSE", staging)
+    seen = await seconds_by_outcome(operator, "staging_worker", "api", line)
+
+    assert "staging_api" in seen
+    assert "shop_api" not in seen
+
+
+@story(swarm, {"query": "api"}, {"query": "tasks.api.front"}, {"query": "host"})
+async def test_staging_does_not_call_production_during_its_first_deployment(operator):
+    api = SHARED | {"depends_on": ["db"], "hostname": "Host"}
+    staging = await beside_production(operator, db={"image": "ok:1"}, api=api, proxy=SHARED)
+    for host in operator.world.hosts.values():
+        host.engine.behaviour = lambda task: Behaviour(start_seconds=20 if "db" in task.service_name else 1)
+
+    seen = await seconds_by_outcome(operator, "staging_proxy", operator.case["query"], f"{staging} {UP}")
+
+    assert "staging_api" in seen
+    assert "shop_api" not in seen
+
+
+@story(swarm, {"profiles": "", "outcome": "no address"}, {"profiles": "local", "outcome": "shop_api"})
+async def test_a_service_that_is_not_deployed_has_its_name_unless_its_profile_is_off(operator):
+    await beside_production(operator, api=SHARED)
+    api = SHARED | {"profiles": operator.case["profiles"].split()}
+
+    await run(operator, f"{on_front(operator, 'staging', api=api, proxy=SHARED)} {UP} proxy")
+
+    assert reached(operator, *containers(operator, "staging_proxy"), "api") == {operator.case["outcome"]}
+
+
+@story(swarm)
+async def test_a_stack_without_files_does_not_call_production_while_it_is_removed(operator):
+    await beside_production(operator, api=SHARED)
+    create = "service create --no-resolve-image --label com.docker.stack.namespace=staging"
+    await run(operator, f"{create} --name staging_api --network name=front,alias=api ok:1")
+    await run(operator, f"{create} --name staging_worker --network front slowstop:1")
+
+    seen = await seconds_by_outcome(
+        operator, "staging_worker", "api", "service rm staging_api staging_worker"
+    )
+
+    assert "no address" in seen
+    assert "shop_api" not in seen
+
+
+@story(swarm, {"removal": "--remove-orphans"}, {"removal": ""})
+async def test_a_name_that_the_files_no_longer_define_leads_to_another_stack(operator):
+    staging = await beside_production(operator, api=SHARED, worker=SHARED)
+    await run(operator, f"{staging} {UP}")
+
+    await run(operator, f"{on_front(operator, 'staging', worker=SHARED)} {UP} {operator.case['removal']}")
+    await operator.run("service rm staging_api")
+    await asyncio.sleep(1)
+
+    assert reached(operator, *containers(operator, "staging_worker"), "api") == {"shop_api"}
+
+
+@story(swarm)
+async def test_a_shared_network_forgets_the_names_of_removed_stacks(operator):
+    staging = await beside_production(operator, api=SHARED)
+    await run(operator, f"{staging} {UP}", f"{staging} down")
+
+    await run(operator, f"{on_front(operator, 'preview', api=SHARED)} {UP}")
+
+    table = operator.world.hosts[containers(operator)[0].node_id].daemon.proxy.table
+    (front,) = (network for network in table.networks.values() if network.spec.name == "front")
+    assert [record.stack for record in front.stack_names] == ["shop", "preview"]
+
+
+@story(swarm, {"networks": "default backend"}, {"networks": "backend"}, {"networks": "default"})
+async def test_a_failed_release_with_other_networks_or_aliases_leaves_the_old_replicas_in_use(operator):
+    api = {"image": "ok:1", "deploy": {"replicas": 3, "update_config": {"order": "start-first"}}}
+    api["networks"] = {"default": {"aliases": ["former"]}}
+    web = {"image": "ok:1", "networks": ["default", "backend"]}
+    content = {"services": {"web": web, "api": api}, "networks": {"backend": {}}}
+    await run(operator, f"{compose(operator, 'shop', content)} {UP}")
+
+    api |= {"image": "badstart:2", "networks": operator.case["networks"].split()}
+    assert (await operator.run(f"{compose(operator, 'shop', content)} {UP}")).status == 1
+
+    for name in ("api", "shop_api", "tasks.api", "former"):
+        assert reached(operator, *containers(operator, "shop_web"), name) == {"shop_api"}
