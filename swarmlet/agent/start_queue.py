@@ -2,19 +2,23 @@
 
 Forty starts that share the processors all end late, and slow down everything else. In a queue, most end
 early. A task holds a permit only while the engine works for it, so not during a pull or a health check.
+
+A step may hang, as on NFS or a log server. The queue cannot know which of its waiters would hang too, so it
+lets all of them pass while as many steps are overdue as it has permits.
 """
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 PERMITS_MIN, PERMITS_MAX = 4, 12
 """A node has one permit for each processor, within these limits."""
-HOLD_SECONDS_MAX = 10.0
-"""A step that takes longer continues without its permit. A hung NFS mount must not block other tasks."""
+HOLD_SECONDS_MAX = 5.0
+"""A step that takes longer is overdue, and continues without its permit."""
 
 
 class StartRank(NamedTuple):
@@ -33,6 +37,7 @@ class StartQueue:
     def __init__(self, processors: int = 1) -> None:
         self._permits = min(max(processors, PERMITS_MIN), PERMITS_MAX)
         self._holders: set[asyncio.Event] = set()
+        self._overdue: set[asyncio.Event] = set()
         self._waiters: dict[asyncio.Event, Callable[[], StartRank]] = {}
 
     @asynccontextmanager
@@ -45,21 +50,27 @@ class StartQueue:
         expiry = None
         try:
             await granted.wait()
-            expiry = loop.call_later(HOLD_SECONDS_MAX, self._release, granted)
+            expiry = loop.call_later(HOLD_SECONDS_MAX, self._expire, granted)
             yield
         finally:
             if expiry is not None:
                 expiry.cancel()
             self._release(granted)
 
+    def _expire(self, granted: asyncio.Event) -> None:
+        self._release(granted)
+        self._overdue.add(granted)
+
     def _release(self, granted: asyncio.Event) -> None:
         self._waiters.pop(granted, None)
         self._holders.discard(granted)
+        self._overdue.discard(granted)
         asyncio.get_running_loop().call_soon(self._grant)
 
     def _grant(self) -> None:
-        while self._waiters and len(self._holders) < self._permits:
-            granted = min(self._waiters, key=lambda waiter: self._waiters[waiter]())
+        is_open = len(self._overdue) >= self._permits
+        free = len(self._waiters) if is_open else self._permits - len(self._holders)
+        for granted in heapq.nsmallest(free, self._waiters, key=lambda waiter: self._waiters[waiter]()):
             del self._waiters[granted]
             self._holders.add(granted)
             granted.set()

@@ -235,7 +235,7 @@ class DockerController(Controller):
                 await stack.enter_async_context(hidden(address, hosts_file))
             # A predecessor outside the slice may have freed its memory only just now.
             await self._runtime.task_slice.adjust()
-            await self._runtime.engine.call_long(APIClient.start, container.id)
+            await self._runtime.engine.call_unpooled(APIClient.start, container.id)
             self._is_replaceable = False
 
     async def wait(self) -> None:
@@ -484,7 +484,7 @@ class DockerController(Controller):
         config["HostConfig"] |= await self._runtime.memory_settings(self._task)
         config = await with_health_check(self._runtime.engine, config, self._task)
         try:
-            created = await self._runtime.engine.call_long(
+            created = await self._runtime.engine.call_unpooled(
                 APIClient.create_container_from_config, config, name
             )
         except EngineUnavailable:

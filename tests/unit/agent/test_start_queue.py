@@ -54,9 +54,25 @@ async def test_a_waiting_task_moves_up_when_its_service_loses_its_last_replica()
 
 @in_exact_time
 async def test_a_slow_step_loses_its_permit_and_does_not_return_it_twice():
-    waits = await asyncio.gather(*start_all(StartQueue(), ranks(9), seconds=11))
+    queue = StartQueue()
+    slow = start_all(queue, ranks(3), seconds=6.5)
+    await asyncio.sleep(6)
 
-    assert waits == [0] * 4 + [10] * 4 + [20]
+    assert await asyncio.gather(*start_all(queue, ranks(9))) == [0] * 4 + [1] * 4 + [2]
+    await asyncio.gather(*slow)
+
+
+@pytest.mark.parametrize("count", [4, 500])
+@in_exact_time
+async def test_any_number_of_hung_starts_delays_others_once_and_pacing_resumes_after_them(count):
+    queue, ranked = StartQueue(), ranks(count + 1)
+    hung = start_all(queue, ranked[:-1], seconds=3600)
+
+    assert await asyncio.gather(*start_all(queue, ranked[-1:])) == [5]
+    assert await asyncio.gather(*start_all(queue, ranked[-1:])) == [0]
+
+    await asyncio.gather(*hung)
+    assert await asyncio.gather(*start_all(queue, ranks(40))) == [number // 4 for number in range(40)]
 
 
 @in_exact_time

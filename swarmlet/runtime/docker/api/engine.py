@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -50,6 +50,8 @@ STATS_MAX: Final = 16
 CALL_TIMEOUT_SECONDS: Final = 120.0
 LONG_CALL_TIMEOUT_SECONDS: Final = 3600.0
 """The timeout for slow requests, and between two progress messages of a pull."""
+LOCKED_SECONDS: Final = 5.0
+"""An inspection that takes longer leaves the pool. The engine locks a container while its start hangs."""
 _RECONNECT_SECONDS = 0.2
 _RECONNECT_SECONDS_MAX = 5.0
 _RETURN_TIMEOUT_SECONDS = 5.0
@@ -119,6 +121,13 @@ class Engine:
             self._long_calls, LONG_CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options)
         )
 
+    async def call_unpooled(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+        """Runs a client method that may hang on a task's volume or log server, in a thread of its own.
+
+        Hung calls would fill any pool. A task makes one at a time, so the node's tasks bound the threads.
+        """
+        return await self._run_unpooled(LONG_CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
+
     async def call_unless_done(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
         """Runs a slow client method, ignoring 404 (the object is gone) and 409 (already in progress)."""
         try:
@@ -175,7 +184,12 @@ class Engine:
 
     async def inspect(self, container: str) -> Json | None:
         """Inspects a container by name or id; None if there is none."""
-        return await self.find(APIClient.inspect_container, container)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOCKED_SECONDS):
+                return await self.find(APIClient.inspect_container, container)
+        return await _none_if_missing(
+            self._run_unpooled(CALL_TIMEOUT_SECONDS, lambda api: api.inspect_container(container))
+        )
 
     async def stats(self, container: str) -> Json:
         """The container's statistics. Older engines take a second, so no other call waits for these."""
@@ -201,13 +215,7 @@ class Engine:
 
     async def find(self, inspect: Callable[[APIClient, str], Any], name: str) -> Json | None:
         """The result of a method such as `APIClient.inspect_image`; None if there is no such object."""
-        try:
-            found: Json = await self.call(inspect, name)
-        except EngineRefused as error:
-            if error.status != 404:
-                raise
-            return None
-        return found
+        return await _none_if_missing(self.call(inspect, name))
 
     async def pull(self, image: str, auth: bytes, progressed: Callable[[], None] = lambda: None) -> None:
         """Pulls the image.
@@ -289,6 +297,13 @@ class Engine:
         await cancel(self._reading_events)
         await self._streams.close()
 
+    async def _run_unpooled(self, timeout_seconds: float, function: Callable[[APIClient], Any]) -> Any:
+        thread = ThreadPoolExecutor(1, "engine-unpooled")
+        try:
+            return await self._run(thread, timeout_seconds, function)
+        finally:
+            thread.shutdown(wait=False)
+
     async def _run(
         self, threads: ThreadPoolExecutor, timeout_seconds: float, function: Callable[[APIClient], Any]
     ) -> Any:
@@ -362,6 +377,15 @@ class Engine:
             # The engine may come back with another version.
             self._version = None
             await asyncio.sleep(backoff.next_seconds())
+
+
+async def _none_if_missing(inspection: Awaitable[Json]) -> Json | None:
+    try:
+        return await inspection
+    except EngineRefused as error:
+        if error.status != 404:
+            raise
+        return None
 
 
 def _log_parameters(options: pb.LogOptions) -> dict[str, str | int]:

@@ -44,7 +44,7 @@ async def test_a_program_finds_no_ingress_address_under_its_hostname(
     state = {"Status": "running", "Running": True, "Pid": 7, "ExitCode": 0}
     monkeypatch.setattr(runtime, "ready", AsyncMock())
     monkeypatch.setattr(runtime.engine, "call", call)
-    monkeypatch.setattr(runtime.engine, "call_long", start)
+    monkeypatch.setattr(runtime.engine, "call_unpooled", start)
     monkeypatch.setattr(runtime.engine, "inspect", AsyncMock(return_value={"State": state}))
     monkeypatch.setattr(runtime.networks, "host_address", AsyncMock(return_value=""))
     runtime.keep("task1", "c1")
