@@ -1,19 +1,19 @@
 """Whether tasks of two services would be two servers on the same files. Pure.
 
 Services share volumes on purpose, as a database and its backup do. So two of them exclude each other only if
-both are known to need their files alone, or if they run the same program and one of them is.
+both are known to need their files alone, or if they run the same program and one of them is. Of a
+database only the data directory counts, since servers share sockets, archives and configuration files.
 """
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.rules.data.data_directories import database_mounts
-from swarmlet.rules.data.second_server import image_keys, is_server_image, starts_server
+from swarmlet.rules.data.data_directories import DataDirectory, data_directory
+from swarmlet.rules.data.second_server import image_keys, is_server_image, runs_image_default, starts_server
 from swarmlet.rules.data.storage import Storage, data_mounts, name_for
 from swarmlet.rules.data.writers import allows_writers, guarded_mounts
 
@@ -24,29 +24,29 @@ class Program:
     def __init__(self, spec: pb.ServiceSpec, task: pb.TaskSpec, *, is_of_project: bool) -> None:
         """`spec` is the service's present one: its `single_writer` changes without new tasks."""
         container = task.container_spec
-        self._container = container
         self._images = set(image_keys(container.image))
         self._command = [*container.command, *container.args]
         self._project = spec.labels.get(STACK_LABEL, "") if is_of_project else ""
         self._is_single_writer = spec.task_template.placement.single_writer
 
-        # The entrypoints of official images start the server if they get no arguments, or a flag comes first.
-        is_default = not container.command and all(arg.startswith("-") for arg in container.args[:1])
+        is_default = runs_image_default(container)
         names_server = starts_server(self._command)
         self._runs_main = is_default or names_server
-        database = database_mounts(task, is_database=bool(spec.backup.database))
-        self._has_database = bool(database)
-        is_by_image = is_default and self._has_database and is_server_image(container.image)
-        is_server = names_server or is_by_image or bool(spec.backup.database)
+        self._database = data_directory(task, is_database=bool(spec.backup.database))
+        is_by_image = is_default and is_server_image(container.image)
+        is_server = self._database is not None and (names_server or is_by_image or bool(spec.backup.database))
         # `compose up` sets `single_writer` unasked, also for services that share a volume on purpose.
         self._must_be_alone = is_server or (self._is_single_writer and not is_of_project)
 
-        self.mounts = (
-            [] if allows_writers(spec) else database or guarded_mounts(spec, task) or data_mounts(task)
-        )
+        self._data: list[DataDirectory] = []
+        if not allows_writers(spec):
+            mounts = guarded_mounts(spec, task) or data_mounts(task)
+            self._data = [self._database] if self._database else [DataDirectory(mount) for mount in mounts]
 
     def excludes(self, other: Program) -> bool:
         """Whether the two must not have the same files open."""
+        if self._database and other._database and self._database.instance != other._database.instance:
+            return False
         if self._must_be_alone and other._must_be_alone:
             return True
         has_same_command = self._command == other._command or (self._runs_main and other._runs_main)
@@ -54,20 +54,22 @@ class Program:
             return False
         is_one_project = bool(self._project) and self._project == other._project
         has_single_writer = (self._is_single_writer or other._is_single_writer) and not is_one_project
-        return self._has_database or other._has_database or has_single_writer
+        return bool(self._database and other._database) or has_single_writer
 
-    def opens(self, task: pb.Task, directory: PurePosixPath) -> bool:
-        """Whether the task keeps its files in, above or below one of another task's `directories`."""
+    def opens(self, task: pb.Task, other: Program, directory: PurePosixPath) -> bool:
+        """Whether the task has files in one of the `directories` of another program.
+
+        A database has just its data directory. Any other program also has everything below its mounts.
+        """
         return any(
-            own.is_relative_to(directory) or directory.is_relative_to(own)
+            own == directory
+            or (other._database is None and own.is_relative_to(directory))
+            or (self._database is None and directory.is_relative_to(own))
             for _, own in self.directories(task)
         )
 
     def directories(self, task: pb.Task) -> Iterator[tuple[pb.Mount, PurePosixPath]]:
         """Yields each mount with the directory of the task's files, below a volume's name or a path."""
-        chosen = dict(entry.partition("=")[::2] for entry in self._container.env).get("PGDATA", "")
-        for mount in self.mounts:
-            directory = PurePosixPath(name_for(task, Storage.of(mount)), mount.volume_options.subpath)
-            if chosen and PurePosixPath(chosen).is_relative_to(mount.target):
-                directory /= posixpath.relpath(chosen, mount.target)
-            yield mount, directory
+        for data in self._data:
+            storage = Storage.of(data.mount)._replace(source=str(data.location))
+            yield data.mount, PurePosixPath(name_for(task, storage))

@@ -48,10 +48,13 @@ class SecondServers:
         """Returns why the task cannot start on the node yet; None if it can."""
         if task.one_off or not has_mounts(task):
             return None
-        for mount, directory in self._program(task).directories(task):
+        program = self._program(task)
+        for mount, directory in program.directories(task):
             name = name_for(task, Storage.of(mount))
             rivals = [
-                other for other in self._rivals(task, name) if self._program(other).opens(other, directory)
+                other
+                for other in self._rivals(task, name)
+                if self._program(other).opens(other, program, directory)
             ]
             if not rivals:
                 continue

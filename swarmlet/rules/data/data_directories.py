@@ -1,20 +1,100 @@
-"""Which mounts have the files of a database. Pure."""
+"""Which mounts have the files of a database. Pure.
+
+Only `data_directory` is certain enough to keep a server from running. `database_mounts` includes guesses.
+"""
 
 from __future__ import annotations
 
+import posixpath
+import re
+from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import PurePosixPath
+from string import Template
+from typing import NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.rules.data.second_server import starts_server
-from swarmlet.rules.data.storage import data_mounts
+from swarmlet.rules.data.second_server import runs_image_default, server_command, starts_server
+from swarmlet.rules.data.storage import Storage, data_mounts
 
 POSTGRES_PATHS = ("/var/lib/postgresql", "/var/lib/postgresql/data")
 MYSQL_PATHS = ("/var/lib/mysql",)
 MONGODB_PATHS = ("/data/db",)
+_POSTGRES_VERSION_PATH = re.compile(r"/var/lib/postgresql/[\d.]+(/(docker|main|data))?/?")
+
+
+class _Layout(NamedTuple):
+    """Where a server keeps its data: as an option says, else a variable, else as in its official image."""
+
+    programs: str
+    """A regular expression."""
+    default: str
+    options: Sequence[str] = ()
+    variable: str = ""
+
+
+_POSTGRES = _Layout("post.*|pg_.*|patroni", POSTGRES_PATHS[1], ("data_directory", "-D", "--pgdata"), "PGDATA")
+_REDIS = _Layout("(redis|valkey|keydb)-server", "/data", ("--dir",))
+_KNOWN_BY_PATH = (
+    _POSTGRES,
+    _Layout("mysqld.*|mariadbd.*", MYSQL_PATHS[0], ("--datadir",)),
+    _Layout("mongod", MONGODB_PATHS[0], ("--dbpath",)),
+)
+_LAYOUTS = (
+    *_KNOWN_BY_PATH,
+    _REDIS,
+    _Layout("etcd", "", ("--data-dir",), "ETCD_DATA_DIR"),
+    _Layout("cockroach", "/cockroach/cockroach-data", ("--store",)),
+    _Layout("influxd", "/var/lib/influxdb2/engine", ("--engine-path",), "INFLUXD_ENGINE_PATH"),
+    _Layout("clickhouse-server", "/var/lib/clickhouse", ("--path",)),
+    _Layout("elasticsearch", "/usr/share/elasticsearch/data", ("-Epath.data",), "path.data"),
+    _Layout("opensearch", "/usr/share/opensearch/data", ("-Epath.data",), "path.data"),
+    _Layout("cassandra", "/var/lib/cassandra"),
+    _Layout("couchdb", "/opt/couchdb/data"),
+    _Layout("neo4j", "/data"),
+)
+
+
+class DataDirectory(NamedTuple):
+    mount: pb.Mount
+    path: str = "."
+    """Relative to the mount, with templates unexpanded."""
+    instance: str = ""
+    """The setting by which a Redis server may have other files than its neighbours in the directory."""
+
+    @property
+    def location(self) -> PurePosixPath:
+        """The directory below a volume's name or on the node, with templates unexpanded."""
+        return PurePosixPath(Storage.of(self.mount).source, self.mount.volume_options.subpath, self.path)
+
+
+def data_directory(task: pb.TaskSpec, *, is_database: bool = False) -> DataDirectory | None:
+    """Returns where the task keeps a database; None unless its settings place one in a writable mount.
+
+    `is_database` says that the user has declared it one. Its only mount with data then counts too.
+    """
+    candidates = database_mounts(task, is_database=is_database)
+    if not candidates:
+        return None
+    container = task.container_spec
+    if command := server_command([*container.command, *container.args]):
+        layouts = [layout for layout in _LAYOUTS if re.fullmatch(layout.programs, command[0])]
+        args = command[1:]
+    else:
+        layouts = list(_KNOWN_BY_PATH)
+        args = list(container.args) if runs_image_default(container) else []
+    for layout in layouts:
+        path = PurePosixPath(_configured_path(layout, container, args))
+        covering = (mount for mount in container.mounts if path.is_relative_to(mount.target))
+        mount = max(covering, key=lambda mount: len(mount.target), default=None)
+        if mount is not None and mount in candidates:
+            instance = _redis_instance(args) if layout is _REDIS else ""
+            return DataDirectory(mount, posixpath.relpath(path, mount.target), instance)
+    return DataDirectory(candidates[0]) if is_database and len(candidates) == 1 else None
 
 
 def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.Mount]:
-    """Returns the volumes and paths that are known to have a database's files.
+    """Returns the volumes and paths that may have a database's files.
 
     These are the mounts at an official image's data directory or at PGDATA. If a database server has no such
     mount, all its `data_mounts` count.
@@ -34,3 +114,27 @@ def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.
         return found
     is_server = is_database or starts_server([*container.command, *container.args])
     return data_mounts(task) if is_server else []
+
+
+def _configured_path(layout: _Layout, container: pb.ContainerSpec, args: Sequence[str]) -> str:
+    """Returns the server's data directory in its container; empty if it has none, or a shell computes it."""
+    default = layout.default
+    if layout is _POSTGRES:
+        targets = (mount.target for mount in container.mounts)
+        default = next(filter(_POSTGRES_VERSION_PATH.fullmatch, targets), default)
+    variables = dict(entry.partition("=")[::2] for entry in container.env)
+    default = variables.setdefault(layout.variable, default)
+    path = Template(_option(args, *layout.options) or default).safe_substitute(variables)
+    return "" if "$" in path or "`" in path or "--sentinel" in args else path
+
+
+def _redis_instance(args: Sequence[str]) -> str:
+    """Returns the name of the server's dump file, or else the configuration file that may move its data."""
+    has_config = bool(args) and not args[0].startswith("-") and not _option(args, "--dir")
+    return _option(args, "--dbfilename") or (args[0] if has_config else "dump.rdb")
+
+
+def _option(args: Sequence[str], *names: str) -> str:
+    """Returns the value of the first of these options that is given, as "NAME VALUE" or "NAME=VALUE"."""
+    values = dict(pairwise(word for arg in args for word in arg.split("=", 1)))
+    return next((values[name] for name in names if name in values), "")

@@ -49,7 +49,18 @@ def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, runni
 
 def starts_server(words: Sequence[str]) -> bool:
     """Whether a command line starts the server of a database."""
-    return any(map(_SERVERS.fullmatch, _programs(words)))
+    return bool(server_command(words))
+
+
+def server_command(words: Sequence[str]) -> list[str]:
+    """Returns the name and arguments of the last database server that a command line starts; else empty."""
+    servers = [command for command in _commands(words) if _SERVERS.fullmatch(command[0])]
+    return servers[-1] if servers else []
+
+
+def runs_image_default(container: pb.ContainerSpec) -> bool:
+    """Whether an official image's entrypoint starts its server: without arguments, or with a flag first."""
+    return not container.command and all(arg.startswith("-") for arg in container.args[:1])
 
 
 def is_server_image(image: str) -> bool:
@@ -64,16 +75,16 @@ def image_keys(image: str) -> list[str]:
     return [f"{folder}/{name}", *([tag] if is_pushed(image) else [])]
 
 
-def _programs(words: Sequence[str]) -> Iterator[str]:
-    """Yields the names of the programs that a command line starts, also from a shell's script."""
-    for command in re.split(r"[;&|\n(]", " ".join(words)):
+def _commands(words: Sequence[str]) -> Iterator[list[str]]:
+    """Yields the name and arguments of each program that a command line or its shell script starts."""
+    for command in re.split(r"[;&|\n(]", " ".join(words).replace("\\\n", " ")):
         left = iter(re.sub(r"[\"']", " ", command).split())
         for word in left:
             name = posixpath.basename(word)
             if name in _USER_SWITCHES:
                 next((user for user in left if not user.startswith("-")), None)
             elif not (_WRAPPERS.fullmatch(name) or _WRAPPERS.fullmatch(word)):
-                yield name
+                yield [name, *left]
                 break
 
 

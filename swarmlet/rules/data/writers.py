@@ -13,7 +13,7 @@ from copy import deepcopy
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global
-from swarmlet.rules.data.data_directories import database_mounts
+from swarmlet.rules.data.data_directories import data_directory, database_mounts
 from swarmlet.rules.data.storage import Storage, data_mounts, is_on_file_server, storages
 from swarmlet.rules.data.volumes import (
     describe_claimed,
@@ -24,6 +24,8 @@ from swarmlet.rules.data.volumes import (
     written_volumes,
 )
 
+SINGLE_WRITER_LABEL = "swarmlet.single-writer"
+"""A service label. The value "false" allows several writers, for clients that cannot set `single_writer`."""
 _RISK = "which can destroy a database"
 _PER_TASK = re.compile(r"\.Task\.(ID|Name|Address)\b")
 
@@ -37,8 +39,14 @@ def second_writer_refusal(
     from earlier releases remain changeable. A database without `single_writer` may also begin with several
     replicas, as clusters in Docker's stack files do: that only gets a warning.
     """
+    if allows_writers(spec):
+        return ""
     is_declared = spec.task_template.placement.single_writer
-    names = _shared(spec, guarded_mounts(spec, spec.task_template), nodes)
+    mounts = guarded_mounts(spec, spec.task_template)
+    if not is_declared:
+        database = data_directory(spec.task_template, is_database=bool(spec.backup.database))
+        mounts = [database.mount] if database and ".Task." not in database.path else []
+    names = _shared(spec, mounts, nodes)
     before = before or pb.ServiceSpec()
     written = _written_mounts(before)
     if not is_declared:
@@ -80,7 +88,7 @@ def second_writer_warning(
     It is empty if the user has set `single_writer` either way, or if the change is refused anyway.
     """
     task = spec.task_template
-    if task.placement.HasField("single_writer") or second_writer_refusal(spec, before, nodes):
+    if task.placement.single_writer or allows_writers(spec) or second_writer_refusal(spec, before, nodes):
         return ""
     known = set() if before is None else _shared(before, _written_mounts(before), nodes)
     on_servers = [mount for mount in guarded_mounts(spec, task) if is_on_file_server(mount, nodes)]
@@ -99,7 +107,8 @@ def second_writer_warning(
 def allows_writers(spec: pb.ServiceSpec) -> bool:
     """Whether the service says that several writers are intended."""
     placement = spec.task_template.placement
-    return placement.HasField("single_writer") and not placement.single_writer
+    has_label = spec.labels.get(SINGLE_WRITER_LABEL) == "false"
+    return has_label or (placement.HasField("single_writer") and not placement.single_writer)
 
 
 def why_one_writer(spec: pb.ServiceSpec, *earlier: pb.TaskSpec) -> str:
@@ -200,8 +209,11 @@ def rerun_warning(spec: pb.ServiceSpec) -> str:
 def several_writers_setting(spec: pb.ServiceSpec) -> str:
     """Returns the setting that allows several writers: Compose syntax for a stack's service, else a flag."""
     if STACK_LABEL in spec.labels:
-        return '"x-swarmlet: {single_writer: false}" for the service in its Compose file'
-    return "--single-writer=false"
+        return (
+            '"x-swarmlet: {single_writer: false}" for the service in its Compose file '
+            f"(with Docker's client: {SINGLE_WRITER_LABEL}=false in deploy.labels)"
+        )
+    return f"--single-writer=false (with Docker's client: the service label {SINGLE_WRITER_LABEL}=false)"
 
 
 def _written_mounts(spec: pb.ServiceSpec) -> list[pb.Mount]:
@@ -258,7 +270,7 @@ def _describe_tasks(mode: pb.ServiceMode) -> str:
 
 def _choice(spec: pb.ServiceSpec) -> str:
     """Returns the advice on how to allow or refuse several writers."""
-    return f"If that is intended, say so with {several_writers_setting(spec)}. Set to true, it refuses this"
+    return f"If that is intended, say so with {several_writers_setting(spec)}. --single-writer refuses this"
 
 
 def _concurrency(mode: pb.ServiceMode) -> str:

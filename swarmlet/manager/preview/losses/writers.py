@@ -15,6 +15,8 @@ from swarmlet.manager.preview.outcome import LossTrial, Outcome
 from swarmlet.manager.preview.slots import filled_at
 from swarmlet.placement.node_set import host_ports
 from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
+from swarmlet.rules.data.data_directories import data_directory
+from swarmlet.rules.data.second_server import starts_server
 from swarmlet.rules.data.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.data.volumes import written_volumes
 from swarmlet.rules.data.writers import (
@@ -228,8 +230,19 @@ def _two_services(
     if other.name in change.orphans:
         flag = "--remove-orphans" if change.project else "--prune"
         remedy = f"the files no longer have {other.name}, and {flag} removes it first"
+    # An orphan is most likely the same server under its former name.
+    is_separate = other.name not in change.orphans and _are_separate_databases(spec, other)
     text = f"services {first} and {second} would both write to {storage}, {_RISK}"
-    return _loss(spec, text, remedy, has_data=has_data)
+    return _loss(spec, text, remedy, has_data=has_data and not is_separate)
+
+
+def _are_separate_databases(spec: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
+    """Whether both services are database servers, and not known to have the same data directory."""
+    first, second = data_directory(spec.task_template), data_directory(other.task_template)
+    if first and second:
+        return (first.location, first.instance) != (second.location, second.instance)
+    containers = spec.task_template.container_spec, other.task_template.container_spec
+    return all(starts_server([*container.command, *container.args]) for container in containers)
 
 
 def _how_to_allow_writers(spec: pb.ServiceSpec) -> str:

@@ -108,3 +108,23 @@ async def test_a_one_off_task_starts_no_second_server(database, command):
 
     with pytest.raises(FailedPrecondition, match=r"a second (time|server)"):
         await run(fixture, reference="db", spec=pb.ExecSpec(command=command))
+
+
+@pytest.mark.parametrize(
+    ("program", "own", "shared"),
+    [
+        ("redis-server", "/data", "/run/redis"),
+        ("postgres", "/var/lib/postgresql/data", "/var/lib/postgresql/archive"),
+    ],
+)
+async def test_replicas_with_their_own_data_may_share_another_mount(program, own, shared):
+    service = a_service("db")
+    service.spec.mode.replicated.replicas = 1
+    container = service.spec.task_template.container_spec
+    container.args[:] = [program]
+    container.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="own-{{.Task.Slot}}", target=own)
+    container.mounts.add(target=shared, **VOLUME)
+
+    changed = await updated(a_fixture(service), service, scaled(service, 2))
+
+    assert changed.spec.mode.replicated.replicas == 2

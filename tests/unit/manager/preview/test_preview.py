@@ -241,3 +241,17 @@ def test_the_same_image_alone_does_not_make_a_new_service_a_renamed_one(
     request = pb.PreviewLossesRequest(stack="shop", specs=[web.spec, new.spec])
 
     assert bool(ProposedChange(make_store(a_cluster(), web, old).view, request).renamed) == is_renamed
+
+
+@pytest.mark.parametrize(
+    ("directory", "kind"), [("/data/a", pb.LOSS_KIND_SECOND_WRITER), ("/data/b", pb.LOSS_KIND_RISK)]
+)
+def test_a_second_database_on_a_volume_is_only_a_risk_if_it_has_its_own_directory(directory, kind):
+    first, second = with_mounts("first", VOLUME), with_mounts("second", VOLUME)
+    for service, own in ((first, "/data/a"), (second, directory)):
+        service.spec.task_template.container_spec.args[:] = ["redis-server", "--dir", own]
+    view = make_store(a_cluster(), *objects_of(first, names=["data"])).view
+
+    losses = losses_in_steps(view, pb.PreviewLossesRequest(specs=[second.spec]), NOW)
+
+    assert [loss.kind for loss in losses if loss is not None] == [kind]

@@ -13,12 +13,15 @@ from tests.unit.manager.harness import Cluster
 DATA = "/var/lib/postgresql/data"
 NFS = {"driver_config": {"name": "local", "options": {"type": "nfs", "device": ":/db", "o": "addr=nas"}}}
 APP = {"line": "app serve", "target": "/app"}
+REDIS = {"line": "redis redis-server", "target": "/data"}
 
 
-def service(name, line="postgres:17", *, single=None, env=(), on="", **mount):
+def service(name, line="postgres:17", *, single=None, env=(), on="", own="", **mount):
     image, *args = line.split()
     mount = {"type": pb.MOUNT_TYPE_VOLUME, "source": "data", "target": DATA, **mount}
     container = {"image": image, "args": args, "env": env, "mounts": [mount]}
+    if own:
+        container["mounts"].append({"type": pb.MOUNT_TYPE_VOLUME, "source": name, "target": own})
     placement = {"single_writer": single, "constraints": [f"node.hostname=={on}"] if on else []}
     return a_service(name, task_template={"container_spec": container, "placement": placement})
 
@@ -38,7 +41,28 @@ def start_in_turn(cluster, *services):
     [
         ({}, {}, True),
         ({}, {"line": "postgis/postgis:17 -c fsync=on"}, True),
-        ({}, {"line": "own gosu postgres postgres", "target": "/db"}, True),
+        ({}, {"line": "own gosu postgres postgres -D /db", "target": "/db"}, True),
+        ({}, {"line": "own gosu postgres postgres", "target": "/primary"}, False),
+        ({}, {"line": "own sh -c exec postgres -D $PGDATA"}, True),
+        ({}, {"env": ["PGDATA=/db/"], "target": "/db"}, True),
+        (*[{"target": "/var/lib/postgresql"}] * 2, True),
+        (*[{"target": "/var/lib/postgresql/18/docker"}] * 2, True),
+        (*[{"target": "/var/lib/postgresql", "own": DATA}] * 2, False),
+        (*[{"target": "/var/lib/postgresql/archive", "own": DATA}] * 2, False),
+        (*[{"env": [f"PGDATA={DATA}/{{{{.Service.Name}}}}"]}] * 2, False),
+        (*[{"line": "mariadb", "target": "/var/lib/mysql"}] * 2, True),
+        (*[{"line": "mariadb --datadir=/own", "target": "/var/lib/mysql"}] * 2, False),
+        (*[{"line": "mongo mongod --dbpath /db", "target": "/db"}] * 2, True),
+        (*[{"line": "etcd etcd --data-dir=/db", "target": "/db"}] * 2, True),
+        (REDIS, {"line": "valkey valkey-server --dir /db", "target": "/db"}, True),
+        (*[{**REDIS, "line": "redis redis-server /redis.conf"}] * 2, True),
+        (*[{**REDIS, "line": f"redis redis-server /{name}.conf"} for name in "ab"], False),
+        (*[{**REDIS, "line": "redis sh -c redis-server --dir /data/$HOSTNAME"}] * 2, False),
+        (*[{**REDIS, "target": "/run/redis", "own": "/data"}] * 2, False),
+        (*[{**REDIS, "type": pb.MOUNT_TYPE_BIND, "source": "/srv/conf", "target": "/conf"}] * 2, False),
+        (REDIS, {**REDIS, "line": "redis redis-server --dir /data/b"}, False),
+        (REDIS, {**REDIS, "line": "redis redis-server --dbfilename b.rdb"}, False),
+        (REDIS, {**REDIS, "line": "redis redis-server --sentinel"}, False),
         ({"line": "own:1"}, {"line": "own:2"}, True),
         (*[{"type": pb.MOUNT_TYPE_BIND, "source": "/srv/db"}] * 2, True),
         ({**APP, "single": True}, APP, True),
@@ -135,6 +159,18 @@ def test_allowing_several_writers_starts_the_waiting_task():
         assert "--single-writer=false" in cluster.tasks("new")[0].status.err
 
         cluster.update_service("new", task_template={"placement": {"single_writer": False}})
+        cluster.run(20)
+
+        assert started(cluster) == ["db", "new"]
+
+
+@pytest.mark.parametrize("labelled", ["db", "new"])
+def test_a_label_that_dockers_client_can_set_starts_the_waiting_task(labelled):
+    with Cluster(a_node()) as cluster:
+        start_in_turn(cluster, service("db"), service("new"))
+        assert "swarmlet.single-writer=false" in cluster.tasks("new")[0].status.err
+
+        cluster.update_service(labelled, labels={"swarmlet.single-writer": "false"})
         cluster.run(20)
 
         assert started(cluster) == ["db", "new"]
