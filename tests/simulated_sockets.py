@@ -16,6 +16,8 @@ class SimulatedSockets:
         self.loopback_ports = set()
         self.called = set()
         """The addresses, with ports, to which the task has connected."""
+        self.connected = set()
+        """Those to which it has an open connection."""
         self.refusing = set()
         """Those at which it keeps being refused."""
         self.failures = 0
@@ -56,6 +58,9 @@ class SimulatedSockets:
 
     async def called_addresses(self):
         return set(self.called)
+
+    async def connected_addresses(self):
+        return set(self.connected)
 
     async def refused_addresses(self):
         was_watching, self.watches_refusals = self.watches_refusals, True

@@ -1,7 +1,8 @@
 """Finds the services that a task calls by their names, and the ports at which it is refused.
 
 Only the caller's namespace shows whether a connection went through a service address. Its TCP counters say
-when there is anything new, so a task that opens no connections costs one read for each poll.
+when there is anything new, so a task that opens no connections costs one read for each poll. A call is
+forgotten once neither conntrack nor an open connection shows it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,10 @@ from swarmlet.rules.services.callers import CALLS_MAX
 
 SCAN_SECONDS_MIN, SCAN_SECONDS_MAX = 0.5, 30.0
 """The interval between conntrack scans grows. Conntrack forgets a closed connection after two minutes."""
+IDLE_SCAN_SECONDS = 120.0
+"""The interval between scans of a task that has calls, and opens no connections."""
+UNSEEN_SECONDS = 60.0
+"""How long a call is kept after it was last seen. One scan may miss it, since that reads a sample."""
 REFUSAL_SECONDS = 60.0
 """How long a call counts as refused after its last refusal."""
 
@@ -30,28 +35,28 @@ class CallDiscovery:
     ) -> None:
         self._sockets = sockets
         self._services = services
-        self._calls: set[_Call] = set()
+        self._seen_at: dict[_Call, float] = {}
         self._refused_at: dict[_Call, float] = {}
         for call in reported:
-            self._calls.add((call.service_id, call.port))
+            self._seen_at[call.service_id, call.port] = now
             if call.is_refused:
                 self._refused_at[call.service_id, call.port] = now
         self._opened = self._failed = 0
         self._failed_at: float | None = None
-        self._scan_at = now
+        self._scan_at = self._scanned_at = now
         self._scan_seconds = SCAN_SECONDS_MIN
 
     @property
     def findings(self) -> object:
         """A value that changes whenever `calls` does."""
-        return frozenset(self._calls), frozenset(self._refused_at)
+        return frozenset(self._seen_at), frozenset(self._refused_at)
 
     def calls(self) -> list[pb.ServiceCall]:
         return [
             pb.ServiceCall(
                 service_id=service_id, port=port, is_refused=(service_id, port) in self._refused_at
             )
-            for service_id, port in sorted(self._calls)
+            for service_id, port in sorted(self._seen_at)
         ]
 
     def is_due(self, now: float) -> bool:
@@ -59,37 +64,49 @@ class CallDiscovery:
         if self._failed_at is not None or self._refused_at:
             return True
         opened, failed = self._sockets.connection_counts()
-        return failed != self._failed or (opened != self._opened and now >= self._scan_at)
+        return failed != self._failed or self._is_scan_due(opened, now)
 
     async def poll(self, now: float) -> None:
-        """Looks for new calls and refusals, if the task has opened connections. Raises OSError."""
+        """Looks for new calls and refusals, and forgets the calls that have ended. Raises OSError."""
         opened, failed = self._sockets.connection_counts()
         if failed != self._failed:
             self._failed, self._failed_at = failed, now
         if self._failed_at is not None:
-            self._refused_at |= dict.fromkeys(self._add(await self._sockets.refused_addresses()), now)
+            self._refused_at |= dict.fromkeys(self._add(await self._sockets.refused_addresses(), now), now)
             if now - self._failed_at >= REFUSAL_SECONDS:
                 self._failed_at = None
                 self._sockets.ignore_refusals()
         self._refused_at = {call: at for call, at in self._refused_at.items() if now - at < REFUSAL_SECONDS}
         # A restarted daemon has no table at first, and a pool of connections may never open another.
-        if opened != self._opened and now >= self._scan_at and any(True for _ in self._services()):
-            self._opened = opened
-            self._add(await self._sockets.called_addresses())
+        if self._is_scan_due(opened, now) and any(True for _ in self._services()):
+            self._opened, self._scanned_at = opened, now
+            await self._scan(now)
             self._scan_at = now + self._scan_seconds
             self._scan_seconds = min(1.5 * self._scan_seconds, SCAN_SECONDS_MAX)
 
-    def _add(self, addresses: set[Address]) -> set[_Call]:
+    def _is_scan_due(self, opened: int, now: float) -> bool:
+        if opened != self._opened:
+            return now >= self._scan_at
+        return bool(self._seen_at) and now - self._scanned_at >= IDLE_SCAN_SECONDS
+
+    async def _scan(self, now: float) -> None:
+        self._add(await self._sockets.called_addresses(), now)
+        if unseen := {call for call, at in self._seen_at.items() if now - at >= UNSEEN_SECONDS}:
+            unseen -= self._add(await self._sockets.connected_addresses(), now)
+            self._seen_at = {call: at for call, at in self._seen_at.items() if call not in unseen}
+
+    def _add(self, addresses: set[Address], now: float) -> set[_Call]:
         """Remembers and returns the calls to those addresses that are a service's, as far as they fit."""
         if not addresses:
             return set()
         owners = {host: service.service_id for service in self._services() for host in _addresses_of(service)}
         found = {(owners[host], port) for host, port in addresses if host in owners}
-        if len(self._calls | found) > CALLS_MAX:
+        if len(found.union(self._seen_at)) > CALLS_MAX:
             existing = set(owners.values())
-            self._calls = {call for call in self._calls if call[0] in existing}
-        self._calls.update(sorted(found - self._calls)[: CALLS_MAX - len(self._calls)])
-        return found & self._calls
+            self._seen_at = {call: at for call, at in self._seen_at.items() if call[0] in existing}
+        found -= set(sorted(found.difference(self._seen_at))[CALLS_MAX - len(self._seen_at) :])
+        self._seen_at |= dict.fromkeys(found, now)
+        return found
 
 
 def _addresses_of(service: pb.ServiceEndpoints) -> Iterator[str]:

@@ -201,6 +201,19 @@ class TaskSockets:
             return await self._in_namespace(read)
         return set()
 
+    async def connected_addresses(self) -> set[Address]:
+        """Returns the addresses of the task's open connections, which `called_addresses` may miss."""
+
+        def read() -> set[Address]:
+            from swarmlet.network.netlink.sockets import waiting_sockets
+
+            peers = {(own.ends.peer, own.ends.peer_port) for own in waiting_sockets() if not own.is_server}
+            return {(str(ip_address(host)), port) for host, port in peers}
+
+        with suppress(OSError, NotFound):
+            return await self._in_namespace(read)
+        return set()
+
     async def refused_addresses(self) -> set[Address]:
         """Returns the addresses that have refused the task since the last call. The first begins to watch."""
 

@@ -3275,7 +3275,7 @@ class ObservedPorts(_message.Message):
 
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceCall]:
-        """The task's own connections to the names of services."""
+        """The task's open and recent connections to the names of services."""
 
     @_builtins.property
     def on_loopback(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -3336,6 +3336,7 @@ class ServiceCaller(_message.Message):
     REVISION_DIGEST_FIELD_NUMBER: _builtins.int
     IS_OUTDATED_FIELD_NUMBER: _builtins.int
     IS_REFUSED_FIELD_NUMBER: _builtins.int
+    IDLE_SINCE_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     port: _builtins.int
@@ -3344,6 +3345,10 @@ class ServiceCaller(_message.Message):
     is_outdated: _builtins.bool
     """The caller has another revision now, which has not called the service yet."""
     is_refused: _builtins.bool
+    @_builtins.property
+    def idle_since(self) -> _timestamp_pb2.Timestamp:
+        """Set while no task of the caller reports the call, which then expires."""
+
     def __init__(
         self,
         *,
@@ -3353,10 +3358,11 @@ class ServiceCaller(_message.Message):
         revision_digest: _builtins.bytes = ...,
         is_outdated: _builtins.bool = ...,
         is_refused: _builtins.bool = ...,
+        idle_since: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idle_since", b"idle_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_outdated", b"is_outdated", "is_refused", b"is_refused", "name", b"name", "port", b"port", "revision_digest", b"revision_digest", "service_id", b"service_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idle_since", b"idle_since", "is_outdated", b"is_outdated", "is_refused", b"is_refused", "name", b"name", "port", b"port", "revision_digest", b"revision_digest", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3949,7 +3955,7 @@ class Secret(_message.Message):
     id: _builtins.str
     replaced_by: _builtins.str
     """The id of the next version, which has taken over the name. An object with one is kept
-    for as long as a service may need it, and is in no list.
+    for as long as a service may need it, and is in no list. "removed" if a user has removed it.
     """
     changed_outside_stack: _builtins.bool
     """It belongs to a stack, but its data is not from a deployment of the stack."""

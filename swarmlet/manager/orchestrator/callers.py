@@ -13,7 +13,7 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.rules.services.callers import callers_after
+from swarmlet.rules.services.callers import Calls, callers_after, expires_at
 from swarmlet.rules.services.revision import Revision
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
@@ -41,7 +41,9 @@ class Callers:
 
     def plan(self, view: Tables, key: Key, now: datetime) -> ReconcilePlan:
         """Plans to update every service that the service with the id `key` calls, or has called."""
-        return ReconcilePlan(gradual=_plan_caller(view, str(key)))
+        plan = ReconcilePlan()
+        plan.gradual = _plan_caller(view, str(key), now, plan)
+        return plan
 
 
 def _calls_of(task: pb.Task) -> Sequence[pb.ServiceCall] | None:
@@ -49,24 +51,33 @@ def _calls_of(task: pb.Task) -> Sequence[pb.ServiceCall] | None:
     return calls if calls and is_running(task) else None
 
 
-def _plan_caller(view: Tables, caller_id: str) -> Iterator[Edit | None]:
-    """Yields an edit for each called service with outdated entries, and None where planning may pause."""
+def _plan_caller(view: Tables, caller_id: str, now: datetime, plan: ReconcilePlan) -> Iterator[Edit | None]:
+    """Yields an edit for each called service with outdated entries, and None where planning may pause.
+
+    Requeues `plan` for the time at which the next call expires.
+    """
     caller = view.services.get(caller_id)
-    calls: dict[str, list[pb.ServiceCall]] = defaultdict(list)
+    calls: dict[str, Calls] = defaultdict(lambda: Calls([], []))
     if caller is not None:
         revision = Revision(caller, view.nodes.get)
         for task in list(view.tasks.find("service", caller_id)):
-            if (own := _calls_of(task)) and not revision.is_outdated(task):
+            if own := _calls_of(task):
+                is_outdated = revision.is_outdated(task)
                 for call in own:
-                    calls[call.service_id].append(call)
+                    reported = calls[call.service_id]
+                    (reported.outdated if is_outdated else reported.current).append(call)
             yield None
     listing = (service.id for service in view.services.find("caller", caller_id))
     for called_id in sorted({*calls, *listing}):
         called = view.services.get(called_id)
-        if called is not None and callers_after(called.callers, caller_id, caller, calls[called_id]) != list(
-            called.callers
-        ):
-            yield _store_callers(called_id, caller_id, caller, calls[called_id])
+        if called is None:
+            continue
+        callers = callers_after(called.callers, caller_id, caller, calls[called_id], now)
+        for entry in callers:
+            if entry.service_id == caller_id and (expiry := expires_at(entry)):
+                plan.requeue_at(expiry)
+        if callers != list(called.callers):
+            yield _store_callers(called_id, caller_id, caller, calls[called_id], now)
 
 
 @edit
@@ -75,12 +86,13 @@ def _store_callers(
     called_id: str,
     caller_id: str,
     caller: pb.Service | None,
-    calls: Sequence[pb.ServiceCall],
+    calls: Calls,
+    now: datetime,
 ) -> None:
     """Replaces one caller's entries in the called service, and keeps those of others as they are now."""
     called = tx.get(pb.Service, called_id)
     if called is not None:
-        callers = callers_after(called.callers, caller_id, caller, calls)
+        callers = callers_after(called.callers, caller_id, caller, calls, now)
         with tx.edit(called) as changed:
             changed.ClearField("callers")
             changed.callers.extend(callers)

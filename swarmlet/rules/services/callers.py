@@ -7,32 +7,55 @@ count: scrapers of metrics make them, and no user waits for their answers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from copy import deepcopy
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.rules.services.revision import revision_digest
 
 CALLS_MAX = 64
 """How many calls are kept of one task, and how many callers of one service. Each port counts."""
+IDLE_SECONDS = 3600.0
+"""How long a call counts after its last report, if nothing says that the caller has changed."""
+OUTDATED_IDLE_SECONDS = 120.0
+"""Replaces IDLE_SECONDS once the caller has another revision."""
+
+
+class Calls(NamedTuple):
+    """The calls that the running tasks of one service report to another."""
+
+    current: list[pb.ServiceCall]
+    outdated: list[pb.ServiceCall]
+    """Those of tasks with an earlier revision."""
 
 
 def callers_after(
     callers: Sequence[pb.ServiceCaller],
     caller_id: str,
     caller: pb.Service | None,
-    calls: Iterable[pb.ServiceCall],
+    calls: Calls,
+    now: datetime,
 ) -> list[pb.ServiceCaller]:
     """Returns a service's `callers`, with the entries of the service `caller_id` brought up to date.
 
-    `caller` is that service, or None if it was removed. `calls` are those that the tasks of its present
-    revision make to the called service. They replace the calls of earlier revisions, which stay until then
-    and are marked as outdated. Within a revision no call is forgotten: a new task may not have made it yet.
+    `caller` is that service, or None if it was removed. The calls of its present revision replace all earlier
+    ones. While there are none, the earlier ones stay until they expire: a new task may not have called yet,
+    or a site may be quiet.
     """
     others = [entry for entry in callers if entry.service_id != caller_id]
     earlier = [entry for entry in callers if entry.service_id == caller_id]
-    own = [] if caller is None else _entries_of(caller, earlier, list(calls))
+    own = [] if caller is None else _entries_of(caller, earlier, calls, now)
     return sorted([*others, *own], key=lambda entry: (entry.service_id, entry.port))[:CALLS_MAX]
+
+
+def expires_at(entry: pb.ServiceCaller) -> datetime | None:
+    """Returns when the call is forgotten; None while a task reports it."""
+    if not entry.HasField("idle_since"):
+        return None
+    seconds = OUTDATED_IDLE_SECONDS if entry.is_outdated else IDLE_SECONDS
+    return entry.idle_since.ToDatetime(UTC) + timedelta(seconds=seconds)
 
 
 def names_at(callers: Iterable[pb.ServiceCaller], ports: Iterable[int]) -> list[str]:
@@ -42,19 +65,15 @@ def names_at(callers: Iterable[pb.ServiceCaller], ports: Iterable[int]) -> list[
 
 
 def _entries_of(
-    caller: pb.Service, earlier: Sequence[pb.ServiceCaller], calls: Sequence[pb.ServiceCall]
+    caller: pb.Service, earlier: Sequence[pb.ServiceCaller], calls: Calls, now: datetime
 ) -> list[pb.ServiceCaller]:
     digest = revision_digest(caller.spec)
-    ports = {call.port for call in calls} | {
-        entry.port for entry in earlier if entry.revision_digest == digest
-    }
+    ports = {call.port for call in calls.current}
     if not ports:
-        outdated = deepcopy(list(earlier))
-        for entry in outdated:
-            entry.is_outdated = True
-            entry.is_refused = False
-        return outdated
-    refused = {call.port for call in calls if call.is_refused}
+        reported = {call.port for call in calls.outdated}
+        kept = (_carried_over(entry, digest, reported, now) for entry in earlier)
+        return [entry for entry in kept if (expiry := expires_at(entry)) is None or now < expiry]
+    refused = {call.port for call in calls.current if call.is_refused}
     return [
         pb.ServiceCaller(
             service_id=caller.id,
@@ -65,3 +84,17 @@ def _entries_of(
         )
         for port in ports
     ]
+
+
+def _carried_over(
+    earlier: pb.ServiceCaller, digest: bytes, reported_ports: Collection[int], now: datetime
+) -> pb.ServiceCaller:
+    """Returns the entry of a call that the caller's present revision, which has `digest`, does not make."""
+    entry = deepcopy(earlier)
+    entry.is_outdated = entry.revision_digest != digest
+    entry.is_refused = False
+    if entry.port in reported_ports:
+        entry.ClearField("idle_since")
+    elif not entry.HasField("idle_since") or entry.is_outdated != earlier.is_outdated:
+        entry.idle_since.FromDatetime(now)
+    return entry

@@ -35,6 +35,7 @@ class Site:
             name, _, seconds = task.spec.container_spec.image.partition(":")
             ports = {
                 "moved": [8080],
+                "retired": [8080, 9090],
                 "worker": [],
                 "front": [],
                 "metrics": [80, 9090],
@@ -364,6 +365,35 @@ async def test_a_port_may_be_dropped_once_its_last_caller_is_removed(site):
     await site.run("service rm front")
 
     assert (await site.update("worker:0")).status == 0
+
+
+@story(site)
+async def test_a_port_may_be_dropped_once_a_release_of_its_caller_has_stopped_calling(site):
+    await site.create("", is_called=True)
+
+    await site.run("service update --env-rm CALLS front")
+    await asyncio.sleep(125)
+    began = site.world.time()
+
+    assert (await site.update("worker:0")).status == 0 and site.world.time() - began < 25
+
+
+@story(
+    site,
+    {"called": [9090], "connected": [], "status": 0},
+    {"called": [9090], "connected": [80], "status": 1},
+    {"called": [], "connected": [], "status": 1},
+)
+async def test_a_port_may_be_dropped_if_its_caller_has_changed_to_another_but_not_if_it_is_quiet(site):
+    await site.create("", "metrics:0", is_called=True)
+    (front,) = (sockets for sockets in site.sockets.values() if sockets.called)
+    address, site.web_address = site.web_address, ""
+
+    front.called = {(address, port) for port in site.case["called"]}
+    front.connected = {(address, port) for port in site.case["connected"]}
+    await asyncio.sleep(180)
+
+    assert (await site.update("retired:0")).status == site.case["status"]
 
 
 @story(

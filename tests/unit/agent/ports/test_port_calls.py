@@ -1,9 +1,13 @@
 """How a node discovers which service ports a task connects to, and how often it scans."""
 
+import socket
+
 import pytest
 
 from swarmlet.agent.ports.calls import CallDiscovery
+from swarmlet.agent.ports.sockets import TaskSockets
 from swarmlet.api import pb
+from swarmlet.runtime.procfs import OWN_NAMESPACE
 from tests.simulated_sockets import SimulatedSockets
 from tests.unit.agent.exact_time import in_exact_time
 
@@ -115,3 +119,27 @@ async def test_at_most_64_calls_are_kept_and_those_of_removed_services_make_room
     await discovery.poll(START)
 
     assert found(discovery) == [("api", port, False) for port in range(1, 65)]
+
+
+@in_exact_time
+async def test_an_idle_task_forgets_its_calls_except_those_with_an_open_connection():
+    sockets = Sockets()
+    discovery = discovering(sockets)
+    sockets.called, sockets.connected = {("10.0.0.2", 80), ("10.0.0.2", 81)}, {("10.0.0.2", 81)}
+    await discovery.poll(START)
+
+    sockets.called, sockets.opened = set(), 2
+    assert not discovery.is_due(START + 119) and discovery.is_due(START + 120)
+    await discovery.poll(START + 120)
+
+    assert found(discovery) == [("api", 81, False)]
+
+
+async def test_only_outgoing_connections_that_are_open_count_as_connected():
+    sockets = TaskSockets(pb.Task(), OWN_NAMESPACE, "127.0.0.1")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = server.getsockname()
+        with socket.create_connection(address) as client, server.accept()[0]:
+            assert await sockets.connected_addresses() & {address, client.getsockname()} == {address}
+
+        assert address not in await sockets.connected_addresses()

@@ -1,9 +1,12 @@
 """What the leader keeps of the calls that one service makes to another."""
 
 from copy import deepcopy
+from datetime import UTC, datetime
+
+import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.services.callers import callers_after
+from swarmlet.rules.services.callers import Calls, callers_after
 from tests.builders import a_service
 
 FRONT = a_service("front")
@@ -11,9 +14,10 @@ RELEASED = deepcopy(FRONT)
 RELEASED.spec.task_template.container_spec.image = "front:2"
 
 
-def after(callers, caller, *ports, refused=()):
+def after(callers, caller, *ports, refused=(), outdated=(), seconds=0):
     calls = [pb.ServiceCall(port=port, is_refused=port in refused) for port in ports]
-    return callers_after(callers, FRONT.id, caller, calls)
+    reported = Calls(calls, [pb.ServiceCall(port=port) for port in outdated])
+    return callers_after(callers, FRONT.id, caller, reported, datetime.fromtimestamp(seconds, UTC))
 
 
 def shown(callers):
@@ -45,3 +49,17 @@ def test_at_most_64_calls_are_kept_and_the_choice_is_stable():
     callers = after([], FRONT, *range(1, 100))
 
     assert len(callers) == 64 and after(callers, FRONT, *range(1, 100)) == callers
+
+
+@pytest.mark.parametrize(("caller", "seconds"), [(FRONT, 3600), (RELEASED, 120)])
+def test_a_call_that_no_task_reports_expires(caller, seconds):
+    callers = after(after([], FRONT, 80), caller)
+
+    assert after(callers, caller, seconds=seconds - 1) == callers != []
+    assert after(callers, caller, seconds=seconds) == []
+
+
+def test_a_call_does_not_expire_while_a_task_of_an_earlier_revision_makes_it():
+    callers = after(after([], FRONT, 80), RELEASED, outdated=[80])
+
+    assert shown(after(callers, RELEASED, outdated=[80], seconds=9999)) == [(80, True, False)]
