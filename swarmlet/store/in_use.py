@@ -21,6 +21,11 @@ def is_referenced(view: Tables, reference: Reference) -> bool:
     return bool(has_users) or view.history.refers_to(reference[1])
 
 
+def is_in_use(view: Tables, reference: Reference) -> bool:
+    """Whether a service's spec, a task or the rollback of an unfinished update needs the secret or config."""
+    return bool(view.services.count(*reference) or describe_other_user(view, reference))
+
+
 def local_images(view: Tables) -> list[str]:
     """Returns the images that new tasks may need on any node, and that no registry is known to have."""
     images = {

@@ -22,7 +22,7 @@ from swarmlet.rules.data.storage import claimable_names, is_data_path, remote_na
 from swarmlet.rules.data.volumes import has_mounts, is_moving
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.services.budget import budget_group
-from swarmlet.rules.services.in_use import references, stored_references
+from swarmlet.rules.services.in_use import is_removed, references, stored_references
 from swarmlet.store.history import History
 
 StoredObject = (
@@ -306,12 +306,12 @@ class Tables:
         self.secrets = Table(
             pb.Secret,
             unique_name=lambda s: "" if s.replaced_by else s.spec.name,
-            indexes={"name": lambda s: [s.spec.name], "replaced": lambda s: [True] if s.replaced_by else []},
+            indexes={"name": _version_names, "replaced": lambda s: [True] if s.replaced_by else []},
         )
         self.configs = Table(
             pb.Config,
             unique_name=lambda c: "" if c.replaced_by else c.spec.name,
-            indexes={"name": lambda c: [c.spec.name], "replaced": lambda c: [True] if c.replaced_by else []},
+            indexes={"name": _version_names, "replaced": lambda c: [True] if c.replaced_by else []},
         )
         self.certificates = Table(
             pb.Certificate,
@@ -479,6 +479,11 @@ def _addresses_of_node(node: pb.Node) -> list[tuple[str, str]]:
     """Returns the (network id, address) pairs of the node's ingress attachment and standalone containers."""
     own = [(node.ingress.network.id, address) for address in node.ingress.addresses]
     return own + networks.standalone_addresses(node)
+
+
+def _version_names(value: pb.Secret | pb.Config) -> list[str]:
+    """Returns the object's name; none once it is removed, since it is no version of a later namesake."""
+    return [] if is_removed(value) else [value.spec.name]
 
 
 def _secret_ids_of(spec: pb.ServiceSpec) -> list[str]:

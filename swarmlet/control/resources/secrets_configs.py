@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 
 from swarmlet.api import pb
-from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument
+from swarmlet.api.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
 from swarmlet.api.ids import id_from
 from swarmlet.api.labels import STACK_LABEL
@@ -30,8 +30,9 @@ from swarmlet.control.validation.secret_config_spec import (
     validate_templating,
 )
 from swarmlet.rules.services import updates
+from swarmlet.rules.services.in_use import REMOVED, is_removed
 from swarmlet.rules.services.secret_variables import variable_value
-from swarmlet.store.in_use import describe_other_user
+from swarmlet.store.in_use import is_in_use
 from swarmlet.store.tables import Table, Tables, kind_of
 from swarmlet.store.transaction import TRANSACTION_BYTES_MAX, Transaction
 from swarmlet.store.updates import after_event
@@ -77,13 +78,20 @@ class Payloads(ControlBase):
             self._prepare(copy)
 
     async def get_config(self, request: pb.GetConfigRequest) -> pb.GetConfigResponse:
-        found = find_named(self.store.view.configs, request.reference)
+        found = self._find_payload(self.store.view.configs, request.reference)
         return pb.GetConfigResponse(config=self._shown(found))
 
     async def get_secret(self, request: pb.GetSecretRequest) -> pb.GetSecretResponse:
-        found = find_named(self.store.view.secrets, request.reference)
+        found = self._find_payload(self.store.view.secrets, request.reference)
         has_same_data = hmac.compare_digest(found.spec.data, request.data)
         return pb.GetSecretResponse(secret=self._shown(found), has_same_data=has_same_data)
+
+    def _find_payload(self, table: Table[P], reference: str) -> P:
+        """Finds a secret or config. A removed one is found only if a service was rolled back to it."""
+        found = find_named(table, reference)
+        if is_removed(found) and not self.store.view.services.count(table.kind, found.id):
+            raise NotFound(f"{table.kind} {reference} not found")
+        return found
 
     async def create_config(self, request: pb.CreateConfigRequest) -> pb.CreateConfigResponse:
         config = pb.Config(spec=request.spec)
@@ -129,7 +137,7 @@ class Payloads(ControlBase):
         new_id = id_from(table.kind, operation_id)
 
         def update(transaction: Transaction) -> None:
-            found = find_named(table, reference)
+            found = self._find_payload(table, reference)
             _change(transaction, table, found, request, self.checks, now=self.now(), new_id=new_id)
 
         index = await self._commit(operation_id, update)
@@ -146,15 +154,17 @@ class Payloads(ControlBase):
     async def _remove_payload(self, table: Table[P], reference: str, operation_id: str) -> int:
         """Removes a secret or config with all its versions, and returns the commit index.
 
-        Refused while any version is in use.
+        As in Docker, that is refused while a service's spec has it. A version that a task or a rollback needs
+        only loses its name, and `manager.security.secret_gc` deletes it later.
         """
 
         def remove(transaction: Transaction) -> None:
-            name = find_named(table, reference).spec.name
+            found = self._find_payload(table, reference)
+            name = found.spec.name
             if table.kind == "secret":
                 for check in self.checks.secret_change:
                     check(transaction.view, name, None)
-            versions = table.find("name", name)
+            versions = [found] if is_removed(found) else table.find("name", name)
             version_ids = {version.id for version in versions}
             users = [service.spec.name for service in _users(transaction.view, table.kind, version_ids)]
             if table.kind == "secret":
@@ -165,10 +175,14 @@ class Payloads(ControlBase):
                     f"{table.kind} '{name}' is in use by the following {plural(len(users), 'service')}: "
                     f"{', '.join(sorted(users))}"
                 )
+            # Each version that is kept is written again, and may be nearly as large as a transaction.
+            transaction.bytes_max = 4 * TRANSACTION_BYTES_MAX
             for version in versions:
-                if user := describe_other_user(transaction.view, (table.kind, version.id)):
-                    raise InvalidArgument(f"{table.kind} '{name}' is in use by {user}")
-                transaction.delete(type(version), version.id)
+                if is_in_use(transaction.view, (table.kind, version.id)):
+                    with transaction.edit(version) as removed:
+                        removed.replaced_by = REMOVED
+                else:
+                    transaction.delete(type(version), version.id)
 
         return await self._commit(operation_id, remove)
 

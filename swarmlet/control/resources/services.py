@@ -57,6 +57,7 @@ from swarmlet.rules.nodes.constraints import constraint_warnings
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.engine_options import engine_warnings, volume_warnings
+from swarmlet.rules.services.in_use import is_removed, stored_references
 from swarmlet.rules.services.port_targets import is_ipv6_only
 from swarmlet.rules.services.revision import (
     is_held_back,
@@ -390,8 +391,14 @@ def check_references(view: Tables, spec: pb.ServiceSpec, checks: AdmissionChecks
         "secret": [(secret.secret_name, view.secrets.get(secret.secret_id)) for secret in container.secrets],
         "config": [(config.config_name, view.configs.get(config.config_id)) for config in container.configs],
     }
+    # What was removed is kept only for the services that had it.
+    own = stored_references(view.services.by_name(spec.name) or pb.Service())
     for kind, named in references.items():
-        missing = [name for name, found in named if found is None or found.spec.name != name]
+        missing = [
+            name
+            for name, found in named
+            if found is None or found.spec.name != name or (is_removed(found) and (kind, found.id) not in own)
+        ]
         if missing:
             raise InvalidArgument(f"{plural(len(missing), kind)} not found: {', '.join(missing)}{advice}")
     for reference in container.secrets:

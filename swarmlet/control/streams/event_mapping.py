@@ -12,6 +12,7 @@ from swarmlet.api.tasktemplates import container_name
 from swarmlet.control.filters import Wanted, has_labels, has_prefix
 from swarmlet.rules.data.volumes import volume_names
 from swarmlet.rules.routes.certificates import served_content
+from swarmlet.rules.services.in_use import is_removed
 from swarmlet.store.tables import StoredObject, kind_of
 from swarmlet.store.watch import ObjectChange
 
@@ -41,6 +42,8 @@ def is_event(change: ObjectChange) -> bool:
         return change.differs(lambda certificate: served_content(certificate.issued))
     if isinstance(change.current, pb.VolumeClaim) and new is None and change.current.spec.released:
         return False
+    if is_removed(change.current):
+        return not is_removed(old)
     return old is None or new is None or bool(_difference(old, new)) or old.spec != new.spec
 
 
@@ -48,6 +51,8 @@ def without_data(change: ObjectChange) -> ObjectChange:
     """The change without the data of secrets, configs and certificates, which must not stay in memory."""
     if not isinstance(change.current, (pb.Secret, pb.Config, pb.Certificate)):
         return change
+    if is_removed(change.new):
+        change = replace(change, kind=pb.CHANGE_KIND_DELETE)
     return replace(change, old=_metadata_only(change.old), new=_metadata_only(change.new))
 
 
@@ -92,7 +97,8 @@ def events_of(change: ObjectChange) -> Iterator[pb.Event]:
                     event.attributes["error"] = status.err
             yield event
         return
-    event = _event(change, kind_of(value), ACTIONS[change.kind], value.id)
+    kind = pb.CHANGE_KIND_DELETE if is_removed(value) else change.kind
+    event = _event(change, kind_of(value), ACTIONS[kind], value.id)
     event.attributes["name"] = _name(value)
     if change.old is not None and change.new is not None:
         for name, (before, after) in _difference(change.old, change.new).items():

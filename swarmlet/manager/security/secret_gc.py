@@ -1,7 +1,8 @@
 """Garbage collection of earlier versions of secrets and configs that no service can return to.
 
 `control.resources.secrets_configs` creates these versions. One is kept while it is in use, or a service's
-earlier revision refers to it. Keys: ("secret" or "config", id), and "all".
+earlier revision refers to it. One that a user has removed is kept only while it is in use.
+Keys: ("secret" or "config", id), and "all".
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
-from swarmlet.rules.services.in_use import Reference, references, stored_references
+from swarmlet.rules.services.in_use import Reference, is_removed, references, stored_references
 from swarmlet.store.history import REVISIONS_SHOWN
-from swarmlet.store.in_use import is_referenced
+from swarmlet.store.in_use import is_in_use, is_referenced
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, kind_of
 from swarmlet.store.watch import ObjectChange
@@ -30,7 +31,8 @@ class SecretGarbageCollector:
                 # What those referred to is no longer known.
                 return ["all"]
             case pb.Service():
-                return _references(change.old) - _references(change.new)
+                # Also those that it still refers to: its update may have ended.
+                return _references(change.old)
             case pb.Task() as task if change.new is None or not is_desired(task):
                 return _references(change.old)
             case pb.Secret() | pb.Config() as found if change.new is not None and found.replaced_by:
@@ -73,13 +75,12 @@ def _delete_if_unused(tx: Transaction, kind: str, object_id: str) -> None:
 
 
 def _unused(view: Tables, kind: str, object_id: str) -> Any:
-    """The object, if it is an earlier version that no service uses or can go back to."""
+    """Returns the object if it is an earlier or removed version that need not be kept; else None."""
     found = view.table_of_kind(kind).get(object_id)
-    return (
-        found
-        if found is not None and found.replaced_by and not is_referenced(view, (kind, object_id))
-        else None
-    )
+    if found is None or not found.replaced_by:
+        return None
+    is_needed = is_in_use if is_removed(found) else is_referenced
+    return None if is_needed(view, (kind, object_id)) else found
 
 
 def _references(user: object) -> set[Key]:

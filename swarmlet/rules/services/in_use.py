@@ -14,6 +14,16 @@ from swarmlet.rules.services.updates import last_good_spec, stored_templates
 
 Reference = tuple[str, str]
 """A kind of object, with an object's id or a pushed image's name."""
+REMOVED = "removed"
+"""The `replaced_by` of a secret or config that a user has removed while it was in use.
+
+It needs no feature level: to older managers it is an earlier version, which they hide and collect too.
+"""
+
+
+def is_removed(value: object) -> bool:
+    """Whether the object is a secret or config that is only kept until it is no longer in use."""
+    return isinstance(value, (pb.Secret, pb.Config)) and value.replaced_by == REMOVED
 
 
 def references(template: pb.TaskSpec) -> list[Reference]:

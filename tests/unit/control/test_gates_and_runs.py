@@ -72,8 +72,9 @@ async def test_the_stable_revision_keeps_its_secrets_and_hides_its_credentials()
     web.gate.stable.spec.container_spec.pull_auth = b"password"
     fixture = fixture_with(secret, web, level=DEPLOYMENTS_LEVEL)
 
-    with pytest.raises(InvalidArgument, match="in use by service web"):
-        await fixture.control.remove_secret(pb.RemoveSecretRequest(secret_id="key"))
+    await fixture.control.remove_secret(pb.RemoveSecretRequest(secret_id="key"))
+
+    assert fixture.store.view.secrets.get(secret.id).spec == secret.spec
     shown = await fixture.control.get_service(pb.GetServiceRequest(reference="web"))
     assert b"password" not in shown.SerializeToString()
 

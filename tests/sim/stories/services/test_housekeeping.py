@@ -1,4 +1,4 @@
-"""What a running task or a rollback needs cannot be removed, and the advice of each refusal works."""
+"""What a running task or a rollback needs is kept, and the advice of each refusal works."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ UPDATE = "service update --no-resolve-image"
 
 
 @asynccontextmanager
-async def swarm(_name, directory, *, kind=""):
-    async with operating(directory, workers=1) as operator:
-        operator.kind = kind
+async def swarm(_name, directory, *, kind="", managers=1):
+    async with operating(directory, managers=managers, workers=1) as operator:
+        operator.kind, operator.file = kind, directory / "data"
         (directory / "data").write_text("data")
         if kind:
             source = "--driver overlay" if kind == "network" else directory / "data"
@@ -36,8 +36,40 @@ async def refusal(operator, line):
     return result.stderr
 
 
-@story(swarm, {"kind": "secret"}, {"kind": "config"}, {"kind": "network"})
-async def test_an_object_that_a_rollback_needs_is_not_removable_until_an_update_completes(operator):
+def stored(operator):
+    return sorted(value.spec.data for value in operator._view.table_of_kind(operator.kind))
+
+
+@story(swarm, {"kind": "secret"}, {"kind": "config"}, managers=3)
+async def test_removed_data_serves_a_rollback_under_a_new_leader_though_its_name_is_reused(operator):
+    kind, world = operator.kind, operator.world
+    (old,) = operator._view.table_of_kind(kind)
+    await succeeds(operator, f"{CREATE} --{kind} old ok:1")
+    await refusal(operator, f"{UPDATE} --{kind}-rm old --image crash:1 web")
+
+    await succeeds(operator, f"{kind} rm old")
+    await refusal(operator, f"{kind} inspect {old.id}")
+    operator.file.write_text("other")
+    await succeeds(operator, f"{kind} create old {operator.file}")
+    for name in world.hosts:
+        world.crash(name)
+        await asyncio.sleep(10)
+        world.start(name)
+        await asyncio.sleep(10)
+    await succeeds(operator, "service rollback web")
+    await succeeds(operator, "service scale web=2")
+
+    assert all(old.id in str(task.spec) for task in operator.running())
+    assert "in use" in await refusal(operator, f"{kind} rm {old.id}")
+    assert stored(operator) == [b"data", b"other"]
+    await succeeds(operator, f"{kind} rm old")
+    await succeeds(operator, f"{UPDATE} --{kind}-rm old web")
+    await asyncio.sleep(10)
+    assert stored(operator) == []
+
+
+@story(swarm, {"kind": "network"})
+async def test_a_network_that_a_rollback_needs_is_not_removable_until_an_update_completes(operator):
     kind = operator.kind
     await succeeds(operator, f"{CREATE} --{kind} old ok:1")
     await refusal(operator, f"{UPDATE} --{kind}-rm old --image crash:1 web")
@@ -56,7 +88,7 @@ async def test_a_cleanup_right_after_a_bad_release_does_not_break_its_rollback(o
     await succeeds(operator, f"{CREATE} --replicas 2 --secret old --update-failure-action rollback ok:1")
     await succeeds(operator, f"{UPDATE} --detach --secret-rm old --image crash:1 web")
 
-    await refusal(operator, "secret rm old")
+    await succeeds(operator, "secret rm old")
 
     await asyncio.sleep(60)
     assert [t.spec.container_spec.image for t in operator._view.tasks if is_running(t)] == ["ok:1"] * 2
@@ -68,10 +100,13 @@ async def test_a_task_that_a_rollback_has_not_reached_keeps_its_config(operator)
     await succeeds(operator, f"{UPDATE} --config-add old web")
     await succeeds(operator, "service rollback --detach web")
 
-    assert "in use by task web." in await refusal(operator, "config rm old")
+    await succeeds(operator, "config rm old")
+    await asyncio.sleep(30)
+    assert stored(operator) == [b"data"]
 
     await succeeds(operator, "service rm web")
-    await succeeds(operator, "config rm old")
+    await asyncio.sleep(10)
+    assert stored(operator) == []
 
 
 @story(swarm, {"kind": "secret"})

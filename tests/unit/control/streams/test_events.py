@@ -156,3 +156,20 @@ async def test_events_have_no_secrets() -> None:
     assert event.attributes["name"] == "key"
     assert b"hidden" not in event.SerializeToString()
     assert "hidden" not in str(fixture.control.event_log._changes)
+
+
+async def test_a_secret_that_is_kept_for_a_task_has_one_removal_and_no_new_user() -> None:
+    secret, web, other = a_secret("key"), a_service("web"), a_spec("other")
+    task = a_task(web)
+    for template in (task.spec, other.task_template):
+        template.container_spec.secrets.add(secret_id=secret.id, secret_name="key", file={"name": "key"})
+    fixture = make_fixture(secret, web, task)
+
+    await fixture.control.remove_secret(pb.RemoveSecretRequest(secret_id="key"))
+    events = await history(fixture)
+    with pytest.raises(InvalidArgument, match="secret not found: key"):
+        await created(fixture, other)
+    await drop_one(fixture, pb.Secret, secret.id)
+
+    assert [event.action for event in events] == ["remove"]
+    assert await history(fixture) == events
