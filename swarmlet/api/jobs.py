@@ -87,7 +87,7 @@ def begin_run(status: pb.JobStatus, now: datetime, *, beside: bool = False) -> N
     """Starts the job's next iteration, which replaces the earlier ones or runs `beside` them."""
     if not beside:
         del status.earlier_iterations[:]
-    elif status.HasField("last_execution"):
+    elif status.HasField("last_execution") and not is_run_finished(status):
         status.earlier_iterations.append(status.job_iteration.index)
     status.job_iteration.index += 1
     status.last_execution.FromDatetime(now)
@@ -104,6 +104,11 @@ def skipped_at(status: pb.JobStatus) -> datetime | None:
         return datetime.fromisoformat(status.skipped.partition(_SKIPPED_SEPARATOR)[0]).replace(tzinfo=UTC)
     except ValueError:
         return None
+
+
+def is_run_finished(status: pb.JobStatus) -> bool:
+    """Whether the job's newest run was a scheduled one, and has ended."""
+    return status.HasField("finished_iteration") and status.finished_iteration == status.job_iteration.index
 
 
 def runs_of(status: pb.JobStatus) -> list[int]:

@@ -34,7 +34,7 @@ from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.manager.scheduler.volumes import Bindings
 from swarmlet.placement.fit import ROOM_FILTERS, why_unfit
 from swarmlet.rules.nodes.departure import REPORT_DELAY, describe_silence
-from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import age_order, slot_order, successors_of
 from swarmlet.rules.tasks.stop_settings import stopped_until
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -110,7 +110,7 @@ def _decide(context: PlanContext, task: pb.Task, plan: ReconcilePlan) -> _Verdic
     """
     node = context.node(task.node_id)
     slot = context.view.tasks.find("slot", slot_key(task))
-    later = [other for other in slot if age_order(other) > age_order(task)]
+    later = successors_of(task, slot)
     started = [other for other in later if _may_have_run(other)]
     if node is None or _is_superseded(context, task, slot, started, plan):
         return _Verdict.ABANDON
@@ -186,7 +186,7 @@ def _is_wanted(context: PlanContext, task: pb.Task, slot: list[pb.Task], started
     binding = Bindings(context.view).of(task)
     if binding.problem or binding.node_id not in ("", task.node_id):
         return False
-    if any(is_desired_up(other) and age_order(other) < age_order(task) for other in slot):
+    if any(is_desired_up(other) and slot_order(other) < slot_order(task) for other in slot):
         # It was about to take over from a task that still serves.
         return False
     if task.HasField("job_iteration") or not context.revision.is_outdated(task):
@@ -224,7 +224,7 @@ def _has_room(context: PlanContext, task: pb.Task) -> bool:
 def _reinstate(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
     """Makes the task the desired one of its slot again. This is the one case where a desired state goes back.
 
-    The stand-ins are removed, not kept as history: a slot's newest task says where its data is, and
+    The stand-ins are removed, not kept as history: a slot's last task says where its data is, and
     whether its restart policy has given up.
     """
     task = tx.get(pb.Task, planned.id)
@@ -239,10 +239,9 @@ def _reinstate(tx: Transaction, context: PlanContext, planned: pb.Task) -> None:
     if _decide(context, task, ReconcilePlan()) is not _Verdict.REINSTATE:
         return
     # Writing the stand-ins also conflicts with an orchestrator that lets one start at this moment.
-    for stored in tx.view.tasks.find("slot", slot_key(task)):
+    for stored in successors_of(task, tx.view.tasks.find("slot", slot_key(task))):
         other = tx.get(pb.Task, stored.id)
-        is_later = other is not None and age_order(other) > age_order(task)
-        if other is not None and is_later and other.desired_state < pb.TASK_STATE_REMOVE:
+        if other is not None and other.desired_state < pb.TASK_STATE_REMOVE:
             shut_down(tx, other, pb.TASK_STATE_REMOVE, context.now)
     with tx.edit(task) as changed:
         changed.desired_state = target_state(task)

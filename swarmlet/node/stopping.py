@@ -22,7 +22,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_starting, is_to_run
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.rules.nodes.departure import EVACUATE_SECONDS
-from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import successors_of
 
 if TYPE_CHECKING:
     from swarmlet.node.manager.manager import Manager
@@ -129,11 +129,7 @@ def _has_starting_replacement(view: Tables, node_id: str) -> bool:
     for old in view.tasks.find("node", node_id):
         if not old.slot or old.one_off:
             continue
-        later = [
-            task
-            for task in view.tasks.find("slot", (old.service_id, old.slot, ""))
-            if age_order(task) > age_order(old)
-        ]
+        later = successors_of(old, view.tasks.find("slot", (old.service_id, old.slot, "")))
         # With more than one, the first has failed: a service that keeps failing must not hold up the host.
         if len(later) == 1 and _is_starting(later[0]):
             return True

@@ -15,7 +15,14 @@ from swarmlet.provision.removal_checks import is_reachable_manager
 from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.services.budget import describe_wait
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, group_slots, has_failed, is_awaited
+from swarmlet.rules.tasks.slot_tasks import (
+    SlotTasks,
+    group_slots,
+    has_failed,
+    is_awaited,
+    slot_order,
+    successors_of,
+)
 from swarmlet.rules.tasks.waits import wait_of
 from swarmlet.util.plurals import counted
 
@@ -60,7 +67,7 @@ class DrainProgress:
         """Returns why the node is not drained yet; empty if all of its tasks but the router have ended."""
         tasks = self._client.find(pb.Task, pb.Filter(key="node", values=[self._node_id]))
         self._remaining = [task for task in tasks if is_occupying(task) and not is_router(task)]
-        for task in sorted(tasks, key=age_order):
+        for task in sorted(tasks, key=slot_order):
             is_replica = task.slot and not task.one_off and not task.HasField("job_iteration")
             if is_replica and (is_occupying(task) or task.HasField("drain")):
                 self._moved[task.service_id, task.slot] = task
@@ -143,18 +150,18 @@ class DrainProgress:
         return starting
 
     def _unready_slots(self) -> list[SlotTasks]:
-        """Returns the slots of moved replicas, except those whose newest task runs and has been ready."""
+        """Returns the slots of moved replicas, except those whose last task runs and has been ready."""
         slots = (slot for slot in group_slots(self._client.find(pb.Task)) if self._old_task(slot))
-        return [slot for slot in slots if is_awaited(slot.newest) or not is_running(slot.newest)]
+        return [slot for slot in slots if is_awaited(slot.last) or not is_running(slot.last)]
 
     def _old_task(self, slot: SlotTasks) -> pb.Task | None:
         """Returns the slot's task on the drained node; None if the drain does not concern the slot."""
-        return self._moved.get((slot.newest.service_id, slot.number))
+        return self._moved.get((slot.last.service_id, slot.number))
 
     def _failure(self, slot: SlotTasks) -> pb.Task | None:
         """Returns the slot's last successor that has failed, or has not become ready in time."""
-        old = self._old_task(slot) or slot.newest
-        later = (task for task in reversed(slot.tasks) if age_order(task) > age_order(old))
+        old = self._old_task(slot) or slot.last
+        later = reversed(successors_of(old, slot.tasks))
         return next((task for task in later if has_failed(task) or task.status.not_ready.is_overdue), None)
 
 

@@ -2441,8 +2441,11 @@ class JobStatus(_message.Message):
     NEXT_RUN_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
     EARLIER_ITERATIONS_FIELD_NUMBER: _builtins.int
+    FINISHED_ITERATION_FIELD_NUMBER: _builtins.int
     skipped: _builtins.str
     """The newest run that was left out, and why."""
+    finished_iteration: _builtins.int
+    """The last scheduled run that has ended. It gets no more tasks, whatever replicas or nodes are added."""
     @_builtins.property
     def job_iteration(self) -> Global___Version:
         """Counts the runs from 0; tasks carry the one that they are of."""
@@ -2467,12 +2470,15 @@ class JobStatus(_message.Message):
         next_run: _timestamp_pb2.Timestamp | None = ...,
         skipped: _builtins.str = ...,
         earlier_iterations: _abc.Iterable[_builtins.int] | None = ...,
+        finished_iteration: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["job_iteration", b"job_iteration", "last_execution", b"last_execution", "next_run", b"next_run"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_finished_iteration", b"_finished_iteration", "finished_iteration", b"finished_iteration", "job_iteration", b"job_iteration", "last_execution", b"last_execution", "next_run", b"next_run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_iterations", b"earlier_iterations", "job_iteration", b"job_iteration", "last_execution", b"last_execution", "next_run", b"next_run", "skipped", b"skipped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_finished_iteration", b"_finished_iteration", "earlier_iterations", b"earlier_iterations", "finished_iteration", b"finished_iteration", "job_iteration", b"job_iteration", "last_execution", b"last_execution", "next_run", b"next_run", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__finished_iteration: _TypeAlias = _typing.Literal["finished_iteration"]  # noqa: Y015
+    _WhichOneofArgType__finished_iteration: _TypeAlias = _typing.Literal["_finished_iteration", b"_finished_iteration"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__finished_iteration) -> _WhichOneofReturnType__finished_iteration | None: ...
 
 Global___JobStatus: _TypeAlias = JobStatus  # noqa: Y015
 
@@ -3632,7 +3638,9 @@ class Task(_message.Message):
     its start; counted where the restart policy has a max_delay.
     """
     sequence: _builtins.int
-    """Counts the tasks of its slot, from 1. Set from feature level 8 on."""
+    """Counts the tasks of its slot, from 1. Set from feature level 8 on. A task that outlasts its successors
+    gets a new number.
+    """
     left_volumes_on: _builtins.str
     """The hostname of the node with the slot's sticky volumes, if this task had to go to another one."""
     one_off: Global___OneOff.ValueType

@@ -23,7 +23,7 @@ from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.rules.data.volumes import LOST, VolumeKey, volume_keys
 from swarmlet.rules.nodes.constraints import parse_constraints
 from swarmlet.rules.services.updates import stored_templates
-from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import claim_of, claimable_keys, placement_of
@@ -154,7 +154,7 @@ def _newest_tasks(view: Tables) -> Iterator[pb.Task]:
     for slot in view.tasks.index_keys("slot"):
         placed = [t for t in view.tasks.find("slot", slot) if view.nodes.get(t.node_id) and not t.one_off]
         if placed:
-            yield max(placed, key=age_order)
+            yield max(placed, key=slot_order)
 
 
 def _needs_data(view: Tables, task: pb.Task, key: VolumeKey) -> bool:

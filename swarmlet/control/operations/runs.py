@@ -33,6 +33,7 @@ from swarmlet.rules.data.second_server import starts_server
 from swarmlet.rules.data.storage import Storage, is_on_file_server
 from swarmlet.rules.data.writers import guarded_mounts, own_storages, rerun_refusal, rerun_warning
 from swarmlet.rules.services.privileges import requested_privileges
+from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.one_off import one_off_task, override, place
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
@@ -253,7 +254,7 @@ def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
         tasks = [task for task in find_slot(view, reference) or () if task.node_id]
         if not tasks:
             raise NotFound(f"no such service: {reference}") from None
-    newest = max(tasks, key=lambda t: (is_to_run(t.desired_state), t.created_at.ToNanoseconds()))
+    newest = max(tasks, key=lambda t: (is_to_run(t.desired_state), slot_order(t)))
     return find_named(view.services, newest.service_id), newest
 
 

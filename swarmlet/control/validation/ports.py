@@ -31,16 +31,33 @@ def check_ports(
     for check in checks.service_endpoint:
         check(view, spec, moving)
     routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
+    if routed:
+        _check_own_ports(view, routed - _accepted_earlier(view.services.get(service_id)))
+    # The router comes and goes with the routes, whose own check keeps its ports free.
+    others = (
+        other for other in view.services if other.id != service_id and not other.spec.endpoint_spec.is_router
+    )
+    if conflict := port_conflict(spec, others):
+        raise InvalidArgument(conflict)
+
+
+def port_conflict(spec: pb.ServiceSpec, others: Iterable[pb.Service]) -> str:
+    """Says which of the spec's published ports one of the other services has; empty if all are free."""
+    routed = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_INGRESS)
     on_host = _ports(spec.endpoint_spec.ports, pb.PUBLISH_MODE_HOST)
     if not routed and not on_host:
-        return
-    _check_own_ports(view, routed - _accepted_earlier(view.services.get(service_id)))
-    for other in view.services:
-        # The router comes and goes with the routes, whose own check keeps its ports free.
-        if other.id == service_id or other.spec.endpoint_spec.is_router:
-            continue
-        for port in (*other.spec.endpoint_spec.ports, *_chosen_ports(other)):
-            _check_port(port, other, routed, on_host)
+        return ""
+    for holder in others:
+        for port in (*holder.spec.endpoint_spec.ports, *_chosen_ports(holder)):
+            key = (port.protocol, port.published_port)
+            is_on_host = port.publish_mode == pb.PUBLISH_MODE_HOST
+            if key in routed or (key in on_host and not is_on_host):
+                kind = "a host-published port" if is_on_host else "an ingress port"
+                return (
+                    f"port '{port.published_port}' is already in use "
+                    f"by service '{holder.spec.name}' ({holder.id}) as {kind}"
+                )
+    return ""
 
 
 def _accepted_earlier(service: pb.Service | None) -> set[_Port]:
@@ -56,20 +73,6 @@ def _chosen_ports(service: pb.Service) -> Iterator[pb.PortConfig]:
         (p.protocol, p.target_port) for p in service.spec.endpoint_spec.ports if not p.published_port
     }
     return (p for p in service.endpoint.ports if (p.protocol, p.target_port) in left_open)
-
-
-def _check_port(port: pb.PortConfig, holder: pb.Service, routed: set[_Port], on_host: set[_Port]) -> None:
-    """Raises InvalidArgument if the holder's port conflicts with a requested ingress or host port."""
-    key = (port.protocol, port.published_port)
-    if port.publish_mode == pb.PUBLISH_MODE_HOST:
-        taken, word = key in routed, "a host-published port"
-    else:
-        taken, word = key in routed or key in on_host, "an ingress port"
-    if taken:
-        raise InvalidArgument(
-            f"port '{port.published_port}' is already in use "
-            f"by service '{holder.spec.name}' ({holder.id}) as {word}"
-        )
 
 
 def _check_own_ports(view: Tables, routed: set[_Port]) -> None:

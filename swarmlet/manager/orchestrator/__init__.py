@@ -6,7 +6,8 @@ may spread. `budget` decides whether a running task may be stopped, `restart` wh
 `dependencies` whether a task waits for another service, and `cron` when a job runs. Nothing here talks to a
 node: this package creates tasks and sets their desired states, and the scheduler and the agents do the rest.
 
-`drain` decides when each task leaves a node that is drained or shuts down.
+`drain` decides when each task leaves a node that is drained or shuts down. `kept_tasks` updates the tasks
+that outlast a change of their service.
 
 The tasks of a Down node are replaced by `slot` without being stopped, once `stand_ins` allows it. When the
 node is back, `manager.returning_tasks` reinstates or abandons each task.

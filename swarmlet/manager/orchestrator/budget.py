@@ -24,7 +24,7 @@ from swarmlet.manager.orchestrator.tasks import is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.nodes.departure import REPORT_DELAY, takes_tasks
 from swarmlet.rules.services.budget import budget_group
-from swarmlet.rules.tasks.slot_tasks import age_order, ended_by_itself
+from swarmlet.rules.tasks.slot_tasks import ended_by_itself, slot_order
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 from swarmlet.store.transaction import Transaction
@@ -259,8 +259,8 @@ def _is_lost(view: Tables, task: pb.Task) -> bool:
 
 def _has_failed(tasks: Sequence[pb.Task]) -> bool:
     """Whether the slot's last task to end has ended by itself, and no other revision has followed it."""
-    ended = max((task for task in tasks if is_terminal(task.status.state)), key=age_order, default=None)
-    return ended is not None and ended_by_itself(ended) and ended.spec == max(tasks, key=age_order).spec
+    ended = max((task for task in tasks if is_terminal(task.status.state)), key=slot_order, default=None)
+    return ended is not None and ended_by_itself(ended) and ended.spec == max(tasks, key=slot_order).spec
 
 
 @edit

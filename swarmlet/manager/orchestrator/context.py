@@ -25,7 +25,6 @@ from swarmlet.manager.orchestrator.tasks import (
     awaits_turn,
     is_drained,
     is_over,
-    node_fit_for,
     node_fit_of,
     time_of,
 )
@@ -34,6 +33,7 @@ from swarmlet.placement.overlap import Act, why_no_overlap
 from swarmlet.rules.services.revision import Revision, is_held_back
 from swarmlet.rules.services.spec_changes import update_config_of
 from swarmlet.rules.services.updates import last_good_spec
+from swarmlet.rules.tasks.placement_rules import PlacementRules
 from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of
@@ -64,6 +64,7 @@ class PlanContext:
         self._has_reported = has_reported
         self._nodes: dict[str, pb.Node | None] = {}
         self.revision = Revision(service, view.nodes.get)
+        self.placement = PlacementRules(service, view.nodes.get)
         self.is_global = is_global(service.spec.mode)
         self.is_updating = service.update_status.state in UPDATING
         self.is_paused = service.update_status.state in PAUSED
@@ -78,8 +79,6 @@ class PlanContext:
         self.budget = Budget(view, service, now)
         self.takeovers_left = 0
         """How many more tasks may be stopped now because their successors are prepared."""
-        self._constraints = service.spec.task_template.placement.constraints
-        self._endpoint = service.spec.endpoint_spec
 
     def node(self, node_id: str) -> pb.Node | None:
         """Returns the node as this plan first saw it, so that edits see the state that led to them."""
@@ -92,20 +91,13 @@ class PlanContext:
 
         On a drained node, a task can stay until its turn comes.
         """
-        fit = self._final_fit(task)
+        fit = node_fit_of(task, self.service, self.node)
         return NodeFit.FITS if fit is NodeFit.LEAVING and self.is_drained(task) and awaits_turn(task) else fit
 
     def is_drained(self, task: pb.Task) -> bool:
         """Whether the task's node is drained or shuts down."""
         node = self.node(task.node_id)
         return node is not None and is_drained(node, task.endpoint.spec)
-
-    def _final_fit(self, task: pb.Task) -> NodeFit:
-        task_constraints = task.spec.placement.constraints
-        if task_constraints and (task_constraints == self._constraints or self.revision.is_outdated(task)):
-            return node_fit_of(task, self.node)
-        # Else the node meets what the service requires now; the task's own constraints no longer matter.
-        return node_fit_for(task.node_id, self._endpoint, self.node)
 
     def is_viable(self, task: pb.Task) -> bool:
         """Whether the task has not ended, and has neither lost its node nor has to leave it."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from swarmlet.api import pb
-from swarmlet.api.jobs import runs_of, schedule_of
+from swarmlet.api.jobs import is_run_finished, runs_of, schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_completed, is_desired_up, is_occupying, is_terminal
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
@@ -77,14 +77,19 @@ def _plan_job(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
         for key, tasks in run.tasks.items():
             _plan_slot(context, run, key, tasks, plan)
             yield
+    status = context.service.job_status
+    finished = {status.finished_iteration} if is_run_finished(status) else set()
     unfinished = set()
     for run in runs.values():
+        if run.iteration in finished and not run.at_work:
+            continue
         if (yield from _fill_slots(context, run, list(runs.values()), stopping, plan)):
             unfinished.add(run.iteration)
-    ended = set(context.service.job_status.earlier_iterations) - unfinished
     schedule = schedule_of(context.service.spec.mode)
+    # The run of a job without a schedule stays open, for nodes that join later.
+    ended = set(status.earlier_iterations if schedule is None else runs) - unfinished - finished
     if ended:
-        plan.edits.append(_forget_runs(context, ended))
+        plan.edits.append(_finish_runs(context, ended))
     elif schedule is not None:
         plan_schedule(context, schedule, is_running=bool(unfinished), plan=plan)
 
@@ -176,13 +181,15 @@ def _forget_slots(context: PlanContext, past: list[pb.Task], plan: ReconcilePlan
 
 
 @edit
-def _forget_runs(tx: Transaction, context: PlanContext, ended: set[int]) -> None:
-    """Removes finished runs from the job's list of concurrent earlier runs."""
+def _finish_runs(tx: Transaction, context: PlanContext, ended: set[int]) -> None:
+    """Records that these runs have ended, so that they get no more tasks."""
     service = unchanged_service(tx, context.service)
     if service is not None:
         left = [run for run in service.job_status.earlier_iterations if run not in ended]
         with tx.edit(service) as changed:
             changed.job_status.earlier_iterations[:] = left
+            if service.job_status.job_iteration.index in ended:
+                changed.job_status.finished_iteration = service.job_status.job_iteration.index
 
 
 def _plan_node(view: Tables, node_id: str, _context_of: ContextOf, plan: ReconcilePlan) -> None:

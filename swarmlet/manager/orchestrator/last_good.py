@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 from swarmlet.api import pb
 from swarmlet.control.resources.revisions import (
     network_names,
@@ -14,6 +16,7 @@ from swarmlet.rules.data.writers import rollback_refusal
 from swarmlet.rules.services.privileges import spec_refusal
 from swarmlet.rules.services.revision import is_held_back
 from swarmlet.rules.services.updates import is_verified, last_good_spec
+from swarmlet.rules.tasks.placement_rules import PlacementRules
 from swarmlet.store.tables import REFERENCES, Tables
 
 
@@ -24,7 +27,9 @@ def fallback_model(view: Tables, service: pb.Service) -> pb.Task | None:
     While an update is paused, it is the last good revision, if that can still run.
     """
     if is_held_back(service):
-        return service.gate.stable
+        stable = deepcopy(service.gate.stable)
+        PlacementRules(service, view.nodes.get).apply(stable)
+        return stable
     if service.update_status.state != pb.UPDATE_STATE_PAUSED or is_verified(service):
         return None
     spec, obstacle = prepare_earlier_spec(view, service, last_good_spec(service))

@@ -27,7 +27,7 @@ from swarmlet.manager.orchestrator.tasks import shut_down, was_assigned
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.nodes.rejections import Rejections, cause_of
-from swarmlet.rules.tasks.slot_tasks import age_order, ended_by_itself, is_attempt
+from swarmlet.rules.tasks.slot_tasks import age_order, ended_by_itself, is_attempt, slot_order
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -174,7 +174,7 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
     forgotten = [task for task in forgotten if task.id not in readable]
     kept = _history_kept(view, service, tasks)
     if 0 <= kept < len(history):
-        history.sort(key=age_order)
+        history.sort(key=slot_order)
         attempts = service.spec.task_template.restart_policy.max_attempts
         # Keep the attempts that the restart policy counts, even if drains have added many newer tasks.
         counted = [task.id for task in history if attempts and is_attempt(task)][-attempts - 1 :]
@@ -203,7 +203,7 @@ def _readable_history(view: Tables, removed: list[pb.Task], newer_count: int = 0
     Tasks that have run or failed come first: the newest one may only have waited for its restart delay.
     """
     tasks = [task for task in removed if was_assigned(task) and not task.one_off]
-    tasks.sort(key=lambda task: (has_run(task) or ended_by_itself(task), age_order(task)), reverse=True)
+    tasks.sort(key=lambda task: (has_run(task) or ended_by_itself(task), slot_order(task)), reverse=True)
     limit = _history_limit(view)
     return {task.id for task in (tasks if limit < 0 else tasks[: max(limit - newer_count, 0)])}
 

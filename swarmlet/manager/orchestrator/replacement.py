@@ -19,7 +19,7 @@ from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, time_of
 from swarmlet.manager.reconcile import ReconcilePlan
 from swarmlet.placement.overlap import Act
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, ended_by_itself
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, ended_by_itself, successors_of
 
 OVERLAP_MAX = timedelta(seconds=10)
 """The longest time that an old task runs beside its ready successor, if no other slot awaits its update."""
@@ -183,7 +183,7 @@ def handover_of(context: PlanContext, leaving: pb.Task, slot: SlotTasks) -> Hand
         return Handover.AT_ONCE
     if any(task is not leaving and context.is_viable(task) for task in slot.outdated):
         return Handover.AT_ONCE
-    if any(ended_by_itself(task) and age_order(task) > age_order(leaving) for task in slot.tasks):
+    if any(map(ended_by_itself, successors_of(leaving, slot.tasks))):
         return Handover.AT_ONCE
     is_drained = context.is_drained(leaving)
     if not context.stops_first(leaving, Act.MOVE if is_drained else Act.UPDATE):

@@ -54,6 +54,20 @@ def start_is_due(task: pb.Task, now: datetime) -> bool:
     return not task.HasField("start_after") or is_over(time_of(task.start_after), delay, now)
 
 
+def retry_at(ended: pb.Task, now: datetime) -> datetime | None:
+    """Returns when to retry a restart that its node has rejected, as for a failed pull; else None.
+
+    The start is still owed, so the next task gets no delay of its own. It is created only when it may start,
+    which keeps the attempts one delay apart.
+    """
+    if ended.status.state != pb.TASK_STATE_REJECTED or not ended.HasField("start_after"):
+        return None
+    if ended_at(ended) < time_of(ended.start_after):
+        return now
+    delay = delay_before(restarts_after(ended), ended.spec.restart_policy)
+    return now if is_over(ended_at(ended) + delay, delay, now) else ended_at(ended) + delay
+
+
 def is_finally_complete(task: pb.Task) -> bool:
     """Whether the task has completed, and its restart policy does not restart it after a success."""
     condition = task.spec.restart_policy.condition

@@ -128,6 +128,9 @@ def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: Reconcil
     if len(canaries) == len(slots) and not is_growing and not context.service.gate.HasField("held_at"):
         # Nothing is left to hold back. Scaling down does not end a hold, however.
         plan.edits.append(send_event(context, updates.Promoted()))
+    elif not is_held and canaries and all(slot.has_no_capacity for slot in canaries):
+        # No canary runs, so nothing shows that the revision works.
+        return
     elif context.awaits_first_batch:
         _plan_first_batch(context, canaries, plan)
     elif any(map(_is_in_progress, canaries)):

@@ -7,18 +7,20 @@ have run for the monitor time, the stable revision gets the secret too, and its 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import awaits_ports, is_unhealthy, ready_since
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
-from swarmlet.manager.orchestrator.restart import is_finally_complete, timedelta_from_ns
+from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.slot import numbered_model, replace
+from swarmlet.manager.orchestrator.slot_updates import fails_update, lacks_node_anyway
 from swarmlet.manager.orchestrator.tasks import is_over, time_of, unchanged_service
 from swarmlet.manager.orchestrator.update_events import send_event
 from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.services import updates
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, ended_by_itself
+from swarmlet.rules.tasks.slot_tasks import SlotTasks
 from swarmlet.store.transaction import Transaction
 
 
@@ -40,6 +42,8 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
             continue
         elif _has_old_secret(context, task := slot.outdated[0]):
             waiting.append(slot)
+        elif lacks_node_anyway(context, SlotTasks(slot.tasks, partial(_has_old_secret, context))):
+            continue
         elif task.status.state != pb.TASK_STATE_RUNNING or awaits_ports(task) or is_unhealthy(task):
             busy += 1
         elif not is_over(time_of(ready_since(task)) + pause, pause, context.now):
@@ -73,7 +77,7 @@ def _failure(context: PlanContext, slot: SlotTasks) -> pb.Task | None:
         for task in slot.tasks
         if time_of(task.created_at) >= began and not _has_old_secret(context, task)
     )
-    return next((task for task in new if ended_by_itself(task) and not is_finally_complete(task)), None)
+    return next((task for task in new if fails_update(context, task)), None)
 
 
 @edit

@@ -17,6 +17,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying, is_ready, is_ter
 from swarmlet.manager.orchestrator import gate
 from swarmlet.manager.orchestrator.context import PlanContext, sort_slot
 from swarmlet.manager.orchestrator.dependencies import HasReported, assume_reported
+from swarmlet.manager.orchestrator.kept_tasks import plan_kept_tasks
 from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
@@ -181,8 +182,7 @@ def _plan_replicated_on_node(view: Tables, node_id: str, context_of: ContextOf, 
             services_to_plan.update([service_id] if _is_at_gate(service) else [])
             continue
         if context.is_updating or slot.outdated or _is_at_gate(service) or context.budget.is_set:
-            # The update may have to replace the node's lost tasks, and may be waiting for its delay. A change
-            # of the node's labels can also make older tasks outdated, if a constraint was added after them.
+            # The update may have to replace the node's lost tasks, and may be waiting for its delay.
             services_to_plan.add(service_id)
         else:
             plan_slot(context, slot, plan)
@@ -262,10 +262,9 @@ def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan
         if mode_of(service) == "global":
             context = context_of(service)
             tasks = view.tasks.find("slot", (service.id, 0, node_id))
-            if _is_at_gate(service) or any(
-                is_desired_up(task) and context.revision.is_outdated(task) for task in tasks
-            ):
-                # A node that is no longer paused takes part in updates again, so plan the whole service.
+            is_outdated = any(is_desired_up(task) and context.revision.is_outdated(task) for task in tasks)
+            if context.is_updating or is_outdated or _is_at_gate(service):
+                # The node may have joined or left those that take part in the update.
                 plan.others.append(service.id)
             elif slot := _slot_of_node(context, node_id, tasks, plan):
                 plan_slot(context, slot, plan)
@@ -305,6 +304,8 @@ def _slot_of_node(
         # The node is back, and `manager.returning_tasks` is about to decide whether to reinstate its task.
         return None
     if availability_for(node, context.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
+        if tasks:
+            plan_kept_tasks(context, sort_slot(context, tasks), plan)
         # Running tasks stay on a paused node. Ended tasks are not restarted until the node is active again.
         plan.edits.extend(
             stop(task.id, context.now)

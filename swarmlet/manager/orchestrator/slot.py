@@ -17,6 +17,7 @@ from swarmlet.api.taskstate import is_desired_up, is_occupying
 from swarmlet.manager.orchestrator import budget, restart
 from swarmlet.manager.orchestrator.context import REPORT_POLL, PlanContext
 from swarmlet.manager.orchestrator.dependencies import note_wait
+from swarmlet.manager.orchestrator.kept_tasks import plan_kept_tasks
 from swarmlet.manager.orchestrator.last_good import fallback_model
 from swarmlet.manager.orchestrator.replacement import Handover, handover_of, keeps_old_task, pair_of
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, awaited_until, leftovers, why_held
@@ -34,7 +35,7 @@ from swarmlet.manager.reconcile import Edit, ReconcilePlan, edit
 from swarmlet.placement.overlap import exclude_each_other, guarded_share
 from swarmlet.rules.nodes.departure import HEARTBEAT_FAILURE
 from swarmlet.rules.services.revision import Revision, is_held_back, is_unseen
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order, may_follow
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, may_follow, successors_of
 from swarmlet.rules.tasks.stop_settings import grace_period_ns, stopped_until
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, data_of, slot_key
@@ -46,6 +47,7 @@ STOP_WAIT_MAX = timedelta(minutes=1)
 
 def plan_slot(context: PlanContext, slot: SlotTasks, plan: ReconcilePlan) -> None:
     """Plans one slot by itself: stops surplus tasks, and replaces or starts the task that remains."""
+    plan_kept_tasks(context, slot, plan)
     desired = [*slot.current, *slot.outdated]
     if not desired:
         return
@@ -172,7 +174,7 @@ def _has_overlapped(context: PlanContext, task: pb.Task, stopping: pb.Task, slot
         and context.stops_first(stopping)
     ):
         return False
-    later = (other for other in slot.tasks if age_order(other) > age_order(stopping))
+    later = successors_of(stopping, slot.tasks)
     has_later_task_run = any(other.HasField("running_since") for other in later)
     return has_later_task_run and not (
         exclude_each_other(task, stopping) or guarded_share(context.view, task)
@@ -202,6 +204,10 @@ def _follow(
         plan.requeue_at(time_of(ended.start_after))
         return
     is_followed = may_follow(ended, slot.tasks)
+    retry_at = None if lost_its_node or not is_followed else restart.retry_at(ended, context.now)
+    if retry_at is not None and retry_at > context.now:
+        plan.requeue_at(retry_at)
+        return
     handover = handover_of(context, ended, slot) if is_followed else Handover.AT_ONCE
     if handover is not Handover.WHEN_READY and not context.budget.allows(ended):
         return
@@ -220,7 +226,7 @@ def _follow(
         replace(
             context,
             ended,
-            start_after=start_after if start_after > context.now else None,
+            start_after=retry_at or (start_after if start_after > context.now else None),
             restarts=restarts,
             keep_revision=is_spared,
             stop_old=handover is Handover.AT_ONCE,

@@ -9,7 +9,6 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import (
     ended_at,
     has_been_ready,
-    is_desired,
     is_periodic_run,
     is_ready,
     is_terminal,
@@ -17,6 +16,7 @@ from swarmlet.api.taskstate import (
 )
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.restart import is_finally_complete
+from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks
 from swarmlet.manager.orchestrator.tasks import (
     CLOCK_SLACK,
     NodeFit,
@@ -54,7 +54,7 @@ class SlotUpdate:
     replaced: pb.Task | None = None
     """The old task, if it still runs although the new one does too."""
     has_no_capacity: bool = False
-    """Whether no node has room for the slot's task, and none had room before the update either."""
+    """Whether the slot's task has no node, for another cause than the update: see `lacks_node_anyway`."""
     is_tried_again: bool = False
     """Whether new tasks ran or ended in the slot before the update was resumed, but none has since."""
 
@@ -74,14 +74,18 @@ def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
     ]
     reached_in_update += (no_node_until(context, task) for task in recent if _has_no_node(context, task))
     reached = reached_in_update or reached_earlier
-    failed = next(
-        (task for task in recent if is_of_update(context, task) and _has_failed(context, task)), None
+    is_displaced = lacks_node_anyway(context, slot)
+    failures = (
+        task
+        for task in recent
+        if is_of_update(context, task)
+        and (fails_update(context, task) or (not is_displaced and _has_no_node(context, task)))
     )
+    failed = next(failures, None)
     if slot.current:
         new = slot.current[0]
-        if waits_for_node(new) and slot.is_replaced and _had_no_node(context, slot):
-            # The slot had no node before the update either, so it does not block the update.
-            return SlotUpdate(slot, Progress.DONE, new, has_no_capacity=True)
+        if is_displaced:
+            return SlotUpdate(slot, Progress.DONE, new, failed=failed, has_no_capacity=True)
         is_tried_again = slot.is_replaced and bool(reached_earlier) and not reached_in_update
         progress = Progress.DONE if reached else slot.progress(context.is_viable)
         if is_tried_again and any(map(context.is_up, slot.outdated)):
@@ -100,24 +104,29 @@ def classify_slot(context: PlanContext, slot: SlotTasks) -> SlotUpdate:
         # The slot ran out of restarts before the update was resumed. A retry here costs no good replica.
         return SlotUpdate(slot, Progress.IDLE, slot.newest)
     return SlotUpdate(
-        slot, slot.progress(context.is_viable), slot.outdated[0] if slot.outdated else slot.newest
+        slot, slot.progress(context.is_viable), slot.outdated[0] if slot.outdated else slot.last
     )
 
 
-def _had_no_node(context: PlanContext, slot: SlotTasks) -> bool:
-    """Whether the slot was without a node when the update reached it, and has found none since.
+def lacks_node_anyway(context: PlanContext, slot: SlotTasks) -> bool:
+    """Whether the slot's new task waits for a node, and the update is not the cause.
 
-    A slot also counts if its old task was lost with its node before a new one was tried: that node may have
-    been dead already, or may only just have returned.
+    That is so if the slot had no node when the update reached it, or if its node was lost or drained. Such a
+    slot neither fails the update nor blocks it.
     """
-    earlier = slot.tasks[: len(slot.tasks) - len(slot.recent)]
-    old, was_tried = earlier[-1], map(reached_running_at, slot.recent)
-    if old.HasField("node_lost_at") and not is_desired(old) and not any(was_tried):
-        return True
-    if any(map(was_assigned, slot.recent)):
+    if not slot.current or not waits_for_node(slot.current[0]):
         return False
-    placed = [task for task in earlier if was_assigned(task) and context.node_fit(task) is not NodeFit.LOST]
-    return not any(task is old or is_desired(task) for task in placed)
+    if any(was_assigned(old) and context.is_viable(old) for old in slot.outdated):
+        return False
+    if placed := list(filter(was_assigned, slot.recent)):
+        # The revision had a node, and did not lose it by a failure of its own.
+        return placed[-1].status.state != pb.TASK_STATE_REJECTED and not ended_by_itself(placed[-1])
+    if not slot.is_replaced:
+        return False
+    old = slot.tasks[-len(slot.recent) - 1]
+    # The marks outlast the return of the node, which the scheduler may not have seen yet.
+    has_left = old.HasField("node_lost_at") or old.HasField("drain")
+    return has_left or not was_assigned(old) or context.node_fit(old) is NodeFit.LOST
 
 
 def is_of_update(context: PlanContext, task: pb.Task) -> bool:
@@ -139,9 +148,9 @@ def _was_tried(context: PlanContext, ended: pb.Task) -> bool:
     return ended_at(ended) >= began or began > context.now + CLOCK_SLACK
 
 
-def _has_failed(context: PlanContext, task: pb.Task) -> bool:
-    """Whether a task of the update counts as one of its failures."""
-    if _has_no_node(context, task) or is_overdue(task, context.service):
+def fails_update(context: PlanContext, task: pb.Task) -> bool:
+    """Whether a task that the update has given to a node counts as one of the update's failures."""
+    if is_overdue(task, context.service):
         return True
     if task.evicted and not is_terminal(task.status.state):
         # An evicted task fails only after it has drained and stopped. The update must not continue meanwhile.
@@ -179,4 +188,7 @@ def waits_for_node(task: pb.Task) -> bool:
 
 def no_node_until(context: PlanContext, task: pb.Task) -> datetime:
     """Returns the deadline after which a task without a node counts as a failure of the update."""
-    return max(time_of(task.created_at), time_of(context.service.update_status.started_at)) + NO_NODE_MAX
+    since = max(time_of(task.created_at), time_of(context.service.update_status.started_at))
+    # The scheduler does not look for a node while the task waits for one that may return.
+    held = (time_of(absent.node_lost_at) + STAND_IN_DELAY for absent in absent_tasks(context.view, task))
+    return max([since, *held]) + NO_NODE_MAX

@@ -23,6 +23,7 @@ from swarmlet.rules.nodes.availability import availability_for
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import is_shutting_down
 from swarmlet.rules.services.readiness import expected_ports
+from swarmlet.rules.tasks.placement_rules import PlacementRules
 from swarmlet.rules.tasks.stop_settings import stopped_until, take_stop_settings
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
@@ -60,11 +61,10 @@ def awaits_turn(task: pb.Task) -> bool:
     return serves and not (task.one_off or task.HasField("job_iteration") or task.drain.HasField("turn_at"))
 
 
-def node_fit_of(task: pb.Task, node_of: NodeLookup) -> NodeFit:
+def node_fit_of(task: pb.Task, service: pb.Service | None, node_of: NodeLookup) -> NodeFit:
     """Returns whether the task can stay on its node, by the node's state and the task's constraints."""
-    node = node_of(task.node_id)
     fit = node_fit_for(task.node_id, task.endpoint.spec, node_of)
-    return NodeFit.LEAVING if fit is NodeFit.FITS and node is not None and _is_misplaced(task, node) else fit
+    return NodeFit.LEAVING if fit is NodeFit.FITS and _is_misplaced(task, service, node_of) else fit
 
 
 def node_fit_for(node_id: str, endpoint: pb.EndpointSpec, node_of: NodeLookup) -> NodeFit:
@@ -80,14 +80,19 @@ def node_fit_for(node_id: str, endpoint: pb.EndpointSpec, node_of: NodeLookup) -
     return NodeFit.LEAVING if is_drained(node, endpoint) else NodeFit.FITS
 
 
-def _is_misplaced(task: pb.Task, node: pb.Node) -> bool:
-    """Whether the node no longer meets the task's constraints.
+def _is_misplaced(task: pb.Task, service: pb.Service | None, node_of: NodeLookup) -> bool:
+    """Whether the task's node no longer meets the task's constraints.
 
     Tasks on a paused node are left alone, whatever its labels say now.
     """
     constraints = task.spec.placement.constraints
-    is_active = availability_for(node, task.endpoint.spec) == pb.NODE_AVAILABILITY_ACTIVE
-    return bool(constraints) and is_active and not node_matches(constraints, node)
+    node = node_of(task.node_id) if constraints else None
+    if node is None or node_matches(constraints, node):
+        return False
+    if availability_for(node, task.endpoint.spec) != pb.NODE_AVAILABILITY_ACTIVE:
+        return False
+    # The service's placement may have changed before the orchestrator could store that in the task.
+    return service is None or not node_matches(PlacementRules(service, node_of).of(task).constraints, node)
 
 
 def was_assigned(task: pb.Task) -> bool:
@@ -145,6 +150,7 @@ def new_task(
     else:
         task = pb.Task(spec=like.spec, spec_version=like.spec_version)
         task.endpoint.spec.CopyFrom(like.endpoint.spec)
+        PlacementRules(service, tx.view.nodes.get).apply(task)
     task.id, task.name = tx.new_id(), f"{spec.name}.{slot or node_id}"
     task.service_id, task.service_name = service.id, spec.name
     task.service_labels.MergeFrom(spec.labels)
@@ -222,9 +228,9 @@ def shut_down(tx: Transaction, task: pb.Task, desired: pb.TaskState.ValueType, n
             )
             changed.status.timestamp.FromDatetime(now)
         elif not is_terminal(task.status.state):
-            take_stop_settings(changed, tx.get(pb.Service, task.service_id))
-            node = tx.get(pb.Node, task.node_id)
-            if node is not None and _is_misplaced(task, node):
+            service = tx.get(pb.Service, task.service_id)
+            take_stop_settings(changed, service)
+            if _is_misplaced(task, service, lambda node_id: tx.get(pb.Node, node_id)):
                 changed.status.err = MISPLACED
                 set_cause(
                     changed.status, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_MISPLACED), tx.view.feature_level

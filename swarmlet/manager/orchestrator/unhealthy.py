@@ -74,7 +74,7 @@ def _plan_service(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
             unhealthy.append(task)
         elif is_ready(task):
             ready.append(task)
-        else:
+        elif not _waits_for_running_task(context, task):
             changing.append(task)
     unhealthy.sort(key=lambda task: (task.updated_at.ToNanoseconds(), task.id))
 
@@ -95,6 +95,12 @@ def _has_no_node(context: PlanContext, task: pb.Task) -> bool:
     if task.status.state < pb.TASK_STATE_ASSIGNED:
         return bool(task.status.err)
     return context.node_fit(task) is NodeFit.LOST
+
+
+def _waits_for_running_task(context: PlanContext, task: pb.Task) -> bool:
+    """Whether the task starts only after one that still runs, which a budget may keep until an eviction."""
+    old = context.view.tasks.get(task.takes_place_of)
+    return old is not None and is_running(old)
 
 
 def _is_steady(context: PlanContext, task: pb.Task) -> bool:

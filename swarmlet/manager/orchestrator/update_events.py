@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from swarmlet.api import pb
 from swarmlet.api.updatestate import is_rolling_back
+from swarmlet.control.validation.ports import port_conflict
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.last_good import prepare_earlier_spec
 from swarmlet.manager.orchestrator.tasks import unchanged_service
@@ -49,7 +50,11 @@ def fail_update(tx: Transaction, context: PlanContext, failure: updates.TaskFail
 def _plan_rollback(view: Tables, service: pb.Service, failure: updates.TaskFailed) -> updates.Rollback:
     """Returns the rollback to the last good revision, with the obstacle that prevents it, if any."""
     spec, obstacle = prepare_earlier_spec(view, service, updates.rollback_spec(service, failure))
-    obstacle = _KEEPS_CANARIES if service.gate.keeps_canaries else obstacle or route_conflict(view, spec)
+    if service.gate.keeps_canaries:
+        return updates.Rollback(spec, _KEEPS_CANARIES)
+    obstacle = obstacle or route_conflict(view, spec)
+    if not obstacle and spec.endpoint_spec.ports != service.spec.endpoint_spec.ports:
+        obstacle = port_conflict(spec, (other for other in view.services if other.id != service.id))
     if obstacle:
         return updates.Rollback(spec, obstacle)
     opened = opened_paths(view, pb.PreviewLossesRequest(specs=[spec]))

@@ -33,7 +33,9 @@ class OutageTrial(Trial):
         for task in self.view.tasks:
             service = self.view.services.get(task.service_id)
             if service is not None and not task.one_off and not task.HasField("job_iteration"):
-                is_leaving = is_desired(task) and node_fit_of(task, self.view.nodes.get) is not NodeFit.FITS
+                is_leaving = (
+                    is_desired(task) and node_fit_of(task, service, self.view.nodes.get) is not NodeFit.FITS
+                )
                 if is_leaving:
                     self._move(service, task)
                 if task.node_id in self._nodes and (is_leaving or self._has_left(task)):

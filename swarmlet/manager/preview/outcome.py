@@ -241,7 +241,8 @@ class LossTrial(Trial):
             yield
 
     def _has_to_leave(self, task: pb.Task, misfits: set[str]) -> bool:
-        return node_fit_of(task, self.view.nodes.get) is not NodeFit.FITS or task.id in misfits
+        service = self.view.services.get(task.service_id)
+        return node_fit_of(task, service, self.view.nodes.get) is not NodeFit.FITS or task.id in misfits
 
     def _start_later(self, outcome: Outcome) -> Iterator[None]:
         """Gives a stopped or removed service the tasks with which it would start again."""

@@ -67,7 +67,9 @@ class DrainBudgets:
             task
             for node_id in nodes
             for task in view.tasks.find("node", node_id)
-            if is_running(task) and not task.one_off and node_fit_of(task, nodes.get) is not NodeFit.FITS
+            if is_running(task)
+            and not task.one_off
+            and node_fit_of(task, view.services.get(task.service_id), nodes.get) is not NodeFit.FITS
         ]
         services = filter(None, map(view.services.get, dict.fromkeys(task.service_id for task in leaving)))
         self._drains = []

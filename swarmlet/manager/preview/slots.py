@@ -17,7 +17,7 @@ from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import Storage, is_shared, name_for, written_paths
 from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path
 from swarmlet.rules.nodes.constraints import node_matches
-from swarmlet.rules.tasks.slot_tasks import age_order, slot_of
+from swarmlet.rules.tasks.slot_tasks import slot_of, slot_order
 from swarmlet.rules.tasks.task_changes import Slot
 from swarmlet.store.tables import Tables
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
@@ -113,7 +113,7 @@ def _path_filled_at(view: Tables, path: str, node_id: str) -> int | None:
 
 def _recency(task: pb.Task) -> tuple[bool, object]:
     """Returns a sort key that ranks running tasks highest, and then newer ones."""
-    return is_running(task), age_order(task)
+    return is_running(task), slot_order(task)
 
 
 def _named(view: Tables, service: pb.Service, task: pb.Task) -> Iterator[Data]:

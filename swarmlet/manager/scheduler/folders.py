@@ -12,7 +12,7 @@ from swarmlet.rules.data.project_files import folder_names, saved_files, writabl
 from swarmlet.rules.data.volumes import local_mounts
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import takes_tasks
-from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import has_replicas, written_copies
 
@@ -96,4 +96,4 @@ def _inherits_task_files(task: pb.Task, old: pb.Task) -> bool:
 def _last_of_slot(view: Tables, task: pb.Task) -> pb.Task:
     """Returns the newest task of the same slot that has run; an empty task if there is none."""
     ran = (other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since"))
-    return max(ran, key=age_order, default=pb.Task())
+    return max(ran, key=slot_order, default=pb.Task())

@@ -13,7 +13,7 @@ from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import storages
 from swarmlet.rules.data.volumes import has_mounts, local_mounts, written_names, written_volumes
 from swarmlet.rules.nodes.departure import takes_tasks
-from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import age_order, slot_order
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import holders_of, ignores_claims, is_superseded, placement_of
 
@@ -69,7 +69,7 @@ def previous_node(view: Tables, task: pb.Task) -> str:
         other for other in view.tasks.find("slot", slot_key(task)) if other.id != task.id and other.node_id
     ]
     # A task that never ran has left nothing in the volumes.
-    last = max(before, key=lambda other: (other.HasField("running_since"), age_order(other)), default=None)
+    last = max(before, key=lambda other: (other.HasField("running_since"), slot_order(other)), default=None)
     return last.node_id if last is not None else _prepared_on(view, task)
 
 
@@ -89,7 +89,7 @@ def _written_on(view: Tables, task: pb.Task) -> str:
     with_same_data = (
         other for other in have_run if any(storage.place in places for storage in storages(other.spec))
     )
-    if (last := max(with_same_data, key=age_order, default=None)) is not None:
+    if (last := max(with_same_data, key=slot_order, default=None)) is not None:
         return last.node_id
     service = view.services.get(task.service_id)
     is_alone = service is not None and service.spec.mode.replicated.replicas == task.slot == 1

@@ -22,7 +22,7 @@ from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import claimable_names, is_shared
 from swarmlet.rules.data.volumes import VolumeKey, is_moving, is_path, local_mounts
-from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.paths import locate_path
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
@@ -337,7 +337,7 @@ def _adopt_unnamed(tx: Transaction, task_id: str) -> None:
     node = tx.get(pb.Node, task.node_id)
 
     def rank(candidate: pb.Task) -> tuple[bool, object]:
-        return candidate.HasField("running_since"), age_order(candidate)
+        return candidate.HasField("running_since"), slot_order(candidate)
 
     later = [other for other in view.tasks.find("slot", slot_key(task)) if rank(other) > rank(task)]
     replaced = {v.target for other in later for v in other.status.container_status.unnamed_volumes}

@@ -64,10 +64,10 @@ class Revision:
                 ):
                     copy.ClearField("log_driver")
                     copy.ClearField("has_default_log_driver")
-            differs = mine != desired
+            differs = mine.placement != desired.placement
             for copy in (mine, desired):
                 copy.ClearField("placement")
-            verdict = self._verdicts[key] = (differs, mine == desired)
+            verdict = self._verdicts[key] = (differs or mine != desired, mine == desired)
         return verdict
 
 

@@ -77,6 +77,11 @@ class SlotTasks:
     def newest(self) -> pb.Task:
         return self.tasks[-1]
 
+    @cached_property
+    def last(self) -> pb.Task:
+        """The slot's current task: see `last_task`. After a failed release, that may not be the newest."""
+        return last_task(self.tasks)
+
     @property
     def number(self) -> int:
         """The slot's replica number; 0 for a global service."""
@@ -94,6 +99,7 @@ class SlotTasks:
         That is a job's completed task, else the most advanced desired task, else the last task.
         """
         kept = [task for task in self.tasks if task.desired_state != pb.TASK_STATE_REMOVE] or self.tasks
+        kept = sorted(kept, key=slot_order)
         begun = [task for task in kept if task.status.state >= pb.TASK_STATE_RUNNING]
         completed, desired = list(filter(has_completed, kept)), list(filter(is_desired, kept))
         if (
@@ -139,10 +145,8 @@ class SlotTasks:
     @cached_property
     def next_run(self) -> datetime | None:
         """When the next task starts, if the last succeeded and a long restart delay repeats it; else None."""
-        last = next(
-            (task for task in reversed(self.tasks) if is_running(task) or task.status.state in _OWN_ENDS),
-            None,
-        )
+        runs = (task for task in self.tasks if is_running(task) or task.status.state in _OWN_ENDS)
+        last = max(runs, key=slot_order, default=None)
         if last is None or not is_periodic_run(last) or has_completed(last):
             return None
         return ended_at(last) + timedelta(microseconds=last.spec.restart_policy.delay_ns / 1000)
@@ -185,7 +189,7 @@ class SlotTasks:
             is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_viable)))
             return Progress.CHANGING if is_changing else Progress.DONE
         if not self.outdated:
-            return Progress.DONE if self.recent else Progress.IDLE
+            return Progress.DONE if self.recent or not self._is_outdated(self.last) else Progress.IDLE
         old = self.outdated[0]
         serves = is_running(old) and not awaits_ports(old) and is_viable(old)
         return Progress.OUTDATED if serves else Progress.IDLE
@@ -214,6 +218,29 @@ def age_order(task: pb.Task) -> tuple[int, int, int, int, int, str]:
     created = task.created_at
     counted = (task.spec_version.index, task.job_iteration.index, task.sequence)
     return (*counted, created.seconds, created.nanos, task.id)
+
+
+def slot_order(task: pb.Task) -> tuple[int, tuple[int, int, int, int, int, str]]:
+    """Returns a sort key that orders the tasks of one slot as they have succeeded each other.
+
+    Unlike in `age_order`, a task comes after the successors that failed to replace it, because the
+    orchestrator then renumbers it (`manager.orchestrator.kept_tasks`).
+    """
+    return task.sequence, age_order(task)
+
+
+def last_task(slot: Sequence[pb.Task]) -> pb.Task:
+    """Returns a slot's current task: the one that has the slot, is taking it over, or had it last."""
+    if len(slot) == 1:
+        return slot[0]
+    # A stand-in is being removed if the task that it replaced has returned.
+    return max(slot, key=lambda task: (task.desired_state != pb.TASK_STATE_REMOVE, slot_order(task)))
+
+
+def successors_of(task: pb.Task, slot: Iterable[pb.Task]) -> list[pb.Task]:
+    """Returns the tasks that follow `task` in its slot, in order."""
+    position = slot_order(task)
+    return sorted((other for other in slot if slot_order(other) > position), key=slot_order)
 
 
 def is_awaited(task: pb.Task) -> bool:
@@ -270,13 +297,10 @@ def reached_running_at(task: pb.Task) -> datetime | None:
 
 def is_given_up(slot: Sequence[pb.Task]) -> bool:
     """Whether the slot of these tasks is empty because the restart policy allows no further task."""
-    if any(map(is_desired_up, slot)):
+    if not slot or any(map(is_desired_up, slot)):
         return False
-    # Skip a stand-in that is being removed because the task that it replaced has returned.
-    last = max(
-        (task for task in slot if task.desired_state != pb.TASK_STATE_REMOVE), key=age_order, default=None
-    )
-    return last is not None and last.desired_state == pb.TASK_STATE_SHUTDOWN and not may_follow(last, slot)
+    last = last_task(slot)
+    return last.desired_state == pb.TASK_STATE_SHUTDOWN and not may_follow(last, slot)
 
 
 def may_follow(ended: pb.Task, slot: Sequence[pb.Task]) -> bool:

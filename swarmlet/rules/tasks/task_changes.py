@@ -120,7 +120,7 @@ def _availability(spec: pb.ServiceSpec, node: pb.Node) -> pb.NodeAvailability.Va
 def _taken_slots(tasks: Iterable[pb.Task], revision: Revision) -> dict[Slot, pb.Task]:
     """Maps each occupied slot to its task: one that fits the new spec, or the last of an ended slot."""
     taken = (slot for slot in group_slots(tasks, revision.is_outdated) if slot.is_taken)
-    return {slot_of(slot.newest): (slot.current or slot.outdated or slot.tasks)[-1] for slot in taken}
+    return {slot_of(slot.newest): (slot.current or slot.outdated or [slot.last])[-1] for slot in taken}
 
 
 def _by_expendability(taken: Mapping[Slot, pb.Task]) -> list[Slot]:

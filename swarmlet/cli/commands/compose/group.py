@@ -32,7 +32,7 @@ from swarmlet.client import pb
 from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import filters_of, stack_filter, warn
-from swarmlet.rules.tasks.slot_tasks import age_order
+from swarmlet.rules.tasks.slot_tasks import slot_order
 
 _PATHS: dict[str, Any] = {"multiple": True, "metavar": "strings", "shell_complete": for_flag(files)}
 _SERVICES: dict[str, Any] = {"usage": "[OPTIONS] [SERVICE...]", "completes": project.complete}
@@ -276,8 +276,8 @@ def ps(
     ]
     if not everything:
         # A slot's last task is shown even if it has ended: that is the service's state.
-        by_age = sorted(tasks, key=age_order)
-        last = {(task.service_id, task.slot or task.node_id): task.id for task in by_age}.values()
+        in_order = sorted(tasks, key=slot_order)
+        last = {(task.service_id, task.slot or task.node_id): task.id for task in in_order}.values()
         shown = {*last, *(task.id for task in tasks if task.desired_state <= pb.TASK_STATE_RUNNING)}
         tasks = [task for task in tasks if task.id in shown]
     if given.pop("only_services"):

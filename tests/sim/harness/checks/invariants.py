@@ -249,7 +249,7 @@ class InvariantChecker:
     def check_task_stays_what_it_is(self, old: pb.Task, new: pb.Task) -> None:
         if old.node_id and new.node_id != old.node_id:
             self.violation(f"{_name(new)} went from node {old.node_id} to {new.node_id}")
-        if (old.spec, old.slot, old.service_id) != (new.spec, new.slot, new.service_id):
+        if _identity(old) != _identity(new):
             self.violation(f"{_name(new)}: what the task is was changed")
 
     def check_no_dead_task_returns(self, old: pb.Task, new: pb.Task) -> None:
@@ -416,6 +416,14 @@ def _describe_change(change: ObjectChange) -> str:
             image = value.spec.task_template.container_spec.image
             return f"{what} service {value.spec.name} {replicas} {image} {state}"
     return f"{what} {type(value).__name__}"
+
+
+def _identity(task: pb.Task) -> object:
+    """Returns what never changes in a task. Its placement follows that of its service."""
+    spec = pb.TaskSpec()
+    spec.CopyFrom(task.spec)
+    spec.ClearField("placement")
+    return spec, task.slot, task.service_id
 
 
 def _name(task: pb.Task) -> str:

@@ -282,6 +282,9 @@ class TaskChecker:
         if (before.spec, before.status.state) != (node.spec, node.status.state):
             self._node_changed_at[node.id] = self._now()
         for task in self._on_node[node.id].values():
+            if not task.slot and node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
+                # A paused node takes no part in the update of a global service.
+                self._replacements[task.service_id].pop(task.id, None)
             if node.status.state == pb.NODE_STATE_DOWN:
                 self._lost_at.setdefault(task.id, self._now())
             elif facts.is_wanted(task):

@@ -245,4 +245,4 @@ async def on_workers(name: str, directory: Path, **case: Any) -> AsyncIterator[M
             yield operator
         finally:
             sys.stdout.write("\n".join(operator.story))
-        assert operator.world.invariants.violations == []
+        assert operator.world.invariants.violations == [], operator.world.invariants.violations

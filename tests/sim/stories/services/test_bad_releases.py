@@ -11,10 +11,17 @@ from swarmlet.api import pb
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.runs.search import play, schedule_of
 from tests.sim.harness.story import story
-from tests.sim.stories.services.updates import CREATE, UPDATE, state_of
-
-WAITING_UPDATE = "service update --no-resolve-image"
-ROLLBACK = "--update-failure-action rollback"
+from tests.sim.stories.services.updates import (
+    CREATE,
+    ROLLBACK,
+    UPDATE,
+    WAITING_CREATE,
+    WAITING_UPDATE,
+    containers,
+    engine_of,
+    run_all,
+    state_of,
+)
 
 
 async def create(operator, flags=""):
@@ -244,3 +251,17 @@ async def test_a_second_rollback_that_brings_the_bad_release_back_costs_one_repl
 
     await asyncio.sleep(20)
     assert len(good_tasks(operator)) == 2
+
+
+@story(on_workers)
+async def test_a_service_can_start_tasks_after_a_failed_release_has_given_its_port_away(operator):
+    await run_all(operator, f"{WAITING_CREATE} --replicas 2 -p 80:80 {ROLLBACK} ok:1")
+    await run_all(operator, f"{UPDATE} --publish-rm 80 --image early:2 web")
+    await operator.run("service create -d --no-resolve-image --name proxy -p 80:80 ok:1")
+    await asyncio.sleep(60)
+
+    for task in containers(operator):
+        engine_of(operator, task).end_task(task.id)
+    await asyncio.sleep(60)
+
+    assert len(containers(operator, "ok:1")) >= 1

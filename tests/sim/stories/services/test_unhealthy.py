@@ -11,6 +11,7 @@ from swarmlet.api.taskstate import is_ready
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from tests.sim.harness.story import story
 from tests.sim.stories.services.stopping import CREATE, UPDATE, succeeds, swarm
+from tests.sim.stories.services.updates import start_as
 from tests.simulated import Behaviour
 
 ERROR = "task: unhealthy: no database"
@@ -27,11 +28,6 @@ async def replicas(name, directory, *, flags="--replicas 3 --publish 8080:80", *
 def set_health(operator, tasks, error):
     for task in tasks:
         operator.world.hosts[task.node_id].engine.set_health(task.id, error)
-
-
-def start_as(operator, behaviour):
-    for host in operator.world.hosts.values():
-        host.engine.behaviour = lambda _: behaviour
 
 
 def alive(operator, tasks):

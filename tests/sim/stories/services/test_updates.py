@@ -11,7 +11,17 @@ from swarmlet.api import pb
 from tests.sim.harness.operators.member_operator import HARMLESS_CHANGES, on_workers
 from tests.sim.harness.runs.search import play, schedule_of
 from tests.sim.harness.story import story
-from tests.sim.stories.services.updates import CREATE, UPDATE, state_of
+from tests.sim.stories.services.updates import (
+    CREATE,
+    ROLLBACK,
+    UPDATE,
+    WAITING_CREATE,
+    WAITING_UPDATE,
+    containers,
+    engine_of,
+    run_all,
+    state_of,
+)
 from tests.simulated import Behaviour
 
 
@@ -191,3 +201,91 @@ async def test_every_display_names_the_old_task_that_does_not_end_and_its_node(o
     (problem,) = operator.problems()
     assert cause in problem.reason
     assert cause in operator.view_model().snapshot().partition('"rollout"')[2].partition('"problems"')[0]
+
+
+@story(
+    on_workers,
+    {"flags": "--replicas-max-per-node 1"},
+    {"flags": "--hostname web{{.Task.Slot}}"},
+    {"flags": "--mount type=bind,src=/srv/x,dst=/data"},
+    {"flags": ""},
+)
+async def test_a_lost_node_does_not_roll_a_good_release_back(operator):
+    await run_all(
+        operator, f"{WAITING_CREATE} --replicas 3 {operator.case['flags']} --update-delay 60s {ROLLBACK} ok:1"
+    )
+    await run_all(operator, f"{UPDATE} --image ok:2 web")
+    await asyncio.sleep(20)
+    (updated,) = containers(operator, "ok:2")
+
+    operator.world.crash(updated.node_id, power=True)
+    await asyncio.sleep(60)
+    operator.world.start(updated.node_id)
+    await asyncio.sleep(200)
+
+    assert len(containers(operator, "ok:2")) == 3
+
+
+@story(on_workers, {"image": "ok:1"}, {"image": "ok:2"})
+async def test_a_drain_that_leaves_a_replica_without_a_node_does_not_roll_a_good_release_back(operator):
+    await run_all(
+        operator,
+        f"{WAITING_CREATE} --replicas 3 --replicas-max-per-node 1 --update-delay 40s {ROLLBACK} ok:1",
+        f"{UPDATE} --image ok:2 web",
+    )
+    await asyncio.sleep(10)
+    node = containers(operator, operator.case["image"])[0].node_id
+
+    await run_all(operator, f"node update --availability drain {node}")
+    await asyncio.sleep(40)
+    await run_all(operator, f"node update --availability active {node}")
+
+    await operator.until_at_rest()
+    assert operator.images() == {"ok:2": 3}
+
+
+@story(on_workers, {"availability": "drain"}, {"availability": "active"})
+async def test_a_pending_replica_does_not_keep_a_new_secret_from_the_others(operator):
+    await run_all(
+        operator,
+        "secret create password FILE",
+        f"{WAITING_CREATE} --replicas 3 --replicas-max-per-node 1 --secret password --update-canary 1 ok:1",
+        f"{WAITING_UPDATE} --image ok:2 web",
+    )
+    node = containers(operator, "ok:1")[0].node_id
+    await run_all(operator, f"node update --availability {operator.case['availability']} {node}")
+    await asyncio.sleep(20)
+
+    await run_all(operator, "secret update -d password FILE")
+    await asyncio.sleep(300)
+
+    assert len({task.spec.container_spec.secrets[0].secret_id for task in containers(operator)}) == 1
+
+
+@story(on_workers, {"change": "--image ok:2"}, {"change": "--label-add a=b"})
+async def test_replicas_that_hang_during_an_update_with_a_budget_are_replaced(operator):
+    await run_all(operator, f"{WAITING_CREATE} --replicas 3 --max-unavailable 1 ok:1")
+    await asyncio.sleep(20)
+    await run_all(operator, f"{UPDATE} {operator.case['change']} web")
+    await asyncio.sleep(1)
+    hung = containers(operator)
+
+    for task in hung:
+        engine_of(operator, task).set_health(task.id, "no answer")
+    await asyncio.sleep(500)
+
+    assert {task.id for task in containers(operator)} - {task.id for task in hung}
+
+
+@story(on_workers)
+async def test_a_global_update_continues_when_its_stuck_node_is_paused(operator):
+    await run_all(operator, f"{CREATE} --mode global ok:1")
+    await asyncio.sleep(10)
+    operator.world.hosts["w1"].engine.behaviour = lambda _: Behaviour(start_seconds=3600)
+    await run_all(operator, f"{UPDATE} --image ok:2 web")
+    await asyncio.sleep(60)
+
+    await run_all(operator, "node update --availability pause w1")
+    await asyncio.sleep(200)
+
+    assert len(containers(operator, "ok:1")) == 0

@@ -424,6 +424,8 @@ def test_a_run_that_is_due_begins_only_if_the_one_before_has_ended(fields, newes
     )
     store = store_of(job, [(1, fields)])
 
+    # The first pass records the end of the run.
+    effects_of(JOBS, store, "job")
     effects_of(JOBS, store, "job")
 
     assert status_of(store).job_iteration.index == newest

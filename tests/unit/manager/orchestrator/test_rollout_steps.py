@@ -284,12 +284,14 @@ LOST = {"node_lost_at": {"seconds": 1}}
         "down": ([old(node="down")], False),
         "lost": ([gone(**LOST)], False),
         "lost, and back": ([old(**LOST)], True),
-        "lost after the new task ran": ([gone(**LOST), new(1, SHUTDOWN, ran=-50)], True),
+        "lost after the new task ran": ([gone(**LOST), new(1, SHUTDOWN, ran=-50)], False),
         "lost before the new task ran": ([gone(**LOST), new(1, SHUTDOWN)], False),
-        "room found since": ([unplaced(old), new(1, SHUTDOWN)], True),
+        "new task was taken off its node": ([gone(), new(1, SHUTDOWN)], False),
+        "new task had crashed": ([gone(), crashed(ended=-101)], True),
+        "moved by a drain": ([gone(node="drained", drain={"may_stop": True})], False),
     },
 )
-def test_lack_of_room_is_a_failure_only_in_a_slot_that_had_room(before, pauses):
+def test_lack_of_room_is_a_failure_only_if_the_update_has_caused_it(before, pauses):
     state = after_rollout_plan(web(), *before, unplaced(new, created=-40))
 
     assert state.status.state == (PAUSED if pauses else UPDATING)

@@ -81,7 +81,7 @@ def made(service, **options):
 def test_its_node_and_constraints_decide_whether_a_task_can_stay(node_id, fit, fit_against_constraints):
     specs = (constrained(), constrained("node.role==worker"), constrained("node.role==manager"))
 
-    found = [node_fit_of(a_task(WEB, node_id=node_id, spec=spec), NODES.get) for spec in specs]
+    found = [node_fit_of(a_task(WEB, node_id=node_id, spec=spec), None, NODES.get) for spec in specs]
 
     assert found == [fit, fit, fit_against_constraints]
 

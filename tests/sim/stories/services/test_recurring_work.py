@@ -1,0 +1,55 @@
+"""Scheduled jobs and periodic services run when they are due, and only then."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.story import story
+from tests.sim.stories.services.updates import (
+    CREATE,
+    containers,
+    run_all,
+    start_as,
+)
+from tests.simulated import Behaviour
+
+
+@story(on_workers, {"before": 0, "after": 1}, {"before": 1, "after": 3})
+async def test_scaling_a_scheduled_job_starts_nothing_before_its_time(operator):
+    await run_all(operator, f"{CREATE} --mode replicated-job --cron '*/5 * * * *' long:1")
+    start_as(operator, Behaviour(run_seconds=5))
+    assert await operator.world.until(lambda: bool(containers(operator)), 310)
+    await asyncio.sleep(60)
+    await run_all(operator, f"service scale -d web={operator.case['before']}")
+    await asyncio.sleep(300)
+
+    await run_all(operator, f"service scale -d web={operator.case['after']}")
+
+    assert not await operator.world.until(lambda: bool(containers(operator)), 60)
+
+
+@story(on_workers)
+async def test_a_node_that_becomes_active_waits_for_the_next_run_of_a_scheduled_global_job(operator):
+    start_as(operator, Behaviour(run_seconds=5))
+    await run_all(operator, f"{CREATE} --mode global-job --cron '*/2 * * * *' long:1")
+    assert await operator.world.until(lambda: bool(containers(operator)), 130)
+    await asyncio.sleep(20)
+
+    await run_all(operator, "node update --availability active m0")
+
+    assert not await operator.world.until(lambda: bool(containers(operator)), 60)
+    assert await operator.world.until(lambda: len(containers(operator)) == 4, 60)
+
+
+@story(on_workers)
+async def test_a_failed_pull_long_before_a_periodic_run_does_not_skip_that_run(operator):
+    start_as(operator, Behaviour(run_seconds=10))
+    await run_all(operator, f"{CREATE} --restart-delay 5m ok:1")
+    await asyncio.sleep(5)
+
+    start_as(operator, Behaviour(reject="the registry does not answer"))
+    await asyncio.sleep(15)
+    start_as(operator, Behaviour(run_seconds=10))
+
+    assert await operator.world.until(lambda: bool(containers(operator)), 360)
