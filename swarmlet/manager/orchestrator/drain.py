@@ -25,8 +25,8 @@ from swarmlet.manager.orchestrator.slot_updates import waits_for_node
 from swarmlet.manager.orchestrator.tasks import awaits_turn, is_drained, is_over
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
 from swarmlet.rules.nodes.departure import EVACUATE_SECONDS, is_shutting_down
-from swarmlet.rules.tasks.slot_tasks import age_order, grace_of, is_awaited
-from swarmlet.rules.tasks.waits import waits_for_busy_node
+from swarmlet.rules.tasks.slot_tasks import grace_of, is_awaited, slot_order
+from swarmlet.rules.tasks.waits import is_stopping, waits_for_busy_node
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
@@ -37,8 +37,10 @@ MOVES_MAX = 2
 """How many tasks leave one node at a time."""
 STEP_TIME_MAX = timedelta(seconds=7)
 """How long a step of a move counts towards the limit without a report. Nodes explain a wait after 5 s."""
+STOP_TIME_MAX = timedelta(seconds=1)
+"""How long a stop counts. After that, the node only waits for the program to end."""
 BUSY_NODE_TIME_MAX = timedelta(seconds=30)
-"""How long it counts if its node is busy, which further moves would only slow down."""
+"""How long a step counts if its node is busy, which further moves would only slow down."""
 MOVE_TIME = timedelta(seconds=5)
 """The time per move with which a shutdown calculates how many tasks must leave at a time."""
 STOP_MARGIN = timedelta(seconds=15)
@@ -125,7 +127,7 @@ class _NodeDrain:
     def run(self, tasks: list[pb.Task]) -> Iterator[None]:
         """Plans which of the node's tasks leave or stop now. `tasks` includes those that have ended."""
         moves: dict[SlotKey, _Move] = {}
-        for task in sorted(tasks, key=age_order):
+        for task in sorted(tasks, key=slot_order):
             if is_shutting_down(self._node) and is_running(task) and not task.drain.HasField("shutdown_at"):
                 self._mark(task, pb.TaskDrain(shutdown_at=self._stamp))
             if task.service_id not in self._needs:
@@ -163,7 +165,7 @@ class _NodeDrain:
         places = limit - sum(move.old.id in self._stopping or self._is_busy(move) for move in moves)
         needed: set[str] = set()
         for move in moves:
-            if self._needs[move.old.service_id] and self._is_yet_to_start(move):
+            if self._needs[move.old.service_id] and self._is_yet_to_be_ready(move):
                 needed |= self._needs[move.old.service_id]
         # A service has more dependencies than each of these has, so it sorts before them.
         for task in sorted(
@@ -197,11 +199,12 @@ class _NodeDrain:
         began = self._clock.time_of(since, since.updated_at)
         if waits_for_busy_node(task):
             return self._lasts(began, BUSY_NODE_TIME_MAX)
-        return not task.status.wait_reason and self._lasts(began, STEP_TIME_MAX)
+        longest = STOP_TIME_MAX if is_stopping(task) else STEP_TIME_MAX
+        return not task.status.wait_reason and self._lasts(began, longest)
 
-    def _is_yet_to_start(self, move: _Move) -> bool:
-        """Whether the successor is on its way, so that a missing dependency would prolong the move."""
-        if move.new is None or move.new.desired_state != pb.TASK_STATE_READY:
+    def _is_yet_to_be_ready(self, move: _Move) -> bool:
+        """Whether the successor is on its way to being ready, for which it needs its dependencies."""
+        if move.new is None:
             return self._is_busy(move)
         turn_at = self._clock.time_of(move.old, move.old.drain.turn_at)
         is_restart = move.new.HasField("start_after")

@@ -141,6 +141,20 @@ def test_a_service_moves_while_its_dependency_still_runs():
         assert cluster.running("web")
 
 
+def test_a_dependency_stays_until_the_successors_of_its_dependents_are_ready():
+    with FullNode(service("db"), service("web", "slow start", 2, needs=["db"])) as cluster:
+        cluster.empty(30)
+
+        assert cluster.stopped_after["db"] >= 20
+
+
+def test_tasks_that_are_slow_to_stop_hold_up_no_others():
+    with FullNode(*services(MOVES_MAX, "stubborn"), service("web")) as cluster:
+        cluster.empty(10)
+
+        assert cluster.stopped_after["web"] < 2
+
+
 def test_services_that_depend_on_each_other_leave():
     with FullNode(service("a", needs=["b"]), service("b", needs=["a"])) as cluster:
         cluster.empty(2)
