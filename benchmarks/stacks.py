@@ -32,7 +32,7 @@ from benchmarks.harness import Board, Report, run
 from benchmarks.overlay_lab import SERVICE_LABEL, overlay_lab
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.convergence.convergence import monitor_of
+from swarmlet.convergence.goal import monitor_of
 from swarmlet.lab.cluster import Lab
 from tests.engine.engine import IMAGE
 

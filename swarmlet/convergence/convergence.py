@@ -7,7 +7,7 @@ has converged when each of its tasks
   service from a command that fails after a moment, or
 - has exited with 0, and the restart policy, or the job, starts no other task after it;
 
-or when it has no tasks: 0 replicas and all tasks ended, or a global service without an eligible node. It has
+and the tasks that should stop have ended. A global service may have no eligible node, and so no task. It has
 failed when its update was paused or rolled back, when a task failed that will not be replaced, and when it
 has made no progress for as long as the user's `WaitTimeout` lasts. Waiting also ends where an update is
 held at its canaries, and does not include replicas that had no node before the command.
@@ -16,23 +16,23 @@ held at its canaries, and does not include replicas that had no node before the 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from swarmlet.api import pb
-from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskcause import has_cause
-from swarmlet.api.taskstate import has_closed_port, is_desired, is_running, is_running_healthy, is_terminal
+from swarmlet.api.taskstate import is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back
-from swarmlet.convergence.global_nodes import exclusion_reason, why_none
+from swarmlet.convergence.global_nodes import exclusion_reason, has_matching_node, why_none
+from swarmlet.convergence.goal import ROLLING, Goal, Nodes, is_end_awaited, is_port_awaited, monitor_of
 from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
 from swarmlet.convergence.slot_history import SlotHistory
 from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.services.budget import describe_wait
 from swarmlet.rules.services.dependencies import awaited_service_of
-from swarmlet.rules.services.revision import Revision, is_held_back, is_unseen
+from swarmlet.rules.services.revision import Revision, is_unseen
 from swarmlet.rules.tasks.slot_tasks import (
     Key,
     Phase,
@@ -58,42 +58,22 @@ from swarmlet.rules.tasks.waits import Stopping, stopping_tasks, wait_of
 SETTLING_SECONDS = 1.0
 """How long the cluster may take to start a change, or to replace a task that ended."""
 SLOW_SECONDS = 10.0
-READY_SECONDS = 30.0
-"""How long a task that belongs to no update may take to be ready. After that, the command only warns."""
-
-ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
-
-Nodes = Callable[[], Mapping[str, pb.Node]]
 
 
 class Convergence:
-    """The known state of one service.
+    """The known state of one service, on its way to a goal.
 
-    `change` is the service as the command left it: older states that managers still report do not
-    count, nor does a rollback that comes later. `nodes` returns the nodes, when the service's tasks
-    depend on them. With `must_complete` the service has converged only when its tasks have ended,
-    even if it is not a job. A command that `accepts_pause`, such as `scale`, does not fail because of an
-    update that was paused before it.
+    `nodes` returns the nodes, when the service's tasks depend on them.
     """
 
     def __init__(
-        self,
-        change: pb.Service,
-        timeout: WaitTimeout,
-        nodes: Nodes,
-        *,
-        is_changed: bool = True,
-        must_complete: bool = False,
-        accepts_pause: bool = False,
-        wall_clock: Callable[[], float] = time.time,
+        self, goal: Goal, timeout: WaitTimeout, nodes: Nodes, *, wall_clock: Callable[[], float] = time.time
     ) -> None:
-        self.service_id = change.id
-        self._change = change
+        self.service_id = goal.service.id
+        self._goal = goal
+        self._change = goal.service
         self._timeout = timeout
         self._nodes = nodes
-        self._is_changed = is_changed
-        self._must_complete = must_complete
-        self._accepts_pause = accepts_pause
         self._wall_clock = wall_clock
         self._service: pb.Service | None = None
         self._tasks: dict[str, pb.Task] = {}
@@ -174,7 +154,7 @@ class Convergence:
         assert service is not None
         if self._known_since is None:
             self._known_since = self._progress_at = now_seconds
-        is_stopped = self._waits_for_user(service)
+        is_stopped = self._goal.accepts_stopped_update(service)
         if not is_stopped:
             self._check_rollout(service)
         if is_unseen(service) or (service.gate.stage == pb.ROLLOUT_STAGE_PRE_START and not is_stopped):
@@ -190,25 +170,33 @@ class Convergence:
             service, now_seconds, of_all_revisions=is_stopped and not self._has_rolled
         )
         status.is_over = (is_stopped and self._has_rolled) or self._is_over(status, now_seconds)
+        if status.is_over or not status.total:
+            self._await_stopping(status, now_seconds)
         if is_stopped:
             status.gate = describe_gate(service)
         if 0 < status.left_seconds < REQUEUE_SECONDS:
             status.requeue_after_seconds = status.left_seconds
-        if not status.is_over:
+        if status.stopping:
+            self._check_stopping(status, now_seconds)
+        elif not status.is_over:
             self._check_given_up(status, now_seconds)
             self._check_progress(status, now_seconds)
         return status
 
     def lets_dependents_start(self, status: ConvergenceStatus) -> bool:
         """Whether dependents may start: the tasks are healthy or complete, and no update has failed."""
-        return not self.has_failed and (status.is_over or (status.all_up and not status.stopping))
+        # Services are stopped in reverse order, each when the one before it has ended.
+        is_up = status.all_up and bool(status.total or not status.stopping)
+        return not self.has_failed and (status.is_over or is_up)
 
-    def _waits_for_user(self, service: pb.Service) -> bool:
-        """Whether the update waits for a user: at its canaries, or after a failure before this command."""
-        status, before = service.update_status, self._change.update_status
-        has_failed_before = status.state in PAUSED and status == before
-        is_accepted = service.gate.HasField("stable") if is_held_back(service) else self._accepts_pause
-        return status.state == pb.UPDATE_STATE_HELD or (has_failed_before and is_accepted)
+    def _await_stopping(self, status: ConvergenceStatus, now: float) -> None:
+        """Keeps the wait going while tasks that should stop have not ended, and lists them in the status."""
+        tasks = self._tasks.values()
+        status.stopping = [task for task in tasks if is_end_awaited(status.service, task, self._nodes)]
+        if status.stopping and not self._has_stopped_tasks:
+            self._has_stopped_tasks, self._progress_at = True, now
+        status.has_stopped_tasks = self._has_stopped_tasks
+        status.is_over &= not status.stopping
 
     def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
         """Returns a status without slots that names the service's running pre_start step.
@@ -266,36 +254,31 @@ class Convergence:
         """Evaluates every slot, and returns the slots with the number that the service should have."""
         mode = service.spec.mode
         by_key = self._current_slots(service, of_all_revisions=of_all_revisions)
-        note, stopping = "", []
+        note = ""
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
                 nodes = self._nodes()
                 eligible = {(0, node.id) for node in nodes.values() if not exclusion_reason(service, node)}
-                if is_job(mode):
-                    eligible |= {key for key, slot in by_key.items() if slot.phase is Phase.DONE}
+                if is_job(mode) or self._goal.must_complete:
+                    begun = (Phase.RUNNING, Phase.DONE)
+                    eligible |= {key for key, slot in by_key.items() if slot.phase in begun}
                 by_key = {key: slot for key, slot in by_key.items() if key in eligible}
                 total = len(eligible)
                 note = "" if total else f"no node can run it: {why_none(service, nodes.values())}"
+                if note and (
+                    self._goal.must_complete or (is_job(mode) and has_matching_node(service, nodes))
+                ):
+                    # Work that has run nowhere is not complete.
+                    total = 1
             case "replicated_job":
                 total = mode.replicated_job.total_completions
             case _:
                 total = mode.replicated.replicas
         if not total and not note:
             note = "it has 0 replicas"
-            stopping = [task for task in self._tasks.values() if self._may_run(task)]
-            self._has_stopped_tasks |= bool(stopping)
         self._stopping = stopping_tasks(self._tasks.values())
         slots = {key: self._slot(service, key, by_key[key], now) for key in sorted(by_key)}
-        return ConvergenceStatus(
-            service, slots, total, note=note, stopping=stopping, has_stopped_tasks=self._has_stopped_tasks
-        )
-
-    def _may_run(self, task: pb.Task) -> bool:
-        """Whether the task has not ended, on a node that can report its end."""
-        if task.status.state < pb.TASK_STATE_ASSIGNED or is_terminal(task.status.state):
-            return False
-        node = self._nodes().get(task.node_id)
-        return node is not None and node.status.state != pb.NODE_STATE_DOWN
+        return ConvergenceStatus(service, slots, total, note=note)
 
     def _current_slots(self, service: pb.Service, *, of_all_revisions: bool) -> dict[Key, SlotTasks]:
         """Groups the up-to-date tasks by slot, or the tasks of any revision with `of_all_revisions`."""
@@ -321,14 +304,14 @@ class Convergence:
         self._set_monitor_times(service, slot, failed, now)
 
         is_rolling = service.update_status.state in ROLLING
-        awaits_port = has_closed_port(task) and (is_rolling or slot.running_seconds < READY_SECONDS)
+        awaits_port = is_port_awaited(service, task, slot.running_seconds)
         is_serving = is_running_healthy(task) and not awaits_port
         is_steady = slot.is_done or (is_serving and slot.left_seconds <= 0)
         if is_steady:
             history.record_steady(slot, failed)
         else:
             self._set_trouble(slot, failed)
-        must_complete = self._must_complete or is_job(service.spec.mode)
+        must_complete = self._goal.must_complete or is_job(service.spec.mode)
         slot.is_up = slot.is_done or (is_serving and not must_complete and not slot.trouble)
         _extend_monitor_after_crash(service, slot, history)
         slot.is_settled = slot.is_up and is_steady and slot.left_seconds <= 0
@@ -411,13 +394,13 @@ class Convergence:
         that have had no node since before the command, which it describes in `status.unplaced`.
         """
         service = status.service
-        if service.update_status.state in ROLLING or self._cause or status.stopping:
+        if service.update_status.state in ROLLING or self._cause:
             return False
         awaited = [slot for slot in status.slots.values() if not self._has_paused_revision(service, slot)]
         if not all(slot.is_settled for slot in awaited) or len(status.slots) != status.total:
             status.unplaced = self._unplaced(status)
             return bool(status.unplaced) or self._is_tolerated(status)
-        if not self._is_changed or self._has_rolled or is_job(service.spec.mode):
+        if not self._goal.is_changed or self._has_rolled or is_job(service.spec.mode):
             return True
         # The cluster may be about to replace these tasks, or to add others.
         return now - (self._known_since or 0) >= SETTLING_SECONDS
@@ -449,7 +432,7 @@ class Convergence:
         ):
             return ""
         tasks, version = self._tasks.values(), status.service.spec_version.index
-        earlier = [task for task in tasks if task.spec_version.index < version or not self._is_changed]
+        earlier = [task for task in tasks if task.spec_version.index < version or not self._goal.is_changed]
         # A completed update has cost no slot its node. Without an update, only a Down node excuses a slot.
         excused = {slot_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
         excused -= {slot_of(task) for task in tasks if is_running(task)}
@@ -484,8 +467,8 @@ class Convergence:
         if now - self._given_up_since >= SETTLING_SECONDS:
             raise NotConverged(format_failures(together((slot.name, slot.trouble) for slot in given_up)))
 
-    def _check_progress(self, status: ConvergenceStatus, now: float) -> None:
-        """Groups the slots' errors in `status.troubles`. Raises GaveUp after too long without progress."""
+    def _check_stopping(self, status: ConvergenceStatus, now: float) -> None:
+        """Raises GaveUp if a task has not ended within its grace period and the timeout."""
         if late := [
             task
             for task in status.stopping
@@ -493,7 +476,12 @@ class Convergence:
         ]:
             names = [self._name_of(task) for task in late]
             raise GaveUp(self.name, {"it has not stopped": names}, self._timeout, is_new=True)
+
+    def _check_progress(self, status: ConvergenceStatus, now: float) -> None:
+        """Groups the slots' errors in `status.troubles`. Raises GaveUp after too long without progress."""
         pairs = [(slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble]
+        if status.total and status.note:
+            pairs.append((f"service {self.name}", status.note))
         status.troubles = together(pairs)
         histories = [self._histories[key] for key in status.slots]
         wait = status.service.budget_wait
@@ -518,22 +506,16 @@ class Convergence:
         if wait.reason:
             # Blame the disruption budget, not the tasks that are prepared and only wait for it.
             slow = [*pairs, (f"service {self.name}", describe_wait(wait))]
-        reasons = together(slow) or {"its tasks have not been created": [f"service {self.name}"]}
-        can_go_back = self._is_changed and status.service.HasField("previous_spec")
+        reasons = together(slow or pairs) or {"its tasks have not been created": [f"service {self.name}"]}
+        can_go_back = self._goal.is_changed and status.service.HasField("previous_spec")
         raise GaveUp(self.name, reasons, self._timeout, is_new=not can_go_back)
 
     def _lacks_tasks(self, status: ConvergenceStatus) -> bool:
-        """Whether the cluster has not created all tasks, for no known reason."""
+        """Whether the cluster has not created all tasks."""
         if is_job(status.service.spec.mode) and status.slots:
             return False
         serving = {slot_of(task) for task in self._tasks.values() if is_running(task)}
-        return len(serving | status.slots.keys()) < status.total
-
-
-def monitor_of(service: pb.Service) -> float:
-    """How many seconds a new task must run to count as stable."""
-    config = service.spec.update_config
-    return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
+        return bool(status.total and status.note) or len(serving | status.slots.keys()) < status.total
 
 
 def _extend_monitor_after_crash(service: pb.Service, slot: Slot, history: SlotHistory) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from swarmlet.api import pb
 from swarmlet.rules.nodes.availability import availability_for
@@ -31,6 +31,12 @@ def exclusion_reason(service: pb.Service, node: pb.Node) -> str:
         ),
         "",
     )
+
+
+def has_matching_node(service: pb.Service, nodes: Mapping[str, pb.Node]) -> bool:
+    """Whether any node satisfies the service's constraints, even one that is down, drained or paused."""
+    constraints = service.spec.task_template.placement.constraints
+    return any(node_matches(constraints, node) for node in nodes.values())
 
 
 def why_none(service: pb.Service, nodes: Iterable[pb.Node]) -> str:

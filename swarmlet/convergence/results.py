@@ -71,9 +71,9 @@ class ConvergenceStatus:
     total: int
     is_over: bool = False
     note: str = ""
-    """Why there is nothing to wait for."""
+    """Why the service gets no task."""
     stopping: Sequence[pb.Task] = ()
-    """The tasks that have not ended yet, if the service has 0 replicas."""
+    """The tasks that should stop and have not ended, once nothing else is waited for."""
     has_stopped_tasks: bool = False
     """Whether `stopping` has had any tasks during this wait."""
     unpublished: str = ""

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Set
+from collections.abc import Callable, Set
 from contextlib import aclosing, suppress
-from functools import partial
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.interface import ControlInterface
 from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.goal import Goal
 from swarmlet.convergence.results import REQUEUE_SECONDS, GaveUp, NotConverged
 from swarmlet.convergence.timeout import WAIT_SECONDS_DEFAULT, WaitTimeout
 from swarmlet.stack.ending_tasks import EndingTasks, of_removed_services
@@ -31,8 +31,10 @@ class PageProgress:
         self.warnings: list[str] = []
         self._control = control
         self._stack = stack
-        self._unwatched: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {}
+        self._goals: dict[str, Goal] = {}
         self._watching: dict[str, asyncio.Task[str | None]] = {}
+        self._up: set[str] = set()
+        self._changed = asyncio.Event()
 
     async def __aenter__(self) -> Self:
         return self
@@ -50,13 +52,14 @@ class PageProgress:
         if names:
             await until_ended(self._control, self._stack, names)
 
-    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
+    def follow(self, key: str, goal: Goal) -> None:
         """Registers the service, so that `is_up` and `failure` can watch it on demand."""
-        self._unwatched[key] = partial(
-            until_up, self._control, service, must_complete=must_complete, is_changed=is_changed
-        )
+        self._goals[key] = goal
 
     def is_up(self, key: str) -> bool:
+        return self.failure(key) is None and key in self._up
+
+    def has_succeeded(self, key: str) -> bool:
         ended = self._finished_watch(key)
         return ended is not None and ended.result() is None
 
@@ -66,21 +69,26 @@ class PageProgress:
 
     async def wait(self, is_enough: Callable[[], bool]) -> None:
         while not is_enough():
-            running = [task for task in self._watching.values() if not task.done()]
-            await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+            self._changed.clear()
+            await self._changed.wait()
 
     def _finished_watch(self, key: str) -> asyncio.Task[str | None] | None:
         """Returns the service's watch if it has finished. Starts it lazily, since few are ever needed."""
 
-        async def watch(until: Callable[[], Coroutine[Any, Any, None]]) -> str | None:
+        def note_up() -> None:
+            self._up.add(key)
+            self._changed.set()
+
+        async def watch(goal: Goal) -> str | None:
             try:
-                await until()
+                await until_converged(self._control, goal, note_up)
             except SwarmletError as error:
                 return error.message
             return None
 
-        if key in self._unwatched:
-            self._watching[key] = asyncio.create_task(watch(self._unwatched.pop(key)))
+        if key in self._goals:
+            self._watching[key] = asyncio.create_task(watch(self._goals.pop(key)))
+            self._watching[key].add_done_callback(lambda _: self._changed.set())
         task = self._watching.get(key)
         return task if task is not None and task.done() else None
 
@@ -119,18 +127,17 @@ async def until_ended(control: ControlInterface, stack: str, names: Set[str]) ->
         raise FailedPrecondition(f"{ending.describe_late()}: try again later")
 
 
-async def until_up(
-    control: ControlInterface, service: pb.Service, *, must_complete: bool, is_changed: bool
-) -> None:
-    """Returns once the services that depend on this one may start. Raises FailedPrecondition if never."""
+async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable[[], None]) -> None:
+    """Returns once the service has converged. Raises FailedPrecondition if it never will.
+
+    Calls `on_up` whenever the services that depend on it may start.
+    """
     nodes = {node.id: node for node in (await control.list_nodes(pb.ListNodesRequest())).nodes}
     timeout, changed = WaitTimeout(WAIT_TIMEOUT_SECONDS, is_for_all=True), asyncio.Event()
-    convergence = Convergence(
-        service, timeout, lambda: nodes, is_changed=is_changed, must_complete=must_complete
-    )
+    convergence = Convergence(goal, timeout, lambda: nodes)
 
     async def read() -> None:
-        request = pb.WatchRequest(kinds=["service", "task"], service_ids=[service.id])
+        request = pb.WatchRequest(kinds=["service", "task"], service_ids=[goal.service.id])
         async with aclosing(control.watch(request)) as responses:
             async for response in responses:
                 if response.snapshot:
@@ -143,9 +150,13 @@ async def until_up(
         raise NotConverged("it was removed")
 
     async def evaluate() -> None:
-        while not (
-            convergence.is_known and convergence.lets_dependents_start(convergence.evaluate(time.monotonic()))
-        ):
+        while True:
+            if convergence.is_known:
+                status = convergence.evaluate(time.monotonic())
+                if convergence.lets_dependents_start(status):
+                    on_up()
+                if status.is_over:
+                    return
             changed.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(changed.wait(), min(REQUEUE_SECONDS, timeout.seconds))

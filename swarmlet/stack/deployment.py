@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError, TooOld
 from swarmlet.control.changes.revision_changes import is_same_revision
+from swarmlet.convergence.goal import Goal
 from swarmlet.rules.routes.spec import in_order, route_name
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.revision import is_held_back
@@ -45,11 +46,14 @@ class Progress(Protocol):
     async def wait_for_former_tasks(self, names: Set[str]) -> None:
         """Returns when the tasks of removed services with one of these names have ended."""
 
-    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
-        """Begins to watch a service, given as the cluster returned it."""
+    def follow(self, key: str, goal: Goal) -> None:
+        """Begins to watch a service."""
 
     def is_up(self, key: str) -> bool:
         """Whether the service is followed and healthy, or complete if it has to be."""
+
+    def has_succeeded(self, key: str) -> bool:
+        """Whether the service is followed and has reached its goal, which includes the monitor time."""
 
     def failure(self, key: str) -> str | None:
         """Returns None unless the service will not come up; then the reason, empty if reported elsewhere."""
@@ -111,7 +115,9 @@ class Deployment:
         # The last tasks of a service that was just removed may still use the volumes of the new one.
         await self._progress.wait_for_former_tasks({c.spec.name for c in plan.services if c.current is None})
         for key, service in plan.untouched.items():
-            self._follow_progress(key, service, is_changed=False)
+            self._progress.follow(
+                key, Goal(service, is_changed=False, must_complete=key in plan.stack.completing)
+            )
         postponed = _postponed(plan.services, plan.moves)
         postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
         for change in list(self.pending.values()):
@@ -144,7 +150,7 @@ class Deployment:
         return [move for move in self._plan.moves if (move.source.id, move.handover) == (source_id, handover)]
 
     async def _finish_moves(self) -> None:
-        """Takes routes from the services that still have them, once their new owners are up."""
+        """Takes routes from the services that still have them, once their new owners have succeeded."""
         for service in self._plan.removed:
             targets = [move.target for move in self._moves_from(service, Handover.REMOVED)]
             if targets and await self._may_give_up_routes(service, targets):
@@ -154,7 +160,7 @@ class Deployment:
             if not targets or change.current is None or change.key in self.refused:
                 continue
             # A second update would end its own rollout's chance to roll back.
-            await self._progress.wait(partial(self._is_decided, [change.key]))
+            await self._progress.wait(partial(self._is_decided, [change.key], [change.key]))
             if not self._failed_dependency([change.key]) and await self._may_give_up_routes(
                 change.current, targets
             ):
@@ -162,8 +168,8 @@ class Deployment:
                     await self._update(change, self._spec_of(change), change.current)
 
     async def _may_give_up_routes(self, service: pb.Service, targets: Sequence[str]) -> bool:
-        """Waits for the new owners of a service's routes, and returns whether they have come up."""
-        await self._progress.wait(partial(self._is_decided, targets))
+        """Waits for the new owners of a service's routes, and returns whether they have succeeded."""
+        await self._progress.wait(partial(self._is_decided, targets, targets))
         if obstacle := self._failed_dependency(targets):
             self.refused[service.id] = f"service {service.spec.name} keeps its routes: their move {obstacle}"
         return not obstacle
@@ -204,17 +210,28 @@ class Deployment:
 
     async def _deploy_next(self, needs: Mapping[str, Sequence[str]]) -> None:
         """Waits for dependencies, then deploys the pending services that can start; refuses blocked ones."""
-        await self._progress.wait(lambda: any(self._is_decided(needs[key]) for key in self.pending))
+
+        def is_decided(key: str) -> bool:
+            moves = self._moves_from(self.pending[key].current, Handover.WAITS)
+            return self._is_decided(needs[key], [move.target for move in moves])
+
+        await self._progress.wait(lambda: any(map(is_decided, self.pending)))
         for key, change in list(self.pending.items()):
             if obstacle := self._failed_dependency(needs[key]):
                 self.refused[key] = f"service {change.spec.name} was not deployed, because it {obstacle}"
                 del self.pending[key]
-            elif self._is_decided(needs[key]):
+            elif is_decided(key):
                 await self._deploy(change)
 
-    def _is_decided(self, needs: Sequence[str]) -> bool:
-        """Whether all of the services are up, or one of them has failed."""
-        return bool(self._failed_dependency(needs)) or all(map(self._progress.is_up, needs))
+    def _is_decided(self, needs: Sequence[str], successors: Sequence[str]) -> bool:
+        """Whether all of the services are up, or one of them has failed.
+
+        Those among `successors` must also have succeeded, because what they replace is given up next.
+        """
+        progress = self._progress
+        return bool(self._failed_dependency(needs)) or all(
+            progress.has_succeeded(key) if key in successors else progress.is_up(key) for key in needs
+        )
 
     def _failed_dependency(self, needs: Sequence[str]) -> str:
         """Returns "depends on SERVICE ..." for the first of the services that will not come up; else ""."""
@@ -260,7 +277,13 @@ class Deployment:
         del self.pending[change.key]
         for warning in warnings:
             self._progress.warn(warning)
-        self._follow_progress(change.key, service, is_changed=is_changed)
+        goal = Goal(
+            service,
+            is_changed=is_changed,
+            must_complete=change.key in self._plan.stack.completing,
+            accepts_pause=not (self._plan.is_deployment or change.revision),
+        )
+        self._progress.follow(change.key, goal)
 
     def _needs_update(self, change: ServiceChange, service: pb.Service) -> bool:
         """Whether the service has to be sent an update.
@@ -269,7 +292,7 @@ class Deployment:
         clears the status of a completed rollback.
         """
         has_login = bool(change.spec.task_template.container_spec.pull_auth)
-        if change.is_changed or has_login or self._has_other_dependencies(change, service):
+        if change.is_changed or change.revision or has_login or self._has_other_dependencies(change, service):
             return True
         was_rolled_back = service.update_status.state == pb.UPDATE_STATE_ROLLBACK_COMPLETED
         return self._plan.is_deployment and (change.starts_rollout or was_rolled_back)
@@ -327,10 +350,6 @@ class Deployment:
                 return await attempt()
         return await attempt()
 
-    def _follow_progress(self, key: str, service: pb.Service, *, is_changed: bool) -> None:
-        must_complete = key in self._plan.stack.completing
-        self._progress.follow(key, service, is_changed=is_changed, must_complete=must_complete)
-
 
 @contextmanager
 def _failing_to(action: str) -> Iterator[None]:
@@ -348,14 +367,19 @@ def _postponed(services: Sequence[ServiceChange], moves: Sequence[RouteMove]) ->
     holders: dict[Hashable, list[str]] = {}
     moving = {route_name(move.route) for move in moves}
     keys = {change.spec.name: change.key for change in services}
+    unchanged = {change.key: change.needs for change in services if not change.starts_rollout}
     for change in services:
+        needs = list(change.needs)
+        for need in needs:
+            # An unchanged service is up at once, so its dependents wait in its place.
+            needs += [further for further in unchanged.get(need, ()) if further not in needs]
         # It must also wait for services that have its port now, and will give it up.
-        needs = [*change.needs, *(key for port in _published(change.spec) for key in holders.get(port, ()))]
+        needs += (key for port in _published(change.spec) for key in holders.get(port, ()))
         # And for its login services, which must exist first.
         logins = {route.options.forward_auth.service for route in change.spec.endpoint_spec.routes}
         needs += [keys[name] for name in sorted(logins) if keys.get(name) in postponed]
         needs += (m.target for m in moves if m.handover is Handover.WAITS and m.source == change.current)
-        if needs and change.starts_rollout:
+        if needs and change.key not in unchanged:
             postponed[change.key] = [*dict.fromkeys(needs)]
             for port in () if change.current is None else _published(change.current.spec):
                 if port not in moving:

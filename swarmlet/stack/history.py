@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from hashlib import sha256
 
@@ -16,7 +15,9 @@ from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_job
 from swarmlet.compose.convert import Stack
 from swarmlet.control.changes.difference import Difference
-from swarmlet.control.changes.revision_changes import HistoryEntry, history_of
+from swarmlet.control.changes.revision_changes import HistoryEntry, changes_between, history_of
+from swarmlet.control.resources.revisions import number_before
+from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.state import Cluster, State, read_state
@@ -26,30 +27,36 @@ from swarmlet.stack.state import Cluster, State, read_state
 class ServiceHistory:
     service: pb.Service
     entries: list[HistoryEntry]
+    base: pb.ServiceRevision | None
+    """The revision before the entries, if there was one. The service cannot go back to it."""
 
     @property
-    def role(self) -> pb.Deployment:
-        """The service's latest deployment record, with the dependencies of all its records.
+    def revisions(self) -> list[pb.ServiceRevision]:
+        """All known revisions, the oldest first."""
+        return [*([] if self.base is None else [self.base]), *(entry.revision for entry in self.entries)]
 
-        All count because `up --no-deps` records none.
-        """
-        known = [entry.revision.deployment for entry in self.entries if entry.revision.deployment.key]
-        role = deepcopy(known[-1]) if known else pb.Deployment()
-        role.needs[:] = {need for record in known for need in record.needs}
-        return role
+    @property
+    def role(self) -> pb.Dependencies:
+        """The service's key and dependencies in the files that were deployed last; empty if none were."""
+        if self.service.HasField("dependencies"):
+            return self.service.dependencies
+        # Older releases have recorded them only in revisions.
+        return _role_in(reversed(self.revisions))
+
+    def role_at(self, number: int) -> pb.Dependencies:
+        """Returns the service's key and dependencies in the files from which a revision stems."""
+        return _role_in(lineage([revision for revision in self.revisions if revision.number <= number]))
+
+    @property
+    def is_of_project(self) -> bool:
+        """Whether `compose up` has made the last known deployment of the service's files."""
+        records = (revision.deployment for revision in reversed(self.revisions))
+        return next((record.is_project for record in records if record.key), False)
 
     @property
     def deployments(self) -> list[pb.ServiceRevision]:
         """The revisions that deployments have made, the last first, without those that were rolled back."""
-        found, restored = [], math.inf
-        for revision in (entry.revision for entry in reversed(self.entries)):
-            if revision.number > restored:
-                continue
-            if revision.is_rollback:
-                restored = revision.restores
-            elif revision.deployment.id:
-                found.append(revision)
-        return found
+        return [revision for revision in lineage(self.revisions) if revision.deployment.id]
 
     @property
     def files_deployed_ns(self) -> int:
@@ -74,6 +81,59 @@ class ServiceHistory:
 
 
 Histories = Mapping[str, ServiceHistory]
+PastDeployment = list[tuple[str, pb.ServiceRevision]]
+"""The revisions that one deployment has made, with the names of their services; the oldest first."""
+
+
+def lineage(revisions: Sequence[pb.ServiceRevision]) -> Iterator[pb.ServiceRevision]:
+    """Yields the revisions whose changes are in effect in the last of these, the newest first.
+
+    Rollbacks are left out, and so is what they have undone.
+    """
+    restored = math.inf
+    for revision in reversed(revisions):
+        if revision.number > restored:
+            continue
+        if revision.is_rollback:
+            restored = revision.restores
+        else:
+            yield revision
+
+
+def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
+    """Returns the stack's deployments of which revisions are left, the oldest first.
+
+    The same files continue a deployment, unless they overwrite a change by hand, or follow a rollback that
+    went further back than to before it. The list may have gaps: see `truncated_histories`.
+    """
+    every = [(name, entry) for name, history in histories.items() for entry in history.entries]
+    every += [(name, HistoryEntry(history.base, [])) for name, history in histories.items() if history.base]
+    found: list[PastDeployment] = []
+    edited: set[str] = set()
+    for name, entry in sorted(every, key=lambda pair: pair[1].revision.created_at.ToNanoseconds()):
+        revision = entry.revision
+        if revision.deployment.stack == stack:
+            if not found or found[-1][0][1].deployment.id != revision.deployment.id or name in edited:
+                found.append([])
+                edited.clear()
+            found[-1].append((name, revision))
+        elif is_by_hand(entry):
+            edited.add(name)
+        elif found and revision.is_rollback and _goes_beyond(found[-1], histories[name], revision):
+            edited.update(histories)
+    return found
+
+
+def truncated_histories(stack: str, histories: Histories, since: PastDeployment) -> list[str]:
+    """Returns the stack's services whose histories may have dropped a part of this or a later deployment."""
+    began_ns = since[0][1].created_at.ToNanoseconds()
+    return sorted(
+        name
+        for name, history in histories.items()
+        if history.service.spec.labels.get(STACK_LABEL) == stack
+        and (oldest := history.revisions[0]).number > 1
+        and oldest.created_at.ToNanoseconds() > began_ns
+    )
 
 
 def deployment_id(specs: Iterable[pb.ServiceSpec]) -> str:
@@ -104,32 +164,54 @@ async def read_histories(cluster: Cluster, stack: str) -> Histories:
     found = [
         service for service in services if service.id in own or used.intersection(versions_of(service.spec))
     ]
-    revisions = {service.id: await cluster("list_revisions", reference=service.id) for service in found}
-    return {
-        service.spec.name: ServiceHistory(service, [*history_of(revisions[service.id])]) for service in found
-    }
+    histories = {}
+    for service in found:
+        response = await cluster("list_revisions", reference=service.id)
+        base = response.base if response.HasField("base") else None
+        histories[service.spec.name] = ServiceHistory(service, [*history_of(response)], base)
+    return histories
 
 
 async def plan_specs(
-    cluster: Cluster, name: str, histories: Histories, specs: Iterable[pb.ServiceSpec], reverse: bool = False
+    cluster: Cluster,
+    name: str,
+    histories: Histories,
+    specs: Iterable[pb.ServiceSpec],
+    reverse: bool = False,
+    revisions: Mapping[str, int] | None = None,
 ) -> tuple[DeploymentPlan, State]:
-    """Plans to give services these specs, in the order of their dependencies. Raises SwarmletError."""
+    """Plans to give services these specs, in the order of their dependencies. Raises SwarmletError.
+
+    `revisions` are, by name, those that services are rolled back to. Their dependencies count too.
+    """
+    revisions = revisions or {}
     roles = {service: history.role for service, history in histories.items() if history.role.stack == name}
     by_key = {roles[s.name].key if s.name in roles else histories[s.name].service.id: s for s in specs}
-    needs = _all_needs(roles.values())
+    earlier = [
+        histories[service].role_at(number) for service, number in revisions.items() if service in roles
+    ]
+    needs = _all_needs([*roles.values(), *earlier])
     order = {(key, need) for key in by_key for need in needs.get(key, ()) if need in by_key.keys() - {key}}
     order = {(need, key) for key, need in order} if reverse else order
     stack = replace(
         Stack(name, (), (), (), (), by_key, {key: sorted(n for k, n in order if k == key) for key in by_key}),
         completing={role.key for role in roles.values() if role.must_complete},
         inactive=histories.keys() - {spec.name for spec in by_key.values()},
-        is_project=any(role.is_project for role in roles.values()),
+        is_project=any(histories[service].is_of_project for service in roles),
     )
     state = replace(
         await read_state(cluster, stack), services={n: history.service for n, history in histories.items()}
     )
     plan = make_plan(stack, state)
-    exact = [replace(c, spec=by_key[c.key], kept_versions=versions_of(by_key[c.key])) for c in plan.services]
+    exact = [
+        replace(
+            c,
+            spec=by_key[c.key],
+            kept_versions=versions_of(by_key[c.key]),
+            revision=revisions.get(c.spec.name, 0),
+        )
+        for c in plan.services
+    ]
     return replace(plan, services=exact, warnings=(), is_deployment=False, is_partial=True), state
 
 
@@ -163,9 +245,28 @@ async def removal_order(
         rest = [service for service in rest if service.spec.name in needed]
 
 
-def _all_needs(roles: Iterable[pb.Deployment]) -> dict[str, set[str]]:
+def _role_in(revisions: Iterable[pb.ServiceRevision]) -> pb.Dependencies:
+    """Returns the dependencies of the first of the revisions that files have made; empty if none is."""
+    roles = (dependencies_of(revision.deployment) for revision in revisions)
+    return next(filter(None, roles), pb.Dependencies())
+
+
+def _goes_beyond(deployment: PastDeployment, history: ServiceHistory, rollback: pb.ServiceRevision) -> bool:
+    """Whether a rollback gave a service settings that it had neither right before a deployment nor since."""
+    began_ns = deployment[0][1].created_at.ToNanoseconds()
+    since = (revision for revision in history.revisions if revision.created_at.ToNanoseconds() >= began_ns)
+    first_number = number_before(next(since))
+    between = (
+        revision for revision in history.revisions if first_number <= revision.number < rollback.number
+    )
+    return all(matters(changes_between(revision, rollback)) for revision in between)
+
+
+def _all_needs(roles: Iterable[pb.Dependencies]) -> dict[str, set[str]]:
     """Returns the transitive dependencies of each service, by key."""
-    needs = {role.key: set(role.needs) for role in roles}
+    needs: dict[str, set[str]] = {}
+    for role in roles:
+        needs.setdefault(role.key, set()).update(role.needs)
     for between, further in needs.items():
         # A service that stays as it is still orders those before and after it.
         for direct in needs.values():

@@ -17,7 +17,9 @@ from swarmlet.api.features import DEPLOYMENT_RECORDS_LEVEL
 from swarmlet.compose.export import describe_service
 from swarmlet.control.changes.revision_changes import readable_spec, scale_like
 from swarmlet.registry.reference import with_tag
+from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.updates import is_verified
+from swarmlet.stack.history import lineage
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.state import Cluster, State
 from swarmlet.store.authors import CONTROLLER
@@ -104,19 +106,14 @@ def _since_deployment(
     The newest edit comes first. Those that a rollback has undone are left out.
     """
     by_number = {revision.number: revision for revision in revisions}
-    revision = revisions[-1]
     edits: list[Edit] = []
-    while not revision.deployment.key or revision.deployment.is_partial:
-        if revision.restores in by_number:
-            revision = by_number[revision.restores]
-            continue
+    for revision in lineage(revisions):
+        if dependencies_of(revision.deployment) is not None:
+            return revision, edits
         before = by_number.get(revision.number - 1)
-        if before is None or revision.is_rollback:
-            return None, edits
-        if not revision.deployment.is_partial and revision.author.kind != CONTROLLER:
+        if before is not None and not revision.deployment.is_partial and revision.author.kind != CONTROLLER:
             edits.append((before, revision))
-        revision = before
-    return revision, edits
+    return None, edits
 
 
 def _settings(stack: str, mode: pb.ServiceMode, revision: pb.ServiceRevision) -> Settings:

@@ -17,8 +17,16 @@ from swarmlet.control.changes.revision_changes import (
 )
 from swarmlet.control.resources.revisions import number_before, with_present_safeguards
 from swarmlet.rules.data.writers import rollout_configs, stop_first_flags
-from swarmlet.stack.history import Histories, is_by_hand, matters, plan_specs, read_histories
-from swarmlet.stack.plan import DeploymentPlan
+from swarmlet.stack.history import (
+    Histories,
+    is_by_hand,
+    matters,
+    past_deployments,
+    plan_specs,
+    read_histories,
+    truncated_histories,
+)
+from swarmlet.stack.plan import DeploymentPlan, is_paused
 from swarmlet.stack.references import refer_by_id, versions_of
 from swarmlet.stack.state import Cluster, State
 
@@ -76,11 +84,16 @@ async def plan_rollback(
     A rollback is no deployment, so running it again only completes it. `force` also undoes later changes.
     """
     histories = await read_histories(cluster, stack)
-    deployments = _deployments(stack, histories)
+    deployments = past_deployments(stack, histories)
     if not 0 < steps <= len(deployments):
         raise FailedPrecondition(
             f"cannot undo {steps} of the {len(deployments)} recorded deployments of stack {stack}. Those by "
             'Docker\'s client or an older version are undone with "swarmlet service rollback SERVICE"'
+        )
+    if truncated := truncated_histories(stack, histories, deployments[-steps]):
+        raise FailedPrecondition(
+            f"cannot tell which deployment to undo: the history of {', '.join(truncated)} does not go back "
+            'far enough. Deploy the earlier files, or use "swarmlet service rollback --to N SERVICE"'
         )
     undone = [pair for deployment in deployments[-steps:] for pair in deployment]
     removed = sorted(
@@ -123,6 +136,9 @@ async def plan_rollback(
             is_changed = matters(differences) or (differences and name in dependents)
             specs.append(spec if is_changed else service.spec)
             if specs[-1] is not spec:
+                if is_paused(service):
+                    # Only its spec has gone back. Asking for that revision again resumes the rollback.
+                    numbers[name] = entries[-1].revision.number
                 continue
             numbers[name] = number
             problems += _missing_services(stack, histories, target, spec, removed)
@@ -138,9 +154,8 @@ async def plan_rollback(
         raise FailedPrecondition("\n".join([*notes, f"{when} changed no service that can be rolled back"]))
     further = f": --steps {steps + 1} goes further back" if steps < len(deployments) else ""
     head = f"Going back to before {when}" if numbers else f"Already back to before {when}{further}"
-    plan, state = await plan_specs(cluster, stack, histories, specs)
-    changes = [replace(change, revision=numbers.get(change.spec.name, 0)) for change in plan.services]
-    return replace(plan, services=changes, warnings=[head, *notes]), state
+    plan, state = await plan_specs(cluster, stack, histories, specs, revisions=numbers)
+    return replace(plan, warnings=[head, *notes]), state
 
 
 def _missing_services(
@@ -151,11 +166,7 @@ def _missing_services(
     A service needs those that it depends on, and those that its variables or its command name as a host.
     """
     history = histories[spec.name]
-    deployed = [entry.revision for entry in history.entries if entry.revision.deployment.key]
-    earlier = [revision for revision in deployed if revision.number <= target.number]
-    needs_then, needs_now = (
-        revisions[-1].deployment.needs if revisions else () for revisions in (earlier, deployed)
-    )
+    needs_then, needs_now = history.role_at(target.number).needs, history.role.needs
     attachments = (n for other in histories.values() for n in other.service.spec.task_template.networks)
     aliases = {alias for attachment in attachments for alias in attachment.aliases}
     for name in removed:
@@ -163,7 +174,7 @@ def _missing_services(
         was_needed = key in needs_then or _names_host(spec, key, name)
         is_needed = key in needs_now or _names_host(history.service.spec, key, name)
         if was_needed and not is_needed and key not in aliases:
-            command = "compose up" if history.role.is_project else "stack deploy"
+            command = "compose up" if history.is_of_project else "stack deploy"
             yield (
                 f"service {spec.name} would need {name}, which was removed and does not come back: check out "
                 f'the earlier files, and run "swarmlet {command}". To go back without {name}, run '
@@ -178,21 +189,3 @@ def _names_host(spec: pb.ServiceSpec, *names: str) -> bool:
     # Neither the scheme of a URL nor a part of a path, as in redis://cache/redis.
     host = re.compile(rf"(?:^|(?<=//)|(?<=[\s=@,;]))(?:{'|'.join(map(re.escape, names))})(?![\w.-]|://)")
     return any(map(host.search, texts))
-
-
-def _deployments(stack: str, histories: Histories) -> list[list[tuple[str, pb.ServiceRevision]]]:
-    """The revisions of each deployment, with the names of their services; the oldest first."""
-    found: list[list[tuple[str, pb.ServiceRevision]]] = []
-    edited: set[str] = set()
-    every = [(name, entry) for name, history in histories.items() for entry in history.entries]
-    for name, entry in sorted(every, key=lambda pair: pair[1].revision.created_at.ToNanoseconds()):
-        deployment = entry.revision.deployment
-        if deployment.stack == stack:
-            # The same files continue a deployment, unless they overwrite a change by hand.
-            if not found or found[-1][0][1].deployment.id != deployment.id or name in edited:
-                found.append([])
-                edited.clear()
-            found[-1].append((name, entry.revision))
-        elif is_by_hand(entry):
-            edited.add(name)
-    return found

@@ -1,7 +1,7 @@
 """Plans how routes move between the services of a stack without downtime. Pure.
 
-The new owner gets the route while the old one still has it, and the old one gives it up when the new one is
-up. Routers use whichever has tasks.
+The new owner gets the route while the old one still has it, and the old one gives it up when the new one has
+converged. Routers use whichever has tasks.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ class Handover(Enum):
     """What happens to the old owner."""
 
     WAITS = auto()
-    """It is updated when the new one is up."""
+    """It is updated when the new one has converged."""
     KEEPS = auto()
     """It must be updated first, and keeps the route until a second update."""
     REMOVED = auto()
-    """It is removed when the new one is up."""
+    """It is removed when the new one has converged."""
 
 
 @dataclass(frozen=True)

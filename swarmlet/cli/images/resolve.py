@@ -214,8 +214,7 @@ def _report_kept(kept: Mapping[str, PinnedImage], reasons: Mapping[str, str]) ->
 
 def _is_missed(found: PinnedImage, before: PinnedImage) -> bool:
     """Whether the lookup failed for an image that `before` already pins, so that the old pin is kept."""
-    is_same = is_pushed(before.name) or f"{before.name}@".startswith(f"{found.name}@")
-    return bool(found.reason) and is_same and not is_unpinned(before.name)
+    return bool(found.reason) and not is_unpinned(before.name)
 
 
 def _pinned_before(current: pb.Service | None, image: str) -> PinnedImage | None:
@@ -223,4 +222,9 @@ def _pinned_before(current: pb.Service | None, image: str) -> PinnedImage | None
     if current is None or current.spec.labels.get(IMAGE_LABEL) != image:
         return None
     task = current.spec.task_template
-    return PinnedImage(task.container_spec.image, tuple(task.placement.platforms))
+    running = task.container_spec.image
+    # `service update --image` leaves the label as it is.
+    is_built = is_pushed(running) and not is_pushed(image)
+    if not (is_built or f"{with_tag(running)}@".startswith(f"{with_tag(image)}@")):
+        return None
+    return PinnedImage(running, tuple(task.placement.platforms))

@@ -29,6 +29,7 @@ from swarmlet.client import attention
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
 from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.goal import Goal
 from swarmlet.convergence.results import (
     REQUEUE_SECONDS,
     ConvergenceStatus,
@@ -129,6 +130,11 @@ class PendingService:
         return self.convergence.name
 
     @property
+    def has_succeeded(self) -> bool:
+        """Whether the service has reached its goal."""
+        return self.is_over and self.error is None
+
+    @property
     def is_ready_for_dependents(self) -> bool:
         """Whether services that depend on it may start: its tasks are healthy, or complete if it is a job."""
         return self.outlook is not None and self.convergence.lets_dependents_start(self.outlook)
@@ -164,27 +170,10 @@ class ServiceWaiter:
         if self._changes is not None:
             self._changes.close()
 
-    def add(
-        self,
-        change: pb.Service,
-        *,
-        is_changed: bool = True,
-        must_complete: bool = False,
-        accepts_pause: bool = False,
-    ) -> PendingService:
-        """Adds a service to wait for.
-
-        `change` is the service in the response to the change; it gives the versions to wait for.
-        """
-        convergence = Convergence(
-            change,
-            self._timeout,
-            self._list_nodes,
-            is_changed=is_changed,
-            must_complete=must_complete,
-            accepts_pause=accepts_pause,
-        )
-        awaited = self.services[change.id] = PendingService(convergence, is_changed)
+    def add(self, goal: Goal) -> PendingService:
+        """Adds a service to wait for."""
+        convergence = Convergence(goal, self._timeout, self._list_nodes)
+        awaited = self.services[goal.service.id] = PendingService(convergence, goal.is_changed)
         if self._changes is not None:
             self._changes.close()
             self._changes = None
@@ -266,11 +255,10 @@ class ServiceWaiter:
                 if now - self._unknown_since > self._client.timeout_seconds:
                     raise NotConverged(f"service {awaited.name} not found")
                 return REQUEUE_SECONDS
-            is_first = awaited.outlook is None
             awaited.outlook = status = awaited.convergence.evaluate(now)
             if not status.is_over:
                 return status.requeue_after_seconds
-            if status.gate or (is_first and not awaited.is_changed):
+            if status.gate:
                 awaited.is_over = True
                 return REQUEUE_SECONDS
             awaited.publication = PortWaiter(
@@ -349,7 +337,7 @@ def wait_for_services(
     draw = drawing(display, is_alone=len(changes) == 1)
     with may_be_left(see), ServiceWaiter(client, timeout, see=see) as waiting:
         for change in changes:
-            waiting.add(change, accepts_pause=accepts_pause)
+            waiting.add(Goal(change, accepts_pause=accepts_pause))
         try:
             waiting.until(lambda: all(awaited.is_over for awaited in waiting.services.values()), draw)
         finally:
@@ -396,10 +384,11 @@ def _drawing_many(display: Display) -> Callable[[PendingService], None]:
     drawn: set[str] = set()
 
     def draw(awaited: PendingService) -> None:
+        if awaited.outlook is None:
+            return
+        is_checking_ports = awaited.publication is not None and not awaited.outlook.unpublished
         # Services that were not changed, and are well, are not shown.
-        if awaited.outlook is None or (
-            awaited.is_over and not awaited.is_changed and awaited.name not in drawn
-        ):
+        if (awaited.is_over or is_checking_ports) and not awaited.is_changed and awaited.name not in drawn:
             return
         drawn.add(awaited.name)
         if awaited.error is not None:
@@ -446,7 +435,7 @@ class OneService:
 
     def _draw_tasks(self, status: ConvergenceStatus) -> None:
         """Draws a progress line per slot, or only the failures if there are more than BARS_MAX."""
-        if status.total > BARS_MAX:
+        if status.total > BARS_MAX or status.note:
             for reason, names in status.troubles.items():
                 self._display.show(f"{len(names)} tasks" if len(names) > 1 else names[0], reason)
             return
@@ -461,7 +450,9 @@ class OneService:
         """Draws the "ports" line and the "verify" line, with the monitor countdown or the outcome."""
         if status.unpublished:
             self._display.show("ports", status.unpublished)
-        if status.unplaced and not status.up:
+        if status.stopping:
+            self._display.show("verify", _stopping_text(status).capitalize())
+        elif status.unplaced and not status.up:
             self._display.show("verify", "Service is waiting")
         elif status.is_over:
             self._display.show(

@@ -131,9 +131,12 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
 
     The earlier spec keeps its own backup settings if the present ones would save nothing, because it has no
     volume. Two settings are not restored: the constraint by which an imported service waited for a host that
-    has since migrated, and start-first for a service that writes to a host path.
+    has since migrated, and start-first for a service that writes to a host path. Nor does undoing a release
+    stop the service because `compose stop` came before that release.
     """
     earlier = deepcopy(earlier)
+    if earlier.mode.replicated.stopped_replicas and not is_same_revision(earlier, present):
+        scale_like(earlier.mode, present.mode)
     keep_stop_first(earlier, present)
     earlier.ClearField("disruption_budget")
     if present.HasField("disruption_budget"):

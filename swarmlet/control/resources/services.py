@@ -172,8 +172,7 @@ class Services(ControlBase):
             elif request.rebalance:
                 changed = self._to_rebalance(current)
             elif request.rollback == ROLLBACK_REVISION:
-                spec = spec_of_revision(view, current, request.revision)
-                changed = current if spec == current.spec else self._rolled_back(view, current, spec)
+                changed = self._at_revision(view, current, request.revision)
             elif request.promote:
                 changed = self._promoted(view, current)
             elif is_rollback:
@@ -267,6 +266,15 @@ class Services(ControlBase):
         if not is_held_back(current):
             raise FailedPrecondition(f"service {name} has no update that waits to be promoted")
         return after_event(view, current, updates.Promoted(), self.now())
+
+    def _at_revision(self, view: Tables, current: pb.Service, number: int) -> pb.Service:
+        """Returns the service rolled back to a revision. A paused rollout of that revision is resumed."""
+        spec, state = spec_of_revision(view, current, number), current.update_status.state
+        if spec != current.spec or state == pb.UPDATE_STATE_ROLLBACK_PAUSED:
+            return self._rolled_back(view, current, spec)
+        if state == pb.UPDATE_STATE_PAUSED:
+            return after_event(view, current, updates.SpecSubmitted(spec), self.now())
+        return current
 
     def _rolled_back(
         self, view: Tables, current: pb.Service, spec: pb.ServiceSpec | None = None

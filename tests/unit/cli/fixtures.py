@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.convergence import convergence
+from swarmlet.convergence import convergence, goal
 from swarmlet.store.tables import StoredObject
 from tests.builders import a_cluster
 from tests.unit.cli.cluster import Cluster, served
@@ -36,7 +36,7 @@ def cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, objects: Sequence[StoredObject]
 ) -> Iterator[Cluster]:
     """A daemon with the real Control. Commands skip the monitor period and run in `tmp_path`."""
-    monkeypatch.setattr(convergence, "UPDATE_MONITOR_NS", 0)
+    monkeypatch.setattr(goal, "UPDATE_MONITOR_NS", 0)
     monkeypatch.setattr(convergence, "SETTLING_SECONDS", 0.0)
     monkeypatch.chdir(tmp_path)
     found = Cluster(tmp_path / "s.sock", make_fixture(a_cluster(feature_level=FEATURE_LEVEL), *objects))

@@ -8,6 +8,7 @@ from swarmlet.api import pb
 from swarmlet.cli.output.screen import PlainDisplay
 from swarmlet.cli.wait.progress import OneService
 from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.goal import Goal
 from swarmlet.convergence.timeout import WaitTimeout
 from tests.unit.cli.fakes import SERVICE_ID, seen
 
@@ -31,10 +32,9 @@ class Watched:
         )
         self.nodes = {node.id: node for node in nodes}
         self.convergence = Convergence(
-            change,
+            Goal(change, is_changed=is_changed),
             timeout or WaitTimeout(),
             lambda: self.nodes,
-            is_changed=is_changed,
             wall_clock=lambda: wall_clock,
         )
         self.now = 1000.0

@@ -12,6 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.convert import Stack
 from swarmlet.control.serving.frontend import send_request
+from swarmlet.convergence.goal import Goal
 from swarmlet.manager.preview import find_losses
 from swarmlet.manager.scheduler.trial import try_placement
 from swarmlet.node.manager.extensions import FullControl
@@ -90,10 +91,13 @@ class _AllUp:
 
     async def wait_for_former_tasks(self, names) -> None: ...
 
-    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None: ...
+    def follow(self, key: str, goal: Goal) -> None: ...
 
     def is_up(self, key: str) -> bool:
         return True
+
+    def has_succeeded(self, key: str) -> bool:
+        return self.is_up(key)
 
     def failure(self, key: str) -> None: ...
 
@@ -108,8 +112,8 @@ class _Waiting(_AllUp):
         self._followed: dict[str, pb.Service] = {}
         self._settled: dict[str, bool] = {}
 
-    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
-        self._followed[key] = service
+    def follow(self, key: str, goal: Goal) -> None:
+        self._followed[key] = goal.service
 
     def is_up(self, key: str) -> bool:
         return self._settled.get(key, False)

@@ -99,7 +99,7 @@ def scale(ctx: click.Context, /, args: tuple[str, ...], **given: Any) -> None:
             click.echo(f"{reference} scaled to {int(text)}")
             scaled.append(response.service)
     try:
-        _wait(client, scaled, given)
+        _wait(client, scaled, given, accepts_pause=True)
     except CliError as error:
         errors.append(str(error))
     fail_with(errors)
@@ -130,7 +130,12 @@ def _scale_argument(ctx: click.Context, args: tuple[str, ...], position: int) ->
 @click.pass_obj
 def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> None:
     from swarmlet.cli.commands.service.routes import require_options_level
-    from swarmlet.cli.commands.service.update import apply_update, changed_beside_rollback, unmatched_removals
+    from swarmlet.cli.commands.service.update import (
+        apply_update,
+        asks_for_revision,
+        changed_beside_rollback,
+        unmatched_removals,
+    )
 
     check_dry_run_flags(given)
     if given["rollback"] and changed_beside_rollback(given):
@@ -174,7 +179,8 @@ def update(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> No
         return
     response = _roll_back(client, args[0]) if given["rollback"] else _update(client, args[0], edit)
     warn((*warnings, *sorted(no_effect_warnings)))
-    _report_and_wait(client, args[0], response, given)
+    accepts_pause = not asks_for_revision(response.service, given)
+    _report_and_wait(client, args[0], response, given, accepts_pause=accepts_pause)
 
 
 @click.command("rollback", cls=Command, usage="[OPTIONS] SERVICE", completes=_complete)
@@ -254,6 +260,7 @@ def _update(client: Client, reference: str, edit: Callable[[pb.Service], None]) 
 
 def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.UpdateServiceResponse:
     """Rolls back to revision `number`, or else to the previous spec, after warning of any losses."""
+    from swarmlet.api.updatestate import PAUSED
     from swarmlet.stack.rollback import rollback_target
 
     warnings = Warnings()
@@ -262,11 +269,11 @@ def _roll_back(client: Client, reference: str, number: int | None = None) -> pb.
         # This request explains a missing history. An older leader would only call the option unknown.
         request = pb.ListRevisionsRequest(reference=reference)
         revisions += client.read(client.control.ListRevisions, request).revisions
-        if revisions[-1].number == number:
-            warn([f"revision {number} is the current one, so nothing changes"])
 
     def announce(found: pb.Service) -> None:
         spec, notes = rollback_target(found, revisions, number)
+        if revisions and revisions[-1].number == number and found.update_status.state not in PAUSED:
+            notes.append(f"revision {number} is the current one, so nothing changes")
         warnings.give(set(notes) - warnings.given, asks=False)
         warnings.announce(() if spec is None else losses_of(client, specs=[spec], is_rollback=True))
 
@@ -307,20 +314,25 @@ def _resolve_networks(client: Client, given: dict[str, Any]) -> None:
 
 
 def _report_and_wait(
-    client: Client, reference: str, response: pb.UpdateServiceResponse, given: Mapping[str, Any]
+    client: Client,
+    reference: str,
+    response: pb.UpdateServiceResponse,
+    given: Mapping[str, Any],
+    *,
+    accepts_pause: bool = False,
 ) -> None:
     warn(response.warnings)
     click.echo(reference)
-    _wait(client, [response.service], given)
+    _wait(client, [response.service], given, accepts_pause=accepts_pause)
 
 
-def _wait(client: Client, services: Sequence[pb.Service], given: Mapping[str, Any]) -> None:
+def _wait(
+    client: Client, services: Sequence[pb.Service], given: Mapping[str, Any], *, accepts_pause: bool = False
+) -> None:
     """Waits until the services have converged, unless --detach is given. Raises CliError."""
     if not given["detach"]:
         from swarmlet.cli.wait.progress import wait_for_services
 
-        # Whoever names an image expects it to run, even if a paused update already has it.
-        accepts_pause = given.get("image") is None
         quiet = bool(given.get("quiet"))
         wait_for_services(
             client, services, timeout=given["wait_timeout"], quiet=quiet, accepts_pause=accepts_pause

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence, Sequence
+from contextlib import suppress
+from copy import deepcopy
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -15,6 +17,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import job_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.ports import parse_port
+from swarmlet.api.updatestate import PAUSED
 from swarmlet.cli.commands.service.privileges import set_privileges
 from swarmlet.cli.commands.service.routes import update_routes
 from swarmlet.cli.commands.service.spec import (
@@ -38,6 +41,7 @@ from swarmlet.client.errors import CliError
 from swarmlet.client.requests import set_given
 from swarmlet.rules.services.privileges import ALL_CAPABILITIES, capabilities
 from swarmlet.rules.services.scaling import set_replicas
+from swarmlet.rules.services.spec_changes import Change, classify
 from swarmlet.util.fields import LONG_SYNTAX, parse_fields
 
 _ALLOWED_WITH_ROLLBACK = ("rollback", "detach", "quiet", "wait_timeout", "dry_run", "exit_code", "template")
@@ -75,6 +79,21 @@ def apply_update(spec: pb.ServiceSpec, given: Given, assigned_ports: Sequence[pb
     if _touched(given, "route"):
         update_routes(spec.endpoint_spec, given["route_add"], given["route_rm"])
     set_log_driver(task, given)
+
+
+def asks_for_revision(service: pb.Service, given: Given) -> bool:
+    """Whether the flags ask for something that tasks get only if the updated service's rollout completes.
+
+    The spec of a paused update may have had it already, so the flags are tried on the spec from before.
+    """
+    if given["image"] is not None or given["rollback"] or service.update_status.state not in PAUSED:
+        return True
+    before = service.previous_spec if service.HasField("previous_spec") else service.spec
+    after = deepcopy(before)
+    # A port or route that the flags remove may be gone from that spec too.
+    with suppress(CliError):
+        apply_update(after, given)
+    return classify(before, after) in (Change.RELEASE, Change.PLACEMENT)
 
 
 def unmatched_removals(spec: pb.ServiceSpec, given: Given) -> Iterator[tuple[str, int]]:

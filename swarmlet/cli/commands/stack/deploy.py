@@ -26,6 +26,7 @@ from swarmlet.client.losses import ALLOW_FLAG, Warnings, refuse_data_loss
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.work import CommandRecord
 from swarmlet.compose.convert import Stack
+from swarmlet.convergence.goal import Goal
 from swarmlet.rules.data.volumes import describe_claimed
 from swarmlet.stack.deployment import Deployment
 from swarmlet.stack.losses import losses_of_plan
@@ -178,18 +179,16 @@ class _TerminalProgress:
         timeout, quiet = self._given["wait_timeout"], self._given["quiet"]
         wait_for_former_tasks(self._client, self._plan.stack.name, names, timeout, quiet=quiet)
 
-    def follow(self, key: str, service: pb.Service, *, is_changed: bool, must_complete: bool) -> None:
+    def follow(self, key: str, goal: Goal) -> None:
         """Starts to track the service's convergence under `key`."""
-        self._followed[key] = self._waiting.add(
-            service,
-            is_changed=is_changed,
-            must_complete=must_complete,
-            accepts_pause=not self._plan.is_deployment,
-        )
+        self._followed[key] = self._waiting.add(goal)
 
     def is_up(self, key: str) -> bool:
         """Whether the service is tracked, and its dependents may start."""
         return key in self._followed and self._followed[key].is_ready_for_dependents
+
+    def has_succeeded(self, key: str) -> bool:
+        return key in self._followed and self._followed[key].has_succeeded
 
     def failure(self, key: str) -> str | None:
         """Returns "" if the service has failed, else None. The reasons are printed when the command ends."""

@@ -395,8 +395,8 @@ def test_a_removed_stack_leaves_nothing(cluster: Cluster) -> None:
     assert (result.exit_code, result.stdout) == (
         0,
         lines(
-            "Removing service shop_db",
             "Removing service shop_web",
+            "Removing service shop_db",
             "Removing secret shop_key",
             "Removing config shop_conf",
             "Removing network shop_front",

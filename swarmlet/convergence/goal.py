@@ -1,0 +1,73 @@
+"""What a command asks of a service, and what that means for a single task. Pure.
+
+A command succeeds when each of its services has reached its `Goal`, changed or not:
+
+1. its update is over, or is held at its canaries;
+2. its tasks have served for the monitor time, or have completed;
+3. the tasks that should stop have ended;
+4. its published ports answer on every node.
+
+`Convergence` decides the first three from events, and `cli.wait.progress.ServiceWaiter` adds the last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass
+
+from swarmlet.api import pb
+from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.taskstate import has_closed_port, is_occupying, is_to_run
+from swarmlet.api.updatestate import PAUSED
+from swarmlet.rules.services.revision import is_held_back
+
+READY_SECONDS = 30.0
+"""How long a task that belongs to no update may take to be ready. After that, the command only warns."""
+ROLLING = (pb.UPDATE_STATE_UPDATING, pb.UPDATE_STATE_ROLLBACK_STARTED)
+
+Nodes = Callable[[], Mapping[str, pb.Node]]
+
+
+@dataclass(frozen=True)
+class Goal:
+    """The state in which a command wants one service."""
+
+    service: pb.Service
+    """As the command left it. Older states that managers still report do not count, nor does a rollback."""
+    _: KW_ONLY
+    is_changed: bool = True
+    """Whether the command has changed it, so that the cluster may be about to replace its tasks."""
+    must_complete: bool = False
+    """Whether others wait for its tasks to complete, even if it is not a job."""
+    accepts_pause: bool = False
+    """Whether the command, like `scale`, asks for no revision, so that an earlier failure is not its own."""
+
+    def accepts_stopped_update(self, service: pb.Service) -> bool:
+        """Whether the service's update waits for a user, and the command can succeed nevertheless."""
+        status = service.update_status
+        if status.state not in PAUSED:
+            return status.state == pb.UPDATE_STATE_HELD
+        has_revision_to_run = service.gate.HasField("stable") or not is_held_back(service)
+        return self.accepts_pause and status == self.service.update_status and has_revision_to_run
+
+
+def monitor_of(service: pb.Service) -> float:
+    """How many seconds a new task must run to count as stable."""
+    config = service.spec.update_config
+    return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
+
+
+def is_port_awaited(service: pb.Service, task: pb.Task, running_seconds: float) -> bool:
+    """Whether a command still waits for a running task to listen. An update has its own time limit."""
+    is_rolling = service.update_status.state in ROLLING
+    return has_closed_port(task) and (is_rolling or running_seconds < READY_SECONDS)
+
+
+def is_end_awaited(service: pb.Service, task: pb.Task, nodes: Nodes) -> bool:
+    """Whether the task should stop and has not ended, on a node that can report its end."""
+    mode = service.spec.mode
+    is_scaled_to_zero = mode.HasField("replicated") and not mode.replicated.replicas
+    if not is_occupying(task) or (is_to_run(task.desired_state) and not is_scaled_to_zero):
+        return False
+    node = nodes().get(task.node_id)
+    return node is not None and node.status.state != pb.NODE_STATE_DOWN

@@ -1,0 +1,46 @@
+"""Deploys releases of the project "shop" for a `MemberOperator`, and reads what the engines really run."""
+
+from __future__ import annotations
+
+import yaml
+
+AFTER_MIGRATION = {"migrate": {"condition": "service_completed_successfully"}}
+
+
+def service(image, replicas=1, **keys):
+    return {"image": image, "deploy": {"replicas": replicas}, **keys}
+
+
+async def run(operator, line, status=0):
+    """Runs a command, checks its exit status, and returns its output."""
+    result = await operator.run(line)
+    assert result.status == status, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+async def compose(operator, words, status=0):
+    return await run(operator, f"compose -f {operator._directory}/compose.yaml -p shop {words}", status)
+
+
+async def up(operator, flags="", status=0, **services):
+    volumes = {mount.partition(":")[0]: {} for keys in services.values() for mount in keys.get("volumes", ())}
+    content = yaml.safe_dump({"services": services, "volumes": volumes})
+    (operator._directory / "compose.yaml").write_text(content)
+    return await compose(operator, f"up {flags}", status)
+
+
+def engines(operator):
+    return [host.engine for host in operator.world.hosts.values()]
+
+
+def images(operator, name):
+    """Returns the images of a service's containers, without their digests."""
+    tasks = [engine.known[task_id] for engine in engines(operator) for task_id in engine.running_task_ids()]
+    own = (task.spec.container_spec.image for task in tasks if task.service_name == name)
+    return sorted(image.partition("@")[0] for image in own)
+
+
+def behave(operator, choose):
+    """Lets new tasks behave as `choose` says, or as their image does if it returns None."""
+    for engine in engines(operator):
+        engine.behaviour = lambda task, engine=engine: choose(task) or engine._behaviour_of_image(task)

@@ -1,0 +1,113 @@
+"""Commands on a project that has been deployed, changed, stopped or rolled back before."""
+
+from __future__ import annotations
+
+import asyncio
+
+from swarmlet.store.history import REVISIONS_SHOWN
+from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.story import story
+from tests.sim.stories.compose.releases import (
+    behave,
+    compose,
+    engines,
+    images,
+    run,
+    service,
+    up,
+)
+from tests.simulated import Behaviour
+
+
+@story(on_workers)
+async def test_down_of_a_former_dependency_leaves_the_other_service_and_its_data(operator):
+    cache, mounts = service("ok:1"), ["uploads:/uploads"]
+    await up(operator, cache=cache, web=service("ok:1", volumes=mounts, depends_on=["cache"]))
+    await up(operator, cache=cache, web=service("ok:1", volumes=mounts))
+
+    await compose(operator, "down --volumes --allow-data-loss cache")
+
+    assert images(operator, "shop_web") == ["ok:1"]
+    assert any("shop_uploads" in engine.volumes for engine in engines(operator))
+
+
+@story(on_workers)
+async def test_a_dependency_outlasts_the_history_and_a_deployment_that_left_it_out(operator):
+    await up(operator, cache=service("ok:1"), web=service("ok:1", depends_on=["cache"]))
+    await up(operator, "--no-deps web", cache=service("ok:1"), web=service("ok:2", depends_on=["cache"]))
+    for number in range(REVISIONS_SHOWN + 1):
+        await run(operator, f"service update -d --label-add number={number} shop_web")
+
+    await compose(operator, "down cache")
+
+    assert operator.services() == []
+
+
+@story(on_workers)
+async def test_up_deploys_the_image_of_the_file_after_another_was_set_by_hand(operator):
+    operator.world.registry.digests.update({f"ok:{tag}": f"sha256:{tag * 64}" for tag in "12"})
+    await up(operator, web=service("ok:2"))
+    await run(operator, "service update --image ok:1 shop_web")
+
+    output = await up(operator, web=service("ok:2"))
+
+    assert images(operator, "shop_web") == ["ok:2"]
+    assert "changed outside the files: image" in output
+
+
+@story(
+    on_workers,
+    {"command": "compose -p shop rollback"},
+    {"command": "stack rollback shop"},
+    {"command": "service rollback --to 1 shop_web"},
+)
+async def test_a_repeated_rollback_fails_while_the_cause_remains_and_then_completes(operator):
+    await up(operator, web=service("ok:1", 3))
+    await up(operator, web=service("ok:2", 3))
+    behave(operator, lambda _: Behaviour(start_seconds=3, fail_start="unhealthy container"))
+    for _ in range(3):
+        await run(operator, operator.case["command"], status=1)
+    assert images(operator, "shop_web").count("ok:2") == 2
+    behave(operator, lambda _: None)
+    await asyncio.sleep(60)
+
+    await run(operator, operator.case["command"])
+
+    assert images(operator, "shop_web") == ["ok:1"] * 3
+
+
+@story(on_workers, *({"restarts": REVISIONS_SHOWN + more} for more in (-2, -1, 0, 1)))
+async def test_a_rollback_is_refused_once_the_last_deployment_has_left_the_history(operator):
+    for db, web in (("ok:15", "ok:1"), ("ok:16", "ok:1"), ("ok:16", "ok:2")):
+        await up(operator, db=service(db), web=service(web))
+    for _ in range(operator.case["restarts"]):
+        await run(operator, "service restart shop_web")
+    is_known = operator.case["restarts"] <= REVISIONS_SHOWN - 2
+
+    await compose(operator, "rollback", status=0 if is_known else 1)
+
+    assert images(operator, "shop_db") == ["ok:16"]
+    assert images(operator, "shop_web") == ["ok:1" if is_known else "ok:2"]
+
+
+@story(on_workers, {"steps": 1, "image": "ok:2"}, {"steps": 2, "image": "ok:1"})
+async def test_a_release_that_was_deployed_again_is_rolled_back_to_what_ran_before(operator):
+    for image in ("ok:1", "ok:2", "ok:3"):
+        await up(operator, web=service(image))
+    await compose(operator, f"rollback --steps {operator.case['steps']}")
+    await up(operator, web=service("ok:3"))
+
+    await compose(operator, "rollback")
+
+    assert images(operator, "shop_web") == [operator.case["image"]]
+
+
+@story(on_workers, {"image": "ok:2", "status": 0}, {"image": "crash:2", "status": 1})
+async def test_the_rollback_of_a_release_that_followed_a_stop_leaves_the_service_running(operator):
+    await up(operator, web=service("ok:1", 2))
+    await compose(operator, "stop")
+    await up(operator, "--wait-timeout 20s", operator.case["status"], web=service(operator.case["image"], 2))
+
+    await run(operator, "service rollback shop_web")
+
+    assert images(operator, "shop_web") == ["ok:1"] * 2

@@ -1,0 +1,152 @@
+"""A command succeeds, and goes on to its next service, only when its goal is reached."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from unittest import mock
+
+from swarmlet.api.taskstate import is_occupying
+from swarmlet.cli.wait import published_ports
+from swarmlet.rules.services.scaling import NO_NODE
+from tests.sim.harness.operators.member_operator import MemberEngine, on_workers
+from tests.sim.harness.story import story
+from tests.sim.stories.compose.releases import (
+    AFTER_MIGRATION,
+    behave,
+    images,
+    run,
+    service,
+    up,
+)
+from tests.simulated import Behaviour
+
+CREATE = "service create --name web"
+
+
+@asynccontextmanager
+async def with_routes(name, directory, **case):
+    """Like `on_workers`, with nodes that say that they run containers, as routes require."""
+    describe = MemberEngine.describe
+
+    async def as_docker(engine):
+        description = await describe(engine)
+        description.engine.runtime = "docker"
+        return description
+
+    with mock.patch.object(MemberEngine, "describe", as_docker):
+        async with on_workers(name, directory, **case) as operator:
+            yield operator
+
+
+@story(
+    on_workers,
+    {"flags": "--update-canary 1", "release": "--image crash:2"},
+    {"flags": "--update-canary 1", "release": "--env-add BROKEN=1"},
+    {"flags": "", "release": "--env-add BROKEN=1"},
+)
+async def test_a_failed_release_fails_again_when_it_is_retried_with_a_new_label(operator):
+    crash = Behaviour(run_seconds=1, exit_code=1)
+    behave(operator, lambda task: crash if task.spec.container_spec.env else None)
+    await run(operator, f"{CREATE} --replicas 3 {operator.case['flags']} ok:1")
+
+    for build in (1, 2):
+        await run(
+            operator, f"service update {operator.case['release']} --label-add build={build} web", status=1
+        )
+
+    assert "still paused" in await run(operator, "service update --replicas 4 --label-add note=x web")
+
+
+@story(on_workers)
+async def test_a_release_with_more_time_for_its_migration_succeeds_only_once_it_runs(operator):
+    behave(operator, lambda task: Behaviour(run_seconds=1) if task.one_off else None)
+    await run(operator, f"{CREATE} --pre-start migrate --pre-start-timeout 10s ok:1")
+    behave(operator, lambda task: Behaviour(run_seconds=20) if task.one_off else None)
+    await run(operator, "service update --image ok:2 web", status=1)
+
+    output = await run(operator, "service update --image ok:2 --pre-start-timeout 5m web", status=1)
+
+    assert "`swarmlet service update web`" in output
+    await run(operator, "service update web")
+    assert images(operator, "web") == ["ok:2"]
+
+
+@story(on_workers)
+async def test_a_failed_migration_holds_back_the_dependents_of_an_unchanged_service(operator):
+    def release(migrate, worker):
+        return {
+            "migrate": service(migrate, restart="no"),
+            "api": service("ok:1", depends_on=AFTER_MIGRATION),
+            "worker": service(worker, depends_on=["api"]),
+        }
+
+    await up(operator, **release("work:1", "ok:1"))
+
+    await up(operator, status=1, **release("early:2", "ok:2"))
+
+    assert images(operator, "shop_worker") == ["ok:1"]
+
+
+@story(with_routes, {"old": "is removed"}, {"old": "stays"})
+async def test_a_route_keeps_its_service_if_the_new_one_crashes_within_the_monitor_time(operator):
+    routed = {"x-swarmlet": {"routes": ["shop.invalid:8000"]}}
+    await up(operator, "--detach", web=service("ok:1", 2, **routed))
+    assert await operator.world.until(lambda: len(images(operator, "shop_web")) == 2, 20)
+    others = {"web": service("ok:2", 2)} if operator.case["old"] == "stays" else {}
+
+    site = service("early:2", 2, **routed)
+    await up(operator, "--remove-orphans --wait-timeout 20s", status=1, site=site, **others)
+
+    assert images(operator, "shop_web") == ["ok:1"] * 2
+
+
+@story(on_workers)
+async def test_a_retried_deployment_fails_while_its_published_port_does_not_answer(operator):
+    web, fault = service("ok:1", ports=["8080:80"]), "w0: port 8080 is in use on the host by nginx"
+
+    # The simulation has no kernel, so the nodes' report is given here.
+    with mock.patch.object(published_ports, "_probe_ports", return_value=([fault], {})) as probe:
+        for _ in range(2):
+            assert fault in await up(operator, status=1, web=web)
+        probe.return_value = [], {}
+        assert "converged" not in await up(operator, web=web)
+
+
+@story(on_workers, {"availability": "pause"}, {"availability": "drain"})
+async def test_a_global_migration_holds_its_dependents_back_until_a_node_can_run_it(operator):
+    def release(image):
+        deploy = {"mode": "global-job", "placement": {"constraints": ["node.hostname==w0"]}}
+        return {
+            "migrate": {"image": image, "deploy": deploy},
+            "web": service(image, depends_on=AFTER_MIGRATION),
+        }
+
+    await up(operator, **release("ok:1"))
+    await run(operator, f"node update --availability {operator.case['availability']} w0")
+    await up(operator, **release("ok:1"))
+
+    for _ in range(2):
+        assert "no node can run it" in await up(operator, "--wait-timeout 20s", status=1, **release("ok:2"))
+
+    assert images(operator, "shop_web") == ["ok:1"]
+    await run(operator, "node update --availability active w0")
+    await up(operator, **release("ok:2"))
+    assert images(operator, "shop_web") == ["ok:2"]
+
+
+@story(on_workers, {"constraint": "node.hostname==m0", "status": 1}, {"constraint": NO_NODE, "status": 0})
+async def test_a_global_job_that_runs_nowhere_succeeds_only_if_it_is_meant_for_no_node(operator):
+    flags = f"--mode global-job --constraint {operator.case['constraint']} --wait-timeout 20s"
+
+    assert "no node can run it" in await run(operator, f"{CREATE} {flags} ok:1", operator.case["status"])
+
+
+@story(on_workers, {"change": "--image ok:2", "left": 2}, {"change": "--replicas 1", "left": 1})
+async def test_a_command_ends_when_the_tasks_that_should_stop_are_gone(operator):
+    behave(operator, lambda _: Behaviour(stop_seconds=8))
+    await run(operator, f"{CREATE} --replicas 2 --update-order start-first ok:1")
+
+    output = await run(operator, f"service update {operator.case['change']} web")
+
+    assert sum(map(is_occupying, operator._view.tasks)) == operator.case["left"]
+    assert "Waiting for 1 task to stop" in output
