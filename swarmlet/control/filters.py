@@ -1,16 +1,18 @@
 """Filters for lists, with Docker's names and meaning.
 
 One of a key's values must match, and all keys must match; of labels, all values must match. Names
-and ids match by prefix, the rest exactly.
+and ids match by prefix, the rest exactly. The names of networks and volumes, which in Docker the engine
+filters and not SwarmKit, match regular expressions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeVar
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.util.patterns import search_names
 
 E = TypeVar("E")
 
@@ -60,16 +62,31 @@ def read_words(desired: Wanted, key: str, known: Mapping[str, E]) -> list[E]:
     return values
 
 
-def network_filter(given: Iterable[pb.Filter]) -> Callable[[pb.Network], bool]:
-    """Returns a predicate for the networks that match the filters. Raises InvalidArgument."""
+async def matching_names(names: Collection[str], patterns: Sequence[str]) -> set[str]:
+    """Returns the names that match a regular expression; all if there is none. Raises InvalidArgument."""
+    if not patterns:
+        return set(names)
+    try:
+        found = await search_names(patterns, names)
+    except TimeoutError:
+        raise InvalidArgument("the name filter takes too long: use a simpler regular expression") from None
+    # A path, such as /srv/c++, need not match itself as an expression.
+    return found.union(name for name in names if has_prefix(name, patterns))
+
+
+async def matching_networks(candidates: Sequence[pb.Network], given: Iterable[pb.Filter]) -> list[pb.Network]:
+    """Returns the networks that match the filters. Raises InvalidArgument."""
     desired = read_filters(given, frozenset({"id", "name", "driver", "label", "scope", "type"}))
     types = read_words(desired, "type", {"builtin": True, "custom": False})
-    names, drivers, scopes = (desired.get(key, ()) for key in ("name", "driver", "scope"))
-    return lambda network: (
-        has_prefix(network.id, desired.get("id", ()))
-        and (not names or any(name in network.spec.name for name in names))
+    names = await matching_names([network.spec.name for network in candidates], desired.get("name", ()))
+    drivers, scopes = desired.get("driver", ()), desired.get("scope", ())
+    return [
+        network
+        for network in candidates
+        if has_prefix(network.id, desired.get("id", ()))
+        and network.spec.name in names
         and (not drivers or networks.driver_of(network.spec) in drivers)
         and (not scopes or network.spec.scope in scopes)
         and (not types or networks.is_predefined(network) in types)
         and has_labels(network.spec.labels, desired.get("label", ()))
-    )
+    ]

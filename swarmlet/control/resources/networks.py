@@ -31,7 +31,7 @@ NETWORKS_PER_SERVICE_MAX = 64
 
 class Networks(ControlBase):
     async def list_networks(self, request: pb.ListNetworksRequest) -> pb.ListNetworksResponse:
-        found = list(filter(filters.network_filter(request.filters), self.store.view.networks))
+        found = await filters.matching_networks(list(self.store.view.networks), request.filters)
         response = pb.ListNetworksResponse()
         await self._add_all(response.networks, found)
         return response

@@ -60,7 +60,7 @@ class Volumes(ControlBase):
         }
         names = {*view.nodes.index_keys("volume"), *view.volume_claims.index_keys("name")}
         response = pb.ListVolumesResponse()
-        matching_names = sorted(name for name in names if filters.has_prefix(name, desired.get("name", ())))
+        matching_names = sorted(await filters.matching_names(names, desired.get("name", ())))
         async for name in cooperatively(matching_names):
             response.volumes.extend(
                 volume for volume in copies_of(view, name) if not nodes or volume.node_id in nodes

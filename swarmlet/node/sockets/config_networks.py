@@ -37,11 +37,11 @@ class ConfigNetworks:
         response = pb.ListNetworksResponse()
         with suppress(TimeoutError):
             async with asyncio.timeout(LIST_TIMEOUT_SECONDS), self._engine_client() as engine:
-                from swarmlet.control.filters import network_filter
+                from swarmlet.control.filters import matching_networks
                 from swarmlet.runtime.docker.networks.config_networks import list_config_networks
 
-                passes = network_filter(request.filters)
-                response.networks.extend(filter(passes, await list_config_networks(engine)))
+                found = await list_config_networks(engine)
+                response.networks.extend(await matching_networks(found, request.filters))
         return response
 
     async def remove(self, request: pb.RemoveNetworkRequest) -> pb.RemoveNetworkResponse:
