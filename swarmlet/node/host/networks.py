@@ -187,6 +187,7 @@ class NodeNetwork:
 
             assert isinstance(self.runtime, DockerRuntime)
             self._standalone_networks = self.runtime.guests
+            self.runtime.guests.names_missing = self.standalone_changed
             self.runtime.engine_changed = self.standalone_changed
             self.runtime.follow_volumes(self.standalone_changed)
             self.runtime.follow_images(self.standalone_changed)

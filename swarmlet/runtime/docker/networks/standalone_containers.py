@@ -8,7 +8,7 @@ engine also provides the containers' names.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -29,6 +29,8 @@ SHARE_SECONDS: Final = 2.0
 REMOVAL_SECONDS: Final = 0.5
 REQUEST_INTERVAL_SECONDS: Final = 2.0
 """The timeout for containers' names: the engine itself may be waiting for us."""
+NAMES_RETRY_SECONDS: Final = 0.2
+"""The first pause before missing names are requested again. It doubles up to POLL_SECONDS."""
 
 _log = structlog.get_logger(__name__)
 
@@ -44,6 +46,10 @@ class StandaloneNetworks:
         self._by_endpoint: dict[str, pb.Guest] = {}
         self._wake = asyncio.Event()
         self._reconciler: asyncio.Task[None] | None = None
+        self._names_retry: asyncio.TimerHandle | None = None
+        self._names_retry_seconds = NAMES_RETRY_SECONDS
+        self.names_missing: Callable[[], None] = lambda: None
+        """Called when `named` should be called again."""
 
     def offer(self, known: Mapping[str, pb.Network]) -> None:
         """Sets the networks that standalone containers may join: the attachable ones among `known`.
@@ -94,12 +100,26 @@ class StandaloneNetworks:
                     await self._look_up_names(network_id, by_endpoint)
             except (TimeoutError, SwarmletError) as error:
                 _log.debug("the engine does not list the containers on a network", reason=repr(error))
+        if by_endpoint.keys() - self._by_endpoint.keys():
+            self._names_retry_seconds = NAMES_RETRY_SECONDS
         self._by_endpoint = by_endpoint
+        self._cancel_names_retry()
+        # The engine creates an endpoint before it says which container has it.
+        if not all(standalone.container_id for standalone in by_endpoint.values()):
+            self._names_retry = asyncio.get_running_loop().call_later(
+                self._names_retry_seconds, self.names_missing
+            )
+            self._names_retry_seconds = min(2 * self._names_retry_seconds, POLL_SECONDS)
         return list(by_endpoint.values())
 
     async def close(self) -> None:
         reconciler, self._reconciler = self._reconciler, None
+        self._cancel_names_retry()
         await cancel(reconciler)
+
+    def _cancel_names_retry(self) -> None:
+        if self._names_retry is not None:
+            self._names_retry.cancel()
 
     async def _reconcile_forever(self) -> None:
         while True:
@@ -164,4 +184,6 @@ class StandaloneNetworks:
 def _aliases(inspected: Mapping[str, Any], endpoint_id: str) -> list[str]:
     settings = (inspected.get("NetworkSettings") or {}).get("Networks") or {}
     endpoints = [endpoint for endpoint in settings.values() if endpoint.get("EndpointID") == endpoint_id]
-    return sorted({str(alias) for endpoint in endpoints for alias in endpoint.get("Aliases") or ()})
+    # From API 1.45 on, the container's hostname is only among the DNSNames.
+    names = (endpoint.get(key) or () for endpoint in endpoints for key in ("Aliases", "DNSNames"))
+    return sorted({str(name) for listed in names for name in listed})

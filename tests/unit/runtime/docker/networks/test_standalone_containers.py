@@ -197,19 +197,25 @@ async def test_a_removed_network_stays_until_its_last_container_has_gone(node: N
     await node.until(lambda: not node.engine.made)
 
 
-async def test_standalone_containers_get_their_names_and_aliases_from_the_engine(node: Node) -> None:
+@pytest.mark.parametrize(
+    "names", [{"Aliases": ["asker", "c1"]}, {"Aliases": None, "DNSNames": ["asker", "c1"]}]
+)
+async def test_standalone_containers_get_their_names_and_aliases_from_the_engine(node: Node, names) -> None:
     node.offer(an_attachable())
     await node.until(lambda: "front" in node.engine.made)
     standalone = pb.Guest(endpoint_id="e1", network_id="id-front", address="10.0.1.225/24")
     places = node.engine.made["front"]["Containers"]
+    is_due = asyncio.Event()
+    node.guests.names_missing = is_due.set
 
     places["ep-e1"] = {"EndpointID": "e1", "Name": "probe"}
     (starting,) = await node.guests.named([standalone])
     assert (starting.name, starting.container_id) == ("probe", "")
+    await asyncio.wait_for(is_due.wait(), 10)
 
     del places["ep-e1"]
     places["c1"] = {"EndpointID": "e1", "Name": "probe"}
-    place = {"EndpointID": "e1", "Aliases": ["asker", "c1"]}
+    place = {"EndpointID": "e1", **names}
     node.engine.containers["c1"] = {"Name": "/probe", "NetworkSettings": {"Networks": {"front": place}}}
     (running,) = await node.guests.named([standalone])
     assert (running.name, running.container_id, list(running.aliases)) == ("probe", "c1", ["asker", "c1"])
