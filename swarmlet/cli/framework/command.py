@@ -231,7 +231,8 @@ class Command(click.Command):
         """Lists each flag in the first section that matches it, and the others under "Options"."""
         import fnmatch
 
-        params = ((max(param.opts, key=len), param.get_help_record(ctx)) for param in self.get_params(ctx))
+        options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
+        params = ((max(option.opts, key=len), option.get_help_record(ctx)) for option in options)
         left = {flag.lstrip("-"): record for flag, record in params if record is not None}
         for heading, patterns in {**self._sections, "Options": "*"}.items():
             if rows := [left.pop(flag) for word in patterns.split() for flag in fnmatch.filter(left, word)]:

@@ -156,6 +156,13 @@ def test_every_flag_has_a_help_text_and_hidden_ones_are_not_listed() -> None:
     assert [name for name, flag, context in flags if flag.hidden and flag.get_help_record(context)] == []
 
 
+def test_help_lists_the_flag_args_and_not_the_positional_arguments() -> None:
+    create, update = (run("service", verb, "--help").stdout for verb in ("create", "update"))
+
+    assert "[ARGS]" not in create + update
+    assert "--args command" in update
+
+
 def test_help_says_when_a_create_is_done() -> None:
     result = run("service", "create", "--help")
 
