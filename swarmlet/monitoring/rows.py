@@ -57,6 +57,7 @@ def node_row(node: pb.Node) -> Row:
         "brokenPaths": [
             {"node": path.node_id, "encrypted": path.encrypted} for path in described.broken_paths
         ],
+        "withoutTcp": list(described.nodes_without_tcp),
         "downCause": word_of(pb.DownCause, down_cause(node)),
         "isSilent": is_silent(node),
         "clockOffset": node.status.clock_offset_seconds,

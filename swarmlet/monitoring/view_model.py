@@ -17,7 +17,7 @@ from swarmlet.monitoring.activities import Activity, grouped_lines, node_activit
 from swarmlet.monitoring.health import Health, health_of
 from swarmlet.monitoring.problems import detection as problems
 from swarmlet.monitoring.problems.backups import BackupProblems, is_stopped_for_backup
-from swarmlet.monitoring.problems.broken_paths import path_problems
+from swarmlet.monitoring.problems.broken_paths import path_problems, tcp_problem
 from swarmlet.monitoring.problems.certificates import certificate_problem
 from swarmlet.monitoring.problems.clocks import clock_problems, with_dates
 from swarmlet.monitoring.problems.closed_ports import with_closed_ports
@@ -319,6 +319,7 @@ class ViewModel:
                 *down,
                 *clock_problems(nodes.values(), self.standing, now),
                 *path_problems(nodes, self._vxlan_port, self.standing["managers"]),
+                *filter(None, [tcp_problem(nodes)]),
                 *filter(None, [gap_problem(nodes.values(), now, self._heartbeat_seconds)]),
                 *filter(None, map(problems.copy_problem, nodes.values())),
                 *filter(None, map(problems.port_problem, nodes.values())),

@@ -43,6 +43,7 @@ from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.reconciler import Reconciler
 from swarmlet.network.sandboxes import Sandboxes
 from swarmlet.network.table import EndpointTable
+from swarmlet.network.tcp_probes import PAUSE_SECONDS, TcpProbes
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Balancer
 from swarmlet.util.task_set import TaskSet
@@ -151,6 +152,7 @@ class KernelDataplane:
         """Whether the engine's networks may use the IPAM driver."""
         self._background = TaskSet()
         self._path_probes = PathProbes()
+        self._tcp_probes = TcpProbes(self._node_id)
         self.repaired = self._reconciler.repaired
         """What other programs had changed in the kernel since the start, by kind: the kinds of
         `network.overlay_spec.Repairs` and `Sandbox.sync`, `interface` and `published_port`."""
@@ -187,6 +189,7 @@ class KernelDataplane:
                 self._sandboxes.enter(joined, is_restored=True)
         await self._ports.resume(remembered)
         self._background.spawn(self._repair_loop())
+        self._background.spawn(self._probe_tcp_loop())
         if self.data_path is not None:
             self._background.spawn(self._watch_data_path(self.data_path))
 
@@ -216,6 +219,7 @@ class KernelDataplane:
 
     def describe(self, description: pb.NodeDescription) -> None:
         """Adds the address book's report, the port conflicts and the data path to the node's description."""
+        description.nodes_without_tcp[:] = self._tcp_probes.failing
         self._addresses.describe(description)
         description.port_conflicts[:] = self._reservation.problems
         if self.data_path is not None:
@@ -361,6 +365,20 @@ class KernelDataplane:
                     await self._reconciler.repair()
             except (SwarmletError, OSError) as error:
                 log.warning("cannot follow the data path, trying again soon", error=str(error))
+
+    async def _probe_tcp_loop(self) -> None:
+        """Checks that TCP passes to the other nodes, and reports each change of the result."""
+        while True:
+            await asyncio.sleep(PAUSE_SECONDS)
+            place, namespace = self._reconciler.place, self._ports.namespace
+            source = None if place is None or namespace is None else Source(namespace.run, place.address.ip)
+            before = self._tcp_probes.failing
+            try:
+                await self._tcp_probes.probe(self._reconciler.in_overlays, source)
+            except (SwarmletError, OSError) as error:
+                log.debug("cannot probe the other nodes with TCP", error=str(error))
+            if self._tcp_probes.failing != before:
+                self._changed()
 
     async def _repair_loop(self) -> None:
         clock = asyncio.get_running_loop().time

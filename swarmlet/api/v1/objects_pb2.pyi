@@ -1745,6 +1745,7 @@ class NodeDescription(_message.Message):
     CERTIFICATE_STARTS_AT_FIELD_NUMBER: _builtins.int
     PORT_CONFLICTS_FIELD_NUMBER: _builtins.int
     BROKEN_PATHS_FIELD_NUMBER: _builtins.int
+    NODES_WITHOUT_TCP_FIELD_NUMBER: _builtins.int
     MEMORY_PRESSURE_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
@@ -1795,6 +1796,10 @@ class NodeDescription(_message.Message):
         """The paths to other nodes that have failed its probes for a while."""
 
     @_builtins.property
+    def nodes_without_tcp(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of some nodes that have answered its pings for a while, but no TCP. Only for reports."""
+
+    @_builtins.property
     def memory_pressure(self) -> Global___MemoryPressure: ...
     def __init__(
         self,
@@ -1819,11 +1824,12 @@ class NodeDescription(_message.Message):
         certificate_starts_at: _timestamp_pb2.Timestamp | None = ...,
         port_conflicts: _abc.Iterable[_builtins.str] | None = ...,
         broken_paths: _abc.Iterable[Global___BrokenPath] | None = ...,
+        nodes_without_tcp: _abc.Iterable[_builtins.str] | None = ...,
         memory_pressure: Global___MemoryPressure | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "memory_pressure", b"memory_pressure", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

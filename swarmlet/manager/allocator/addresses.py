@@ -14,6 +14,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.manager.allocator import AddressesExhausted, AllocationError
 from swarmlet.manager.allocator.pools import Pool, pool_of
+from swarmlet.rules.tasks.task_errors import NO_ADDRESSES
 from swarmlet.store.former_addresses import forget_address, former_address
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables
@@ -26,8 +27,7 @@ BOTH = (4, 6)
 def exhausted(network: pb.Network, family: int) -> AllocationError:
     """Builds the error for a network that has no free address of that IP version."""
     return AddressesExhausted(
-        f"no available IPv{family} addresses on this network's address pools: "
-        f"{network.spec.name} ({network.id})",
+        f"no available IPv{family} {NO_ADDRESSES}: {network.spec.name} ({network.id})",
         network.id,
     )
 

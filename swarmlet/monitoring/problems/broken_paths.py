@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from swarmlet.control.diagnostics.reachability import vmware_hint
-from swarmlet.monitoring.problems.detection import CRITICAL, Problem
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
 from swarmlet.monitoring.rows import Row
 from swarmlet.rules.nodes.broken_paths import Cut, Report, cuts
 from swarmlet.util.plurals import first_few
@@ -40,7 +40,7 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
         silent = {report.node_id for report in unanswered}
         subject = f"Node {names(silent)} does" if len(silent) == 1 else f"Nodes {names(silent)} do"
         yield Problem(
-            CRITICAL,
+            WARNING if all(nodes[node_id]["availability"] == "drain" for node_id in silent) else CRITICAL,
             "network",
             "unanswered",
             f"{subject} not answer, and may be down",
@@ -74,3 +74,27 @@ def path_problems(nodes: Mapping[str, Row], vxlan_port: int, managers: Iterable[
                 "A node behind NAT must join with its public address as --advertise-addr."
                 + (f" {hint}." if hint else ""),
             )
+
+
+def tcp_problem(nodes: Mapping[str, Row]) -> Problem | None:
+    """Returns one problem for all pairs of Ready nodes whose overlay carries pings, but no TCP."""
+    ready = {node_id: node for node_id, node in nodes.items() if node["state"] == "ready"}
+    pairs = {
+        " and ".join(sorted((node["name"], ready[other_id]["name"])))
+        for node in ready.values()
+        for other_id in node["withoutTcp"]
+        if other_id in ready
+    }
+    if not pairs:
+        return None
+    between = first_few([f"between {pair}" for pair in sorted(pairs)])
+    return Problem(
+        CRITICAL,
+        "network",
+        "tcp",
+        "Containers cannot open TCP connections to other nodes",
+        f"Pings pass through the overlay {between}, but TCP does not. Requests that take such a path fail.",
+        advice="Some network cards damage packets with checksum offload: "
+        '"swarmlet network diagnose" prints the command that turns it off. '
+        "If that does not help, look for a firewall that inspects VXLAN.",
+    )

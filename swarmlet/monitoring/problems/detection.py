@@ -14,10 +14,11 @@ from typing import Final, NamedTuple
 
 from swarmlet.monitoring.health import FAILURE_SECONDS, START_SECONDS, Health
 from swarmlet.monitoring.rows import Row
+from swarmlet.registry.pinning import LOGIN_ADVICE, RATE_LIMIT
 from swarmlet.rules.nodes.copies import REMEDY
 from swarmlet.rules.nodes.memory import NO_ROOM, is_oom_error
 from swarmlet.rules.tasks.closed_ports import advise_no_check
-from swarmlet.rules.tasks.task_errors import START_FAILED
+from swarmlet.rules.tasks.task_errors import NO_ADDRESSES, START_FAILED
 from swarmlet.rules.tasks.waits import NOT_READY, Wait
 
 CRITICAL, WARNING = "critical", "warning"
@@ -60,6 +61,14 @@ _FAILURES_NOTE: Final = f"A failure counts for {FAILURE_SECONDS / 60:.0f} minute
 _NO_ROOM_ADVICE: Final = (
     "Add a node, free memory on one, or run fewer replicas. "
     "A service with --reserve-memory is placed by that figure instead."
+)
+_FULL_NETWORK_ADVICE: Final = (
+    "Each service and each task takes an address. Run fewer on that network, or move them to a larger one: "
+    'in a Compose file, give it another "name" and an "ipam" subnet such as 10.200.0.0/20, and deploy again.'
+)
+_FULL_INGRESS_ADVICE: Final = (
+    "Each node takes an address, as does each service and task with a published port or a route. "
+    "Run fewer of these tasks, or publish their ports with mode=host."
 )
 _SILENT_ADVICE: Final = "If only the node's daemon is silent, its old task may still serve."
 _RESTORE_ADVICE: Final = (
@@ -124,6 +133,8 @@ class Problem:
     evidence: Evidence | None = None
     advice_as_consequence: str = ""
     """Replaces `advice` when the problem is listed under its cause."""
+    is_planned: bool = False
+    """Whether a drained node is down. That is critical only if a service or the quorum suffers."""
     consequences: tuple[Problem, ...] = ()
     group: Group | None = None
     name: str = ""
@@ -251,6 +262,8 @@ def service_problem(
 def _deploy_advice(service: Row, health: Health) -> str:
     """Returns what to do about an update that has failed."""
     update = service["update"]
+    if update["state"] in ("paused", "rollback_paused") and _lacks_login(health):
+        return _advice_for_cause(service["name"], health)
     if health.never_started or update["failedBeforeStart"] or START_FAILED in update["failure"]:
         return _DEPLOY_ADVICE
     return f'"swarmlet service logs {service["name"]}" shows what its tasks have printed. {_DEPLOY_ADVICE}'
@@ -262,7 +275,8 @@ def _group_of(health: Health) -> Group:
     if health.waits_for_data:
         return Group("services wait for their data", advice)
     if health.unplaced and health.reason_state == "pending":
-        return Group("services wait for a node", advice, health.reason)
+        need = "an address" if NO_ADDRESSES in health.reason else "a node"
+        return Group(f"services wait for {need}", advice, health.reason)
     if health.starting and not health.given_up and (health.was_interrupted or not health.reason):
         return Group("services are starting", task_advice("SERVICE", Health()))
     return Group("services lack tasks", advice, health.reason)
@@ -293,6 +307,13 @@ def _advice_for_cause(name: str, health: Health) -> str:
         return 'Provide what the task waits for. "swarmlet volume ls" shows where its data is.'
     if health.unplaced and NO_ROOM in health.reason:
         return _NO_ROOM_ADVICE
+    if health.unplaced and NO_ADDRESSES in health.reason:
+        return _FULL_INGRESS_ADVICE if f"{NO_ADDRESSES}: ingress (" in health.reason else _FULL_NETWORK_ADVICE
+    if _lacks_login(health):
+        return (
+            'If the image\'s name is right, run "docker login" for its registry, and then '
+            f'"swarmlet service update --with-registry-auth {name}".'
+        )
     if is_oom_error(health.reason):
         # `problems.memory` adds the remedy, since it knows the task's size and its node.
         return STATS_ADVICE
@@ -305,6 +326,11 @@ def _advice_for_cause(name: str, health: Health) -> str:
     if health.reason_state == "failed" and not health.was_interrupted:
         return f'"swarmlet service logs {name}" shows what it has printed.'
     return f'"swarmlet service ps --no-trunc {name}" shows the state and the node of each task.'
+
+
+def _lacks_login(health: Health) -> bool:
+    """Whether a registry has denied a task its image."""
+    return LOGIN_ADVICE in health.reason and not RATE_LIMIT.search(health.reason)
 
 
 def opened_path_problem(service: Row) -> Problem | None:
@@ -332,6 +358,7 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
     if node["state"] == "ready" or (node["state"] != "down" and now - node["since"] < START_SECONDS):
         return None
     is_down = node["state"] == "down"
+    is_planned = is_down and node["availability"] == "drain"
     state = "down" if is_down else "not responding"
     title = f"Node {node['name']} is {state}"
     reason, advice = node["message"], "Correct that on the host."
@@ -343,7 +370,7 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
         role = node["role"]
         advice = f'Correct that with the command that "swarmlet swarm join-token {role}" prints.'
     return Problem(
-        CRITICAL if is_down else WARNING,
+        CRITICAL if is_down and not is_planned else WARNING,
         "node",
         node["id"],
         title,
@@ -353,6 +380,7 @@ def node_problem(node: Row, tasks: int, now: float) -> Problem | None:
         facts={"tasks": tasks},
         cause_id="silent" if node["isSilent"] else "not_ready",
         blames={node["id"]: Fault.DOWN},
+        is_planned=is_planned,
         name=node["name"],
         group=Group(f"nodes are {state}", f"{advice} If one is gone for good, {REPLACE_ADVICE}.", reason),
     )

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from swarmlet.monitoring.health import FAILURE_SECONDS, failed_tasks, since_of
 from swarmlet.monitoring.problems.detection import CRITICAL, Evidence, Fault, Problem, sorted_problems
+from swarmlet.monitoring.problems.managers import NO_MARGIN
 from swarmlet.monitoring.rows import Row
 from swarmlet.placement.filters import VOLUME
 from swarmlet.rules.data.storage import claimable_names
@@ -56,10 +57,12 @@ def _as_consequence(problem: Problem) -> Problem:
 
 
 def _with_consequences(cause: Problem, consequences: Collection[Problem]) -> Problem:
-    """Returns the cause with its consequences attached; critical if any of them is."""
+    """Returns the cause with its consequences attached; they may make it critical."""
     if not consequences:
         return cause
     is_critical = any(effect.severity == CRITICAL for effect in consequences)
+    if cause.is_planned:
+        is_critical |= any(effect.kind == "service" or effect.id == NO_MARGIN for effect in consequences)
     severity = CRITICAL if is_critical else cause.severity
     return replace(cause, severity=severity, consequences=tuple(sorted_problems(consequences)))
 

@@ -9,6 +9,9 @@ from swarmlet.control.serving.quorum_errors import NO_LEADER
 from swarmlet.monitoring.problems.detection import CRITICAL, REPLACE_ADVICE, WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
 
+NO_MARGIN = "margin"
+"""The id of the problem that the loss of one more manager would end the majority."""
+
 
 def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Problem]:
     """Yields the problems of the group of managers. `names` has those of the swarm's nodes, by id."""
@@ -38,7 +41,7 @@ def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Proble
         yield Problem(
             WARNING,
             "manager",
-            "margin",
+            NO_MARGIN,
             "The swarm cannot lose another manager",
             f"{len(lost)} of {len(managers)} managers cannot be reached: {listed}. "
             "If one more is lost, nothing can be changed until it is back.",

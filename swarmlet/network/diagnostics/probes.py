@@ -24,6 +24,8 @@ ROUNDS_SECONDS = (0.4, 0.6, 1.0)
 """How long to wait for answers in each round, before asking again and finally giving up."""
 CONNECT_TIMEOUT_SECONDS = 2.5
 """The kernel repeats its first packet after a second."""
+DISCARD_PORT = 9
+"""Hardly any container listens there, and a refusal is an answer too."""
 ECHO_BYTES_MIN = 84
 """The size of an echo request that passes everywhere: what `ping` sends."""
 _ICMP_HEADER_BYTES = 8

@@ -45,8 +45,6 @@ NARROWED_MAX = 4
 NARROW_STEP_BYTES = 10
 NARROW_BYTES_MIN = 576
 ENGINES_RESOLVER = "127.0.0.11"
-_DISCARD_PORT = 9
-"""Hardly any container listens there, and a refusal is an answer too."""
 _LOST_INTERFACE = "attachment"
 
 _DRIFT_MESSAGES = {
@@ -322,7 +320,7 @@ async def _probe_tcp(source: ProbeSource, reached: Iterable[pb.NetworkProbe], ta
 
     async def connect(sock: socket.socket, probe: pb.NetworkProbe) -> None:
         """Connects to the probe's target, and records whether TCP gets a response."""
-        answered = await probes.answers_tcp(sock, ip_address(probe.to_address), _DISCARD_PORT)
+        answered = await probes.answers_tcp(sock, ip_address(probe.to_address), probes.DISCARD_PORT)
         if answered is not None:
             probe.tcp_answered = answered
 

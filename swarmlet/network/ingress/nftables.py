@@ -102,7 +102,7 @@ def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_by
         "add chain ip TABLE refuse { type filter hook input priority 0; }",
         # Except the answers to the daemon's own sockets here, which serve IPv6 clients.
         f'add rule ip TABLE refuse iifname "{interface}" ct direction reply accept',
-        # Other nodes answer the probes of a diagnosis with these.
+        # Other nodes answer our TCP probes with these.
         "add rule ip TABLE refuse tcp flags & rst == rst accept",
         'add rule ip TABLE refuse iifname != "lo" meta l4proto tcp reject with tcp reset',
         'add rule ip TABLE refuse iifname != "lo" meta l4proto != icmp reject',

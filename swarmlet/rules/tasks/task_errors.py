@@ -15,6 +15,8 @@ REASONS_MAX = 5
 LOST_MESSAGE = "task was not found on its node after a restart"
 START_FAILED = "starting container failed: "
 """Released nodes report these two errors only in words: do not change them."""
+NO_ADDRESSES = "addresses on this network's address pools"
+"""Part of the error of a task whose network is full, in Docker's words."""
 
 
 def never_started(task: pb.Task) -> bool:

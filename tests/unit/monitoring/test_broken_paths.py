@@ -10,13 +10,17 @@ from swarmlet.store.tables import wrap
 from tests.builders import NOW, a_node
 
 
-def listed(*reports, names="abc", down="", port=0, lost_managers=""):
+def listed(*reports, names="abc", down="", port=0, lost_managers="", drained="", without_tcp=()):
     """Each report is the reporter's name and the other node's, and a third letter if it is about ESP."""
     nodes = {name: a_node(name) for name in names}
     for name in down:
         nodes[name].status.state = pb.NODE_STATE_DOWN
     for reporter, other, *esp in reports:
         nodes[reporter].description.broken_paths.add(node_id=nodes[other].id, encrypted=bool(esp))
+    for name in drained:
+        nodes[name].spec.availability = pb.NODE_AVAILABILITY_DRAIN
+    for reporter, other in without_tcp:
+        nodes[reporter].description.nodes_without_tcp.append(nodes[other].id)
     managers = [{"id": nodes[name].id, "reachable": name not in lost_managers} for name in names]
     view_model = ViewModel({**NO_STANDING, "leader": nodes["a"].id, "managers": managers})
     objects = [pb.Cluster(id="cluster", data_path_port=port), *nodes.values()]
@@ -31,6 +35,16 @@ def test_a_node_that_nobody_reaches_is_one_problem_with_all_nodes_and_the_port()
     assert found.title == "Node c is cut off from the containers of other nodes"
     assert found.reason.startswith("Packets of UDP port 4790 do not pass between c and a, b,")
     assert found.advice.startswith("Allow UDP port 4790 in both directions") and "VMware" not in found.advice
+
+
+def test_ready_nodes_without_tcp_are_one_problem():
+    _, found = listed(without_tcp=["ab", "ba", "ac", "cb"], down="c")
+
+    assert "overlay between a and b, but TCP does not" in found.reason
+
+
+def test_a_drained_node_that_has_just_been_switched_off_is_only_a_warning():
+    assert [found.severity for found in listed("ac", "bc", drained="c")] == ["warning"]
 
 
 def test_two_unreachable_nodes_are_two_problems():

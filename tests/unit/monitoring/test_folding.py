@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from datetime import timedelta
 
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.monitoring.problems.detection import CRITICAL
+from swarmlet.monitoring.problems.detection import CRITICAL, WARNING
 from swarmlet.monitoring.problems.grouping import grouped
 from swarmlet.monitoring.view_model import NO_STANDING, ViewModel
 from swarmlet.store.tables import wrap
@@ -63,6 +64,19 @@ def test_a_pinned_service_waits_for_its_node_and_is_offered_only_a_backup_that_e
     (database,) = found.consequences
     assert database.reason == "waits for down, which has its volume"
     assert ("volume restore" in database.advice) == has_backup
+
+
+def test_a_drained_node_that_is_down_is_critical_only_if_a_service_or_the_quorum_suffers():
+    drained = deepcopy(DOWN)
+    drained.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+    web = a_service("web", replicas=2)
+    serving = a_task(web, 2, pb.TASK_STATE_RUNNING, node_id=UP.id)
+
+    (alone,) = listed(drained)
+    (with_service,) = listed(drained, web, serving, ended(web, DOWN), pending(web))
+    (with_quorum,) = listed(drained, lost_managers=[DOWN.id])
+
+    assert (alone.severity, with_service.severity, with_quorum.severity) == (WARNING, CRITICAL, CRITICAL)
 
 
 def test_a_service_that_would_lack_a_task_anyway_keeps_its_entry():
