@@ -109,12 +109,14 @@ async def test_a_service_that_is_not_deployed_has_its_name_unless_its_profile_is
 async def test_a_stack_without_files_does_not_call_production_while_it_is_removed(operator):
     await beside_production(operator, api=SHARED)
     create = "service create --no-resolve-image --label com.docker.stack.namespace=staging"
-    await run(operator, f"{create} --name staging_api --network name=front,alias=api ok:1")
+    await run(operator, f"{create} --name staging_api --network name=front,alias=api slowstop:1")
     await run(operator, f"{create} --name staging_worker --network front slowstop:1")
+    # Docker's client removes one service after the other.
+    await run(operator, "service rm staging_api")
+    await asyncio.sleep(5)
+    assert reached(operator, *containers(operator, "staging_worker"), "api") == {"no address"}
 
-    seen = await seconds_by_outcome(
-        operator, "staging_worker", "api", "service rm staging_api staging_worker"
-    )
+    seen = await seconds_by_outcome(operator, "staging_worker", "api", "service rm staging_worker")
 
     assert "no address" in seen
     assert "shop_api" not in seen
@@ -127,7 +129,7 @@ async def test_a_name_that_the_files_no_longer_define_leads_to_another_stack(ope
 
     await run(operator, f"{on_front(operator, 'staging', worker=SHARED)} {UP} {operator.case['removal']}")
     await operator.run("service rm staging_api")
-    await asyncio.sleep(1)
+    await asyncio.sleep(5)
 
     assert reached(operator, *containers(operator, "staging_worker"), "api") == {"shop_api"}
 
