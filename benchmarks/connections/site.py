@@ -150,7 +150,9 @@ async def _running(
     )
     assert process.stdin is not None and process.stdout is not None
     try:
-        if await asyncio.wait_for(process.stdout.readline(), REST_SECONDS) != b"ready\n":
+        async with asyncio.timeout(REST_SECONDS):
+            line = await process.stdout.readline()
+        if line != b"ready\n":
             raise CommandFailed("the clients could not connect")
         yield process.stdin, process.stdout
     finally:

@@ -223,7 +223,8 @@ async def run(*command: str) -> None:
         *command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
     try:
-        output, _ = await asyncio.wait_for(process.communicate(), COMMAND_TIMEOUT_SECONDS)
+        async with asyncio.timeout(COMMAND_TIMEOUT_SECONDS):
+            output, _ = await process.communicate()
     except TimeoutError:
         raise CommandFailed(f"{' '.join(command)}: no end after {COMMAND_TIMEOUT_SECONDS:.0f} s") from None
     finally:

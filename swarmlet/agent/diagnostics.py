@@ -70,7 +70,8 @@ class NetworkDiagnostics:
         if examination.service_id:
             # Commands that wait for a service take the report to mean that its routes work here.
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._worker.hooks.applied(), ROUTER_SECONDS)
+                async with asyncio.timeout(ROUTER_SECONDS):
+                    await self._worker.hooks.applied()
         report = await self._seen(examination)
         report.examination_id = examination.id
         report.began.FromDatetime(began)

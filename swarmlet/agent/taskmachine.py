@@ -314,7 +314,8 @@ class TaskMachine:
         seconds = route_timeout_seconds(self.task)
         try:
             with self._explaining(self._why_closed):
-                await asyncio.wait_for(self._ports.routes_listen.wait(), seconds)
+                async with asyncio.timeout(seconds):
+                    await self._ports.routes_listen.wait()
         except TimeoutError:
             closed = self.status.closed_ports
             reason = describe_closed(closed) if closed.ports else "its routed ports are closed"

@@ -159,7 +159,8 @@ async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable
                     return
             changed.clear()
             with suppress(TimeoutError):
-                await asyncio.wait_for(changed.wait(), min(REQUEUE_SECONDS, timeout.seconds))
+                async with asyncio.timeout(min(REQUEUE_SECONDS, timeout.seconds)):
+                    await changed.wait()
 
     try:
         for ended in await first_of(read(), evaluate()):

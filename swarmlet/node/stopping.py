@@ -66,7 +66,8 @@ async def _systemd_is_stopping() -> bool:
             "systemctl", "is-system-running", stdout=asyncio.subprocess.PIPE
         )
         try:
-            state, _ = await asyncio.wait_for(process.communicate(), SYSTEMD_SECONDS)
+            async with asyncio.timeout(SYSTEMD_SECONDS):
+                state, _ = await process.communicate()
         except TimeoutError:
             process.kill()
             raise

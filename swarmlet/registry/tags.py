@@ -50,7 +50,8 @@ async def check_tag(name: str, logins: Sequence[bytes], known_digest: str) -> Ta
     # Not an executor's thread: that would keep a daemon from stopping until the registry has responded.
     threading.Thread(target=work, name="registry", daemon=True).start()
     try:
-        return await asyncio.wait_for(asyncio.wrap_future(result), TIMEOUT_SECONDS)
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            return await asyncio.wrap_future(result)
     except TimeoutError:
         return TagCheck(error="the registry or its credential helper does not respond")
 

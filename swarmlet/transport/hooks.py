@@ -43,6 +43,7 @@ async def _is_other_event(request: web.BaseRequest) -> bool:
     is_small = 0 < (request.content_length or 0) <= BODY_BYTES_MAX
     if is_small and request.content_type.startswith("application/vnd.docker.distribution.events"):
         with suppress(TimeoutError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            events = json.loads(await asyncio.wait_for(request.read(), BODY_TIMEOUT_SECONDS))["events"]
+            async with asyncio.timeout(BODY_TIMEOUT_SECONDS):
+                events = json.loads(await request.read())["events"]
             return not any(event["action"] == "push" and event["target"].get("tag") for event in events)
     return False

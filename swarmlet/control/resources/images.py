@@ -23,7 +23,8 @@ class Images(ControlBase):
             if (login := self._login_for(service_id, image))
         }
         try:
-            pinned = await asyncio.wait_for(asyncio.to_thread(pin_each, lookups.values()), TIMEOUT_SECONDS)
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                pinned = await asyncio.to_thread(pin_each, lookups.values())
         except TimeoutError:
             reason = "the registry does not answer the manager in time"
             pinned = {

@@ -100,7 +100,8 @@ class EventLog:
             if updates is self._updates:
                 with suppress(TimeoutError):
                     wait_seconds = None if left is None else min(left, WAIT_SECONDS_MAX)
-                    await asyncio.wait_for(updates.wait(), wait_seconds)
+                    async with asyncio.timeout(wait_seconds):
+                        await updates.wait()
 
     def _changes_after(self, index: int) -> list[ObjectChange]:
         return list(takewhile(lambda change: change.index > index, reversed(self._changes)))[::-1]

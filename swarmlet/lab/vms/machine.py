@@ -162,7 +162,8 @@ class Machine:
                 *command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors
             )
             try:
-                status = await asyncio.wait_for(ssh.wait(), timeout_seconds)
+                async with asyncio.timeout(timeout_seconds):
+                    status = await ssh.wait()
             except TimeoutError:
                 return subprocess.CompletedProcess(command, SSH_FAILED, b"", b"it does not answer")
             finally:

@@ -76,7 +76,8 @@ class AgentRpc:
             if inputs is not None:
                 helpers.append(asyncio.create_task(call.feed(inputs)))
             try:
-                response = await asyncio.wait_for(call.answers.get(), seconds)
+                async with asyncio.timeout(seconds):
+                    response = await call.answers.get()
             except TimeoutError:
                 raise Unavailable(f"it did not answer within {seconds:.0f} s") from None
             while response is not None:

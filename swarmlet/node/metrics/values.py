@@ -140,6 +140,8 @@ async def collect_engine_disk(samples: Samples, swarm: SwarmNode) -> None:
         return
     samples.add(c.IMAGES_REMOVED, swarm.image_cleanup.removed_images)
     with suppress(SwarmletError, TimeoutError):
-        if disk := await asyncio.wait_for(swarm.disk_space(), DISK_TIMEOUT_SECONDS):
+        async with asyncio.timeout(DISK_TIMEOUT_SECONDS):
+            disk = await swarm.disk_space()
+        if disk:
             samples.add(c.ENGINE_DISK_FREE, disk.free_bytes)
             samples.add(c.ENGINE_DISK_SIZE, disk.size_bytes)

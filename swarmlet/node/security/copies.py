@@ -31,7 +31,8 @@ class OriginalAnswers(AlreadyExists):
 async def answers_at(dial: Dialer, node_id: str, address: str, seconds: float) -> bool:
     """Whether a manager with this node's certificate listens at the address."""
     try:
-        transport = await asyncio.wait_for(dial(node_id, address, asyncio.Protocol), seconds)
+        async with asyncio.timeout(seconds):
+            transport = await dial(node_id, address, asyncio.Protocol)
     except (OSError, TimeoutError):
         return False
     transport.close()

@@ -225,7 +225,8 @@ class DockerController(Controller):
             with self._waiting_for(awaited):
                 while await other_writer(self._runtime.engine, self._task) == name:
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(self._stopping.wait(), _OTHER_WRITER_POLL_SECONDS)
+                        async with asyncio.timeout(_OTHER_WRITER_POLL_SECONDS):
+                            await self._stopping.wait()
                         raise TaskFailed("task: stopped before it was started")
 
     async def _start_on_engine(self, container: Container) -> None:
@@ -565,7 +566,8 @@ class DockerController(Controller):
     async def _kill_until_ended(self, container: Container) -> None:
         while not container.ended.is_set() and await self._kill(container, "SIGKILL"):
             with self._waiting_for("its killed container to end"), contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(container.ended.wait(), _KILL_SECONDS)
+                async with asyncio.timeout(_KILL_SECONDS):
+                    await container.ended.wait()
 
 
 @contextlib.contextmanager

@@ -59,7 +59,8 @@ class WriteCheck:
         while True:
             await self._check(changed)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_fault.wait(), CHECK_SECONDS)
+                async with asyncio.timeout(CHECK_SECONDS):
+                    await self._has_fault.wait()
                 await asyncio.sleep(RECHECK_SECONDS)
 
     async def fault(self) -> str:

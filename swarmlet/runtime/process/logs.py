@@ -208,7 +208,8 @@ async def read_logs(
         if was_ended:
             return
         try:
-            await asyncio.wait_for(ended.wait(), _FOLLOW_SECONDS)
+            async with asyncio.timeout(_FOLLOW_SECONDS):
+                await ended.wait()
         except TimeoutError:
             continue
 

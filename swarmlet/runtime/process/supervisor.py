@@ -222,7 +222,8 @@ class SupervisedProgram(ContainerState):
         while not self.ended.is_set():
             self.signal(signal.SIGKILL)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.ended.wait(), _SUPERVISOR_TIMEOUT_SECONDS)
+                async with asyncio.timeout(_SUPERVISOR_TIMEOUT_SECONDS):
+                    await self.ended.wait()
                 return
             procfs.send_signal(self._supervisor, signal.SIGKILL)
 

@@ -156,7 +156,8 @@ class Engine:
         if not self._is_lost:
             return
         try:
-            await asyncio.wait_for(self.ping(), _RETURN_TIMEOUT_SECONDS)
+            async with asyncio.timeout(_RETURN_TIMEOUT_SECONDS):
+                await self.ping()
         except TimeoutError:
             raise EngineUnavailable(
                 f"the Docker Engine at {self.url} has stopped, and does not answer yet"
@@ -169,7 +170,8 @@ class Engine:
         while not self._has_events.is_set():
             await self.call(APIClient.version)  # raises if the engine cannot be reached
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_events.wait(), 1.0)
+                async with asyncio.timeout(1.0):
+                    await self._has_events.wait()
 
     async def events(self, filters: Mapping[str, list[str]]) -> AsyncGenerator[Json | None, None]:
         """Yields None once connected, then the events that pass the filters, until the engine stops."""

@@ -95,7 +95,8 @@ class ImageCleanup:
                 _log.debug("cannot check the engine's disk", error=str(error))
             await self._save_records()
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._wake.wait(), CHECK_SECONDS)
+                async with asyncio.timeout(CHECK_SECONDS):
+                    await self._wake.wait()
 
     @contextmanager
     def using(self, service_id: str, image: str) -> Iterator[None]:

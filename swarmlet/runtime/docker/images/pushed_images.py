@@ -224,5 +224,9 @@ class PushedImages:
 async def _chunks(inputs: AsyncIterator[pb.ExecInput]) -> AsyncIterator[bytes]:
     """Yields the archive. One that stalls ends there, so that the engine refuses it."""
     with suppress(TimeoutError):
-        while not (message := await asyncio.wait_for(anext(inputs), STALL_TIMEOUT_SECONDS)).stdin_closed:
+        while True:
+            async with asyncio.timeout(STALL_TIMEOUT_SECONDS):
+                message = await anext(inputs)
+            if message.stdin_closed:
+                return
             yield message.stdin

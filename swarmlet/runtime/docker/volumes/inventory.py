@@ -58,7 +58,8 @@ class Inventory:
         """Returns the inventory, which is incomplete unless `follow` has listed the volumes."""
         if self._is_listed is not None:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._is_listed.wait(), _FIRST_LIST_TIMEOUT_SECONDS)
+                async with asyncio.timeout(_FIRST_LIST_TIMEOUT_SECONDS):
+                    await self._is_listed.wait()
             self._is_listed.set()
         # The engine has no event for the host's mounts.
         inventory = await asyncio.to_thread(read_mounts)

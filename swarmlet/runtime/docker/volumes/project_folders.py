@@ -192,7 +192,8 @@ class ProjectFolders:
     async def _refresh_inventory(self) -> None:
         # A volume plugin that hangs holds up the engine's list.
         with suppress(SwarmletError, TimeoutError):
-            await asyncio.wait_for(self._inventory.refresh(), _REPORT_SECONDS)
+            async with asyncio.timeout(_REPORT_SECONDS):
+                await self._inventory.refresh()
 
     async def _remove_user(self, name: str, task_id: str) -> None:
         """Forgets a folder's user. If the folder had that task's files, it gets those of the next newest."""
