@@ -25,7 +25,15 @@ from swarmlet.api.taskcause import has_cause
 from swarmlet.api.taskstate import is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back
 from swarmlet.convergence.global_nodes import exclusion_reason, has_matching_node, why_none
-from swarmlet.convergence.goal import ROLLING, Goal, Nodes, is_end_awaited, is_port_awaited, monitor_of
+from swarmlet.convergence.goal import (
+    ROLLING,
+    Goal,
+    Nodes,
+    is_end_awaited,
+    is_port_awaited,
+    is_up_to_date,
+    monitor_of,
+)
 from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, GaveUp, NotConverged, Slot
 from swarmlet.convergence.slot_history import SlotHistory
 from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
@@ -43,6 +51,7 @@ from swarmlet.rules.tasks.slot_tasks import (
     has_closed_ports,
     has_failed,
     slot_of,
+    slot_order,
 )
 from swarmlet.rules.tasks.task_errors import (
     describe_outcome,
@@ -283,13 +292,10 @@ class Convergence:
     def _current_slots(self, service: pb.Service, *, of_all_revisions: bool) -> dict[Key, SlotTasks]:
         """Groups the up-to-date tasks by slot, or the tasks of any revision with `of_all_revisions`."""
         revision = Revision(service, lambda node_id: self._nodes().get(node_id))
-
-        def is_up_to_date(task: pb.Task) -> bool:
-            if is_job(service.spec.mode):
-                return task.job_iteration == service.job_status.job_iteration
-            return task.spec_version == service.spec_version or not revision.is_outdated(task)
-
-        slots = group_slots(self._tasks.values(), lambda task: not (of_all_revisions or is_up_to_date(task)))
+        slots = group_slots(
+            self._tasks.values(),
+            lambda task: not (of_all_revisions or is_up_to_date(service, revision, task)),
+        )
         own = ([*filter(is_desired, slot.current), *slot.recent] for slot in slots)
         return {slot_of(tasks[0]): SlotTasks(tasks) for tasks in own if tasks}
 
@@ -341,7 +347,7 @@ class Convergence:
         Adds the node to `slot.name` if that node caused the last failure.
         """
         # Waiting for a dependency explains the slot's state better than its last failure does.
-        last_failed = None if awaited_service_of(slot.task) else max(failed, key=age_order, default=None)
+        last_failed = None if awaited_service_of(slot.task) else max(failed, key=slot_order, default=None)
         slot.trouble = _describe_problem(slot, last_failed)
         slot.name = name_with_node(slot.name, last_failed, lambda node_id: self._nodes().get(node_id))
 

@@ -17,9 +17,10 @@ from dataclasses import KW_ONLY, dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
+from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_closed_port, is_occupying, is_to_run
 from swarmlet.api.updatestate import PAUSED
-from swarmlet.rules.services.revision import is_held_back
+from swarmlet.rules.services.revision import Revision, is_held_back
 
 READY_SECONDS = 30.0
 """How long a task that belongs to no update may take to be ready. After that, the command only warns."""
@@ -55,6 +56,13 @@ def monitor_of(service: pb.Service) -> float:
     """How many seconds a new task must run to count as stable."""
     config = service.spec.update_config
     return (config.monitor_ns if config.HasField("monitor_ns") else UPDATE_MONITOR_NS) / 1e9
+
+
+def is_up_to_date(service: pb.Service, revision: Revision, task: pb.Task) -> bool:
+    """Whether the task counts towards the service's current `revision`, or towards a job's current run."""
+    if is_job(service.spec.mode):
+        return task.job_iteration == service.job_status.job_iteration
+    return task.spec_version == service.spec_version or not revision.is_outdated(task)
 
 
 def is_port_awaited(service: pb.Service, task: pb.Task, running_seconds: float) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.convergence.results import Slot
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, age_order
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, slot_order
 
 CRASH_LOOP_SECONDS = 30.0
 """After a crash within this time, the slot's next task must run for longer than the crashed one did."""
@@ -36,11 +36,11 @@ class SlotHistory:
         """Returns the slot's failed tasks, except those after which another task has run well."""
         # Ignore failures older than a task that ran until it was shut down, for example to move a volume.
         stopped = [
-            age_order(task)
+            slot_order(task)
             for task in slot_tasks.tasks
             if task.HasField("running_since") and task.status.state == pb.TASK_STATE_SHUTDOWN
         ]
-        recent = (task for task in slot_tasks.failures if not stopped or age_order(task) > max(stopped))
+        recent = (task for task in slot_tasks.failures if not stopped or slot_order(task) > max(stopped))
         return [task for task in recent if task.id not in self.forgiven]
 
     def record_crash(self, failed: list[pb.Task]) -> None:

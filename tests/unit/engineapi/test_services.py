@@ -144,7 +144,7 @@ async def test_progress_polls_are_not_held_beyond_the_monitor_period(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tasks, "HOLD_TIMEOUT_SECONDS", 1000.0)
-    async with an_api(a_service("web", update_config=pb.UpdateConfig(monitor_ns=10**8))) as api:
+    async with an_api(a_service("web", 0, update_config=pb.UpdateConfig(monitor_ns=10**8))) as api:
         filters = json.dumps({"service": {stored(api).id: True}, "_up-to-date": {"true": True}})
 
         for _ in range(3):

@@ -37,6 +37,7 @@ from swarmlet.compose.up.sync.stale_files import stale_file_notices
 from swarmlet.compose.up.translation import Translation, translate, with_builds
 from swarmlet.rules.commands.notices import Notice
 from swarmlet.rules.routes.spec import password_secrets
+from swarmlet.rules.tasks.slot_tasks import group_slots
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.restarts import plan_restarts
@@ -224,11 +225,12 @@ def _run_again(plan: DeploymentPlan, tasks: Sequence[pb.Task], forced: Container
 
     Task ages decide, so that the next deployment finishes one that was interrupted between the two.
     """
-    by_age = sorted(tasks, key=lambda task: task.created_at.ToNanoseconds())
     # While a task may return from a network partition, its waiting replacement is no reason to run anything.
     awaited = {task.service_name for task in tasks if task.may_return}
-    counted = (task for task in by_age if has_run(task) or task.service_name not in awaited)
-    newest = {task.service_name: task for task in counted if not task.one_off}
+    counted = (task for task in tasks if has_run(task) or task.service_name not in awaited)
+    current = (slot.last for slot in group_slots(counted))
+    by_age = sorted(current, key=lambda task: task.created_at.ToNanoseconds())
+    newest = {task.service_name: task for task in by_age}
     changes, started = {change.key: change for change in plan.services}, dict[str, float]()
     for change in map(changes.__getitem__, plan.stack.services):
         task = newest.get(change.spec.name, pb.Task())
