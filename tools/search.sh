@@ -22,6 +22,7 @@ search() {
 share() { awk "BEGIN { print $minutes * $1 }"; }
 SWARMLET_SIM_NODES=300 search pytest -q tests/sim/stories/cluster/test_many_nodes.py
 search tests.sim --kind all --minutes "$(share 0.5)" --jobs "$(nproc)"
+search tests.e2e.lifecycle "$RANDOM" "$((minutes / 10 + 1))" 2>/dev/null
 search tests.torture --minutes "$(share 0.2)" --calm-seconds 60
 [ "$(id -u)" != 0 ] || search tests.torture --power-cuts "$((minutes / 4 + 1))" --calm-seconds 60
 mapfile -t targets < <("$python" -m tests.fuzz --list | cut -d ' ' -f 1)

@@ -83,14 +83,14 @@ class ManagerClient:
         *,
         channel: Callable[[str], grpc.aio.Channel],
         rng: random.Random,
-        on_managers: Callable[[Sequence[pb.ManagerAddress]], None] | None = None,
+        on_managers: Callable[[Sequence[str]], None] | None = None,
         dial: Dial | None = None,
         known_otherwise: Callable[[], Sequence[str]] = tuple,
         prefers_stream: bool = False,
     ) -> None:
-        """`channel` makes a channel to a manager's address; `on_managers` is called with every new list.
+        """`channel` makes a channel to a manager's address; `on_managers` gets the addresses to save.
 
-        `known_otherwise` returns the addresses of managers that this node knows by being a manager itself.
+        `known_otherwise` returns the saved addresses, and those that this node knows as a manager.
         `dial` connects to a manager for a stream; without it, sessions always use gRPC. With
         `prefers_stream` they use the stream whatever the leader asks for, as agents of 0.1 do.
         """
@@ -449,11 +449,11 @@ class ManagerClient:
     def _learn(self, info: pb.SessionInfo) -> None:
         """Updates the known leader, managers and transport. Raises StreamRequired."""
         self._learn_route(info)
-        addresses = sorted(manager.address for manager in info.managers if manager.address)
-        if addresses and addresses != sorted(self._addresses):
-            self._addresses = addresses
+        if addresses := [manager.address for manager in info.managers if manager.address]:
+            self._addresses = sorted(addresses)
             if self._on_managers is not None:
-                self._on_managers(info.managers)
+                # What a manager advertises may be wrong, so keep the address that works until another has.
+                self._on_managers(list(dict.fromkeys(filter(None, (*addresses, self._present)))))
         if not self._may_change:
             return
         self._use_stream(info.transport != pb.SESSION_TRANSPORT_GRPC)

@@ -547,10 +547,17 @@ class SwarmNode:
         known = (manager.address, *manager.raft.peer_addresses()) if manager else self._copy.managers
         return (*known, *self.membership.managers)
 
-    def _managers_changed(self, managers: Sequence[pb.ManagerAddress]) -> None:
-        addresses = tuple(manager.address for manager in managers)
-        if addresses != tuple(self.membership.managers):
-            self.remember(replace(self.membership, managers=addresses))
+    def _managers_changed(self, addresses: Sequence[str]) -> None:
+        if set(addresses) != set(self.membership.managers):
+            self.remember(replace(self.membership, managers=tuple(addresses)))
+
+    def _correct_address(self, manager: Manager, listed: Sequence[pb.ManagerAddress]) -> None:
+        """Registers this manager's address again if the leader has another, which its own log may lack."""
+        own = {entry.address for entry in listed if entry.node_id == self.identity.node_id}
+        # A manager that is leaving has cancelled its "role" task.
+        running = {task.get_name() for task in self._tasks}
+        if own - {manager.address} and "role" in running and "join" not in running:
+            self._spawn(self._join_group(manager), "join")
 
     def remember(self, membership: Membership) -> None:
         """Replaces the membership, and saves it soon."""
@@ -580,6 +587,7 @@ class SwarmNode:
         desired = info.node.spec.role
         if self.manager is not None:
             self.manager.raft.core.reported_managers = info.managers
+            self._correct_address(self.manager, info.managers)
             if desired == pb.NODE_ROLE_WORKER:
                 # The leader may be of a group that was recreated, perhaps from a backup. The old group may
                 # never hear of that by itself.

@@ -70,6 +70,12 @@ class Consensus(Protocol):
     def reachable(self) -> frozenset[str]:
         """Node ids of the members that answer this leader (with itself); empty when not leading."""
 
+    async def probe(self, managers: frozenset[str]) -> frozenset[str]:
+        """Returns those of the managers that answer now: all that do, or a majority. Raises NotLeader.
+
+        Unlike `reachable`, it never counts a manager that has just failed, or failed before an election.
+        """
+
     def unreachable(self) -> Mapping[str, float]:
         """Node ids of the members that this manager itself cannot reach, and for how many seconds.
 

@@ -8,6 +8,7 @@ them.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 
 import structlog
 
@@ -309,9 +310,15 @@ class LeaderRole(Elections):
         """The newest round that a majority has answered in this term."""
         return self._majority_value(self._peer_rounds, float("inf"), 0)
 
-    def answering(self) -> frozenset[str]:
-        """Returns the members that answered within one election timeout, this leader included.
+    def confirmed_by(self, round_: int) -> frozenset[str]:
+        """Returns the members and learners that have answered the round, this leader included."""
+        peers = (peer for peer, confirmed in self._peer_rounds.items() if confirmed >= round_)
+        return frozenset((self.node_id, *peers))
 
+    def answering(self, among: Iterable[str] | None = None) -> frozenset[str]:
+        """Returns those of the members, or of `among`, that have not been silent for an election timeout.
+
+        For a new leader that is all of them, so only `confirmed_by` proves that a manager is alive.
         One whose disk hangs does not count: it answers heartbeats, but can confirm nothing.
         """
         now, timeout = self.now(), self.election_seconds_max
@@ -320,4 +327,5 @@ class LeaderRole(Elections):
             is_heard = now - self.heard_at.get(member, float("-inf")) <= timeout
             return is_heard and self.conditions.sync_seconds(member, now, timeout) < HUNG_SYNC_SECONDS
 
-        return frozenset(member for member in self.members if member == self.node_id or answers(member))
+        candidates = self.members if among is None else among
+        return frozenset(member for member in candidates if member == self.node_id or answers(member))

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, FailedPrecondition, Unavailable
 from swarmlet.raft.core import Core
-from swarmlet.raft.state import MEMBERSHIP
+from swarmlet.raft.state import MEMBERSHIP, members_after
 
 REACH_TIMEOUT_SECONDS = 10.0
 """How long the leader tries to reach a new manager."""
@@ -52,6 +52,8 @@ class MembershipChanges:
 
     core: Core
     propose: Callable[[bytes], Awaitable[object]]
+    barrier: Callable[[], Awaitable[None]]
+    """Waits until a majority of the members has answered a new heartbeat."""
     on_core: Callable[[Callable[[], None]], None]
     """Runs a call in the next round, when nothing else uses the core."""
     check_leads: Callable[[], None]
@@ -68,7 +70,7 @@ class MembershipChanges:
             if known_address is None:
                 await self._catch_up(member)
             # A member with a new address is reached, and brought up to date, after the change.
-            await self._change(pb.MembershipChange.ADD, member)
+            await self._change(pb.MembershipChange(action=pb.MembershipChange.ADD, member=member))
         finally:
             self.on_core(lambda: self.core.drop_learner(member.node_id))
 
@@ -99,27 +101,41 @@ class MembershipChanges:
         if node_id == self.core.node_id:
             raise FailedPrecondition("the leader cannot remove itself: transfer the leadership first")
         if node_id in self.core.members:
-            await self._change(pb.MembershipChange.REMOVE, pb.RaftMember(node_id=node_id))
+            member = pb.RaftMember(node_id=node_id)
+            await self._change(pb.MembershipChange(action=pb.MembershipChange.REMOVE, member=member))
 
-    async def _change(self, action: pb.MembershipChange.Action.ValueType, member: pb.RaftMember) -> None:
-        """Commits a membership change, retrying while an earlier change is uncommitted."""
-        command = MEMBERSHIP + pb.MembershipChange(action=action, member=member).SerializeToString()
+    async def probe(self, managers: frozenset[str]) -> frozenset[str]:
+        """Returns those of the managers that answer a heartbeat which is sent now. Raises NotLeader.
+
+        It waits for a majority of them, or else until the others have been silent for an election timeout.
+        """
+        self.check_leads()
+        round_, _ = self.core.begin_read()
+        await self.barrier()
+        while True:
+            self.check_leads()
+            expected = self.core.answering(managers)
+            answered = expected & self.core.confirmed_by(round_)
+            if answered == expected or keeps_majority(managers, answered):
+                return answered
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _change(self, change: pb.MembershipChange) -> None:
+        """Commits a membership change, retrying while an earlier change is uncommitted.
+
+        A change counts as soon as it is in the log, so a majority of the new group must be there to commit
+        it. That is checked right before each proposal.
+        """
         async with self._lock:
             while True:
-                if action == pb.MembershipChange.REMOVE:
-                    self._check_removal(member.node_id)
+                group = frozenset(members_after(change, self.core.members))
+                if group != set(self.core.members) and not keeps_majority(group, await self.probe(group)):
+                    if change.action == pb.MembershipChange.REMOVE:
+                        raise FailedPrecondition(LOSS_OF_QUORUM)
+                    raise Unavailable(f"the new manager at {change.member.address} no longer answers")
                 try:
-                    await self.propose(command)
+                    await self.propose(MEMBERSHIP + change.SerializeToString())
                     return
                 except Conflict:
                     # A change that a former leader began is not decided yet.
                     await asyncio.sleep(POLL_SECONDS)
-
-    def _check_removal(self, node_id: str) -> None:
-        """Raises FailedPrecondition unless a majority of the other members answers.
-
-        A removal counts as soon as it is in the log: a majority of the rest must be there to commit it.
-        """
-        remaining = frozenset(self.core.members) - {node_id}
-        if not keeps_majority(remaining, self.core.answering()):
-            raise FailedPrecondition(LOSS_OF_QUORUM)

@@ -132,6 +132,7 @@ class RaftNode:
         self._peers: Mapping[str, str] = {}
         self._waiters = Waiters(self.core)
         self._changes = MembershipChanges(
+            barrier=self.barrier,
             core=self.core,
             propose=self._propose,
             on_core=self._on_core,
@@ -198,6 +199,9 @@ class RaftNode:
 
     def reachable(self) -> frozenset[str]:
         return self.core.answering() if self.core.state == LEADER else frozenset()
+
+    async def probe(self, managers: frozenset[str]) -> frozenset[str]:
+        return await self._changes.probe(managers)
 
     def unreachable(self) -> Mapping[str, float]:
         self._contact.silence_seconds = 2 * self.core.election_seconds_max

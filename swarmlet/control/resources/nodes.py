@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.api.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
@@ -53,6 +55,8 @@ class Nodes(ControlBase):
             raise InvalidArgument(f"invalid Availability: {request.spec.availability}")
         warning = ""
         requested_for = pb.Node(id=request.node_id)
+        if request.spec.role == pb.NODE_ROLE_WORKER:
+            await self._probe_before_demotion(request.node_id)
 
         def update(transaction: Transaction) -> None:
             nonlocal requested_for, warning
@@ -62,6 +66,9 @@ class Nodes(ControlBase):
             was_manager = current.spec.role == pb.NODE_ROLE_MANAGER
             if was_manager and request.spec.role == pb.NODE_ROLE_WORKER:
                 warning = self._check_demotion(transaction.view, current, is_forced=request.force)
+                # Of two demotions that count on each other's node, the store then refuses the second.
+                for other in filter(None, map(transaction.view.nodes.get, sorted(self._staying(current)))):
+                    transaction.update(other)
             elif request.spec.role == pb.NODE_ROLE_MANAGER and not was_manager:
                 _check_version(transaction.view, current)
             if request.spec != current.spec:
@@ -94,6 +101,21 @@ class Nodes(ControlBase):
         index = await self._commit(request.operation_id, remove)
         return pb.RemoveNodeResponse(index=index, warnings=warnings)
 
+    async def _probe_before_demotion(self, reference: str) -> None:
+        """If the node is a manager, waits until the leader knows whether the others have a majority."""
+        with suppress(NotFound):
+            node = self._find_node(self.store.view, reference)
+            if node.spec.role == pb.NODE_ROLE_MANAGER:
+                await self.consensus.probe(self._staying(node))
+
+    def _staying(self, demoted: pb.Node) -> frozenset[str]:
+        """Returns the ids of the managers that keep their votes after the node's demotion.
+
+        That leaves out members that are demoted already, and promoted nodes that have yet to join Raft.
+        """
+        nodes = filter(None, (self.store.view.nodes.get(member.node_id) for member in self.consensus.members))
+        return frozenset(node.id for node in nodes if node.spec.role == pb.NODE_ROLE_MANAGER) - {demoted.id}
+
     def _check_demotion(self, view: Tables, node: pb.Node, *, is_forced: bool) -> str:
         """Checks a demotion, and returns its warning, if any.
 
@@ -101,9 +123,7 @@ class Nodes(ControlBase):
         """
         managers = {candidate.id for candidate in view.nodes if candidate.spec.role == pb.NODE_ROLE_MANAGER}
         members = {member.node_id for member in self.consensus.members}
-        # Leave out demoted members, which will lose their votes, and promoted nodes that have not joined Raft
-        # yet, which may never join.
-        staying = frozenset(members & managers) - {node.id}
+        staying = self._staying(node)
         if len(managers) == 1 or (node.id in members and not staying):
             raise FailedPrecondition("attempting to demote the last manager of the swarm")
         if node.id not in members or keeps_majority(staying, self.consensus.reachable()):

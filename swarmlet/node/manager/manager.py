@@ -70,10 +70,10 @@ from swarmlet.node.config import DaemonConfig
 from swarmlet.node.manager.extensions import ASSIGNMENT_SOURCES, CONTROLLERS, FullControl
 from swarmlet.node.manager.leader_contact import record_outages
 from swarmlet.node.manager.leaderless_log import log_leaderless
-from swarmlet.node.manager.membership import MembershipReconciler, MembershipServicer
+from swarmlet.node.manager.membership import DIAL_TIMEOUT_SECONDS, MembershipReconciler, MembershipServicer
 from swarmlet.node.manager.own_certificate import sign_own
 from swarmlet.node.security.autolock import KeyReconciler
-from swarmlet.node.security.copies import check_original
+from swarmlet.node.security.copies import answers_at, check_original
 from swarmlet.node.security.peer_roles import PeerGuard, PeerRoles
 from swarmlet.node.state.directory import StateDir
 from swarmlet.node.state.keystore import KeyStore
@@ -273,7 +273,12 @@ class Manager:
         server = grpc.aio.server(interceptors=[self._interceptor], options=list(SERVER_OPTIONS))
         raft_pb2_grpc.add_RaftMembershipServicer_to_server(
             MembershipServicer(
-                self.raft, is_demoted=self._peer_roles.is_demoted, check_host=self._check_host
+                self.raft,
+                is_demoted=self._peer_roles.is_demoted,
+                check_host=self._check_host,
+                answers_at=partial(
+                    answers_at, Dialer(self._identity, AGENT_PROTOCOL), seconds=DIAL_TIMEOUT_SECONDS
+                ),
             ),
             server,
         )

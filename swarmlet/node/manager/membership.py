@@ -25,6 +25,7 @@ from swarmlet.transport.authorization import Peer, peer_of
 REDIRECTS_MAX = 5
 JOIN_TIMEOUT_SECONDS = 55.0
 """More than the leader allows a new manager to catch up, less than the command waits."""
+DIAL_TIMEOUT_SECONDS = 5.0
 LEAVE_TIMEOUT_SECONDS = 5.0
 RETRY_SECONDS = 0.1
 REACHABILITY_SECONDS = 0.5
@@ -48,9 +49,18 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
     """
 
     def __init__(
-        self, raft: RaftNode, *, is_demoted: Callable[[Peer], bool], check_host: Callable[[Peer, str], None]
+        self,
+        raft: RaftNode,
+        *,
+        is_demoted: Callable[[Peer], bool],
+        check_host: Callable[[Peer, str], None],
+        answers_at: Callable[[str, str], Awaitable[bool]],
     ) -> None:
-        """`check_host` raises if the caller at that IP address may be a copy of a manager."""
+        """`check_host` raises if the caller at that IP address may be a copy of a manager.
+
+        `answers_at` says whether the manager with a node id can be reached at an address.
+        """
+        self._answers_at = answers_at
         self._raft = raft
         self._check_host = check_host
         self._is_demoted = is_demoted
@@ -66,6 +76,7 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
         async with reporting_errors(context):
             self._check_host(peer, host_of(context.peer()))
             await self._check_role(peer)
+            await self._check_new_address(request.member)
             await self._raft.add_member(request.member)
         return pb.JoinMemberResponse(members=self._raft.members)
 
@@ -82,6 +93,16 @@ class MembershipServicer(raft_pb2_grpc.RaftMembershipServicer):
                 await self._check_role(peer)
             await self._raft.remove_member(request.node_id)
         return pb.RemoveMemberResponse()
+
+    async def _check_new_address(self, member: pb.RaftMember) -> None:
+        """Raises Unavailable if a member asks for an address at which the leader cannot reach it."""
+        known = self._raft.core.members.get(member.node_id, member.address)
+        has_moved = known != member.address and self._raft.is_leader
+        if has_moved and not await self._answers_at(member.node_id, member.address):
+            raise Unavailable(
+                f"the swarm's leader cannot reach this manager at {member.address}, and keeps {known}: check "
+                "--advertise-addr, and that its TCP port is open to the managers"
+            )
 
     async def _check_role(self, peer: Peer) -> None:
         """Refuses a demoted manager.

@@ -55,6 +55,9 @@ class FakeConsensus:
     def reachable(self) -> frozenset[str]:
         return frozenset(self.reached if self.is_leader else ())
 
+    async def probe(self, managers: frozenset[str]) -> frozenset[str]:
+        return managers & self.reachable()
+
     leaderless_seconds = 0.0
     missing_entries = 0
 

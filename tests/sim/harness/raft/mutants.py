@@ -270,7 +270,10 @@ def members_that_count_before_they_are_there() -> object:
     async def at_once(changes: MembershipChanges, member: pb.RaftMember) -> None:
         return None
 
-    return _patch_methods(MembershipChanges, _catch_up=at_once)
+    async def all_answer(changes: MembershipChanges, managers: frozenset[str]) -> frozenset[str]:
+        return managers
+
+    return _patch_methods(MembershipChanges, _catch_up=at_once, probe=all_answer)
 
 
 def confirmations_believed_for_ever() -> object:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import cast
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -21,6 +23,8 @@ MEMBER = pb.RaftMember(node_id="m2", address="here:2377")
 
 
 class NobodyLeads:
+    core = SimpleNamespace(members={})
+
     async def barrier(self) -> None:
         raise NotLeader
 
@@ -37,7 +41,10 @@ class Leads:
 async def a_manager(raft: object, *, is_demoted: bool) -> AsyncIterator[str]:
     server = grpc.aio.server()
     servicer = MembershipServicer(
-        cast(RaftNode, raft), is_demoted=lambda _: is_demoted, check_host=lambda *_: None
+        cast(RaftNode, raft),
+        is_demoted=lambda _: is_demoted,
+        check_host=lambda *_: None,
+        answers_at=AsyncMock(),
     )
     raft_pb2_grpc.add_RaftMembershipServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")

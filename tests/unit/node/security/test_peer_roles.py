@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -183,7 +184,9 @@ async def send_request(
     monkeypatch.setattr(membership, "peer_of", lambda _: caller())
     roles = standing(store, raft)
     check_host = partial(roles.check_host, connected_from=connected_from)
-    service = MembershipServicer(cast(RaftNode, raft), is_demoted=roles.is_demoted, check_host=check_host)
+    service = MembershipServicer(
+        cast(RaftNode, raft), is_demoted=roles.is_demoted, check_host=check_host, answers_at=AsyncMock()
+    )
     is_join = isinstance(request, pb.JoinMemberRequest)
     await (service.Join if is_join else service.Remove)(request, cast(Any, context))
 

@@ -1,0 +1,39 @@
+"""Changes of the managers keep the quorum, and a wrong address is undone by correcting the flag."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+import pytest
+
+from swarmlet.api.errors import FailedPrecondition
+from tests.e2e.lifecycle.daemons import WORKER, swarm_of
+from tests.e2e.lifecycle.search import play
+
+
+@pytest.mark.parametrize("managers", ["a", "ab", "abc"])
+async def test_a_mistyped_address_is_undone_by_correcting_the_flag(managers):
+    async with swarm_of(managers, "w") as daemons:
+        await daemons.mistype_address(managers[-1])
+
+        await daemons.check_each_leader()
+
+
+async def test_one_manager_stays_if_all_are_demoted_at_once():
+    async with swarm_of("ab") as daemons:
+        demotions = (daemons.set_role(name, WORKER) for name in "ab")
+
+        errors = await asyncio.gather(*demotions, return_exceptions=True)
+
+        assert sum(isinstance(error, FailedPrecondition) for error in errors) == 1
+        await daemons.until_settled()
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_random_changes_of_the_members_keep_the_quorum(seed):
+    log = []
+    try:
+        await play(seed, log)
+    finally:
+        sys.stdout.write("\n".join(log))
