@@ -191,6 +191,12 @@ class SupervisedProgram(ContainerState):
             self._program = _read_recorded(self._directory / "program")
         return self._program
 
+    @property
+    def is_alive(self) -> bool:
+        """Asks the kernel, since `ended` is set only after a scan of all processes, which may be slow."""
+        found = procfs.read_record(self._supervisor.pid) if super().is_alive else None
+        return found is not None and found == self._supervisor and found.state != "Z"
+
     def watch(self, table: ProcessTable) -> None:
         """Starts a background task that waits for the program's end and records its exit code."""
         self._watch = asyncio.create_task(self._until_ended(table))

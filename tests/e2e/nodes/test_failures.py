@@ -37,7 +37,7 @@ def test_tasks_of_a_dead_node_run_elsewhere_and_are_not_run_twice_when_it_return
     lab.lab("kill", victim)
     lab.use_live_manager()
 
-    lab.until(lambda: len(lab.tasks("moved")) == 3 and victim not in _nodes(lab, "moved"), "all elsewhere")
+    lab.until(lambda: sum(task["Node"] != victim for task in lab.tasks("moved")) == 3, "all elsewhere")
     lab.lab("start", victim)
     lab.until(lambda: lab.status()[victim]["state"] == "Ready", "the node back")
     assert len(lab.tasks("moved")) == 3

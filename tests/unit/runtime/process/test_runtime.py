@@ -340,6 +340,25 @@ async def test_successor_of_a_daemon_adopts_its_running_task(daemon: Daemon) -> 
         await adopted.wait()
 
 
+async def test_a_task_that_died_with_its_daemon_is_not_alive_while_the_processes_are_scanned(
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = make_task("t1", "sleep", "611")
+    first = daemon()
+    controller = await started(first, task)
+    assert await controller.is_alive()
+    await controller.terminate()
+    await first.close()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(procfs.ProcessTable, "snapshot", lambda _: asyncio.Future())
+        second = daemon()
+        is_alive = await second.controller(task, RESOURCES, no_progress).is_alive()
+        await second.close()
+
+    assert not is_alive
+
+
 async def test_an_adopted_task_goes_on_although_its_program_was_removed_from_the_disk(
     daemon: Daemon, tmp_path: Path
 ) -> None:
