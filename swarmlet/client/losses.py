@@ -38,9 +38,14 @@ def losses_of(client: Client, **change: Any) -> Sequence[pb.Loss]:
 
 def losses_of_drain(client: Client, node: pb.Node) -> Sequence[pb.Loss]:
     """Returns what is lost if all tasks leave the node, as they also do when its host shuts down."""
-    drained = deepcopy(node)
-    drained.spec.availability = pb.NODE_AVAILABILITY_DRAIN
-    return losses_of(client, nodes=[drained])
+    return losses_of(client, nodes=[drained(node)])
+
+
+def drained(node: pb.Node) -> pb.Node:
+    """Returns a copy of the node with the availability drain."""
+    copy = deepcopy(node)
+    copy.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+    return copy
 
 
 def restarted(spec: pb.ServiceSpec) -> pb.ServiceSpec:

@@ -296,7 +296,7 @@ class Convergence:
             self._tasks.values(),
             lambda task: not (of_all_revisions or is_up_to_date(service, revision, task)),
         )
-        own = ([*filter(is_desired, slot.current), *slot.recent] for slot in slots)
+        own = ([*filter(is_desired, slot.current), *slot.recent] or slot.survivors for slot in slots)
         return {slot_of(tasks[0]): SlotTasks(tasks) for tasks in own if tasks}
 
     def _slot(self, service: pb.Service, key: Key, slot_tasks: SlotTasks, now: float) -> Slot:

@@ -25,7 +25,7 @@ from swarmlet.provision.host import Host
 from swarmlet.provision.rolling import RollingRestart, how_to_skip, unlock_notices
 from swarmlet.provision.upgrade import announces_restarts
 from swarmlet.rules.commands.losses import describe_loss, loses_data
-from swarmlet.rules.commands.records import REBOOT_LABEL, RESUME_SECONDS, is_begun
+from swarmlet.rules.commands.records import BEGUN_LABEL, REBOOT_LABEL, RESUME_SECONDS, is_begun
 
 
 def reboot_nodes(
@@ -61,6 +61,8 @@ def reboot_nodes(
         for node in restart.in_order(due):
             host = hosts[node.id]
             restart.begin(node, host)
+            if not force and not _old_boot(node):
+                _check_data_again(restart, node)
             restart.wait_for_budgets(node, host)
             _reboot(restart, node, host)
             restart.finish(node.id, host)
@@ -139,6 +141,15 @@ def _check_data(client: Client, nodes: Iterable[pb.Node], *, force: bool) -> lis
     if not force:
         refuse_data_loss(losses, "--force")
     return losses
+
+
+def _check_data_again(restart: RollingRestart, node: pb.Node) -> None:
+    """Raises CliError if the reboot would lose data now: earlier ones may have made room for a move."""
+    losses = losses_of_drain(restart.client, node)
+    if reasons := [describe_loss(loss) for loss in losses if loses_data(loss)]:
+        restart.label(node.id, BEGUN_LABEL, None)
+        name = node.description.hostname
+        fail_with([*reasons, f"{name} was not rebooted. To go on all the same, use --force"])
 
 
 def _manager_notices(client: Client, nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> Iterator[str]:

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
-from swarmlet.client.losses import Warnings, losses_of, refuse_data_loss
-from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.client.losses import Warnings, drained, losses_of, refuse_data_loss
 
 
 def check_removal(client: Client, nodes: Sequence[pb.Node], *, force: bool) -> None:
@@ -24,7 +22,7 @@ def check_removal(client: Client, nodes: Sequence[pb.Node], *, force: bool) -> N
     losses = losses_of(client, removed_node_ids=leaving)
     if not force:
         refuse_data_loss(losses, "--force")
-        fail_with([reason for node in nodes for reason in _unplaceable_services(client, node, staying)])
+        fail_with(outages_without(client, nodes))
     Warnings().announce(losses, is_accepted=True)
 
 
@@ -56,24 +54,13 @@ def _why_quorum_needs(nodes: Collection[pb.Node], staying: Collection[pb.Node]) 
     )
 
 
-def _unplaceable_services(client: Client, node: pb.Node, staying: Collection[pb.Node]) -> list[str]:
-    """Returns a refusal for each service on the node whose constraints no other available node meets."""
-    available = [
-        other
-        for other in staying
-        if other.status.state == pb.NODE_STATE_READY
-        and other.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
-    ]
-    names = {
-        task.service_name
-        for task in client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
-        if task.slot
-        and is_desired(task)
-        and task.status.state <= pb.TASK_STATE_RUNNING
-        and not any(node_matches(task.spec.placement.constraints, other) for other in available)
-    }
+def outages_without(client: Client, nodes: Sequence[pb.Node]) -> list[str]:
+    """Returns a refusal for each service that the scheduler could run on none of the other nodes."""
+    serving = [drained(node) for node in nodes if node.status.state != pb.NODE_STATE_DOWN]
+    names = ", ".join(node.description.hostname for node in serving)
     return [
-        f"no node but {node.description.hostname} can run service {name}: change its constraints, or the "
-        "labels or availability of another node. With --force its tasks wait"
-        for name in sorted(names)
+        f"without {names}, {loss.text}. "
+        "Provide another node for the service, or remove the service. --force accepts its outage"
+        for loss in (losses_of(client, nodes=serving, finds_outages=True) if serving else ())
+        if loss.kind == pb.LOSS_KIND_OUTAGE
     ]

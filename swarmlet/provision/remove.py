@@ -13,7 +13,7 @@ from typing import NamedTuple
 import click
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired
+from swarmlet.api.taskstate import is_running
 from swarmlet.client import contexts
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, NotFound, fail_with, failures_of
@@ -21,15 +21,19 @@ from swarmlet.client.losses import losses_of
 from swarmlet.client.options import GlobalOptions, user_errors
 from swarmlet.client.remote import session
 from swarmlet.client.requests import warn
+from swarmlet.convergence.results import ConvergenceStatus, Slot
 from swarmlet.provision import enroll, removal_checks
 from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.host import RUN_AGAIN, Host, Refused, hosts_from
+from swarmlet.provision.service_watch import ServiceWatch
 from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.commands.losses import describe_loss, loses_data
-from swarmlet.rules.tasks.slot_tasks import group_slots, is_awaited
+from swarmlet.rules.tasks.slot_tasks import has_failed, is_given_up
 
 _COMMAND = "node rm --uninstall"
+_MOVED_LABEL = "swarmlet.moved"
+"""On a node whose removal has begun: the slots that it had. A second run may find none of their old tasks."""
 _ELECTION_TIMEOUT_SECONDS = 90.0
 _LEAVE_TIMEOUT_SECONDS = 120.0
 
@@ -198,33 +202,72 @@ def _removal_order(target: _Target) -> tuple[bool, bool, bool]:
 
 def _drain(client: Client, node: pb.Node, settings: Settings) -> None:
     """Moves the node's tasks away, and waits for those that replace them. Raises CliError."""
+    if node.status.state == pb.NODE_STATE_DOWN:
+        return
     name = node.description.hostname
-    tasks = client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
-    slots = {(task.service_id, task.slot) for task in tasks if task.slot and is_desired(task)}
+    _check_data(client, node, settings)
+    if not settings.force:
+        fail_with(removal_checks.outages_without(client, [node]))
+    moved = _moved_slots(client, node)
 
     def edit(found: pb.Node) -> None:
         found.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+        found.spec.labels[_MOVED_LABEL] = ",".join(sorted(moved))
 
-    def not_running() -> list[pb.Task]:
-        waiting = (slot.task for slot in group_slots(client.find(pb.Task)) if is_awaited(slot.task))
-        return [task for task in waiting if (task.service_id, task.slot) in slots]
-
-    def why_not_replaced() -> str:
-        names = sorted({task.service_name for task in not_running() if not _is_unschedulable(task)})
-        return f"tasks of {', '.join(names)} are not running" if names else ""
-
-    if node.status.state == pb.NODE_STATE_DOWN:
-        return
-    _check_data(client, node, settings)
     warn([f"{name}: draining"])
     client.update(pb.Node, node.id, edit)
     drain = DrainProgress(client, node.id, lambda text: warn([f"{name}: {text}"]))
     wait_until(drain.why_not_empty, settings.timeout_seconds, drain.tasks_left)
-    wait_until(why_not_replaced, settings.timeout_seconds)
-    warn(
-        sorted({f"WARNING: a task of {task.service_name} waits: {task.status.err}" for task in not_running()})
-    )
+    try:
+        _wait_for_successors(client, moved, settings)
+    except CliError as error:
+        undo = f"swarmlet node update --availability active {name}"
+        raise CliError(f'{error}. "{undo}" lets them return, and --force accepts their errors') from None
     _check_data(client, node, settings)
+
+
+def _moved_slots(client: Client, node: pb.Node) -> set[str]:
+    """Returns the slots whose replicas run on the node, or did until its drain, as "SERVICE_ID.NUMBER"."""
+    is_drained = node.spec.availability == pb.NODE_AVAILABILITY_DRAIN
+    tasks = client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
+    moved = (task for task in tasks if is_running(task) or (is_drained and task.HasField("drain")))
+    recorded = node.spec.labels.get(_MOVED_LABEL, "").split(",") if is_drained else []
+    return {*filter(None, recorded), *(_slot_name(task) for task in moved if task.slot and not task.one_off)}
+
+
+def _wait_for_successors(client: Client, moved: set[str], settings: Settings) -> None:
+    """Waits until the moved replicas have served elsewhere for their monitor time. Raises CliError.
+
+    One that finds no node only gets a warning if another replica serves. With --force, so does any failure.
+    """
+    service_ids = {name.partition(".")[0] for name in moved}
+
+    def unsettled(status: ConvergenceStatus) -> list[Slot]:
+        return [
+            slot for slot in status.slots.values() if _slot_name(slot.task) in moved and not slot.is_settled
+        ]
+
+    def is_accepted(status: ConvergenceStatus, slot: Slot) -> bool:
+        is_stopped_for_good = is_given_up([slot.task]) and not has_failed(slot.task)
+        if is_stopped_for_good or _is_unschedulable(slot.task):
+            return settings.force or status.up > 0
+        return settings.force and bool(slot.trouble)
+
+    def is_replaced(status: ConvergenceStatus) -> bool:
+        if status.service.id not in service_ids:
+            return True
+        has_all_slots = len(status.slots) >= status.total or settings.force
+        return has_all_slots and all(is_accepted(status, slot) for slot in unsettled(status))
+
+    services = ServiceWatch(client)
+    timeout_seconds = settings.timeout_seconds + services.longest_monitor_seconds()
+    wait_until(lambda: services.why_not(is_replaced), timeout_seconds)
+    slots = (slot for status in services.statuses() for slot in unsettled(status) if slot.trouble)
+    warn(sorted({f"WARNING: a task of {slot.task.service_name} waits: {slot.trouble}" for slot in slots}))
+
+
+def _slot_name(task: pb.Task) -> str:
+    return f"{task.service_id}.{task.slot}"
 
 
 def _check_data(client: Client, node: pb.Node, settings: Settings) -> None:

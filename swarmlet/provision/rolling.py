@@ -20,11 +20,11 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.losses import losses_of_drain
 from swarmlet.client.options import GlobalOptions
-from swarmlet.client.stalled import not_running
 from swarmlet.client.work import CommandRecord, is_superseded
 from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
+from swarmlet.provision.service_watch import ServiceWatch, has_converged
 from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
 from swarmlet.rules.commands.records import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
 from swarmlet.rules.routes.router import is_router
@@ -75,7 +75,10 @@ class RollingRestart:
         """Waits for the restart lease, and labels the node's restart as begun. Raises CliError."""
         with progress.step("wait for the other managers"):
             self._acquire_lease(node, progress)
-            lacking = {service.id: service.name for service in not_running(self.client)}
+            statuses = ServiceWatch(self.client).statuses()
+            lacking = {
+                status.service.id: status.service.spec.name for status in statuses if status.up < status.total
+            }
             if BEGUN_LABEL not in self.client.get(pb.Node, node.id).spec.labels:
                 if lacking:
                     progress.say(f"not waiting for services that lack tasks already: {_join_names(lacking)}")
@@ -129,10 +132,7 @@ class RollingRestart:
             return why_not_ready(found) or ("" if is_new else "it does not report the new version")
 
         def why_not_running() -> str:
-            lacking = {
-                service.id: service.name for service in not_running(self.client) if service.id not in excused
-            }
-            return f"tasks of {_join_names(lacking)} are not running" if lacking else ""
+            return services.why_not(lambda status: status.service.id in excused or has_converged(status))
 
         with progress.step("wait until the node is back"):
             self.wait_until(why_not_back)
@@ -141,8 +141,9 @@ class RollingRestart:
                 self.client.update(pb.Node, node_id, _restore_availability)
         excused = labels.get(BEGUN_LABEL, "").split(",")
         with progress.step("wait for the services"):
+            services = ServiceWatch(self.client)
             try:
-                self.wait_until(why_not_running)
+                self.wait_until(why_not_running, extra_seconds=services.longest_monitor_seconds())
             except CliError:
                 # Else a service that stays broken would stop every later run too.
                 self.label(node_id, BEGUN_LABEL, None)
@@ -161,7 +162,9 @@ class RollingRestart:
 
         self.client.update(pb.Node, node_id, edit)
 
-    def wait_until(self, why_not: Callable[[], str], work_left: Callable[[], int] = int) -> None:
+    def wait_until(
+        self, why_not: Callable[[], str], work_left: Callable[[], int] = int, *, extra_seconds: float = 0
+    ) -> None:
         """Waits until `why_not` returns nothing. Raises CliError with its last text or error.
 
         Errors do not end the wait: the manager that is asked may be the one that restarts.
@@ -177,7 +180,7 @@ class RollingRestart:
                     raise
                 return f"{error}\nIt is still so"
 
-        wait_until(attempt, self._timeout_seconds, work_left)
+        wait_until(attempt, self._timeout_seconds + extra_seconds, work_left)
 
     def _acquire_lease(self, node: pb.Node, progress: Progress) -> None:
         """Waits until the node may restart, and takes the restart lease for it."""

@@ -163,6 +163,11 @@ class SlotTasks:
         return self.tasks[since:]
 
     @property
+    def survivors(self) -> list[pb.Task]:
+        """The last task if it is up to date, but not `recent`, because it has outlasted a failed release."""
+        return [] if self.recent or self._is_outdated(self.last) else [self.last]
+
+    @property
     def is_replaced(self) -> bool:
         """Whether the slot has had a task of another revision."""
         return len(self.recent) < len(self.tasks)
@@ -189,7 +194,7 @@ class SlotTasks:
             is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_viable)))
             return Progress.CHANGING if is_changing else Progress.DONE
         if not self.outdated:
-            return Progress.DONE if self.recent or not self._is_outdated(self.last) else Progress.IDLE
+            return Progress.DONE if self.recent or self.survivors else Progress.IDLE
         old = self.outdated[0]
         serves = is_running(old) and not awaits_ports(old) and is_viable(old)
         return Progress.OUTDATED if serves else Progress.IDLE

@@ -156,7 +156,7 @@ def test_the_playbooks_program_needs_only_what_every_release_has(tmp_path):
     path, names = subprocess.check_output([sys.executable, "-c", script, program], text=True).splitlines()
 
     assert path.startswith(program)
-    assert {name for name in names.split() if name[0] != "_"} <= {"click", "google", "swarmlet"}
+    assert {name for name in names.split() if name[0] != "_"} <= {"click", "cronsim", "google", "swarmlet"}
 
 
 @pytest.mark.parametrize(

@@ -135,6 +135,7 @@ async def test_a_task_that_succeeds_after_a_rollback_is_not_run_again(operator):
     await asyncio.sleep(30)
 
     assert len(containers(operator)) == 0
+    await run_all(operator, f"{WAITING_UPDATE} --label-add a=b web")
 
 
 @story(on_workers)

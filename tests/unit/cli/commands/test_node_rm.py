@@ -2,11 +2,9 @@
 
 import pytest
 
-from swarmlet.api import pb
 from swarmlet.client import contexts
 from swarmlet.rules.data.volumes import VolumeKey
 from swarmlet.store.volumes import write_claim
-from tests.builders import a_service, a_task
 from tests.unit.cli.provisioning import WORKER, Interrupted, Server
 
 TWO = ["node1 10.0.0.1 votes", "node2 10.0.0.2 votes"]
@@ -109,26 +107,6 @@ def test_claimed_data_is_left_behind_only_with_force(servers, is_down, advice):
 
     assert "pinned volume data" in servers.run("node rm --uninstall --force node2").output
     assert servers.nodes() == TWO[:1]
-
-
-def test_a_service_that_no_other_node_can_run_is_named(servers, third):
-    service = a_service("db")
-    service.spec.task_template.placement.constraints.append("node.hostname==node3")
-    servers.create(a_task(service, 1, node_id=third.id))
-
-    assert "no node but node3 can run service db" in refusal_of(servers, "node rm --uninstall node3")
-
-
-def test_the_host_is_kept_while_the_tasks_that_replace_its_own_do_not_start(servers, third):
-    service = a_service("web")
-    servers.create(
-        a_task(service, 1, node_id=third.id), a_task(service, 1, pb.TASK_STATE_STARTING, node_id="one")
-    )
-
-    result = servers.run("node rm --uninstall --wait-timeout 0s node3")
-
-    assert result.exit_code == 1 and "tasks of web are not running" in result.output
-    assert servers.nodes() == [*TWO, "node3 10.0.0.3 unavailable votes"]
 
 
 def test_dns_records_are_named_before_the_drain(servers, third):

@@ -1,0 +1,71 @@
+"""Follows the services after a node's restart or drain, by the rules of an update (`convergence`).
+
+It polls instead of watching, because the manager that answers may be the next to restart.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator
+
+from swarmlet.api import pb
+from swarmlet.api.modes import is_job
+from swarmlet.client.client import Client
+from swarmlet.convergence.convergence import Convergence
+from swarmlet.convergence.goal import Goal, monitor_of
+from swarmlet.convergence.results import ConvergenceStatus, NotConverged
+from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.rules.tasks.task_errors import format_failures
+
+
+class ServiceWatch:
+    """The convergence of all services but jobs. Its methods raise CliError."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._nodes: dict[str, pb.Node] = {}
+        self._followed: dict[str, Convergence] = {}
+
+    def longest_monitor_seconds(self) -> float:
+        """Returns the time by which a wait may be longer than the start of the tasks."""
+        return max(map(monitor_of, self._client.find(pb.Service)), default=0.0)
+
+    def why_not(self, is_good: Callable[[ConvergenceStatus], bool]) -> str:
+        """Names the services that `is_good` rejects now, after their errors; empty if there are none."""
+        lacking = [status for status in self.statuses() if not is_good(status)]
+        errors = [format_failures(status.troubles) for status in lacking if status.troubles]
+        names = ", ".join(sorted(status.service.spec.name for status in lacking))
+        return "\n".join([*errors, f"tasks of {names} are not running"]) if lacking else ""
+
+    def statuses(self) -> Iterator[ConvergenceStatus]:
+        """Reads the swarm's state, and yields how far each service has converged."""
+        self._nodes = {node.id: node for node in self._client.find(pb.Node)}
+        tasks: dict[str, list[pb.Task]] = {}
+        for task in self._client.find(pb.Task):
+            tasks.setdefault(task.service_id, []).append(task)
+        for service in self._client.find(pb.Service):
+            if is_job(service.spec.mode):
+                continue
+            try:
+                yield self._evaluate(service, tasks.get(service.id, []))
+            except NotConverged as error:
+                # The next poll begins anew: the failure may be that of a colleague's update, or be repaired.
+                del self._followed[service.id]
+                yield ConvergenceStatus(service, {}, 1, troubles={str(error): [service.spec.name]})
+
+    def _evaluate(self, service: pb.Service, tasks: list[pb.Task]) -> ConvergenceStatus:
+        if service.id not in self._followed:
+            goal = Goal(service, is_changed=False, accepts_pause=True)
+            self._followed[service.id] = Convergence(goal, WaitTimeout(math.inf), lambda: self._nodes)
+        convergence = self._followed[service.id]
+        convergence.forget()
+        convergence.take(pb.WatchEvent(object=pb.StoreObject(service=service)))
+        for task in tasks:
+            convergence.take(pb.WatchEvent(object=pb.StoreObject(task=task)))
+        return convergence.evaluate(time.monotonic())
+
+
+def has_converged(status: ConvergenceStatus) -> bool:
+    """Whether every replica has a node and has served for the monitor time. Old tasks may still stop."""
+    return (status.is_over or bool(status.stopping)) and not status.unplaced
