@@ -270,7 +270,8 @@ def _describe_tasks(mode: pb.ServiceMode) -> str:
 
 def _choice(spec: pb.ServiceSpec) -> str:
     """Returns the advice on how to allow or refuse several writers."""
-    return f"If that is intended, say so with {several_writers_setting(spec)}. --single-writer refuses this"
+    refusing = "single_writer: true" if STACK_LABEL in spec.labels else "--single-writer"
+    return f"If that is intended, say so with {several_writers_setting(spec)}. To refuse it, use {refusing}"
 
 
 def _concurrency(mode: pb.ServiceMode) -> str:
