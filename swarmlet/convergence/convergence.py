@@ -199,12 +199,18 @@ class Convergence:
         return not self.has_failed and (status.is_over or is_up)
 
     def _await_stopping(self, status: ConvergenceStatus, now: float) -> None:
-        """Keeps the wait going while tasks that should stop have not ended, and lists them in the status."""
-        tasks = self._tasks.values()
+        """Keeps the wait going while tasks that should stop have not ended, and lists them in the status.
+
+        Beside replicas that serve, they are awaited only after a change, and only until the timeout: a worker
+        may have hours to finish its job.
+        """
+        tasks = self._tasks.values() if self._goal.is_changed or not status.total else ()
         status.stopping = [task for task in tasks if is_end_awaited(status.service, task, self._nodes)]
         if status.stopping and not self._has_stopped_tasks:
             self._has_stopped_tasks, self._progress_at = True, now
         status.has_stopped_tasks = self._has_stopped_tasks
+        if status.total and now - self._progress_at >= self._timeout.seconds:
+            status.still_stopping, status.stopping = list(map(self._name_of, status.stopping)), ()
         status.is_over &= not status.stopping
 
     def _before_start(self, service: pb.Service, now: float) -> ConvergenceStatus:
@@ -269,8 +275,7 @@ class Convergence:
                 nodes = self._nodes()
                 eligible = {(0, node.id) for node in nodes.values() if not exclusion_reason(service, node)}
                 if is_job(mode) or self._goal.must_complete:
-                    begun = (Phase.RUNNING, Phase.DONE)
-                    eligible |= {key for key, slot in by_key.items() if slot.phase in begun}
+                    eligible |= {key for key, slot in by_key.items() if self._has_begun(slot)}
                 by_key = {key: slot for key, slot in by_key.items() if key in eligible}
                 total = len(eligible)
                 note = "" if total else f"no node can run it: {why_none(service, nodes.values())}"
@@ -288,6 +293,12 @@ class Convergence:
         self._stopping = stopping_tasks(self._tasks.values())
         slots = {key: self._slot(service, key, by_key[key], now) for key in sorted(by_key)}
         return ConvergenceStatus(service, slots, total, note=note)
+
+    def _has_begun(self, slot: SlotTasks) -> bool:
+        """Whether the slot's work is done, or runs on a node that can report its end."""
+        return slot.phase is Phase.DONE or (
+            slot.phase is Phase.RUNNING and not self._is_on_lost_node(slot.task)
+        )
 
     def _current_slots(self, service: pb.Service, *, of_all_revisions: bool) -> dict[Key, SlotTasks]:
         """Groups the up-to-date tasks by slot, or the tasks of any revision with `of_all_revisions`."""

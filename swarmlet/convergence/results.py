@@ -74,6 +74,8 @@ class ConvergenceStatus:
     """Why the service gets no task."""
     stopping: Sequence[pb.Task] = ()
     """The tasks that should stop and have not ended, once nothing else is waited for."""
+    still_stopping: Sequence[str] = ()
+    """The names of such tasks that have outlasted the timeout."""
     has_stopped_tasks: bool = False
     """Whether `stopping` has had any tasks during this wait."""
     unpublished: str = ""

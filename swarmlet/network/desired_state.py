@@ -257,7 +257,7 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
         virtual_ips = tuple(ipaddress.ip_interface(text).ip for text in texts if text)
         # Tasks from before an update keep the aliases that it takes away, for as long as they serve.
         # Those of a removed service keep them while they stop: its callers may be removed a moment later.
-        holders = named if reported else draining
+        holders = named if reported else [*named, *draining]
         aliases = [*network.aliases, *(alias for task in holders for alias in task.aliases)]
         yield _OnNetwork(
             network_id=network_id,

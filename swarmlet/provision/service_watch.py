@@ -68,4 +68,4 @@ class ServiceWatch:
 
 def has_converged(status: ConvergenceStatus) -> bool:
     """Whether every replica has a node and has served for the monitor time. Old tasks may still stop."""
-    return (status.is_over or bool(status.stopping)) and not status.unplaced
+    return (status.is_over or not status.total) and not status.unplaced

@@ -6,7 +6,7 @@ reached keeps all that it had, and the same stack can be planned and deployed ag
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import partial
@@ -118,7 +118,7 @@ class Deployment:
             self._progress.follow(
                 key, Goal(service, is_changed=False, must_complete=key in plan.stack.completing)
             )
-        postponed = _postponed(plan.services, plan.moves)
+        postponed = _postponed(plan.services, plan.moves, plan.stack.completing)
         postponed |= {change.key: change.needs for change in plan.other_users if change.needs}
         for change in list(self.pending.values()):
             if change.key not in postponed:
@@ -361,7 +361,9 @@ def _failing_to(action: str) -> Iterator[None]:
         raise
 
 
-def _postponed(services: Sequence[ServiceChange], moves: Sequence[RouteMove]) -> dict[str, Sequence[str]]:
+def _postponed(
+    services: Sequence[ServiceChange], moves: Sequence[RouteMove], completing: Container[str]
+) -> dict[str, Sequence[str]]:
     """Returns, by key, the services that have to wait, with those that they wait for."""
     postponed: dict[str, Sequence[str]] = {}
     holders: dict[Hashable, list[str]] = {}
@@ -371,8 +373,11 @@ def _postponed(services: Sequence[ServiceChange], moves: Sequence[RouteMove]) ->
     for change in services:
         needs = list(change.needs)
         for need in needs:
-            # An unchanged service is up at once, so its dependents wait in its place.
+            # An unchanged service is up at once, so dependents wait for the rollouts and jobs behind it.
             needs += [further for further in unchanged.get(need, ()) if further not in needs]
+        needs = [
+            need for need in needs if need in change.needs or need not in unchanged or need in completing
+        ]
         # It must also wait for services that have its port now, and will give it up.
         needs += (key for port in _published(change.spec) for key in holders.get(port, ()))
         # And for its login services, which must exist first.

@@ -16,7 +16,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.compose.convert import Stack
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import HistoryEntry, changes_between, history_of
-from swarmlet.control.resources.revisions import number_before
+from swarmlet.control.resources.revisions import last_deployed_before, number_before
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.references import versions_of
@@ -127,13 +127,15 @@ def past_deployments(stack: str, histories: Histories) -> list[PastDeployment]:
 def truncated_histories(stack: str, histories: Histories, since: PastDeployment) -> list[str]:
     """Returns the stack's services whose histories may have dropped a part of this or a later deployment."""
     began_ns = since[0][1].created_at.ToNanoseconds()
-    return sorted(
-        name
-        for name, history in histories.items()
-        if history.service.spec.labels.get(STACK_LABEL) == stack
-        and (oldest := history.revisions[0]).number > 1
-        and oldest.created_at.ToNanoseconds() > began_ns
-    )
+    truncated = set()
+    for name, history in histories.items():
+        if history.service.spec.labels.get(STACK_LABEL) != stack:
+            continue
+        if last_deployed_before(history.revisions[0]).ToNanoseconds() > began_ns:
+            truncated.add(name)
+        if history.service.lost_deployment_at.ToNanoseconds() > began_ns:
+            truncated.add("a removed service")
+    return sorted(truncated)
 
 
 def deployment_id(specs: Iterable[pb.ServiceSpec]) -> str:

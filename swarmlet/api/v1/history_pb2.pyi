@@ -86,6 +86,7 @@ class ServiceRevision(_message.Message):
     OBSTACLE_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     LAST_GOOD_NUMBER_FIELD_NUMBER: _builtins.int
+    LAST_DEPLOYED_AT_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     number: _builtins.int
     """From 1, per service."""
@@ -114,6 +115,10 @@ class ServiceRevision(_message.Message):
     def deployment(self) -> Global___Deployment:
         """Absent unless the deployment of a stack made it."""
 
+    @_builtins.property
+    def last_deployed_at(self) -> _timestamp_pb2.Timestamp:
+        """No deployment has made an earlier revision after this time. Absent in the revisions of older leaders."""
+
     def __init__(
         self,
         *,
@@ -128,10 +133,11 @@ class ServiceRevision(_message.Message):
         obstacle: _builtins.str = ...,
         deployment: Global___Deployment | None = ...,
         last_good_number: _builtins.int = ...,
+        last_deployed_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "last_deployed_at", b"last_deployed_at", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "is_rollback", b"is_rollback", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "is_rollback", b"is_rollback", "last_deployed_at", b"last_deployed_at", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2451,7 +2451,7 @@ class JobStatus(_message.Message):
     skipped: _builtins.str
     """The newest run that was left out, and why."""
     finished_iteration: _builtins.int
-    """The last scheduled run that has ended. It gets no more tasks, whatever replicas or nodes are added."""
+    """The last scheduled run of a replicated job that has ended. Scaling gives it no more tasks."""
     @_builtins.property
     def job_iteration(self) -> Global___Version:
         """Counts the runs from 0; tasks carry the one that they are of."""
@@ -2788,6 +2788,7 @@ class Service(_message.Message):
     LATER_SERVICES_FIELD_NUMBER: _builtins.int
     FATAL_PROBE_DIGEST_FIELD_NUMBER: _builtins.int
     SKIPS_PROBE_FIELD_NUMBER: _builtins.int
+    LOST_DEPLOYMENT_AT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     fatal_probe_digest: _builtins.bytes
     """The revision of which a task has ended just after its probe. Its further tasks get none."""
@@ -2875,6 +2876,12 @@ class Service(_message.Message):
     def later_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The callers among UpdateServiceRequest.later_services, from the update that made the present revision."""
 
+    @_builtins.property
+    def lost_deployment_at(self) -> _timestamp_pb2.Timestamp:
+        """The time of the stack's last deployment whose revisions have all gone with removed services. Any one
+        service of the stack keeps it.
+        """
+
     def __init__(
         self,
         *,
@@ -2908,10 +2915,11 @@ class Service(_message.Message):
         later_services: _abc.Iterable[_builtins.str] | None = ...,
         fatal_probe_digest: _builtins.bytes = ...,
         skips_probe: _builtins.bool = ...,
+        lost_deployment_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "follow_status", b"follow_status", "gate", b"gate", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "service_status", b"service_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "callers", b"callers", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "fatal_probe_digest", b"fatal_probe_digest", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "later_services", b"later_services", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "skips_probe", b"skips_probe", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "autoscale_status", b"autoscale_status", "backup_status", b"backup_status", "budget_wait", b"budget_wait", "callers", b"callers", "created_at", b"created_at", "dependencies", b"dependencies", "endpoint", b"endpoint", "fatal_probe_digest", b"fatal_probe_digest", "follow_status", b"follow_status", "gate", b"gate", "id", b"id", "job_status", b"job_status", "known_ports", b"known_ports", "last_good", b"last_good", "later_services", b"later_services", "lost_deployment_at", b"lost_deployment_at", "previous_spec", b"previous_spec", "rebalance_asked", b"rebalance_asked", "rebalance_result", b"rebalance_result", "rehearsal_status", b"rehearsal_status", "replaced_digests", b"replaced_digests", "rolled_back_digests", b"rolled_back_digests", "service_status", b"service_status", "skips_probe", b"skips_probe", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "updated_at", b"updated_at", "version", b"version", "webhooks", b"webhooks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

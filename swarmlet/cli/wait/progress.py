@@ -290,6 +290,9 @@ class ServiceWaiter:
             for slot in status.slots.values():
                 warnings += (f"Warning: {why}" for _, why in inner_volumes(status.service.spec, slot.task))
             warnings += readiness_warnings((slot.name, slot.task) for slot in status.slots.values())
+            warnings += (
+                f"Warning: an old task of {name} is still stopping" for name in status.still_stopping
+            )
             if status.unplaced:
                 warnings.append(f"Warning: still waiting for a node: {status.unplaced}")
             if status.total and status.service.spec.endpoint_spec.routes and awaited.error is None:

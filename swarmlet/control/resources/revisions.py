@@ -6,9 +6,12 @@ from collections.abc import Iterable, Mapping
 from copy import deepcopy
 from typing import Final
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
+from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED
 from swarmlet.control.base import ControlBase
 from swarmlet.control.changes.revision_changes import is_same_revision, scale_like
@@ -20,6 +23,7 @@ from swarmlet.rules.data.writers import keep_stop_first
 from swarmlet.rules.services.updates import is_verified
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
+from swarmlet.store.transaction import Transaction
 
 DEPLOYMENT_BYTES_MAX: Final = 16 << 10
 
@@ -64,6 +68,11 @@ def new_revisions(
         author=author,
         network_names=_network_names(view, service.spec),
     )
+    if earlier:
+        last = earlier[-1]
+        revision.last_deployed_at.CopyFrom(
+            last.created_at if last.deployment.id else last_deployed_before(last)
+        )
     if old is not None and old.update_status.state in UNFINISHED and not is_verified(old):
         revision.last_good_number = number_before(earlier[-1])
     if isinstance(request, pb.CreateServiceRequest | pb.UpdateServiceRequest) and request.deployment.id:
@@ -85,6 +94,38 @@ def new_revisions(
             update.revision if update.revision in matching_numbers else max(matching_numbers, default=0)
         )
     return [*added, revision]
+
+
+def last_deployed_before(revision: pb.ServiceRevision) -> Timestamp:
+    """Returns a time after which no deployment has made one of the revisions before this one."""
+    if revision.number == 1 or revision.HasField("last_deployed_at"):
+        return revision.last_deployed_at
+    return revision.created_at
+
+
+def note_lost_deployments(tx: Transaction, removed: pb.Service) -> None:
+    """Records in another service of the stack that deployments vanish with a removed service's revisions.
+
+    A rollback of the stack would otherwise take an earlier deployment for the last one.
+    """
+    stack, revisions = removed.spec.labels.get(STACK_LABEL), tx.view.history.revisions_of(removed.id)
+    if not stack or not revisions:
+        return
+    others = [
+        other
+        for other in tx.view.services
+        if other.id != removed.id and other.spec.labels.get(STACK_LABEL) == stack
+    ]
+    lost = {revision.deployment.id: revision.created_at for revision in revisions if revision.deployment.id}
+    for other in others:
+        for revision in tx.view.history.revisions_of(other.id) if lost else ():
+            lost.pop(revision.deployment.id, None)
+    times = (*lost.values(), removed.lost_deployment_at, last_deployed_before(revisions[0]))
+    newest_ns = max(time.ToNanoseconds() for time in times)
+    if others and all(other.lost_deployment_at.ToNanoseconds() < newest_ns for other in others):
+        with tx.edit(others[0]) as heir:
+            heir.lost_deployment_at.FromNanoseconds(newest_ns)
+            tx.bytes_max += heir.ByteSize()
 
 
 def number_before(revision: pb.ServiceRevision) -> int:

@@ -29,6 +29,7 @@ from swarmlet.control.resources.order_warnings import order_warnings
 from swarmlet.control.resources.revisions import (
     check_deployment,
     network_names,
+    note_lost_deployments,
     rejoin_networks,
     revisions_of,
     spec_of_revision,
@@ -242,6 +243,7 @@ class Services(ControlBase):
             save_import_guard(transaction, service.spec)
             remember_virtual_ips(transaction, service)
             remember_names(transaction, service)
+            note_lost_deployments(transaction, service)
             transaction.delete(pb.Service, service.id)
 
         index = await self._commit(request.operation_id, remove)

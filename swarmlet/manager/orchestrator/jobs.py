@@ -86,8 +86,9 @@ def _plan_job(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
         if (yield from _fill_slots(context, run, list(runs.values()), stopping, plan)):
             unfinished.add(run.iteration)
     schedule = schedule_of(context.service.spec.mode)
-    # The run of a job without a schedule stays open, for nodes that join later.
-    ended = set(status.earlier_iterations if schedule is None else runs) - unfinished - finished
+    # A global job's run stays open for nodes that join or return later.
+    stays_open = schedule is None or context.is_global
+    ended = set(status.earlier_iterations if stays_open else runs) - unfinished - finished
     if ended:
         plan.edits.append(_finish_runs(context, ended))
     elif schedule is not None:

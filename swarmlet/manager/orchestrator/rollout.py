@@ -123,12 +123,13 @@ def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: Reconcil
     is_held = context.service.update_status.state == pb.UPDATE_STATE_HELD
     if _stop_on_failure(context, canaries, plan):
         return
+    lack_nodes = bool(canaries) and all(slot.has_no_capacity for slot in canaries)
     # Slots that this same plan creates are not among `slots`.
     is_growing = 0 < len(slots) < context.service.spec.mode.replicated.replicas
     if len(canaries) == len(slots) and not is_growing and not context.service.gate.HasField("held_at"):
         # Nothing is left to hold back. Scaling down does not end a hold, however.
         plan.edits.append(send_event(context, updates.Promoted()))
-    elif not is_held and canaries and all(slot.has_no_capacity for slot in canaries):
+    elif not is_held and lack_nodes:
         # No canary runs, so nothing shows that the revision works.
         return
     elif context.awaits_first_batch:
@@ -140,7 +141,8 @@ def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: Reconcil
     elif not is_held and not _is_monitor_over(context, canaries, plan):
         return
     elif not context.service.gate.rotated_secrets:
-        _hold_at_canaries(context, len(canaries) + paused_canaries, len(slots) + len(paused), plan)
+        is_tested = not lack_nodes or paused_canaries > 0
+        _hold_at_canaries(context, len(canaries) + paused_canaries, len(slots) + len(paused), plan, is_tested)
     elif failed := plan_rotation(context, [slot.slot for slot in others], plan):
         plan.edits.append(send_event(context, updates.TaskFailed(_reason(context, failed))))
 
@@ -170,16 +172,24 @@ def _candidates(context: PlanContext, outdated: list[SlotUpdate]) -> list[SlotUp
     )
 
 
-def _hold_at_canaries(context: PlanContext, canaries: int, slots: int, plan: ReconcilePlan) -> None:
+def _hold_at_canaries(
+    context: PlanContext, canaries: int, slots: int, plan: ReconcilePlan, is_tested: bool
+) -> None:
     """Plans to hold the update at its canaries, or to promote it once the canary wait is over.
 
     `canaries` and `slots` are the numbers of updated slots and of all slots, for the status message.
+    Without `is_tested`, no canary has a node, and the wait begins again when it is over.
     """
     status, since = context.service.update_status, time_of(context.service.gate.held_at)
+    is_due = bool(context.canary_wait) and context.now >= since + context.canary_wait
     # After a clock was set back the wait begins again: it must not end early.
-    if status.state != pb.UPDATE_STATE_HELD or since > context.now + CLOCK_SLACK:
+    if (
+        status.state != pb.UPDATE_STATE_HELD
+        or since > context.now + CLOCK_SLACK
+        or (is_due and not is_tested)
+    ):
         plan.edits.append(gate.hold_at_canaries(context, canaries, slots, context.now))
-    elif context.canary_wait and context.now >= since + context.canary_wait:
+    elif is_due:
         plan.edits.append(send_event(context, updates.Promoted()))
     elif status.message != gate.canary_hold_message(context, canaries, slots, since):
         plan.edits.append(gate.hold_at_canaries(context, canaries, slots, since))

@@ -54,7 +54,11 @@ def _plan_rollback(view: Tables, service: pb.Service, failure: updates.TaskFaile
         return updates.Rollback(spec, _KEEPS_CANARIES)
     obstacle = obstacle or route_conflict(view, spec)
     if not obstacle and spec.endpoint_spec.ports != service.spec.endpoint_spec.ports:
-        obstacle = port_conflict(spec, (other for other in view.services if other.id != service.id))
+        others = [other for other in view.services if other.id != service.id]
+        if not any(other.spec.endpoint_spec.routes for other in others):
+            # The router goes with the last route, and frees its ports.
+            others = [other for other in others if not other.spec.endpoint_spec.is_router]
+        obstacle = port_conflict(spec, others)
     if obstacle:
         return updates.Rollback(spec, obstacle)
     opened = opened_paths(view, pb.PreviewLossesRequest(specs=[spec]))

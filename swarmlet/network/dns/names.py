@@ -201,7 +201,13 @@ def _best_records(per_zone: Sequence[Sequence[_Record]]) -> list[_Record]:
 
     Other services that have the name in later zones are no substitutes: they may hold other data.
     """
-    candidates: dict[str, list[_Record]] = {record.service.name: [] for record in per_zone[0]}
+    # A removed service whose tasks only stop keeps its names from other stacks, but hides no other service.
+    in_use = (
+        zone
+        for zone in per_zone
+        if any(record.service.tasks or not record.service.is_removed for record in zone)
+    )
+    candidates: dict[str, list[_Record]] = {record.service.name: [] for record in next(in_use, per_zone[0])}
     for record in chain.from_iterable(per_zone):
         if record.service.name in candidates:
             candidates[record.service.name].append(record)

@@ -7,6 +7,7 @@ import asyncio
 from swarmlet.store.history import REVISIONS_SHOWN
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
+from tests.sim.stories.compose.overlays import swarm
 from tests.sim.stories.compose.releases import (
     behave,
     compose,
@@ -111,3 +112,42 @@ async def test_the_rollback_of_a_release_that_followed_a_stop_leaves_the_service
     await run(operator, "service rollback shop_web")
 
     assert images(operator, "shop_web") == ["ok:1"] * 2
+
+
+@story(swarm, {"port": 80}, {"port": 8080})
+async def test_a_failed_release_that_replaces_a_port_by_a_route_is_rolled_back(operator):
+    await run(operator, "node update --availability active m0")
+    deploy = {"update_config": {"failure_action": "rollback"}}
+    await up(operator, web={"image": "ok:1", "ports": [f"{operator.case['port']}:8000"], "deploy": deploy})
+    routed = {"image": "early:2", "deploy": deploy, "x-swarmlet": {"routes": ["shop.invalid:8000"]}}
+
+    output = await up(operator, status=1, web=routed)
+    await asyncio.sleep(30)
+
+    assert operator.services()[0].spec.task_template.container_spec.image == "ok:1", (
+        images(operator, "shop_web"),
+        output[-700:],
+    )
+
+
+@story(on_workers, {"restarts": 11})
+async def test_restarts_of_another_service_do_not_prevent_a_rollback(operator):
+    for image in ("ok:1", "ok:2"):
+        await up(operator, web=service(image), worker=service("ok:1"))
+    for _ in range(operator.case["restarts"]):
+        await run(operator, "service restart shop_worker")
+
+    await compose(operator, "rollback")
+
+    assert images(operator, "shop_web") == ["ok:1"]
+
+
+@story(on_workers, {"removal": "service rm"}, {"removal": "service ps"})
+async def test_a_rollback_leaves_the_database_after_the_last_released_service_was_removed(operator):
+    for db, web in (("ok:15", "ok:1"), ("ok:16", "ok:1"), ("ok:16", "ok:2")):
+        await up(operator, db=service(db), web=service(web))
+    await run(operator, f"{operator.case['removal']} shop_web")
+
+    result = await operator.run("stack rollback shop")
+
+    assert images(operator, "shop_db") == ["ok:16"], result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import asynccontextmanager
 from unittest import mock
 
@@ -150,3 +151,48 @@ async def test_a_command_ends_when_the_tasks_that_should_stop_are_gone(operator)
 
     assert sum(map(is_occupying, operator._view.tasks)) == operator.case["left"]
     assert "Waiting for 1 task to stop" in output
+
+
+@story(on_workers, {"worker": "unchanged"}, {"worker": "released"})
+async def test_a_worker_that_finishes_its_job_does_not_hold_a_deployment_beyond_its_timeout(operator):
+    def worker(image):
+        deploy = {"update_config": {"order": "start-first"}}
+        return {"image": image, "stop_grace_period": "5m", "deploy": deploy}
+
+    await up(operator, web=service("ok:1"), worker=worker("slowstop:1"))
+    if operator.case["worker"] == "unchanged":
+        await up(operator, "--detach", web=service("ok:1"), worker=worker("slowstop:2"))
+        await asyncio.sleep(30)
+    began = operator.world.time()
+
+    await up(operator, "--wait-timeout 30s", web=service("ok:2"), worker=worker("slowstop:2"))
+
+    assert operator.world.time() - began < 90
+
+
+@story(on_workers)
+async def test_the_command_for_a_global_job_ends_although_a_node_is_lost(operator):
+    behave(operator, lambda _: Behaviour(run_seconds=20))
+    operator.world.loop.call_later(10, lambda: operator.world.crash("w1", power=True))
+    operator.world.loop.call_later(400, operator.world.start, "w1")
+    began = operator.world.time()
+
+    await operator.run("service create --name web --mode global-job ok:1")
+
+    assert operator.world.time() - began < 300
+
+
+@story(on_workers)
+async def test_a_release_is_deployed_while_an_unchanged_indirect_dependency_has_no_node(operator):
+    mail = {"image": "ok:1", "deploy": {"placement": {"constraints": ["node.hostname==w2"]}}}
+    await run(operator, "node update --availability pause w2")
+    await up(operator, api=service("ok:1"))
+    await run(operator, "node update --availability active w2")
+    others = {"mail": mail, "api": service("ok:1", depends_on=["mail"])}
+    await up(operator, web=service("ok:1", depends_on=["api"]), **others)
+    await run(operator, "node update --availability drain w2")
+    await asyncio.sleep(30)
+
+    output = await up(operator, "--wait-timeout 30s", 1, web=service("ok:2", depends_on=["api"]), **others)
+
+    assert images(operator, "shop_web") == ["ok:2"], output

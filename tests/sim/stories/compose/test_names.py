@@ -159,3 +159,31 @@ async def test_a_failed_release_with_other_networks_or_aliases_leaves_the_old_re
 
     for name in ("api", "shop_api", "tasks.api", "former"):
         assert reached(operator, *containers(operator, "shop_web"), name) == {"shop_api"}
+
+
+@story(swarm)
+async def test_an_alias_leads_to_the_remaining_service_while_a_removed_one_stops(operator):
+    for name in ("blue", "green"):
+        await run(operator, f"network create -d overlay {name}")
+        flags = f"--network name={name},alias=app --stop-grace-period 2m"
+        await run(operator, f"service create --name {name} {flags} slowstop:1")
+    await run(operator, "service create --name web --network blue --network green ok:1")
+
+    await run(operator, "service rm blue")
+    await asyncio.sleep(60)
+
+    assert reached(operator, containers(operator, "web")[0], "app") == {"green"}
+
+
+@story(swarm, {"flags": ""}, {"flags": "--network-add other"})
+async def test_a_failed_release_that_removes_the_only_network_leaves_the_alias(operator):
+    for name in ("back", "other"):
+        await run(operator, f"network create -d overlay {name}")
+    await run(operator, "service create --name api --replicas 3 --network name=back,alias=app ok:1")
+    await run(operator, "service create --name web --network back ok:1")
+
+    result = await operator.run(
+        f"service update --network-rm back {operator.case['flags']} --image early:2 api"
+    )
+
+    assert result.status == 1 and reached(operator, containers(operator, "web")[0], "app") == {"api"}

@@ -265,3 +265,20 @@ async def test_a_service_can_start_tasks_after_a_failed_release_has_given_its_po
     await asyncio.sleep(60)
 
     assert len(containers(operator, "ok:1")) >= 1
+
+
+@story(on_workers, {"node": "drained"}, {"node": "lost"})
+async def test_a_canary_without_a_node_is_not_promoted(operator):
+    canary = "--update-canary 1 --update-canary-wait 90s"
+    await run_all(operator, f"{WAITING_CREATE} --replicas 3 --replicas-max-per-node 1 {canary} ok:1")
+    await run_all(operator, "service update -d --image late:2 web")
+    await asyncio.sleep(15)
+    (first,) = (task for task in containers(operator) if "late" in task.spec.container_spec.image)
+
+    if operator.case["node"] == "drained":
+        await run_all(operator, f"node update --availability drain {first.node_id}")
+    else:
+        operator.world.crash(first.node_id, power=True)
+    await asyncio.sleep(200)
+
+    assert len(containers(operator, "ok:1")) == 2

@@ -30,16 +30,19 @@ async def test_scaling_a_scheduled_job_starts_nothing_before_its_time(operator):
 
 
 @story(on_workers)
-async def test_a_node_that_becomes_active_waits_for_the_next_run_of_a_scheduled_global_job(operator):
+async def test_a_scheduled_global_job_runs_on_a_node_that_was_rebooting_at_its_time(operator):
     start_as(operator, Behaviour(run_seconds=5))
-    await run_all(operator, f"{CREATE} --mode global-job --cron '*/2 * * * *' long:1")
+    await run_all(
+        operator, f"{CREATE} --mode global-job --constraint node.id==w0 --cron '*/2 * * * *' long:1"
+    )
     assert await operator.world.until(lambda: bool(containers(operator)), 130)
-    await asyncio.sleep(20)
+    await asyncio.sleep(100)
+    operator.world.crash("w0", power=True)
+    await asyncio.sleep(40)
 
-    await run_all(operator, "node update --availability active m0")
+    operator.world.start("w0")
 
-    assert not await operator.world.until(lambda: bool(containers(operator)), 60)
-    assert await operator.world.until(lambda: len(containers(operator)) == 4, 60)
+    assert await operator.world.until(lambda: bool(containers(operator)), 60)
 
 
 @story(on_workers)

@@ -253,4 +253,4 @@ def test_a_login_service_that_waits_for_another_is_deployed_before_its_users():
         a_change("app", [], "a.test:80,forward-auth=login:80"),
     ]
 
-    assert _postponed(changes, ()) == {"login": ["db"], "app": ["login"]}
+    assert _postponed(changes, (), ()) == {"login": ["db"], "app": ["login"]}
