@@ -153,11 +153,18 @@ def _external_network_errors(stack: Stack, state: State) -> Iterator[str]:
 
 
 def _external_files(stack: Stack, state: State) -> Iterator[str]:
-    """Yields an error for each external secret or config that does not exist."""
+    """Yields an error for each external secret or config that does not exist.
+
+    A stored spec has ids instead, which may be those of removed versions that are kept for it.
+    """
     containers = [spec.task_template.container_spec for spec in stack.services.values()]
-    secrets = {secret.secret_name for container in containers for secret in container.secrets}
+    secrets = {
+        secret.secret_name for container in containers for secret in container.secrets if not secret.secret_id
+    }
     secrets.update(*map(password_secrets, stack.services.values()))
-    configs = {config.config_name for container in containers for config in container.configs}
+    configs = {
+        config.config_name for container in containers for config in container.configs if not config.config_id
+    }
     for word, missing in (
         ("secret", secrets - state.secrets.keys() - {spec.name for spec in stack.secrets}),
         ("config", configs - state.configs.keys() - {spec.name for spec in stack.configs}),

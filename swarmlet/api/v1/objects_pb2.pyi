@@ -3357,6 +3357,7 @@ class ServiceCaller(_message.Message):
     IS_OUTDATED_FIELD_NUMBER: _builtins.int
     IS_REFUSED_FIELD_NUMBER: _builtins.int
     IDLE_SINCE_FIELD_NUMBER: _builtins.int
+    FIRST_SEEN_AT_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     name: _builtins.str
     port: _builtins.int
@@ -3369,6 +3370,8 @@ class ServiceCaller(_message.Message):
     def idle_since(self) -> _timestamp_pb2.Timestamp:
         """Set while no task of the caller reports the call, which then expires."""
 
+    @_builtins.property
+    def first_seen_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -3379,10 +3382,11 @@ class ServiceCaller(_message.Message):
         is_outdated: _builtins.bool = ...,
         is_refused: _builtins.bool = ...,
         idle_since: _timestamp_pb2.Timestamp | None = ...,
+        first_seen_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idle_since", b"idle_since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first_seen_at", b"first_seen_at", "idle_since", b"idle_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idle_since", b"idle_since", "is_outdated", b"is_outdated", "is_refused", b"is_refused", "name", b"name", "port", b"port", "revision_digest", b"revision_digest", "service_id", b"service_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_seen_at", b"first_seen_at", "idle_since", b"idle_since", "is_outdated", b"is_outdated", "is_refused", b"is_refused", "name", b"name", "port", b"port", "revision_digest", b"revision_digest", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -231,10 +231,12 @@ def _change(
     elif latest != found:
         transaction.update(latest)
     if latest.id == new_id or request.spec.data:
+        # A service may have been rolled back to a removed namesake.
+        versions = (*table.find("name", found.spec.name), *table.find("replaced", True))
         earlier = {
             version.id
-            for version in table.find("name", found.spec.name)
-            if _content(version) != _content(latest)
+            for version in versions
+            if version.spec.name == found.spec.name and _content(version) != _content(latest)
         }
         for service in _users(transaction.view, table.kind, earlier):
             for reference in service.spec.task_template.container_spec.secrets:

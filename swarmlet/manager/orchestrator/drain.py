@@ -87,6 +87,7 @@ class Drainer:
     def _plan_all(self, view: Tables, plan: ReconcilePlan, now: datetime) -> Iterator[None]:
         stopping: set[str] = set()
         watched: set[str] = set()
+        drains: list[_NodeDrain] = []
         for node in filter(_is_draining, view.nodes):
             tasks = view.tasks.find("node", node.id)
             tasks = [task for task in tasks if not task.one_off and is_drained(node, task.endpoint.spec)]
@@ -95,8 +96,12 @@ class Drainer:
                 watched |= services
                 # The tasks may change while this pass pauses.
                 self._watched |= services
-                yield from _NodeDrain(view, node, plan, now, stopping).run(tasks)
+                drains.append(_NodeDrain(view, node, plan, now, stopping))
+                yield from drains[-1].read(tasks)
             yield
+        needed = {service_id for drain in drains for service_id in drain.needed_by_moves()}
+        for drain in drains:
+            yield from drain.run(needed)
         self._watched = watched
 
 
@@ -123,10 +128,12 @@ class _NodeDrain:
         self._clock = ClockSteps(view)
         self._needs: dict[str, set[str]] = {}
         """By service id: the ids of its direct and indirect dependencies."""
+        self._tasks: list[pb.Task] = []
+        self._moves: dict[SlotKey, _Move] = {}
 
-    def run(self, tasks: list[pb.Task]) -> Iterator[None]:
-        """Plans which of the node's tasks leave or stop now. `tasks` includes those that have ended."""
-        moves: dict[SlotKey, _Move] = {}
+    def read(self, tasks: list[pb.Task]) -> Iterator[None]:
+        """Finds the node's moves in progress. `tasks` includes those that have ended."""
+        self._tasks = tasks
         for task in sorted(tasks, key=slot_order):
             if is_shutting_down(self._node) and is_running(task) and not task.drain.HasField("shutdown_at"):
                 self._mark(task, pb.TaskDrain(shutdown_at=self._stamp))
@@ -135,13 +142,23 @@ class _NodeDrain:
                 self._needs[task.service_id] = {other.id for other in all_needed_by(self._view, service)}
             if task.slot and task.drain.HasField("turn_at"):
                 others = self._view.tasks.find("slot", slot_key(task))
-                moves[slot_key(task)] = _Move(task, next(filter(is_awaited, others), None))
+                self._moves[slot_key(task)] = _Move(task, next(filter(is_awaited, others), None))
             yield
+
+    def needed_by_moves(self) -> Iterator[str]:
+        """Yields the ids of the services that successors need until they are ready."""
+        for move in self._moves.values():
+            if self._needs[move.old.service_id] and self._is_yet_to_be_ready(move):
+                yield from self._needs[move.old.service_id]
+
+    def run(self, needed: set[str]) -> Iterator[None]:
+        """Plans which tasks leave or stop now. Those of the services with the ids in `needed` stay."""
+        tasks, moves = self._tasks, list(self._moves.values())
         waiting = list(filter(awaits_turn, tasks))
         replicas = [task for task in waiting if task.slot]
         limit = self._limit([task for task in tasks if task.slot and is_running(task)])
-        yield from self._allow_stops(list(moves.values()), limit)
-        self._give_turns(replicas, list(moves.values()), limit)
+        yield from self._allow_stops(moves, limit)
+        self._give_turns(replicas, moves, limit, set(needed))
         has_others = any(is_occupying(task) for task in tasks if task.slot or task.HasField("job_iteration"))
         for task in waiting:
             if not task.slot and (not has_others or self._is_urgent(task)):
@@ -160,13 +177,9 @@ class _NodeDrain:
                 self._mark(old, pb.TaskDrain(may_stop=True))
             yield
 
-    def _give_turns(self, waiting: list[pb.Task], moves: list[_Move], limit: int) -> None:
+    def _give_turns(self, waiting: list[pb.Task], moves: list[_Move], limit: int, needed: set[str]) -> None:
         """Lets further replicas leave, as far as the limit and the order of dependencies allow."""
         places = limit - sum(move.old.id in self._stopping or self._is_busy(move) for move in moves)
-        needed: set[str] = set()
-        for move in moves:
-            if self._needs[move.old.service_id] and self._is_yet_to_be_ready(move):
-                needed |= self._needs[move.old.service_id]
         # A service has more dependencies than each of these has, so it sorts before them.
         for task in sorted(
             waiting, key=lambda task: (-len(self._needs[task.service_id]), task.slot, task.name)

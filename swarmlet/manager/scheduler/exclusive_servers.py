@@ -36,7 +36,8 @@ class Program:
         is_by_image = is_default and is_server_image(container.image)
         is_server = self._database is not None and (names_server or is_by_image or bool(spec.backup.database))
         # `compose up` sets `single_writer` unasked, also for services that share a volume on purpose.
-        self._must_be_alone = is_server or (self._is_single_writer and not is_of_project)
+        self._is_declared = self._is_single_writer and not is_of_project
+        self._must_be_alone = is_server or self._is_declared
 
         self._data: list[DataDirectory] = []
         if not allows_writers(spec):
@@ -46,7 +47,7 @@ class Program:
     def excludes(self, other: Program) -> bool:
         """Whether the two must not have the same files open."""
         if self._database and other._database and self._database.instance != other._database.instance:
-            return False
+            return self._is_declared and other._is_declared
         if self._must_be_alone and other._must_be_alone:
             return True
         has_same_command = self._command == other._command or (self._runs_main and other._runs_main)
@@ -54,7 +55,19 @@ class Program:
             return False
         is_one_project = bool(self._project) and self._project == other._project
         has_single_writer = (self._is_single_writer or other._is_single_writer) and not is_one_project
-        return bool(self._database and other._database) or has_single_writer
+        return has_single_writer or self._has_files_like(other) or other._has_files_like(self)
+
+    def _has_files_like(self, other: Program) -> bool:
+        """Whether this is a database, and the other program, of the same image, is one too.
+
+        Without a command, the image starts the same server, with its files directly in the same mount.
+        """
+        if self._database is None:
+            return False
+        in_same_place = (data.mount.target == self._database.mount.target for data in other._data)
+        return bool(other._database) or (
+            not other._command and self._database.path == "." and any(in_same_place)
+        )
 
     def opens(self, task: pb.Task, other: Program, directory: PurePosixPath) -> bool:
         """Whether the task has files in one of the `directories` of another program.

@@ -20,6 +20,7 @@ from swarmlet.rules.data.storage import Storage, data_mounts
 POSTGRES_PATHS = ("/var/lib/postgresql", "/var/lib/postgresql/data")
 MYSQL_PATHS = ("/var/lib/mysql",)
 MONGODB_PATHS = ("/data/db",)
+_POSTGRES_IMAGE = re.compile(r"(?:.*/)?postgres:(\d\d)\b")
 _POSTGRES_VERSION_PATH = re.compile(r"/var/lib/postgresql/[\d.]+(/(docker|main|data))?/?")
 
 
@@ -31,21 +32,37 @@ class _Layout(NamedTuple):
     default: str
     options: Sequence[str] = ()
     variable: str = ""
+    other_defaults: Sequence[str] = ()
+    """Those of other widely used images or versions. They count only if the command names the server."""
 
 
-_POSTGRES = _Layout("post.*|pg_.*|patroni", POSTGRES_PATHS[1], ("data_directory", "-D", "--pgdata"), "PGDATA")
-_REDIS = _Layout("(redis|valkey|keydb)-server", "/data", ("--dir",))
+_POSTGRES = _Layout(
+    "post.*|pg_.*|patroni",
+    POSTGRES_PATHS[1],
+    ("data_directory", "-D", "--pgdata"),
+    "PGDATA",
+    ("/home/postgres/pgdata/data", "/bitnami/postgresql/data"),
+)
+_REDIS = _Layout("(redis|valkey|keydb)-server", "/data", ("--dir",), other_defaults=("/bitnami/redis/data",))
+_RABBITMQ = _Layout("rabbitmq-server", "/var/lib/rabbitmq/mnesia", variable="RABBITMQ_MNESIA_BASE")
 _KNOWN_BY_PATH = (
     _POSTGRES,
     _Layout("mysqld.*|mariadbd.*", MYSQL_PATHS[0], ("--datadir",)),
-    _Layout("mongod", MONGODB_PATHS[0], ("--dbpath",)),
+    _Layout("mongod", MONGODB_PATHS[0], ("--dbpath",), other_defaults=("/var/lib/mongodb",)),
 )
 _LAYOUTS = (
     *_KNOWN_BY_PATH,
     _REDIS,
+    _RABBITMQ,
     _Layout("etcd", "", ("--data-dir",), "ETCD_DATA_DIR"),
     _Layout("cockroach", "/cockroach/cockroach-data", ("--store",)),
-    _Layout("influxd", "/var/lib/influxdb2/engine", ("--engine-path",), "INFLUXD_ENGINE_PATH"),
+    _Layout(
+        "influxd",
+        "/var/lib/influxdb2/engine",
+        ("--engine-path",),
+        "INFLUXD_ENGINE_PATH",
+        ("/var/lib/influxdb/data",),
+    ),
     _Layout("clickhouse-server", "/var/lib/clickhouse", ("--path",)),
     _Layout("elasticsearch", "/usr/share/elasticsearch/data", ("-Epath.data",), "path.data"),
     _Layout("opensearch", "/usr/share/opensearch/data", ("-Epath.data",), "path.data"),
@@ -60,7 +77,7 @@ class DataDirectory(NamedTuple):
     path: str = "."
     """Relative to the mount, with templates unexpanded."""
     instance: str = ""
-    """The setting by which a Redis server may have other files than its neighbours in the directory."""
+    """The setting by which a server may have other files than its neighbours in the directory."""
 
     @property
     def location(self) -> PurePosixPath:
@@ -83,12 +100,16 @@ def data_directory(task: pb.TaskSpec, *, is_database: bool = False) -> DataDirec
     else:
         layouts = list(_KNOWN_BY_PATH)
         args = list(container.args) if runs_image_default(container) else []
-    for layout in layouts:
-        path = PurePosixPath(_configured_path(layout, container, args))
+    defaults = [(layout, _default_path(layout, container)) for layout in layouts]
+    defaults += ((layout, path) for layout in layouts for path in layout.other_defaults if command)
+    for layout, default in defaults:
+        path = PurePosixPath(_configured_path(layout, default, container, args))
         covering = (mount for mount in container.mounts if path.is_relative_to(mount.target))
         mount = max(covering, key=lambda mount: len(mount.target), default=None)
         if mount is not None and mount in candidates:
             instance = _redis_instance(args) if layout is _REDIS else ""
+            if layout is _RABBITMQ and not (instance := _rabbitmq_node(container)):
+                return None
             return DataDirectory(mount, posixpath.relpath(path, mount.target), instance)
     return DataDirectory(candidates[0]) if is_database and len(candidates) == 1 else None
 
@@ -116,16 +137,36 @@ def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.
     return data_mounts(task) if is_server else []
 
 
-def _configured_path(layout: _Layout, container: pb.ContainerSpec, args: Sequence[str]) -> str:
+def _default_path(layout: _Layout, container: pb.ContainerSpec) -> str:
+    """Returns the data directory of the official image. From PostgreSQL 18 on, it has the major version."""
+    if layout is not _POSTGRES:
+        return layout.default
+    targets = [mount.target for mount in container.mounts]
+    tag = _POSTGRES_IMAGE.match(container.image)
+    if tag and int(tag[1]) >= 18 and layout.default not in targets:
+        return f"{POSTGRES_PATHS[0]}/{tag[1]}/docker"
+    return next(filter(_POSTGRES_VERSION_PATH.fullmatch, targets), layout.default)
+
+
+def _configured_path(layout: _Layout, default: str, container: pb.ContainerSpec, args: Sequence[str]) -> str:
     """Returns the server's data directory in its container; empty if it has none, or a shell computes it."""
-    default = layout.default
-    if layout is _POSTGRES:
-        targets = (mount.target for mount in container.mounts)
-        default = next(filter(_POSTGRES_VERSION_PATH.fullmatch, targets), default)
-    variables = dict(entry.partition("=")[::2] for entry in container.env)
+    variables = _variables(container)
     default = variables.setdefault(layout.variable, default)
     path = Template(_option(args, *layout.options) or default).safe_substitute(variables)
-    return "" if "$" in path or "`" in path or "--sentinel" in args else path
+    if not path or "$" in path or "`" in path or "--sentinel" in args:
+        return ""
+    return posixpath.join(container.dir or (layout.default if layout is _REDIS else ""), path)
+
+
+def _rabbitmq_node(container: pb.ContainerSpec) -> str:
+    """Returns the node name, after which the server names its files; empty if each task has another."""
+    name, _, host = _variables(container).get("RABBITMQ_NODENAME", "rabbit").partition("@")
+    host = host or container.hostname
+    return f"{name}@{host}" if host and "{{" not in name + host else ""
+
+
+def _variables(container: pb.ContainerSpec) -> dict[str, str]:
+    return dict(entry.partition("=")[::2] for entry in container.env)
 
 
 def _redis_instance(args: Sequence[str]) -> str:

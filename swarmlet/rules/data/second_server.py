@@ -77,7 +77,9 @@ def image_keys(image: str) -> list[str]:
 
 def _commands(words: Sequence[str]) -> Iterator[list[str]]:
     """Yields the name and arguments of each program that a command line or its shell script starts."""
-    for command in re.split(r"[;&|\n(]", " ".join(words).replace("\\\n", " ")):
+    # A command substitution is one word of the command around it.
+    script = re.sub(r"\$\([^()]*\)", "$", " ".join(words).replace("\\\n", " "))
+    for command in re.split(r"[;&|\n(]", script):
         left = iter(re.sub(r"[\"']", " ", command).split())
         for word in left:
             name = posixpath.basename(word)

@@ -12,6 +12,8 @@ from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
 from swarmlet.api import pb
 from swarmlet.rules.services.revision import revision_digest
 
@@ -21,6 +23,8 @@ IDLE_SECONDS = 3600.0
 """How long a call counts after its last report, if nothing says that the caller has changed."""
 OUTDATED_IDLE_SECONDS = 120.0
 """Replaces IDLE_SECONDS once the caller has another revision."""
+REPORT_LAG_SECONDS = 300.0
+"""How long an agent may still report a call after its last connection."""
 
 
 class Calls(NamedTuple):
@@ -40,9 +44,9 @@ def callers_after(
 ) -> list[pb.ServiceCaller]:
     """Returns a service's `callers`, with the entries of the service `caller_id` brought up to date.
 
-    `caller` is that service, or None if it was removed. The calls of its present revision replace all earlier
-    ones. While there are none, the earlier ones stay until they expire: a new task may not have called yet,
-    or a site may be quiet.
+    `caller` is that service, or None if it was removed. The calls of its present revision replace those of
+    earlier revisions. Other calls stay until they expire: a new task may not have called yet, or a site may
+    be quiet.
     """
     others = [entry for entry in callers if entry.service_id != caller_id]
     earlier = [entry for entry in callers if entry.service_id == caller_id]
@@ -69,21 +73,33 @@ def _entries_of(
 ) -> list[pb.ServiceCaller]:
     digest = revision_digest(caller.spec)
     ports = {call.port for call in calls.current}
-    if not ports:
-        reported = {call.port for call in calls.outdated}
-        kept = (_carried_over(entry, digest, reported, now) for entry in earlier)
-        return [entry for entry in kept if (expiry := expires_at(entry)) is None or now < expiry]
+    if ports:
+        earlier = [entry for entry in earlier if entry.revision_digest == digest]
     refused = {call.port for call in calls.current if call.is_refused}
-    return [
+    stamp = Timestamp()
+    stamp.FromDatetime(now)
+    known = {entry.port: entry.first_seen_at for entry in earlier}
+    current = [
         pb.ServiceCaller(
             service_id=caller.id,
             name=caller.spec.name,
             port=port,
             revision_digest=digest,
             is_refused=port in refused,
+            first_seen_at=known.get(port, stamp),
         )
         for port in ports
     ]
+    reported = {call.port for call in calls.outdated}
+    idle = (_carried_over(entry, digest, reported, now) for entry in earlier if entry.port not in ports)
+    kept = (entry for entry in idle if (expiry := expires_at(entry)) is None or now < expiry)
+    return [*current, *(entry for entry in kept if not any(_replaces(new, entry) for new in current))]
+
+
+def _replaces(new: pb.ServiceCaller, idle: pb.ServiceCaller) -> bool:
+    """Whether the caller has changed ports: it began to call the new one when it last called the idle one."""
+    is_newer = new.first_seen_at.ToNanoseconds() > idle.first_seen_at.ToNanoseconds()
+    return is_newer and abs(new.first_seen_at.seconds - idle.idle_since.seconds) <= REPORT_LAG_SECONDS
 
 
 def _carried_over(

@@ -60,6 +60,8 @@ def endpoint_of(view: Tables, task_id: str, entry: pb.ServiceEndpoints) -> pb.Ta
     is_reachable = bool(entry.ports or entry.routes or entry.networks)
     if not is_reachable and not _on_overlays(task):
         return None
+    # An update may take the service off its last network, where this task serves until it is replaced.
+    is_reachable |= bool(task.spec.networks) and view.services.get(task.service_id) is not None
     absence = _absence_of(view, task, node, is_reachable=is_reachable)
     return pb.TaskEndpoint(
         task_id=task.id,

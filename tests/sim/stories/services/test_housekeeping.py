@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from contextlib import asynccontextmanager
 
 from swarmlet.api.taskstate import is_running
-from tests.sim.harness.operators.member_operator import operating
+from tests.sim.harness.operators.member_operator import on_workers, operating
 from tests.sim.harness.story import story
 
 CREATE = "service create --no-resolve-image --name web"
@@ -129,3 +130,34 @@ async def test_ingress_stays_for_a_rollback_and_for_tasks_that_have_lost_their_p
 
     await succeeds(operator, re.search('"swarmlet (.*?)"', said)[1])
     await succeeds(operator, "network rm ingress")
+
+
+async def fail_release_and_remove_its_old_secret(operator):
+    file = operator._directory / "stack.yml"
+    file.with_name("data").write_text("data")
+    for image, name, status in (("ok:1", "v1", 0), ("crash:1", "v2", 1)):
+        web, key = {"image": image, "secrets": ["key"]}, {"name": name, "file": "data"}
+        file.write_text(json.dumps({"services": {"web": web}, "secrets": {"key": key}}))
+        assert (await operator.run(f"stack deploy --resolve-image never -c {file} shop")).status == status
+    await succeeds(operator, "secret rm v1")
+
+
+@story(on_workers)
+async def test_a_stack_is_rolled_back_and_restarted_after_its_old_secret_was_removed(operator):
+    await fail_release_and_remove_its_old_secret(operator)
+
+    for line in ("stack rollback shop", "compose -p shop restart"):
+        await succeeds(operator, line)
+
+    assert operator.images() == {"ok:1": 1}
+
+
+@story(on_workers)
+async def test_a_rotation_reaches_a_service_that_was_rolled_back_to_a_removed_namesake(operator):
+    await fail_release_and_remove_its_old_secret(operator)
+
+    for line in ("service rollback shop_web", "secret create v1 FILE", "secret update v1 FILE"):
+        await succeeds(operator, line)
+
+    (task,) = operator.running()
+    assert task.spec.container_spec.secrets[0].secret_id == operator._view.secrets.by_name("v1").id

@@ -601,3 +601,20 @@ async def test_a_reboot_ends_only_when_the_replicas_of_its_node_are_ready_again(
 
     assert (await site.run("node reboot w0")).status == 0
     assert (len(site.sockets), len(site.listening())) == (3, 2)
+
+
+@story(site, {"steady": [9090]})
+async def test_a_port_that_was_called_minutes_ago_is_expected_beside_one_that_was_always_called(site):
+    await site.create("", "metrics:0", is_called=True)
+    (front,) = (sockets for sockets in site.sockets.values() if sockets.called)
+    address, site.web_address = site.web_address, ""
+    steady = {(address, port) for port in site.case["steady"]}
+    for _ in range(3):
+        front.called = steady | {(address, 80)}
+        await asyncio.sleep(120)
+        front.called = set(steady)
+        await asyncio.sleep(180)
+
+    result = await site.update("retired:0")
+
+    assert result.status == 1

@@ -213,3 +213,24 @@ def test_a_drain_ends_although_an_update_keeps_failing(order):
         cluster.run(1)
 
         cluster.empty(130)
+
+
+@pytest.mark.parametrize("together", [True, False])
+def test_a_dependency_stays_while_its_dependent_leaves_any_drained_node(together):
+    first, second = a_node("first"), a_node("second")
+    db = service("db", placement={"constraints": ["node.hostname!=second"]})
+    avoided = "second" if together else "first"
+    web = service("web", "slow start", 2, ["db"], placement={"constraints": [f"node.hostname!={avoided}"]})
+    with Cluster(first, second, db, web) as cluster:
+        cluster.checks.clear()
+        cluster.run(100)
+        cluster.add(a_node("other"))
+        (old,) = cluster.running("db")
+
+        for node in (second, first):
+            cluster.set_node(node, **DRAIN)
+            cluster.run(1)
+        cluster.run(8)
+
+        assert any(task.status.state == pb.TASK_STATE_STARTING for task in cluster.tasks("web"))
+        assert [task.id for task in cluster.running("db")] == [old.id]

@@ -183,3 +183,68 @@ def test_servers_that_an_earlier_release_has_started_keep_running():
         cluster.run(20)
 
         assert [cluster.running(name)[0].id for name in ("db", "new")] == [task.id for task in tasks]
+
+
+def at(target, line, **more):
+    return {"line": line, "target": target, **more}
+
+
+SERVERS = {
+    "redis": at("/data", "redis redis-server"),
+    "timescale": at("/home/postgres/pgdata", "timescale/timescaledb-ha:pg17 postgres -c max_connections=200"),
+    "influx1": at("/var/lib/influxdb", "influxdb:1.8 influxd"),
+    "rabbitmq": at("/var/lib/rabbitmq", "rabbitmq rabbitmq-server", env=["RABBITMQ_NODENAME=r@localhost"]),
+    "bitnami": at("/bitnami/redis/data", "bitnami/redis redis-server /opt/bitnami/redis/etc/redis.conf"),
+    "mongo-config": at("/var/lib/mongodb", "mongo mongod --config /etc/mongod.conf"),
+    "relative": at("/data", "redis redis-server --dir ./"),
+}
+AOF = "redis redis-server --appendonly yes"
+PAIRS = {
+    **{name: (server, server) for name, server in SERVERS.items()},
+    "default-command": (at("/data", AOF), at("/data", "redis")),
+    "declared": (at("/data", AOF, single=True), at("/data", "redis redis-server /r.conf", single=True)),
+    "postgres18": (
+        at("/var/lib/postgresql", "postgres:18"),
+        at("/var/lib/postgresql", "postgres:18", env=["PGDATA=/var/lib/postgresql/18/docker"]),
+    ),
+}
+
+
+@pytest.mark.parametrize("pair", PAIRS)
+def test_a_second_server_on_the_only_volume_waits(pair):
+    first, second = PAIRS[pair]
+    with Cluster(a_node()) as cluster:
+        start_in_turn(cluster, service("db", **first), service("new", **second))
+
+        assert started(cluster) == ["db"]
+
+
+@pytest.mark.parametrize("both", [True, False])
+def test_a_copy_of_a_declared_database_waits(both):
+    first, second = (
+        service(name, **at("/bitnami/postgresql", "bitnami/postgresql")) for name in ("db", "new")
+    )
+    for declared in (first, second) if both else (first,):
+        declared.spec.backup.database = "postgres"
+    with Cluster(a_node()) as cluster:
+        start_in_turn(cluster, first, second)
+
+        assert started(cluster) == ["db"]
+
+
+@pytest.mark.parametrize("password", ["plain", "$(cat /run/secrets/pw)"])
+def test_servers_with_their_own_directories_run_wherever_the_password_comes_from(password):
+    line = f'redis sh -c redis-server --requirepass "{password}" --dir /data/'
+    with Cluster(a_node()) as cluster:
+        start_in_turn(cluster, *(service(name, **at("/data", line + name)) for name in "ab"))
+
+        assert started(cluster) == ["a", "b"]
+
+
+def test_two_major_versions_of_postgres_run_on_one_parent_volume():
+    with Cluster(a_node()) as cluster:
+        start_in_turn(
+            cluster, *(service(f"v{v}", **at("/var/lib/postgresql", f"postgres:{v}")) for v in (18, 19))
+        )
+
+        assert started(cluster) == ["v18", "v19"]
