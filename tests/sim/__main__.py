@@ -10,7 +10,10 @@ with `--kind release` one of harmless changes while a bad release rolls out,
 with `--kind bad-releases` a series of bad releases with default settings,
 with `--kind operator` one of an operator's commands for a stack or a Compose
 project (only the latter: `--kind project`), with `--kind all` (the default) one of these
-by turns. Prints a line per violating seed with the command that replays it, then totals.
+by turns. With `--kind history`, a seed gives a service or a project a past of ordinary acts,
+and the totals say how often each act and each check ran.
+
+Prints a line per violating seed with the command that replays it, then totals.
 Of the schedules that violate the same, the first is made as small as it can be and kept in
 a file, which `--replay` plays; not with `--no-shrink`. For the operator, its story is
 printed too.
@@ -19,6 +22,7 @@ printed too.
 from __future__ import annotations
 
 import argparse
+import gc
 import itertools
 import logging
 import os
@@ -45,6 +49,8 @@ def main() -> int:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     if options.replay is not None:
         return replay(options)
+    # The collection after each seed then skips all that was imported.
+    gc.freeze()
     began = time.monotonic()
     outcomes: list[Outcome] = []
     bad = 0
@@ -64,6 +70,7 @@ def main() -> int:
         keep_history(outcome, options)
         # Only the totals are asked for later.
         outcome.history, outcome.story = [], []
+    print_counts(outcomes)
     hours = sum(outcome.virtual_seconds for outcome in outcomes) / 3600
     kinds = Counter(outcome.kind for outcome in outcomes)
     say(
@@ -111,6 +118,14 @@ def report(outcome: Outcome, options: argparse.Namespace) -> None:
     say(f"  replay: {outcome.replay}{without(options)}")
 
 
+def print_counts(outcomes: Iterable[Outcome]) -> None:
+    counts: Counter[str] = Counter()
+    for outcome in outcomes:
+        counts.update(outcome.counts)
+    for name, count in counts.items():
+        say(f"{count:8} {name}")
+
+
 def print_transcript(outcome: Outcome) -> None:
     for line in outcome.story:
         say(f"  {line}")
@@ -118,7 +133,7 @@ def print_transcript(outcome: Outcome) -> None:
 
 def shrink(outcome: Outcome, options: argparse.Namespace) -> Outcome:
     """Returns the outcome of the smallest schedule."""
-    schedule = schedule_of(outcome.kind, outcome.seed)
+    schedule = outcome.played or schedule_of(outcome.kind, outcome.seed)
     with broken(options.without):
         shrinking = Shrinking(schedule, outcome.violations, seconds=options.shrink_minutes * 60)
         small = shrinking.run()
@@ -127,8 +142,7 @@ def shrink(outcome: Outcome, options: argparse.Namespace) -> Outcome:
     path = options.out / f"sim-{small.kind}-{small.seed}.json"
     path.write_text(small.to_json() + "\n")
     say(
-        f"  {len(schedule.faults)} faults and {len(schedule.wishes)} wishes became "
-        f"{len(small.faults)} and {len(small.wishes)} in {shrinking.tried} attempts:\n"
+        f"  {len(schedule.steps)} steps became {len(small.steps)} in {shrinking.tried} attempts:\n"
         f"  {shrinking.violations[0]}"
     )
     lines = str(small).splitlines()

@@ -48,6 +48,7 @@ def search(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("placement", "127-127"),
         ("gaps", "0-3"),
         ("operator", "0-3"),
+        *(("history", f"{first}-{first + 11}") for first in (0, 12, 24)),
     ],
 )
 def test_known_schedules_violate_nothing(kind: str, seeds: str) -> None:

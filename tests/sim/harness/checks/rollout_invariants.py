@@ -90,7 +90,7 @@ class RolloutChecker:
 
 
 def _steps(spec: pb.ServiceSpec) -> object:
-    return spec.task_template, spec.pre_start.steps
+    return spec.task_template, spec.endpoint_spec.ports, spec.pre_start.steps
 
 
 def _revision(spec: pb.TaskSpec) -> _Revision:

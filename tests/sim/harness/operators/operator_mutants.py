@@ -14,9 +14,10 @@ from swarmlet.compose import convert
 from swarmlet.control.operations import runs
 from swarmlet.control.resources import secrets_configs, services
 from swarmlet.convergence.convergence import Convergence
+from swarmlet.manager.orchestrator import first_batch, slot
 from swarmlet.manager.preview.losses import writers
 from swarmlet.manager.volumes import mover as volume_mover
-from swarmlet.stack import preview
+from swarmlet.stack import deployment, preview, rollback
 from swarmlet.store import volumes
 from swarmlet.store.transaction import Transaction
 
@@ -58,6 +59,26 @@ def rollbacks_that_keep_the_new_config() -> object:
 
 def one_off_tasks_that_may_be_second_writers() -> object:
     return mock.patch.object(runs, "rerun_refusal", lambda *_, **__: "")
+
+
+def rollbacks_that_leave_failed_successors() -> object:
+    return mock.patch.object(slot, "plan_kept_tasks", lambda *_: None)
+
+
+def updates_that_do_not_watch_their_first_batch() -> object:
+    return mock.patch.object(first_batch, "has_passed", lambda *_: True)
+
+
+def rollbacks_to_the_first_revision() -> object:
+    return mock.patch.object(rollback, "number_before", lambda _: 1)
+
+
+def restarts_that_ignore_the_policy() -> object:
+    return mock.patch.object(slot, "may_follow", lambda *_: True)
+
+
+def stacks_that_reserve_no_names() -> object:
+    return mock.patch.object(deployment.Deployment, "_reserve_names", mock.AsyncMock())
 
 
 @contextmanager

@@ -34,8 +34,7 @@ class OperatorRun:
         self.lasted_seconds = 0.0
 
     async def go(self) -> OperatorRun:
-        is_project = self.schedule.kind == "project"
-        engine, new_operator = (DatabaseEngine, ProjectOperator) if is_project else (ShopEngine, DataOperator)
+        engine, new_operator = self._classes()
         world = ClusterWorld(self.schedule.seed, new_engine=engine, **self.schedule.world)
         self.violations, self.history = world.invariants.violations, world.invariants.history
         with exceptions_are_violations(world), tempfile.TemporaryDirectory(prefix="operator-") as directory:
@@ -53,6 +52,11 @@ class OperatorRun:
                 self.lasted_seconds = world.time() - world.began
                 operator.close()
         return self
+
+    def _classes(self) -> tuple[type, type]:
+        """Returns the classes of the engines and of the operator."""
+        is_project = self.schedule.kind == "project"
+        return (DatabaseEngine, ProjectOperator) if is_project else (ShopEngine, DataOperator)
 
     async def _carry_out(self, operator: DataOperator | ProjectOperator) -> None:
         faults: list[Step] = []

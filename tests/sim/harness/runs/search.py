@@ -7,10 +7,11 @@ import itertools
 import logging
 import re
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing import get_context
 from typing import cast
 
@@ -23,6 +24,7 @@ from tests.sim.harness.runs.budgetruns import budget_schedule, play_budget, rele
 from tests.sim.harness.runs.clusterruns import ClusterRun
 from tests.sim.harness.runs.clusterschedule import cluster_schedule
 from tests.sim.harness.runs.gapruns import gap_schedule, play_gaps
+from tests.sim.harness.runs.historyruns import HistoryRun, history_schedule
 from tests.sim.harness.runs.operatorruns import OperatorRun
 from tests.sim.harness.runs.operatorschedule import operator_schedule
 from tests.sim.harness.runs.placementschedule import placement_schedule
@@ -44,6 +46,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "gaps": gap_schedule,
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
+    "history": history_schedule,
 }
 MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator", "gaps", "weather", "placement")
 """The kinds of a search of all kinds, by turns."""
@@ -63,6 +66,10 @@ class Outcome:
     history: list[str] = field(default_factory=list)
     story: list[str] = field(default_factory=list)
     """The operator's part of the history."""
+    counts: Counter[str] = field(default_factory=Counter)
+    """How often each act and each check ran."""
+    played: Schedule | None = None
+    """The steps, if they were drawn during the run."""
 
     @property
     def replay(self) -> str:
@@ -81,6 +88,7 @@ def play(schedule: Schedule) -> Outcome:
             "gaps": _play_gaps,
             "operator": _play_operator,
             "project": _play_operator,
+            "history": _play_history,
         }
         return players.get(schedule.kind, _play_raft)(schedule)
 
@@ -141,10 +149,18 @@ def _play_budget(schedule: Schedule) -> Outcome:
 
 
 def _play_operator(schedule: Schedule) -> Outcome:
-    run = run_virtually(lambda: OperatorRun(schedule).go())
+    return _outcome_of(run_virtually(OperatorRun(schedule).go))
+
+
+def _play_history(schedule: Schedule) -> Outcome:
+    run = run_virtually(HistoryRun(schedule).go)
+    return replace(_outcome_of(run), counts=run.counts, played=run.played)
+
+
+def _outcome_of(run: OperatorRun) -> Outcome:
     return Outcome(
-        schedule.kind,
-        schedule.seed,
+        run.schedule.kind,
+        run.schedule.seed,
         run.violations,
         run.acknowledged,
         run.lasted_seconds,

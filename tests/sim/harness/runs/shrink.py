@@ -37,11 +37,15 @@ class Shrinking:
         """Returns the smallest schedule found that causes the same violation."""
         for _ in range(ROUNDS_MAX):
             before = self.smallest
-            self._end_early()
-            self._drop(lambda step: step.is_fault)
-            self._drop(lambda step: not step.is_fault)
-            self._need_fewer_hosts()
-            self._shorten()
+            if before.kind == "history":
+                # It ends with its violation, its steps have no times, and its settings name the hosts.
+                self._drop(lambda step, last=before.steps[-1]: step is not last and step.act != "create")
+            else:
+                self._end_early()
+                self._drop(lambda step: step.is_fault)
+                self._drop(lambda step: not step.is_fault)
+                self._need_fewer_hosts()
+                self._shorten()
             if self.smallest == before or self._is_over():
                 break
         return self.smallest

@@ -20,6 +20,7 @@ from typing import Any, Protocol, cast
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.tasktemplates import container_name
+from swarmlet.network.desired_state import Reader
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
 from swarmlet.network.table import EndpointTable
 from swarmlet.rules.data.volumes import written_names
@@ -333,11 +334,24 @@ class RecordingProxy(NoProxy):
         self.active: frozenset[str] = frozenset()
         """The tasks that new connections go to."""
         self._held_until: dict[str, float] = {}
+        self.table = EndpointTable()
+        self.reader = Reader()
+        self.blocked_port = 0
+        """A port that a program on the host has, so that it cannot be published."""
+
+    async def diagnose(self, examination: pb.NetworkExamination) -> pb.NetworkReport:
+        report = pb.NetworkReport(asked_ports=bool(self.blocked_port))
+        for service in self.table.services if self.blocked_port else ():
+            for port in service.ports:
+                error = "another program has the port" if port.published_port == self.blocked_port else ""
+                report.ports.add(service_id=service.service_id, port=port, answered=not error, error=error)
+        return report
 
     def leads_to(self, task_id: str, at: float) -> bool:
         return task_id in self.active or self._held_until.get(task_id, 0.0) > at
 
     async def apply(self, table: EndpointTable) -> None:
+        self.table = table
         loop = asyncio.get_running_loop()
         active = frozenset(
             endpoint.task_id

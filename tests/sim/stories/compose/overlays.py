@@ -6,22 +6,9 @@ from unittest import mock
 import yaml
 
 from swarmlet.api import networks
-from swarmlet.network.table import EndpointTable
 from tests.sim.harness.operators.member_operator import MemberEngine, on_workers
-from tests.sim.harness.world import cluster_hosts
-from tests.sim.harness.world.engine import RecordingProxy
 
 UP = "up --pull=never"
-
-
-class TableKeepingProxy(RecordingProxy):
-    """Keeps the last table that the node's agent has handed to its networks."""
-
-    table = EndpointTable()
-
-    async def apply(self, table):
-        self.table = table
-        await super().apply(table)
 
 
 @asynccontextmanager
@@ -33,10 +20,7 @@ async def swarm(name, directory, **case):
         description.engine.runtime = networks.ATTACHED_RUNTIME
         return description
 
-    with (
-        mock.patch.object(cluster_hosts, "RecordingProxy", TableKeepingProxy),
-        mock.patch.object(MemberEngine, "describe", with_overlays),
-    ):
+    with mock.patch.object(MemberEngine, "describe", with_overlays):
         async with on_workers(name, directory, **case) as operator:
             operator.directory = directory
             yield operator

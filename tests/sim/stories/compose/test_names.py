@@ -1,36 +1,20 @@
 """Where names lead during deployments and removals, by the real resolver and the nodes' endpoint tables."""
 
 import asyncio
-import random
 from collections import Counter
-from ipaddress import IPv4Address, ip_interface
 
-from dnslib import DNSRecord
-
-from swarmlet.network.desired_state import Reader
-from swarmlet.network.dns.responder import Responder
 from tests.sim.harness.story import story
+from tests.sim.harness.world.lookups import Resolver, addresses_of
 from tests.sim.stories.compose.overlays import UP, compose, containers, run, swarm
 from tests.simulated import Behaviour
 
 SHARED = {"image": "ok:1", "networks": ["default", "front"]}
 
 
-def addresses_of(task):
-    return {place.network.id: ip_interface(place.addresses[0]).ip for place in task.networks_attachments}
-
-
 def reached(operator, caller, name):
     """Returns the services that get a container's connections to a name, by its node's DNS and balancer."""
-    desired = Reader().read(operator.world.hosts[caller.node_id].daemon.proxy.table)
-    responder, own = Responder(random.Random(1)), addresses_of(caller)
-    responder.use(desired.names)
-    answer = responder.respond(bytes(DNSRecord.question(name).pack()), own, over_tcp=False)
-    records = DNSRecord.parse(answer).rr if isinstance(answer, bytes) else []
-    backends = {service.address: service.active for service in desired.virtual_services(own)}
     owners = {ip: task.service_name for task in containers(operator) for ip in addresses_of(task).values()}
-    found = [IPv4Address(str(record.rdata)) for record in records]
-    targets = [target for ip in found for target in backends.get(ip, [ip]) or [None]]
+    targets = Resolver(operator.world, caller).targets(name)
     return {owners.get(target, "refused") for target in targets} or {"no address"}
 
 

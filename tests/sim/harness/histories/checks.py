@@ -1,0 +1,398 @@
+"""The promises of the manual about one act, whatever happened before it.
+
+The past must not matter, so the expected status, replicas and dip follow from settings and nodes alone.
+Only the aims of rollbacks come from `past`.
+
+A check yields a verdict for each case that it applies to: whether the promise was kept, and the details.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from tests.sim.harness.histories.operator import WAIT_SECONDS
+from tests.sim.harness.histories.records import Record, Service, Snapshot
+from tests.sim.harness.histories.settings import MIGRATION, UPDATE_DELAY_SECONDS, Settings, is_good
+
+NO_NODE_SECONDS = 30
+"""How long an update looks for a node before it fails. The wait for its rollback begins then."""
+Verdicts = Iterator[tuple[bool, str]]
+Check = Callable[[Record], Verdicts]
+CHECKS: list[Check] = []
+AWAITED: list[Check] = []
+"""The checks that may take some time to hold. An act is over when they do."""
+
+
+def check(function: Check) -> Check:
+    CHECKS.append(function)
+    return function
+
+
+def awaited(function: Check) -> Check:
+    AWAITED.append(function)
+    return check(function)
+
+
+def _servers(snapshot: Snapshot) -> list[tuple[str, Service]]:
+    return [(key, service) for key, service in snapshot.services.items() if not service.settings.is_job]
+
+
+def _describe(key: str, service: Service) -> str:
+    return f"{key} is {service.settings}, {service.state}, and runs {service.running}"
+
+
+def _is_sound(service: Service) -> bool:
+    return service.is_settled and is_good(service.settings.image)
+
+
+def _has_two_images(service: Service) -> bool:
+    return len({container.image for container in service.running}) > 1
+
+
+def _budget_may_wait(snapshot: Snapshot, service: Service) -> bool:
+    is_short = len(service.serving) < service.settings.replicas or not snapshot.has_room(service.settings)
+    return service.settings.has("budget") and is_short
+
+
+def _runs_its_settings(snapshot: Snapshot, service: Service) -> bool:
+    """Whether no container is outdated. A global service cannot replace those on paused nodes."""
+    settings = service.settings
+    return all(
+        (container.image, container.secret) == (settings.image, settings.secret)
+        for container in service.running
+        if not container.was_stopped
+        if not settings.is_global or container.node in snapshot.eligible(settings)
+    )
+
+
+def _replicas_min(snapshot: Snapshot, service: Service) -> int:
+    return snapshot.placeable(service.settings) - len(service.finished_slots(snapshot.time))
+
+
+# ---- the past does not matter
+
+
+@awaited
+def replicas_are_those_of_a_new_service(record: Record) -> Verdicts:
+    after = record.after
+    for key, service in _servers(after):
+        settings = service.settings
+        if service.is_paused or not is_good(settings.image) or not record.has_worked(key):
+            continue
+        # Without restarts, a replica that is drained or fails to start is gone for good.
+        least = 0 if settings.has("no_restart") else _replicas_min(after, service)
+        most = len(after.nodes) if settings.is_global else settings.replicas
+        yield least <= len(service.running) <= most, _describe(key, service)
+
+
+@awaited
+def containers_have_the_settings_of_their_service(record: Record) -> Verdicts:
+    for key, service in _servers(record.after):
+        if _is_sound(service) and record.after.has_room(service.settings):
+            yield _runs_its_settings(record.after, service), _describe(key, service)
+        elif service.state == "held" and record.kind == "rotate" and _has_two_images(service):
+            eligible = record.after.eligible(service.settings)
+            secrets = {container.secret for container in service.running if container.node in eligible}
+            yield secrets <= {service.settings.secret}, _describe(key, service)
+
+
+@awaited
+def containers_are_on_allowed_nodes(record: Record) -> Verdicts:
+    after = record.after
+    for key, service in _servers(after):
+        if _budget_may_wait(after, service):
+            continue
+        # An unfinished update has not brought its own constraints to all containers yet.
+        rules = set(service.settings.constraints)
+        if not service.is_settled and key in record.good:
+            rules &= set(record.good[key].constraints)
+        settings = replace(service.settings, constraints=tuple(rules))
+        can_move = _is_sound(service) and after.has_room(settings)
+        new = [] if record.is_disturbed else record.started(service)
+        judged = [container for container in service.running if can_move or container in new]
+        yield all(after.allows(container.node, settings) for container in judged), _describe(key, service)
+
+
+@check
+def dip_is_no_deeper_than_for_a_new_service(record: Record) -> Verdicts:
+    for key, old, new in record.lasting():
+        if not _is_bad_release(record, key):
+            yield from _judge_dip(record, key, old, new)
+
+
+@check
+def command_without_an_obstacle_succeeds(record: Record) -> Verdicts:
+    if not record.kind or record.is_disturbed:
+        return
+    is_refused = all(old.revision == new.revision for _, old, new in record.lasting())
+    if not (record.is_rollback and is_refused) and not any(_has_obstacle(record, key) for key in record.aims):
+        yield not record.status, record.kind
+
+
+@check
+def other_services_are_left_alone(record: Record) -> Verdicts:
+    for key, old in record.before.services.items():
+        new = record.after.services.get(key)
+        if key in record.aims:
+            continue
+        if new is None:
+            yield False, f"{key} is gone"
+        elif old.is_settled:
+            may_move = not record.kind or record.is_disturbed or old.settings.is_job
+            is_kept = may_move or set(old.serving) <= set(new.serving)
+            yield old.settings == new.settings and is_kept, f"{_describe(key, new)}; it was {old.settings}"
+
+
+def _has_obstacle(record: Record, key: str) -> bool:
+    """Whether the manual knows a reason for which the act may fail for this service."""
+    before = record.before
+    old = before.services.get(key)
+    aims = record.aims.get(key, [old.settings] if old else [])
+    if old and aims:
+        is_replaced = all(aim.image != old.settings.image for aim in aims)
+        has_gaps = old.settings.has("no_restart") and len(old.serving) < before.placeable(old.settings)
+        if ((old.is_paused or has_gaps) and not is_replaced) or _budget_may_wait(before, old):
+            return True
+    # A node that is lost during the act does not count.
+    after = replace(record.after, lost=before.lost)
+    return (
+        record.has_outage
+        or record.lacks_dependency(key)
+        or any(
+            not (is_good(aim.image) and before.has_room(aim) and after.has_room(aim))
+            or (aim.has_port and (before.is_port_blocked or before.has_rival))
+            for aim in aims
+        )
+    )
+
+
+def _is_bad_release(record: Record, key: str) -> bool:
+    return record.has_outage or not all(is_good(aim.image) for aim in record.aims.get(key, ()))
+
+
+def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts:
+    before, after = record.before, record.after
+    if old.settings.is_job or not old.serving:
+        return
+    good = [container for container in new.containers if is_good(container.image)]
+    ended = [container for container in good if before.time <= container.ended_at <= after.time]
+    times = [before.time, *(container.ended_at for container in ended)]
+    fewest = min(sum(container.runs_at(time) for container in good) for time in times)
+    versions = [old.settings, new.settings, *record.aims.get(key, ())]
+    wanted = min(snapshot.placeable(settings) for snapshot in (before, after) for settings in versions)
+    if old.settings.has("no_restart", "on_failure") or old.settings.is_global:
+        wanted = min(wanted, len(old.serving))
+    staying = old.serving
+    if old.settings.has("slot_in_hostname"):
+        # Scaling down removes the highest slots, whichever of them serve.
+        staying = [run for run in staying if all(run.slot <= settings.replicas for settings in versions)]
+    floor = min(len(staying), wanted - _planned_stops(record, key, old))
+    floor -= sum(not container.was_stopped for container in ended)
+    yield fewest >= floor, f"{key} fell from {len(old.serving)} to {fewest} replicas, below {floor}"
+
+
+def _planned_stops(record: Record, key: str, old: Service) -> int:
+    """Returns how many replicas the act may stop before their successors run."""
+    settings = old.settings
+    is_tight = settings.has("one_per_node") or settings.is_global
+    overlaps = settings.has("start_first") and not is_tight
+    is_updated = (key in record.aims and record.kind != "scale") or old.is_rolling
+    unconstrained = replace(settings, constraints=())
+    drained = sum(not record.after.allows(container.node, unconstrained) for container in old.serving)
+    misplaced = sum(not record.after.allows(container.node, settings) for container in old.serving) - drained
+    # A container that crashes later has replaced its predecessor in either order.
+    crashes = any(aim.image.startswith("crash") for aim in record.aims.get(key, [settings]))
+    stops = settings.batch * is_updated + misplaced if crashes or not overlaps else 0
+    is_interchangeable = settings.replicas > 1 and not settings.has("slot_in_hostname")
+    moves_first = (overlaps or is_interchangeable) and not (settings.has("no_restart") or record.is_disturbed)
+    return stops + (0 if moves_first else drained)
+
+
+# ---- status 0 means that the aim is reached
+
+
+@check
+def success_means_the_wanted_settings(record: Record) -> Verdicts:
+    if record.has_succeeded and not record.is_rollback:
+        for key, aims in record.aims.items():
+            service = record.at_exit.services.get(key)
+            found = [service.settings] if service else []
+            yield found == aims, f"{key} is {[*map(str, found)]}, not {[*map(str, aims)]}"
+
+
+@check
+def success_means_the_wanted_containers(record: Record) -> Verdicts:
+    now = record.at_exit
+    for key, service in _servers(now) if record.has_succeeded else ():
+        if key not in record.aims or (service.is_paused and (record.kind == "scale" or record.accepts_pause)):
+            continue
+        settings = service.settings
+        if service.state == "held":
+            is_reached = is_good(settings.image) or not now.placeable(settings)
+        else:
+            is_reached = _runs_its_settings(now, service) and service.serving == service.running
+        if record.has_worked(key) and not record.is_disturbed and not settings.has("no_restart"):
+            is_reached &= len(service.running) >= _replicas_min(now, service)
+        if not settings.is_global and not settings.replicas:
+            is_reached &= not service.running
+        yield is_reached, _describe(key, service)
+
+
+@check
+def success_means_completed_jobs(record: Record) -> Verdicts:
+    for key, service in record.at_exit.services.items() if record.has_succeeded else ():
+        has_work = key == MIGRATION or record.at_exit.placeable(service.settings)
+        if (
+            key in record.aims
+            and service.settings.has("job", "global_job")
+            and has_work
+            and record.kind != "rotate"
+        ):
+            yield service.has_completed, _describe(key, service)
+
+
+@check
+def command_fails_while_its_port_is_blocked(record: Record) -> Verdicts:
+    if record.before.is_port_blocked and record.kind in ("deploy", "update") and not record.is_detached:
+        for key, service in _servers(record.at_exit):
+            if key in record.aims and service.settings.has_port and service.serving and service.is_settled:
+                yield bool(record.status), _describe(key, service)
+
+
+# ---- a bad release costs one batch, and a good one is never rolled back
+
+
+@check
+def bad_release_costs_one_batch(record: Record) -> Verdicts:
+    for key, old, new in record.lasting():
+        if _is_bad_release(record, key):
+            yield from _judge_dip(record, key, old, new)
+
+
+@check
+def bad_release_leaves_a_renamed_route_served(record: Record) -> Verdicts:
+    def is_served(snapshot: Snapshot) -> bool:
+        return any(service.serving for service in snapshot.services.values() if service.settings.has("route"))
+
+    is_renamed = record.kind == "deploy" and not all(record.aims.values())
+    # A published port has one owner, so the old service has to go first.
+    needs_port = any(aim.has_port for aims in record.aims.values() for aim in aims)
+    if (
+        is_renamed
+        and not needs_port
+        and record.status
+        and not record.is_disturbed
+        and is_served(record.before)
+    ):
+        yield is_served(record.after), "no service of the route has a good replica"
+
+
+@check
+def good_release_is_not_rolled_back(record: Record) -> Verdicts:
+    for key, old, new in record.lasting():
+        is_release = record.aims.get(key) and not record.is_rollback and old.revision != new.revision
+        if is_release and not _has_obstacle(record, key):
+            yield not new.is_paused and new.settings in record.aims[key], _describe(key, new)
+
+
+@check
+def failed_migration_holds_back_its_dependents(record: Record) -> Verdicts:
+    migration = record.after.services.get(MIGRATION)
+    if record.kind == "deploy" and migration and not migration.has_completed:
+        for key, old, new in record.lasting():
+            if MIGRATION in record.needs.get(key, ()) and old.is_settled:
+                yield old.settings.image == new.settings.image, _describe(key, new)
+
+
+# ---- a rollback goes where the list of deployments says
+
+
+@check
+def rollback_reaches_its_target_or_is_refused(record: Record) -> Verdicts:
+    for key, old, new in record.lasting() if record.is_rollback else ():
+        if key not in record.aims or (record.status and old.settings == new.settings):
+            continue
+        found, targets = new.settings, record.aims[key]
+        if record.kind != "rollback_to":
+            targets = [_with_kept(target, found, record.kept[key]) for target in targets]
+        yield found in targets, f"{key} is {found}, not one of {sorted(set(map(str, targets)))}"
+
+
+def _with_kept(target: Settings, found: Settings, kept: set[tuple[str, object]]) -> Settings:
+    return replace(target, **{name: value for name, value in kept if getattr(found, name) == value})
+
+
+# ---- everything ends, and work runs once
+
+
+@check
+def command_ends_within_its_timeout(record: Record) -> Verdicts:
+    """The timeout counts from the last progress, for each service that the command waits for in turn."""
+    if record.kind:
+        services = record.at_exit.services.values()
+        starts = [run.started_at for service in services for run in service.containers if is_good(run.image)]
+        seconds = record.at_exit.time - max([record.before.time, *starts])
+        limit = (
+            WAIT_SECONDS * (max(1, len(record.aims)) + record.is_disturbed)
+            + NO_NODE_SECONDS
+            + UPDATE_DELAY_SECONDS
+        )
+        yield seconds <= limit, f"{seconds:.0f} s without progress"
+
+
+@awaited
+def update_comes_to_an_end(record: Record) -> Verdicts:
+    for key, service in _servers(record.after):
+        yield not service.is_rolling or may_stall(record.after, service), _describe(key, service)
+
+
+def may_stall(snapshot: Snapshot, service: Service) -> bool:
+    """Whether an update may wait for a node or for its budget."""
+    return not snapshot.has_room(service.settings) or _budget_may_wait(snapshot, service)
+
+
+@check
+def finished_replica_does_not_run_again(record: Record) -> Verdicts:
+    for key, old, new in record.lasting():
+        if key not in record.aims and old.is_settled:
+            for slot in old.finished_slots(record.after.time):
+                ended_at = max(container.ended_at for container in old.containers if container.slot == slot)
+                again = [run for run in record.started(new) if run.slot == slot and run.started_at > ended_at]
+                yield not again, f"{again}"
+
+
+@check
+def completed_work_does_not_run_again(record: Record) -> Verdicts:
+    for key, old, new in record.lasting():
+        if new.settings.has("pre_start"):
+            steps = [step for step in new.steps if step.has_completed and step not in old.steps]
+            is_due = (
+                key in record.aims and record.kind in ("deploy", "update", "restart")
+            ) or not old.is_settled
+            yield len(steps) <= is_due, f"pre_start of {key}: {steps}"
+        is_unchanged = key not in record.aims or (record.kind == "deploy" and old.settings == new.settings)
+        if new.settings.has("job", "global_job") and (is_unchanged or record.kind == "rotate"):
+            run_of = {run: (run.task.job_iteration.index, run.slot) for run in new.containers}
+            latest = max((run_of[run][0] for run in old.containers), default=0)
+            done = {run.slot for run in old.containers if run.has_completed and run_of[run][0] == latest}
+            if old.has_completed and record.before.has_room(old.settings):
+                again = [run for run in record.started(new) if run.slot in done]
+                yield not again, f"{again}"
+
+
+@check
+def scheduled_job_runs_only_when_it_is_due(record: Record) -> Verdicts:
+    """It is due at every full minute. Tasks that replace failed or displaced ones come later."""
+    for key, old, new in record.lasting():
+        revisions = [old.settings, new.settings]
+        if (
+            new.settings.has("cron")
+            and record.kind
+            and not record.is_disturbed
+            and all(is_good(r.image) for r in revisions)
+        ):
+            for run in record.started(new):
+                if is_good(run.image):
+                    second = run.task.created_at.seconds % 60
+                    yield second < 10, f"{key}: {run} was created {second} s after it was due"

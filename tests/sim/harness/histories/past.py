@@ -1,0 +1,97 @@
+"""The plain lists of a user's changes and deployments, which say where a rollback has to go."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from tests.sim.harness.histories.records import Record, Service
+from tests.sim.harness.histories.settings import Settings
+
+_KEPT_FIELDS = ("replicas", "label", "constraints", "has_port", "secret")
+
+
+@dataclass
+class ServicePast:
+    good: Settings
+    """The newest settings that have been rolled out and have run, or else the first."""
+    previous: list[Settings] = field(default_factory=list)
+    """Where `service rollback` may go. There are several where the manual leaves a choice."""
+    revisions: dict[int, Settings] = field(default_factory=dict)
+    kept: set[tuple[str, object]] = field(default_factory=set)
+    """The fields and values that were set during an unfinished update. A rollback may keep them."""
+    needs: set[str] = field(default_factory=set)
+    stopped_replicas: int = 0
+    """What `compose start` brings back."""
+
+    def origins(self, service: Service) -> list[Settings]:
+        """Returns where a rollback of the next change goes: it skips what has never been rolled out."""
+        if service.is_settled or service.state.startswith("rollback"):
+            return [service.settings, self.good]
+        return [self.good]
+
+
+class Past:
+    def __init__(self) -> None:
+        self.services: dict[str, ServicePast] = {}
+        self.deployments: list[dict[str, list[Settings]]] = []
+        """For each, the earlier settings of the services that it has changed; none for those it has added."""
+        self._files: object = None
+
+    def add(self, record: Record) -> None:
+        if record.kind == "deploy":
+            self._add_deployment(record)
+        for key, old, new in record.lasting():
+            if key in record.aims:
+                self._add_change(record, self.services[key], old, new)
+        for key in self.services.keys() - record.after.services.keys():
+            del self.services[key]
+            for deployment in self.deployments:
+                deployment.pop(key, None)
+        # A deployment is recorded in the services that it has changed, and goes with the last of them.
+        if self.deployments and not self.deployments[-1]:
+            self._files = None
+        self.deployments = list(filter(None, self.deployments))
+        for key, service in record.after.services.items():
+            past = self.services.setdefault(key, ServicePast(service.settings))
+            past.revisions.setdefault(service.revision, service.settings)
+            if service.is_settled and (service.serving or service.settings.is_job):
+                past.good = service.settings
+            if record.kind == "deploy" and service.settings in record.aims[key]:
+                past.needs = record.needs[key]
+            if service.settings.replicas:
+                past.stopped_replicas = 0
+
+    def dependencies(self, key: str) -> set[str]:
+        return self.services[key].needs
+
+    def _add_change(self, record: Record, past: ServicePast, old: Service, new: Service) -> None:
+        origins = past.origins(old) + [old.settings] * record.is_rollback
+        if record.kind == "deploy" and past.stopped_replicas:
+            origins = [replace(origin, replicas=new.settings.replicas) for origin in origins]
+        if old.settings == new.settings or not old.is_settled:
+            past.previous += origins
+        else:
+            past.previous = origins
+        if not old.is_settled:
+            values = {name: getattr(new.settings, name) for name in _KEPT_FIELDS}
+            past.kept |= {
+                (name, value) for name, value in values.items() if value != getattr(old.settings, name)
+            }
+        if record.kind in ("update", "rotate") and old.settings != new.settings:
+            self._files = None
+
+    def _add_deployment(self, record: Record) -> None:
+        changed = {
+            key: self.services[key].origins(old)
+            for key, old, new in record.lasting()
+            if old.revision != new.revision
+        }
+        changed |= {key: [] for key in record.after.services if key not in record.before.services}
+        if not changed:
+            return
+        # The same files continue a deployment, unless they undo a change by hand.
+        files = {key: aims for key, aims in record.aims.items() if aims}, record.needs
+        if files != self._files:
+            self.deployments.append({})
+        self._files = files
+        self.deployments[-1] = changed | self.deployments[-1]

@@ -1,0 +1,144 @@
+"""What a user can see of the swarm at one moment, and the record of one act."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from swarmlet.api import pb
+from tests.sim.harness.checks.task_facts import meets
+from tests.sim.harness.histories.containers import Container
+from tests.sim.harness.histories.settings import MIGRATION, Settings, is_good
+
+
+@dataclass(frozen=True)
+class Service:
+    """What `service inspect` shows, and what the engines have really run."""
+
+    settings: Settings
+    state: str
+    """`UpdateStatus.State`, or "none"."""
+    revision: int
+    containers: list[Container]
+    """All that have started so far, oldest first, without the steps of `pre_start`."""
+    steps: list[Container]
+    running: list[Container]
+
+    @property
+    def serving(self) -> list[Container]:
+        return [container for container in self.running if is_good(container.image)]
+
+    @property
+    def is_settled(self) -> bool:
+        return self.state in ("none", "completed", "rollback_completed")
+
+    @property
+    def is_paused(self) -> bool:
+        return self.state in ("paused", "rollback_paused")
+
+    @property
+    def is_rolling(self) -> bool:
+        return self.state in ("updating", "rollback_started")
+
+    @property
+    def has_completed(self) -> bool:
+        """Whether a container of the present image has done its work."""
+        return any(run.has_completed and run.image == self.settings.image for run in self.containers)
+
+    def finished_slots(self, time: float) -> set[int | str]:
+        """Returns the slots whose last container has ended by then, and is not to be restarted."""
+        by_end = sorted(self.containers, key=lambda container: container.ended_at)
+        last = {container.slot: container for container in by_end}
+        return {
+            slot
+            for slot, container in last.items()
+            if container.ended_at <= time and not container.was_stopped
+            if self.settings.has("no_restart")
+            or (self.settings.has("on_failure") and container.has_completed)
+        }
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    time: float
+    services: dict[str, Service]
+    """By their names in the Compose file."""
+    nodes: dict[str, pb.Node]
+    lost: frozenset[str]
+    """The nodes without power."""
+    is_port_blocked: bool
+    """Whether a program on a running host has the port that services publish."""
+    has_rival: bool
+    """Whether somebody else's service publishes that port."""
+
+    def allows(self, node: str, settings: Settings) -> bool:
+        """Whether a container may stay on this node."""
+        is_drained = self.nodes[node].spec.availability == pb.NODE_AVAILABILITY_DRAIN
+        return not is_drained and meets(self.nodes[node], settings.constraints)
+
+    def eligible(self, settings: Settings) -> set[str]:
+        """Returns the nodes that can take a new container."""
+        active = {
+            name for name, node in self.nodes.items() if node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
+        }
+        return {name for name in active - self.lost if self.allows(name, settings)}
+
+    def placeable(self, settings: Settings) -> int:
+        """Returns how many replicas a new service with these settings would get."""
+        nodes = len(self.eligible(settings))
+        if settings.is_global or not nodes:
+            return nodes
+        return min(nodes, settings.replicas) if settings.has("one_per_node") else settings.replicas
+
+    def has_room(self, settings: Settings) -> bool:
+        return self.placeable(settings) >= (1 if settings.is_global else settings.replicas)
+
+
+@dataclass
+class Record:
+    """One act: what the user meant, and what came of it."""
+
+    before: Snapshot
+    at_exit: Snapshot
+    after: Snapshot
+    good: dict[str, Settings]
+    kept: dict[str, set[tuple[str, object]]]
+    """Like `good`, that of each `past.ServicePast` before the act."""
+    kind: str = ""
+    """The kind of command: "deploy", "update", "scale", "restart", "promote", "rotate", "remove",
+    "rollback", "rollback_to" or "rollback_stack". Empty for what happens to nodes and containers."""
+    aims: dict[str, list[Settings]] = field(default_factory=dict)
+    """The command's services, each with the settings that it may end with; none if it is to go."""
+    needs: dict[str, set[str]] = field(default_factory=dict)
+    """All dependencies of each service: in the files of a deployment, or else as deployed."""
+    status: int = 0
+    is_detached: bool = False
+    accepts_pause: bool = False
+    """Whether the command asks for no new containers, so that an earlier failure is not its own."""
+    has_outage: bool = False
+    is_disturbed: bool = False
+    """Whether something else happened while the command ran."""
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether a command has waited for its result, and has ended with status 0."""
+        return bool(self.kind) and not self.status and not self.is_detached
+
+    @property
+    def is_rollback(self) -> bool:
+        return self.kind.startswith("rollback")
+
+    def has_worked(self, key: str) -> bool:
+        """Whether the service has settings that work for all of its replicas."""
+        return self.after.services[key].is_settled or key not in self.good or is_good(self.good[key].image)
+
+    def lacks_dependency(self, key: str) -> bool:
+        needed = [self.before.services.get(name) for name in self.needs.get(key, ()) if name != MIGRATION]
+        return any(service and not service.serving for service in needed)
+
+    def lasting(self) -> list[tuple[str, Service, Service]]:
+        """Returns the services that exist both before and after the act, with both of their states."""
+        after = self.after.services
+        return [(key, old, after[key]) for key, old in self.before.services.items() if key in after]
+
+    def started(self, service: Service) -> list[Container]:
+        return [container for container in service.containers if container.started_at > self.before.time]

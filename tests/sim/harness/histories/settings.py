@@ -1,0 +1,151 @@
+"""The settings of a service: as the user means them, as flags, and as a part of a Compose file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import yaml
+
+GOOD = "ok"
+BAD = ("reject", "badstart", "crash")
+"""The repositories of images that cannot be pulled, cannot start, or crash within the monitor time."""
+PORT = 8080
+SECRET = "key"
+MIGRATION = "migrate"
+UPDATE_DELAY_SECONDS = 25
+
+
+class Trait(NamedTuple):
+    """A setting that a service keeps for life. Without `flags`, only a file can have it."""
+
+    flags: str
+    compose: str
+    excludes: tuple[str, ...] = ()
+
+
+_OF_REPLICAS = ("one_per_node", "slot_in_hostname", "budget")
+_OF_UPDATES = ("start_first", "rolls_back", "canary", "delay", "pairs", "pre_start", "route")
+_NOT_FOR_JOBS = (*_OF_REPLICAS, *_OF_UPDATES, "global", "on_failure", "no_restart")
+TRAITS = {
+    "start_first": Trait(
+        "--update-order start-first --rollback-order start-first",
+        "deploy: {update_config: {order: start-first}, rollback_config: {order: start-first}}",
+    ),
+    "rolls_back": Trait(
+        "--update-failure-action rollback", "deploy: {update_config: {failure_action: rollback}}"
+    ),
+    "canary": Trait("--update-canary 1", "x-swarmlet: {update_canary: 1}"),
+    "delay": Trait(
+        f"--update-delay {UPDATE_DELAY_SECONDS}s",
+        f"deploy: {{update_config: {{delay: {UPDATE_DELAY_SECONDS}s}}}}",
+    ),
+    "pairs": Trait("--update-parallelism 2", "deploy: {update_config: {parallelism: 2}}"),
+    "pre_start": Trait("--pre-start migrate", "pre_start: [{command: migrate}]"),
+    "route": Trait("", "x-swarmlet: {routes: ['shop.invalid:8000']}"),
+    "one_per_node": Trait("--replicas-max-per-node 1", "deploy: {placement: {max_replicas_per_node: 1}}"),
+    "slot_in_hostname": Trait("--hostname web{{.Task.Slot}}", "hostname: 'web{{.Task.Slot}}'"),
+    "budget": Trait("--max-unavailable 1", "x-swarmlet: {max_unavailable: 1}"),
+    "on_failure": Trait(
+        "--restart-condition on-failure", "deploy: {restart_policy: {condition: on-failure}}"
+    ),
+    "no_restart": Trait(
+        "--restart-condition none", "deploy: {restart_policy: {condition: none}}", ("on_failure",)
+    ),
+    "global": Trait("--mode global", "deploy: {mode: global}", _OF_REPLICAS),
+    "job": Trait("--mode replicated-job", "deploy: {mode: replicated-job}", _NOT_FOR_JOBS),
+    "global_job": Trait("--mode global-job", "deploy: {mode: global-job}", (*_NOT_FOR_JOBS, "job")),
+    "cron": Trait(
+        "--mode replicated-job --cron '* * * * *'",
+        "{deploy: {mode: replicated-job}, x-swarmlet: {cron: '* * * * *'}}",
+        (*_NOT_FOR_JOBS, "job", "global_job"),
+    ),
+}
+
+
+def is_good(image: str) -> bool:
+    return image.partition(":")[0] not in BAD
+
+
+@dataclass(frozen=True)
+class Settings:
+    image: str
+    replicas: int = 1
+    """0 in the global modes."""
+    constraints: tuple[str, ...] = ()
+    networks: tuple[str, ...] = ()
+    """Without a project's default network."""
+    has_port: bool = False
+    secret: str = ""
+    """Its data."""
+    label: str = ""
+    traits: frozenset[str] = frozenset()
+
+    def has(self, *traits: str) -> bool:
+        """Whether it has one of these traits."""
+        return not self.traits.isdisjoint(traits)
+
+    @property
+    def is_job(self) -> bool:
+        return self.has("job", "global_job", "cron")
+
+    @property
+    def is_global(self) -> bool:
+        return self.has("global", "global_job")
+
+    @property
+    def batch(self) -> int:
+        return 2 if self.has("pairs") else 1
+
+    def create_flags(self) -> str:
+        flags = [TRAITS[trait].flags for trait in sorted(self.traits)]
+        flags += [f"--replicas {self.replicas}"] * (not self.is_global)
+        flags += [f"--constraint {constraint}" for constraint in self.constraints]
+        flags += [f"--publish {PORT}:80"] * self.has_port + [f"--secret {SECRET}"] * bool(self.secret)
+        return " ".join(flags)
+
+    def update_flags(self, changes: dict[str, Any]) -> str:
+        """Returns the flags of `service update` that give these fields new values."""
+        forms = {"image": "--image {}", "label": "--label-add build={}"}
+        flags = [form.format(changes[name]) for name, form in forms.items() if name in changes]
+        wanted = changes.get("constraints", self.constraints)
+        flags += [f"--constraint-add {rule}" for rule in wanted if rule not in self.constraints]
+        flags += [f"--constraint-rm {rule}" for rule in self.constraints if rule not in wanted]
+        if changes.get("has_port", self.has_port) != self.has_port:
+            flags.append("--publish-rm 80" if self.has_port else f"--publish-add {PORT}:80")
+        return " ".join(flags)
+
+    def compose(self, needs: Iterable[str]) -> dict[str, Any]:
+        """Returns the service's entry in a Compose file. `needs` are its dependencies."""
+        deploy: dict[str, Any] = {"placement": {"constraints": list(self.constraints)}}
+        if self.label:
+            deploy["labels"] = {"build": self.label}
+        if not self.is_global:
+            deploy["replicas"] = self.replicas
+        if not self.is_job:
+            deploy["restart_policy"] = {"condition": "any"}
+        conditions = {MIGRATION: "service_completed_successfully"}
+        entry = {
+            "image": self.image,
+            "deploy": deploy,
+            "networks": ["default", *self.networks],
+            "ports": [f"{PORT}:80"] * self.has_port,
+            "secrets": [SECRET] * bool(self.secret),
+            "depends_on": {key: {"condition": conditions.get(key, "service_healthy")} for key in needs},
+        }
+        for trait in sorted(self.traits):
+            _merge(entry, yaml.safe_load(TRAITS[trait].compose))
+        return entry
+
+    def __str__(self) -> str:
+        words = [self.image, f"x{self.replicas}", *self.constraints, *self.networks, "port" * self.has_port]
+        return " ".join(filter(None, [*words, self.secret, self.label, *sorted(self.traits)]))
+
+
+def _merge(entry: dict[str, Any], addition: dict[str, Any]) -> None:
+    for key, value in addition.items():
+        if isinstance(value, dict):
+            _merge(entry.setdefault(key, {}), value)
+        else:
+            entry[key] = value
