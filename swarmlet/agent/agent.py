@@ -21,7 +21,7 @@ from swarmlet.agent.extensions import PipeOutput, TaskHooks
 from swarmlet.agent.link import LinkSession, ManagerLink
 from swarmlet.agent.logs import LogPublisher
 from swarmlet.agent.memory import MeasureMemory, MemoryMonitor
-from swarmlet.agent.readiness import NotReady, Readiness
+from swarmlet.agent.readiness import AWAY_SECONDS, NotReady, Readiness
 from swarmlet.agent.reporter import Reporter
 from swarmlet.agent.request_handler import RequestHandler
 from swarmlet.agent.stats import UsageMeter, usages
@@ -49,6 +49,8 @@ SILENT_PERIODS = 2.5
 TRANSFER_SILENT_SECONDS = 5.0
 """The minimum timeout for a manager's messages during a transfer: they may queue behind its data."""
 DESCRIBE_SECONDS = 30.0
+RECONNECT_DESCRIBE_SECONDS = 0.1
+"""How long a node that has lost its session waits for its runtime, before it uses its last description."""
 RUNTIME_RETRY_SECONDS = 1.0
 TAKE_UP_AGAIN_SECONDS = 1.0
 """The delay before a retry, after the kernel has refused part of an endpoint table."""
@@ -203,7 +205,7 @@ class Agent:
     async def report_down(self, reason: str) -> None:
         """Asks the leader to mark the node down, if it can be reached.
 
-        Call it after `stop`. Raises NotFound.
+        Call it only while there is no session. Raises NotFound.
         """
         self._readiness.reason = reason
         await self._readiness.report_reason()
@@ -211,10 +213,11 @@ class Agent:
     async def stop(self) -> None:
         """Ends `run`. The tasks keep running, and the next agent adopts them."""
         await cancel(self._running)
+        await self._worker.stop()
 
-    async def remove_all_tasks(self) -> None:
-        """Stops and removes every task of this node, because it leaves the swarm. Call it after `stop`."""
-        await self._worker.remove_all()
+    async def remove_all_tasks(self, stall_seconds: float | None = None) -> int:
+        """Stops and removes every task, as `Worker.remove_all` does. Call it after `stop`."""
+        return await self._worker.remove_all(stall_seconds)
 
     @property
     def why_not_ready(self) -> str:
@@ -239,6 +242,7 @@ class Agent:
 
     async def _start_worker(self) -> None:
         """Starts the worker, which adopts earlier tasks. Retries until the runtime responds."""
+        failures = 0
         while True:
             try:
                 description = await self._readiness.describe()
@@ -250,6 +254,10 @@ class Agent:
                 await self._readiness.report_reason()
             except Exception as error:
                 log.error("cannot adopt this node's earlier tasks, trying again", error=str(error))
+                failures += 1
+                if failures * RUNTIME_RETRY_SECONDS >= AWAY_SECONDS:
+                    failures = 0
+                    await self.report_down(f"cannot list its containers: {error}")
             await asyncio.sleep(RUNTIME_RETRY_SECONDS)
 
     async def _keep_session(self) -> None:
@@ -283,8 +291,10 @@ class Agent:
 
     async def _hold_session(self) -> None:
         """Holds one session until it ends. Raises the reason."""
+        # A node that was not ready has no heartbeats to miss, and its last description is old.
+        is_urgent = self._worker.has_had_session.is_set() and not self._readiness.reason
         try:
-            await self._describe()
+            await self._describe(RECONNECT_DESCRIBE_SECONDS if is_urgent else None)
         except NotReady:
             await self._readiness.report_reason()
             raise
@@ -476,11 +486,11 @@ class Agent:
             if self._description != before:
                 await session.send(pb.AgentMessage(description=self._description))
 
-    async def _describe(self) -> None:
-        """Rebuilds the node's description. Raises NotReady."""
+    async def _describe(self, timeout_seconds: float | None = None) -> None:
+        """Rebuilds the node's description; parts that take too long follow later. Raises NotReady."""
         self._describe_again.clear()
         description = pb.NodeDescription()
-        description.CopyFrom(await self._readiness.describe() or self._description)
+        description.CopyFrom(await self._readiness.describe(timeout_seconds) or self._description)
         tls_info = self._tls_info()
         if tls_info != pb.TLSInfo():
             description.tls_info.CopyFrom(tls_info)
@@ -489,8 +499,14 @@ class Agent:
             description.certificate_starts_at.FromDatetime(not_before)
             description.certificate_expires_at.FromDatetime(not_after)
         if self._guests is not None:
+            try:
+                async with asyncio.timeout(timeout_seconds):
+                    guests = await self._guests()
+            except TimeoutError:
+                guests = self._description.guests
+                self.describe_again()
             del description.guests[:]
-            description.guests.extend(await self._guests())
+            description.guests.extend(guests)
         self._describe_network(description)
         self._memory.describe(description)
         del description.broken_paths[:]

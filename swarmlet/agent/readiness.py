@@ -61,7 +61,7 @@ class Readiness:
         """Whether the last runtime query failed or is pending, so `describe` is due again soon."""
         return bool(self.reason) or self._requesting is not None
 
-    async def describe(self) -> pb.NodeDescription | None:
+    async def describe(self, timeout_seconds: float | None = None) -> pb.NodeDescription | None:
         """Returns the runtime's description of the node; None while it is slow or briefly down.
 
         Raises NotReady.
@@ -75,7 +75,8 @@ class Readiness:
             self._requested_at = loop.time()
         # The timeout counts from the runtime query, not from each call: a node that looks for a new leader
         # has only a few seconds for all of its attempts.
-        await asyncio.wait([self._requesting], timeout=self._requested_at + TIMEOUT_SECONDS - loop.time())
+        deadline = self._requested_at + (timeout_seconds or TIMEOUT_SECONDS)
+        await asyncio.wait([self._requesting], timeout=deadline - loop.time())
         if not self._requesting.done():
             if loop.time() - self._requested_at < HUNG_SECONDS:
                 self._raise_if_away_for_long()

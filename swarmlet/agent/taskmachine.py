@@ -89,6 +89,10 @@ class TaskMachine:
         if task.one_off == pb.ONE_OFF_RUN and task.status.state >= pb.TASK_STATE_STARTING:
             # The client of this `service run` task was connected to the previous daemon.
             self.desired = max(self.desired, pb.TASK_STATE_SHUTDOWN)
+        if task.HasField("stop_signalled_at") and taskstate.is_to_run(self.desired):
+            # The previous daemon was stopping it for a fault, such as a health check that never passed.
+            self.desired = pb.TASK_STATE_FAILED
+        self._is_stopped = False
         self._has_client = asyncio.Event()
         self._has_run = False
         self._was_killed = False
@@ -176,6 +180,8 @@ class TaskMachine:
             await first_of(self._live(), self._stop_requested())
         if not self.has_ended:
             await self._shut_down()
+        # A terminal status does not prove an end: it may be the managers', or follow an error of the runtime.
+        await self._stop()
         await self._network.withdraw(self.task.id)
         await self._retry("release the resources of", self.controller.release)
         # A container that ended by itself may have been started again by hand.
@@ -183,7 +189,11 @@ class TaskMachine:
         self._is_still.set()
 
     async def remove(self) -> None:
-        """Removes everything that is left of the task; tries until it works."""
+        """Stops the task, and removes everything that is left of it; tries until it works."""
+        self.desire(pb.TASK_STATE_REMOVE)
+        if self.life.cancelled():
+            self.life = asyncio.create_task(self._run())
+        await asyncio.gather(self.life, return_exceptions=True)
         await self._network.withdraw(self.task.id)
         await retry_until_done("remove", self.task.id, self.controller.remove)
 
@@ -203,6 +213,9 @@ class TaskMachine:
         A program that has run stays responsible for its end: it may be what has filled the disk, and an
         update must not carry it to every node.
         """
+        if self.status.state >= pb.TASK_STATE_STARTING and not isinstance(error, TaskInterrupted):
+            # It may still run, and its replacement can start elsewhere as soon as the failure is reported.
+            await self._stop()
         message = str(error)
         if fault := await self.controller.disk_fault():
             cause = f"the engine's disk on {self._hostname} is {fault}"
@@ -233,7 +246,8 @@ class TaskMachine:
         if self.status.state < pb.TASK_STATE_RUNNING:
             # An adopted task may not have started yet, and this server may be a clone of the node.
             await self._has_session.wait()
-        await self._wait_for_predecessors()
+        if self.status.state < pb.TASK_STATE_STARTING:
+            await self._wait_for_predecessors()
         if not taskstate.is_to_run(self.desired):
             # A request to stop has ended one of the waits above, and `_run` is about to cancel `_live`.
             await asyncio.Future()
@@ -353,7 +367,7 @@ class TaskMachine:
         """Waits for open requests, stops the task, and reports SHUTDOWN, or FAILED if evicted."""
         await self._wait_for_requests()
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        began = self.task.stop_signalled_at or loop.time()
         await self._stop()
         exit_code = (self.controller.container_status() or pb.ContainerStatus()).exit_code
         is_overdue = 0 < grace_period_ns(self.task) / 1e9 <= round(loop.time() - began, 2)
@@ -366,7 +380,7 @@ class TaskMachine:
 
     async def _wait_for_requests(self) -> None:
         """Waits, for a limited time, until a running task has finished its open requests."""
-        if self.status.state != pb.TASK_STATE_RUNNING:
+        if self.status.state != pb.TASK_STATE_RUNNING or self.task.HasField("stop_signalled_at"):
             return
         namespace, addresses = self.controller.network_namespace(), self.controller.endpoint_addresses()
         with self._explaining(lambda: "waits for its open requests to finish"), suppress(TimeoutError):
@@ -374,25 +388,40 @@ class TaskMachine:
                 await self._network.wait_for_requests(self.task, namespace, addresses)
 
     async def _stop(self) -> None:
-        """Stops the task gracefully, and kills it if that fails."""
+        """Stops the task gracefully, however many attempts that takes."""
+        if not self._is_stopped:
+            await self._retry("stop", self._try_to_stop)
+            self._is_stopped = True
+
+    async def _try_to_stop(self) -> None:
+        """Raises TaskFailed if the stop must be retried. Kills the task if its runtime has a defect."""
         try:
-            with self._explaining(self.controller.wait_reason):
-                await self.controller.shutdown()
+            await self.controller.shutdown()
+        except TaskFailed:
+            raise
         except Exception as error:
             log.warning("task did not stop as told, killing it", task=self.task.id, error=str(error))
-            await self._retry("kill", self.controller.terminate)
+            await self.controller.terminate()
 
     async def _retry(self, what: str, act: Callable[[], Awaitable[None]]) -> None:
         """Retries `act` until it succeeds, and shows the last error as the task's wait reason."""
         failure = ""
 
+        def forget_failure() -> None:
+            nonlocal failure
+            failure = ""
+
         async def attempt() -> None:
             nonlocal failure
+            # An attempt that lasts, as through a grace period, has a reason of its own.
+            timer = asyncio.get_running_loop().call_later(WAIT_REPORT_SECONDS, forget_failure)
             try:
                 await act()
             except Exception as error:
                 failure = f"waits for its node to {what} it: {error}"
                 raise
+            finally:
+                timer.cancel()
 
         with self._explaining(lambda: failure or self.controller.wait_reason()):
             await retry_until_done(what, self.task.id, attempt)

@@ -28,6 +28,7 @@ from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.network.table import EndpointTable, ServiceProxy
 from swarmlet.rules.data.volumes import written_names
 from swarmlet.rules.services.port_targets import with_ipv6_addresses
+from swarmlet.rules.tasks.stop_settings import grace_period_ns, request_wait_ns
 from swarmlet.runtime.base import Runtime, TaskResources
 from swarmlet.store.tables import data_of
 from swarmlet.util.task_set import TaskSet, cancel
@@ -201,14 +202,25 @@ class Worker:
         await cancel(*(machine.life for machine in self._tasks.values()), *self._background.tasks)
         self._removing.clear()
 
-    async def remove_all(self) -> None:
-        """Stops and removes every task: the node leaves its swarm."""
+    async def remove_all(self, stall_seconds: float | None = None) -> int:
+        """Stops and removes every task, because the node leaves its swarm. Returns how many are left.
+
+        Once all tasks have had their time to stop, it gives up if none is removed for `stall_seconds`.
+        """
         for task_id in list(self._tasks):
             self._remove(task_id)
         for task_id in sorted(self._orphans):
             self._background.spawn(self._remove_orphan(task_id))
         self._remove_orphans(set(self._tasks))
-        await asyncio.gather(*self._background.tasks, return_exceptions=True)
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        while pending := set(self._background.tasks):
+            done, _ = await asyncio.wait(pending, timeout=stall_seconds)
+            stopping = (machine.task for machine in self.machines() if machine.is_stopping)
+            stop_ns = max((request_wait_ns(task) + grace_period_ns(task) for task in stopping), default=0)
+            if not done and clock() - began >= stop_ns / 1e9 + (stall_seconds or 0):
+                break
+        return len(self._tasks) + len(self._orphans)
 
     def _assign(self, task: pb.Task) -> None:
         """Adds a new task, or updates a known task's desired state and settings."""
@@ -293,7 +305,8 @@ class Worker:
     async def _remove_task(self, task_id: str, machine: TaskMachine) -> None:
         """Stops the task, and removes its container, its journal record and its state machine."""
         machine.desire(pb.TASK_STATE_REMOVE)
-        await asyncio.gather(machine.life, return_exceptions=True)
+        if not machine.has_ended:
+            self._note(machine)
         await machine.remove()
         self._journal.remove(task_id)
         self._reporter.forget(task_id)
@@ -327,6 +340,7 @@ class Worker:
             node_hostname=self.description.hostname,
             node_platform=self.description.platform,
             start_permit=functools.partial(self._starts.permit, self._start_rank(task)),
+            save_task=lambda: self._note(self._tasks[task.id]),
         )
 
     def _start_rank(self, task: pb.Task) -> Callable[[], StartRank]:
@@ -363,8 +377,6 @@ class Worker:
         self._orphans_removed = True
         # A task may have files but no container yet: Docker's runtime does not list it, the journal does.
         noted = {task.id for task in self._journal.load()}
-        for task_id in noted - desired:
-            self._journal.remove(task_id)
         self._orphans = (self._leftovers | noted) - desired
         for task_id in sorted(self._orphans):
             self._background.spawn(self._remove_orphan(task_id))
@@ -374,6 +386,7 @@ class Worker:
         """Removes the container and files of an unassigned task from an earlier daemon, with retries."""
         remove = functools.partial(self._runtime.remove_leftover, task_id)
         await retry_until_done("remove what is left of", task_id, remove)
+        self._journal.remove(task_id)
         self._orphans.discard(task_id)
         log.info("removed what was left of a task", task=task_id)
 

@@ -28,6 +28,8 @@ MESSAGE_OPTIONS = (
 )
 """For every server and channel: a list of 10,000 tasks is larger than gRPC's own limit of 4 MiB."""
 
+LEAVE_TIMEOUT_SECONDS = 24 * 3600.0
+"""A node that leaves gives its tasks their grace periods, and itself limits its wait for the engine."""
 TRANSFER_CHUNK_BYTES = 960 << 10
 """The data in one message of a volume or an image. With its envelope it fits a buffer of 1 MiB."""
 

@@ -33,10 +33,10 @@ def certificate_remedy(identity: Identity, now: datetime, refusal: str = "") -> 
 
 
 def containers_left_warning(node_id: str, reason: str) -> str:
-    """Returns the warning that containers remain, since the engine was down when the node left its swarm."""
+    """Returns the warning that containers remain, since the engine failed when the node left its swarm."""
     return (
-        f"the engine does not answer ({reason}), so the swarm's containers were not removed. When it is "
-        f"back, run: docker rm --force $(docker ps -aq --filter label={OWNER_LABEL}={node_id})"
+        f"the engine has failed ({reason}), so the swarm's containers were not removed. When it works "
+        f"again, run: docker rm --force $(docker ps -aq --filter label={OWNER_LABEL}={node_id})"
     )
 
 

@@ -357,7 +357,7 @@ class Daemon:
         response = pb.SwarmLeaveResponse()
         try:
             await clear_host(membership, self._config, self._state, await self._make_runtime(membership))
-        except Unavailable as error:
+        except (Unavailable, FailedPrecondition) as error:
             response.warnings.append(containers_left_warning(membership.node_id, error.message))
         self._state.forget_swarm()
         self._locked = None

@@ -93,7 +93,7 @@ async def depart(swarm: SwarmNode | None, *, is_shutdown: bool, restart_grace: t
 
 async def _announce(agent: Agent, departure: pb.Departure) -> bool:
     """Announces a restart or shutdown to the leader, and returns whether it was confirmed in time."""
-    if agent.why_not_ready:
+    if agent.why_not_ready and not agent.is_connected:
         return False
     agent.announce(departure)
     # Also after a long time without a leader: one may just have come back, while the agent is in its backoff.

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
 
 DEMOTION_SECONDS = 20.0
 ENGINE_SECONDS = 10.0
+REMOVAL_STALL_SECONDS = 30.0
 SAVE_AGAIN_SECONDS = 10.0
 REACH_SECONDS = 2.0
 """How long this node may take to answer itself."""
@@ -371,11 +372,12 @@ class SwarmNode:
             )
         warnings = [await self.leave_group()]
         self._is_stopping = True
+        await cancel(*(task for task in self._tasks if task.get_name() == "agent"))
         await self.agent.stop()
+        if not engine_error and (left := await self.agent.remove_all_tasks(REMOVAL_STALL_SECONDS)):
+            engine_error = f"the daemon's log has its errors for {counted(left, 'task')}"
         if engine_error:
             warnings.append(containers_left_warning(self.identity.node_id, engine_error))
-        else:
-            await self.agent.remove_all_tasks()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ENGINE_SECONDS if engine_error else None):
                 await self.network.clear()

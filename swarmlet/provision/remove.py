@@ -14,6 +14,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
+from swarmlet.api.wire import LEAVE_TIMEOUT_SECONDS
 from swarmlet.client import contexts
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, NotFound, fail_with, failures_of
@@ -35,7 +36,6 @@ _COMMAND = "node rm --uninstall"
 _MOVED_LABEL = "swarmlet.moved"
 """On a node whose removal has begun: the slots that it had. A second run may find none of their old tasks."""
 _ELECTION_TIMEOUT_SECONDS = 90.0
-_LEAVE_TIMEOUT_SECONDS = 120.0
 
 
 class Settings(NamedTuple):
@@ -311,7 +311,7 @@ def _uninstall(options: GlobalOptions, host: Host, *, force: bool) -> None:
             daemon = enroll.connect(options, host)
             # Forced, as the daemon may not know yet that it has lost its vote.
             response = daemon.once(
-                daemon.local.Leave, pb.SwarmLeaveRequest(force=True), _LEAVE_TIMEOUT_SECONDS
+                daemon.local.Leave, pb.SwarmLeaveRequest(force=True), LEAVE_TIMEOUT_SECONDS
             )
             warn(response.warnings, "WARNING: ")
         host.say("left the swarm")

@@ -66,6 +66,8 @@ class TaskResources:
     node_platform: pb.Platform = field(default_factory=pb.Platform)
     start_permit: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
     """To be held while an engine creates or starts something for the task: see `agent.start_queue`."""
+    save_task: Callable[[], None] = lambda: None
+    """Saves the task for the next daemon, after its controller has set `stop_signalled_at`."""
 
     def template_context(self, task: pb.Task, address: str | None = None) -> Fields:
         """The values for the templates of `task` on this node."""
@@ -160,7 +162,10 @@ class TaskController(Protocol):
         """Waits until an unhealthy task passes its health check again. Raises TaskFailed."""
 
     async def shutdown(self) -> None:
-        """Sends the stop signal, waits for the stop grace period, kills; returns when it has ended."""
+        """Sends the stop signal, waits for the stop grace period, kills; returns when it has ended.
+
+        Call it again after TaskFailed. A later call, also by the next daemon, continues the same stop.
+        """
 
     async def terminate(self) -> None:
         """Kills the task at once; returns when no part of it runs or will run. Also allowed after its end."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -102,10 +102,25 @@ class Controller:
         finally:
             self._wait_reasons.remove(reason)
 
-    def _waiting_for_exit(self) -> AbstractContextManager[None]:
-        """Sets the wait reason to the program's exit within its grace period."""
-        period = format_duration(grace_period_ns(self._task))
-        return self._waiting_for(f"its program to exit, for up to {period}")
+    @property
+    def _has_stop_signal(self) -> bool:
+        """Whether the task has got its stop signal, from this daemon or an earlier one."""
+        return self._task.HasField("stop_signalled_at")
+
+    def _begin_grace_period(self) -> None:
+        """Records that the task has just got its stop signal."""
+        self._task.stop_signalled_at = asyncio.get_running_loop().time()
+        self._resources.save_task()
+
+    async def _wait_for_exit(self, state: ContainerState) -> None:
+        """Waits until the program has exited, or its grace period is over."""
+        period_ns = grace_period_ns(self._task)
+        # The clock begins anew at a reboot.
+        began = min(self._task.stop_signalled_at, asyncio.get_running_loop().time())
+        awaited = f"its program to exit, for up to {format_duration(period_ns)}"
+        with self._waiting_for(awaited), suppress(TimeoutError):
+            async with asyncio.timeout_at(began + period_ns / 1e9):
+                await state.ended.wait()
 
     async def shutdown(self) -> None:
         raise NotImplementedError

@@ -78,7 +78,7 @@ class TaskFiles:
         templates. Raises TaskRejected for data that the node was not given, or without a tmpfs.
         """
         spec = task.spec.container_spec
-        if not spec.secrets and not spec.configs and not is_router(task):
+        if not has_files(task):
             return []
         is_for_other_user = owner_ids is not None or root_ids != (0, 0)
         with self._lock:
@@ -183,6 +183,11 @@ class TaskFiles:
             "secrets and configs need a memory-backed directory: make /dev/shm a tmpfs that this user may "
             "write to, or set $XDG_RUNTIME_DIR to a directory in one"
         )
+
+
+def has_files(task: pb.Task) -> bool:
+    """Whether `TaskFiles.create` makes a directory for the task."""
+    return bool(task.spec.container_spec.secrets or task.spec.container_spec.configs) or is_router(task)
 
 
 def origin_of(copy: Path) -> pb.FolderRecord:

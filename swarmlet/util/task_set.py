@@ -44,6 +44,9 @@ async def run_to_completion(coroutine: Coroutine[Any, Any, T]) -> T:
             # Also when it is cancelled again.
             with suppress(asyncio.CancelledError):
                 await asyncio.wait({task})
+        if not task.cancelled():
+            # Marks an error as retrieved: nobody wants the result any more.
+            task.exception()
         raise
 
 

@@ -7,7 +7,7 @@ again, so that no change is missed. Nothing is polled.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,9 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.runtime import kernel_memory, procfs
 from swarmlet.runtime.container_state import ContainerState
+from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
+from swarmlet.runtime.docker.api.retries import until_answered
 from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL, Json
 from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.images.cleanup import ImageCleanup
@@ -44,6 +46,7 @@ from swarmlet.util.task_set import TaskSet
 _log = structlog.get_logger(__name__)
 _VANISHED_EXIT_CODE = 137
 _ALIVE = ("running", "paused")
+_ENDED = ("exited", "dead")
 _RETRY_SECONDS = 5.0
 _UNCERTAIN_MAX = 10_000
 
@@ -63,6 +66,18 @@ class Container(ContainerState):
     is_watched: bool = False
     """Whether the event stream has been uninterrupted since the container was last seen alive."""
     oom: OomWatch = field(default_factory=OomWatch)
+    damage: str = ""
+    """The engine's error, if the container has ended unseen and cannot be inspected."""
+    inspections: int = 0
+    """How many inspections have begun. They are numbered from 1."""
+    last_inspection: int = 0
+    """The number of the one in `inspected`."""
+    last_before_health_event: int = 0
+    """The number of the last one that began before the newest health event."""
+
+    @property
+    def stop_signal(self) -> str:
+        return str(self.inspected.get("Config", {}).get("StopSignal") or "SIGTERM")
 
     @property
     def pid(self) -> int:
@@ -82,9 +97,9 @@ class Container(ContainerState):
         if before.get("Running") and state["Running"] and before.get("StartedAt") != state.get("StartedAt"):
             # It was restarted by hand, and the event of its end was missed: for the task it has ended.
             self.end(_VANISHED_EXIT_CODE)
-        if state.get("Health"):
+        if state.get("Health") and self.last_inspection > self.last_before_health_event:
             self.became(state["Health"]["Status"])
-        if state["Status"] in ("exited", "dead"):
+        if state["Status"] in _ENDED:
             self.end(int(state["ExitCode"]))
         elif not self.ended.is_set():
             self.is_watched = True
@@ -203,6 +218,33 @@ class Containers:
         """Starts tracking the task's container, unless one is tracked already, and returns its state."""
         return self._containers.setdefault(task_id, Container(container_id))
 
+    async def inspect(self, container: Container) -> None:
+        """Updates the container's state, unless newer facts arrive meanwhile. Raises the engine's errors."""
+        number = container.inspections = container.inspections + 1
+        inspected = await self.engine.inspect(container.id)
+        if number > container.last_inspection:
+            container.last_inspection = number
+            container.update_from(inspected)
+
+    async def observe(self, container: Container) -> None:
+        """Updates the container's state, however long the engine is unavailable.
+
+        Raises EngineRefused if the engine cannot inspect it, as after a power loss, and it has not ended.
+        """
+        if container.damage:
+            return
+        try:
+            await until_answered(partial(self.inspect, container))
+        except EngineRefused as error:
+            entry = await until_answered(partial(self.engine.list_entry, container.id))
+            if not entry:
+                container.vanished()
+            elif container.is_alive:
+                if entry["State"] not in _ENDED:
+                    raise
+                container.damage = str(error)
+                container.end(_VANISHED_EXIT_CODE)
+
     def mark_uncertain(self, task_id: str) -> None:
         """Records that the engine may or may not have created the task's container."""
         self._uncertain[task_id] = False
@@ -246,7 +288,15 @@ class Containers:
         container.may_run = False
         if not container.gone.is_set():
             # Without a grace period: the container was only just restarted, and the task's replacement waits.
-            await self.engine.call_unless_done(APIClient.stop, container.id, timeout=0)
+            await self._stop_on_engine(container, grace_seconds=0)
+
+    async def _stop_on_engine(self, container: Container, *, grace_seconds: int | None = None) -> None:
+        """Has the engine stop the container. Its refusal is raised only if the container runs."""
+        try:
+            await self.engine.call_unless_done(APIClient.stop, container.id, timeout=grace_seconds)
+        except EngineRefused:
+            if (await self.engine.list_entry(container.id)).get("State") in _ALIVE:
+                raise
 
     async def _resolve_uncertain(self) -> None:
         """Adds containers that were created although the engine's answer was lost."""
@@ -297,6 +347,7 @@ class Containers:
         elif action == "destroy":
             container.vanished()
         elif action.startswith("health_status: "):
+            container.last_before_health_event = container.inspections
             container.became(action.removeprefix("health_status: "))
 
     def _stop_if_unwanted(self, container: Container) -> None:
@@ -331,35 +382,25 @@ class Containers:
     async def _refresh(self) -> None:
         """Inspects the containers that run, and stops those that should not: events may have been missed."""
         living = [container for container in self._containers.values() if not container.ended.is_set()]
-        uninspected = await self._refresh_states(living)
+        await asyncio.gather(self._refresh_unwanted(), *map(self._refresh_state, living))
+
+    async def _refresh_unwanted(self) -> None:
+        """Stops or removes the containers that were started or created unseen, and are not wanted."""
         try:
-            for entry in await self.engine.containers():
+            for entry in await until_answered(self.engine.containers):
                 known = self._containers.get(entry["Labels"].get(TASK_ID_LABEL, ""))
                 if known is not None and known.id == entry["Id"] and entry["State"] in _ALIVE:
                     self._stop_if_unwanted(known)
-            await self._resolve_uncertain()
-        except SwarmletError as error:
+            await until_answered(self._resolve_uncertain)
+        except EngineRefused as error:
             _log.warning("cannot list containers after reconnecting to the engine", error=str(error))
-        while uninspected:
-            await asyncio.sleep(_RETRY_SECONDS)
-            uninspected = await self._refresh_states(uninspected)
 
-    async def _refresh_states(self, containers: Sequence[Container]) -> list[Container]:
-        """Inspects the containers again, and returns the live ones whose inspection failed."""
-
-        async def refresh_one(container: Container) -> str:
+    async def _refresh_state(self, container: Container) -> None:
+        """Inspects the container until that has worked, or it has ended."""
+        while container.is_alive:
             try:
-                container.update_from(await self.engine.inspect(container.id))
-            except SwarmletError as error:
-                return str(error)
-            return ""
-
-        errors = await asyncio.gather(*map(refresh_one, containers))
-        uninspected = [container for container, error in zip(containers, errors, strict=True) if error]
-        if uninspected:
-            _log.warning(
-                "cannot inspect containers after reconnecting to the engine",
-                ids=[container.id for container in uninspected],
-                error=next(filter(None, errors)),
-            )
-        return [container for container in uninspected if not container.ended.is_set()]
+                await self.observe(container)
+                return
+            except EngineRefused as error:
+                _log.warning("cannot inspect a container", id=container.id, error=str(error), may_repeat=True)
+            await asyncio.sleep(_RETRY_SECONDS)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,6 @@ from swarmlet.api.tasktemplates import container_name
 from swarmlet.rules.data.volumes import volume_names
 from swarmlet.rules.services.engine_options import newer_options
 from swarmlet.rules.services.unpinned_images import is_unpinned
-from swarmlet.rules.tasks.stop_settings import grace_period_ns, stop_signal
 from swarmlet.rules.tasks.task_errors import START_FAILED
 from swarmlet.rules.tasks.waits import OTHER_STARTS
 from swarmlet.runtime.base import (
@@ -34,10 +33,11 @@ from swarmlet.runtime.base import (
     TaskResources,
     Usage,
 )
-from swarmlet.runtime.container_state import Controller
+from swarmlet.runtime.container_state import HOST_SHUTDOWN, Controller, exit_message
 from swarmlet.runtime.docker import exits as docker_exits
 from swarmlet.runtime.docker import usage as docker_usage
 from swarmlet.runtime.docker.api.connection import EngineRefused, EngineUnavailable
+from swarmlet.runtime.docker.api.retries import RETRY_SECONDS_MAX, until_answered
 from swarmlet.runtime.docker.config import (
     OWNER_LABEL,
     TASK_ID_LABEL,
@@ -48,7 +48,7 @@ from swarmlet.runtime.docker.config import (
     with_older_binds,
 )
 from swarmlet.runtime.docker.containers import Container, Containers
-from swarmlet.runtime.docker.errors import cause_first, without_passwords
+from swarmlet.runtime.docker.errors import engine_errors
 from swarmlet.runtime.docker.execution import attach, begin_command, run_command
 from swarmlet.runtime.docker.health import early_check_of, with_health_check
 from swarmlet.runtime.docker.host_ports import naming_programs
@@ -56,10 +56,11 @@ from swarmlet.runtime.docker.images.fingerprint import image_fingerprint
 from swarmlet.runtime.docker.images.pulls import lacks_image
 from swarmlet.runtime.docker.networks.engine_networks import NetworkEndpoint, on_networks
 from swarmlet.runtime.docker.networks.hosts_file import hidden
+from swarmlet.runtime.docker.signals import Signals
 from swarmlet.runtime.docker.volumes.checks import other_writer, reconcile_volumes, reject_superseded
 from swarmlet.runtime.docker.volumes.unnamed_volumes import inside_project_files, reported, with_inherited
 from swarmlet.runtime.early_checks import EarlyCheck
-from swarmlet.runtime.task_files import TaskFile
+from swarmlet.runtime.task_files import TaskFile, has_files
 from swarmlet.util.task_set import first_of, run_to_completion
 
 T = TypeVar("T")
@@ -67,8 +68,6 @@ _log = structlog.get_logger(__name__)
 _OTHER_WRITER_POLL_SECONDS = 0.5
 _CREATIONS_MAX = 4
 """One prune may remove a task's container, its network and its image, one after the other."""
-_KILL_SECONDS = 10.0
-"""How long a killed container may take to end before it is inspected and killed again."""
 
 
 class DockerController(Controller):
@@ -84,8 +83,7 @@ class DockerController(Controller):
         super().__init__(task, resources)
         self._runtime = runtime
         self._progress = progress
-        self._grace_deadline: float | None = None
-        """In the loop's time; None until the container was told to stop."""
+        self._signals = Signals(runtime, task)
         self._shielded: asyncio.Task[Any] | None = None
         self._renewed = inside_project_files(task)
         """The targets of unnamed volumes that are not passed on."""
@@ -130,33 +128,70 @@ class DockerController(Controller):
         _log.info(
             "creating a container again: it or its network was removed before its start", task=self._task.id
         )
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             await self._runtime.remove_container(self._task.id)
         await self._prepare()
         self._progress("created its container again")
 
     async def _prepare(self) -> None:
         """Adopts the task's container or creates it, and connects it to its networks."""
-        with _engine_errors(TaskFailed):
-            await self._runtime.ready()
+        with engine_errors(TaskFailed):
+            # A task that cannot have started fails at once, so that another node may run its replacement.
+            await (self._runtime.ready() if self._is_replaceable else self._query(self._runtime.ready))
             container = self._runtime.container(self._task.id)
             if container is not None:
-                container.update_from(await self._runtime.engine.inspect(container.id))
+                await self._query(partial(self._runtime.observe, container))
                 if container.is_running or container.ended.is_set():
                     self._is_replaceable &= container.gone.is_set()
                     self._runtime.networks.use(self._task)
                     return
-        with _engine_errors(TaskRejected):
+        with engine_errors(TaskRejected):
             async with self._start_permit():
                 endpoints = await self._runtime.networks.endpoints(self._task)
             if container is None:
                 with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
                     container = await self._create(endpoints)
-                container.update_from(await self._runtime.engine.inspect(container.id))
-                self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
+                await self._runtime.inspect(container)
+            else:
+                await self._restore_files()
+            self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
             if len(endpoints) > 1:
                 async with self._start_permit():
                     await self._run_shielded(self._runtime.networks.connect(container.id, endpoints))
+
+    async def _query(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Retries an idempotent request about a container that may have started.
+
+        Raises a permanent EngineRefused, unless that would end a task that was running before this daemon.
+        """
+        with contextlib.ExitStack() as waiting:
+            while True:
+                try:
+                    return await until_answered(request)
+                except EngineRefused as error:
+                    container = self._runtime.container(self._task.id)
+                    if not self._was_running or (container is not None and not container.is_alive):
+                        raise
+                    waiting.close()
+                    waiting.enter_context(self._waiting_for(f"the Docker Engine, which fails: {error}"))
+                await asyncio.sleep(RETRY_SECONDS_MAX)
+
+    async def _restore_files(self) -> None:
+        """Writes the secrets and configs of a prepared task again, if a reboot has erased them."""
+        if has_files(self._task) and self._runtime.files.directory_of(self._task.id) is None:
+            if not self._is_replaceable:
+                # It was adopted before any manager could send their data.
+                raise TaskInterrupted(exit_message(0, HOST_SHUTDOWN))
+            await self._write_files()
+
+    async def _write_files(self) -> None:
+        """Writes the task's secrets and configs, but only once: a router's routes are added to them."""
+        if not self._files:
+            root_ids = (await self._runtime.confinement()).root_ids
+            # Awaited even if cancelled: otherwise the thread could write files after their removal.
+            self._files = await run_to_completion(
+                asyncio.to_thread(self._runtime.files.create, self._task, self._resources, root_ids=root_ids)
+            )
 
     @contextlib.asynccontextmanager
     async def _start_permit(self) -> AsyncIterator[None]:
@@ -178,19 +213,22 @@ class DockerController(Controller):
             container = await self._retry_if_pruned(self._start_container)
         finally:
             self._begun.set()
-        with _engine_errors(TaskFailed):
-            # For the pid, the address and the published ports.
-            container.update_from(await self._runtime.engine.inspect(container.id))
-            if self._runtime.networks.is_on_overlay(self._task):
-                container.host_address = await self._runtime.networks.host_address(container.id)
-            if not self._image_fingerprint and is_unpinned(self._task.spec.container_spec.image):
-                with contextlib.suppress(EngineRefused):
-                    image_id = container.inspected.get("Image", "")
-                    self._image_fingerprint = await image_fingerprint(self._runtime.engine, image_id)
+        with engine_errors(TaskFailed):
+            await self._query(partial(self._read_details, container))
         self._runtime.watch_data(container)
         await self._runtime.oom_adjuster.add(self._task, container.id, container.inspected)
         if container.health:
             await self._until_healthy(container)
+
+    async def _read_details(self, container: Container) -> None:
+        """Reads the started container's pid, addresses, published ports and image."""
+        await self._runtime.observe(container)
+        if self._runtime.networks.is_on_overlay(self._task):
+            container.host_address = await self._runtime.networks.host_address(container.id)
+        if not self._image_fingerprint and is_unpinned(self._task.spec.container_spec.image):
+            with contextlib.suppress(EngineRefused):
+                image_id = container.inspected.get("Image", "")
+                self._image_fingerprint = await image_fingerprint(self._runtime.engine, image_id)
 
     async def _start_container(self) -> Container:
         """Checks the volumes, copies project files, and starts the container unless it has started before."""
@@ -201,19 +239,29 @@ class DockerController(Controller):
         if self._has_vanished():
             raise TaskFailed("task: its container was removed before its start")
         if not container.is_running and not container.ended.is_set():
-            with _engine_errors(TaskFailed):
+            with engine_errors(TaskFailed):
                 await self._until_only_writer()
             async with self._start_permit(), naming_programs(self._task):
-                with _engine_errors(TaskFailed):
+                with engine_errors(TaskFailed):
                     await reject_superseded(self._runtime.engine, volume_names(self._task))
                     with self._waiting_for("its project's files to be copied"):
                         await self._runtime.folders.start(self._task, container.inspected)
-                with _engine_errors(TaskFailed, START_FAILED):
-                    await self._run_shielded(self._start_on_engine(container))
+                with engine_errors(TaskFailed, START_FAILED):
+                    await self._start_once(container)
         elif container.is_running:
-            with _engine_errors(TaskFailed):
-                await self._runtime.folders.start(self._task, container.inspected)
+            with engine_errors(TaskFailed):
+                await self._query(partial(self._runtime.folders.start, self._task, container.inspected))
         return container
+
+    async def _start_once(self, container: Container) -> None:
+        """Starts the container. If the response is lost, its state tells whether that has worked."""
+        try:
+            await self._run_shielded(self._start_on_engine(container))
+        except EngineUnavailable:
+            self._is_replaceable = False
+            await self._runtime.observe(container)
+            if container.is_alive and not container.is_running:
+                raise
 
     async def _until_only_writer(self) -> None:
         """For a single-writer task, waits until no other container writes to its volumes."""
@@ -259,37 +307,22 @@ class DockerController(Controller):
         return sockets is not None and await asyncio.to_thread(sockets.is_cut_off, container.inspected)
 
     async def shutdown(self) -> None:
-        with self._waiting_for("the Docker Engine to stop its container"):
-            await self._shut_down()
-
-    async def _shut_down(self) -> None:
-        """Sends the stop signal, waits for the grace period, and then kills the container."""
-        container = await self._begin_stop()
-        if container is None:
-            return
-        signal = (
-            stop_signal(self._task) or container.inspected.get("Config", {}).get("StopSignal") or "SIGTERM"
-        )
-        # It may have been signalled already, because it is unhealthy.
-        if self._grace_deadline is None and await self._kill(container, signal):
-            self._grace_deadline = asyncio.get_running_loop().time() + grace_period_ns(self._task) / 1e9
-        if self._grace_deadline is not None:
-            with self._waiting_for_exit(), contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(self._grace_deadline):
-                    await container.ended.wait()
-        await self._kill_until_ended(container)
+        with self._waiting_for("the Docker Engine to stop its container"), engine_errors(TaskFailed):
+            container = await self._begin_stop()
+            if container is None:
+                return
+            if not self._has_stop_signal and await self._signals.send_stop_signal(container):
+                self._begin_grace_period()
+            if self._has_stop_signal:
+                await self._wait_for_exit(container)
+            await self._kill(container)
 
     async def terminate(self) -> None:
-        with self._waiting_for("the Docker Engine to stop its container"):
-            await self._terminate()
-
-    async def _terminate(self) -> None:
-        container = await self._begin_stop()
-        if container is not None:
-            await self._kill_until_ended(container)
-        elif (ended := self._runtime.container(self._task.id)) is not None:
-            # The container has ended, but a user may have started it again.
-            with _engine_errors(TaskFailed):
+        with self._waiting_for("the Docker Engine to stop its container"), engine_errors(TaskFailed):
+            if (container := await self._begin_stop()) is not None:
+                await self._kill(container)
+            elif (ended := self._runtime.container(self._task.id)) is not None:
+                # The container has ended, but a user may have started it again.
                 await self._runtime.force_stop(ended)
 
     async def release(self) -> None:
@@ -306,19 +339,19 @@ class DockerController(Controller):
 
     async def remove(self) -> None:
         await self._prevent_starts()
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             await self._runtime.ready()
             await self._runtime.remove(self._task.id)
             await self._runtime.networks.release(self._task)
 
     async def is_alive(self) -> bool:
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             await self._runtime.ready()
             container = self._runtime.container(self._task.id)
             if container is None:
                 await self._runtime.engine.ping()
                 return True
-            container.update_from(await self._runtime.engine.inspect(container.id))
+            await self._runtime.inspect(container)
         return container.is_alive
 
     async def disk_fault(self) -> str:
@@ -361,7 +394,7 @@ class DockerController(Controller):
         if options.follow:
             # The engine follows only running containers: before the start, the log would end at once.
             await first_of(self._begun.wait(), self._stopping.wait())
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             await self._runtime.ready()
             container = self._runtime.container(self._task.id)
             # As in Docker, a task whose container was pruned just has no log any more.
@@ -381,7 +414,7 @@ class DockerController(Controller):
     async def execute(self, spec: pb.ExecSpec) -> Execution:
         container = await self._require_running()
         engine = self._runtime.engine
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             if spec.command:
                 return await run_command(engine, container, spec)
             tty = self._task.spec.container_spec.tty
@@ -390,33 +423,34 @@ class DockerController(Controller):
     async def connect(self, spec: pb.ExecSpec) -> Execution:
         container = await self._retry_if_pruned(self._require_container)
         self._is_replaceable = False
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             return await attach(self._runtime.engine, container, tty=spec.tty, stdin=spec.stdin)
 
     async def execute_detached(self, spec: pb.ExecSpec) -> None:
         container = await self._require_running()
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             await begin_command(self._runtime.engine, container, spec)
 
     async def usage(self) -> Usage | None:
         container = self._runtime.container(self._task.id)
         if container is None or not container.is_running:
             return None
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             return await docker_usage.container_usage(self._runtime.engine, container.id, container.inspected)
 
     async def _raise_for_end(self) -> None:
         container = await self._require_container()
-        with _engine_errors(TaskFailed):
-            await docker_exits.raise_for_end(self._runtime.engine, container)
+        with engine_errors(TaskFailed):
+            await self._query(partial(docker_exits.raise_for_end, self._runtime.engine, container))
 
     async def _state(self) -> Container:
         return await self._require_container()
 
     async def _early_check(self) -> EarlyCheck | None:
         container = await self._require_container()
-        with _engine_errors(TaskFailed):
-            return await early_check_of(self._runtime.engine, container.inspected, self._task)
+        with engine_errors(TaskFailed):
+            engine = self._runtime.engine
+            return await self._query(partial(early_check_of, engine, container.inspected, self._task))
 
     async def _health_output(self) -> str:
         return await docker_exits.health_output(self._runtime.engine, await self._require_container())
@@ -439,13 +473,7 @@ class DockerController(Controller):
                 "the engine is too old, and ignores an option", task=self._task.id, option=option.asked
             )
         confinement = await self._runtime.confinement()
-        create = self._runtime.files.create
-        # Awaited even if cancelled: otherwise the thread could write files after their removal.
-        # They are written only once, because a router's routes are added to them.
-        if not self._files:
-            self._files = await run_to_completion(
-                asyncio.to_thread(create, self._task, self._resources, root_ids=confinement.root_ids)
-            )
+        await self._write_files()
         config = container_config(
             self._task,
             self._resources,
@@ -532,7 +560,7 @@ class DockerController(Controller):
             await asyncio.wait([self._shielded])
 
     async def _require_container(self) -> Container:
-        with _engine_errors(TaskFailed):
+        with engine_errors(TaskFailed):
             await self._runtime.ready()
         container = self._runtime.container(self._task.id)
         if container is None:
@@ -542,46 +570,21 @@ class DockerController(Controller):
     async def _begin_stop(self) -> Container | None:
         """Prevents further starts. Returns the container if it may be running."""
         await self._prevent_starts()
-        with _engine_errors(TaskFailed):
-            await self._runtime.ready()
-            container = self._runtime.container(self._task.id)
-            if container is None or container.ended.is_set():
-                return None
+        await self._runtime.ready()
+        container = self._runtime.container(self._task.id)
+        if container is None or container.ended.is_set():
+            return None
+        try:
             # A start whose answer was lost may have worked: only the engine knows.
-            container.update_from(await self._runtime.engine.inspect(container.id))
+            await self._runtime.observe(container)
+        except EngineRefused:
+            # The response to a signal will tell whether it runs.
+            return container
         return container if container.is_running else None
 
-    async def _kill(self, container: Container, signal: str) -> bool:
-        """Sends the container a signal. Returns False if it no longer runs."""
-        with _engine_errors(TaskFailed):
-            try:
-                await self._runtime.engine.call(APIClient.kill, container.id, signal)
-            except EngineRefused as error:
-                if error.status not in (404, 409):
-                    raise
-                container.update_from(await self._runtime.engine.inspect(container.id))
-                return container.is_running
-        return True
-
-    async def _kill_until_ended(self, container: Container) -> None:
-        while not container.ended.is_set() and await self._kill(container, "SIGKILL"):
-            with self._waiting_for("its killed container to end"), contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_KILL_SECONDS):
-                    await container.ended.wait()
-
-
-@contextlib.contextmanager
-def _engine_errors(refused: type[TaskRejected] | type[TaskFailed], prefix: str = "") -> Iterator[None]:
-    """Turns the engine's errors into errors of the task: `refused` if the request was wrong (status 4xx)."""
-    try:
-        yield
-    except EngineUnavailable as error:
-        raise TaskInterrupted(str(error)) from error
-    except EngineRefused as error:
-        kind = TaskFailed if error.status >= 500 else refused
-        raise kind(cause_first(prefix + without_passwords(str(error)))) from error
-    except OSError as error:
-        raise TaskFailed(f"cannot write the task's files: {error}") from error
+    async def _kill(self, container: Container) -> None:
+        with self._waiting_for("its killed container to end"):
+            await self._signals.kill(container)
 
 
 def _log_abandoned(task: asyncio.Task[Any]) -> None:

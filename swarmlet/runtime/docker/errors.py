@@ -1,4 +1,4 @@
-"""Rewrites an engine's error so that it begins with the cause, and shows no password.
+"""Turns an engine's error into that of a task, which begins with the cause, and shows no password.
 
 Each program between a task and the kernel adds its own prefix to the error that it received.
 """
@@ -6,6 +6,11 @@ Each program between a task and the kernel adds its own prefix to the error that
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from swarmlet.runtime.base import TaskFailed, TaskInterrupted, TaskRejected
+from swarmlet.runtime.docker.api.connection import EngineRefused, EngineUnavailable
 
 _WRAPPINGS = re.compile(
     r"""
@@ -36,6 +41,20 @@ _UNKNOWN = ": unknown"
 
 _PASSWORD = re.compile(r"\b(pass(?:word2?)?|secret)=(?:,,|[^,])*")
 """As in the options of CIFS and Ceph mounts, where a doubled comma is part of the value."""
+
+
+@contextmanager
+def engine_errors(refused: type[TaskRejected] | type[TaskFailed], prefix: str = "") -> Iterator[None]:
+    """Turns the engine's errors into errors of the task: `refused` if the request was wrong (status 4xx)."""
+    try:
+        yield
+    except EngineUnavailable as error:
+        raise TaskInterrupted(str(error)) from error
+    except EngineRefused as error:
+        kind = TaskFailed if error.status >= 500 else refused
+        raise kind(cause_first(prefix + without_passwords(str(error)))) from error
+    except OSError as error:
+        raise TaskFailed(f"cannot write the task's files: {error}") from error
 
 
 def without_passwords(text: str) -> str:

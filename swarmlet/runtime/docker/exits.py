@@ -31,12 +31,15 @@ _SIGRTMIN = 34
 async def raise_for_end(engine: Engine, container: Container) -> None:
     """Raises TaskFailed unless the container exited with 0 by itself. Also raises the engine's errors."""
     code = container.exit_code or 0
+    if container.damage:
+        raise TaskInterrupted(exit_message(0, f"ended, and its container is damaged: {container.damage}"))
     if not container.is_watched and (
         reason := await _restart_since(engine, container.inspected.get("State", {}))
     ):
         # After a power loss the engine makes up an exit code.
         raise TaskInterrupted(exit_message(0 if reason == _POWER_LOSS else code, reason), code)
-    if _stop_signal(container) in container.signals:
+    # Other signals, such as SIGHUP, do not ask for an end.
+    if signal_number(container.stop_signal) in container.signals:
         raise TaskInterrupted(exit_message(code, "stopped by its engine, or with `docker stop`"), code)
     if code:
         if cause := _memory_cause(container, await _state(engine, container)):
@@ -104,12 +107,9 @@ def _seconds(text: str | None) -> float:
     return 0.0 if not text or text.startswith("0001") else datetime.fromisoformat(text).timestamp()
 
 
-def _stop_signal(container: Container) -> int:
-    """Returns the stop signal's number, as in the engine's events.
-
-    Others, such as SIGHUP, do not ask for an end.
-    """
-    name = str(container.inspected.get("Config", {}).get("StopSignal") or "TERM").upper().removeprefix("SIG")
+def signal_number(name: str) -> int:
+    """Returns the signal's number, as in the engine's events; 0 if it is unknown."""
+    name = name.upper().removeprefix("SIG")
     with suppress(KeyError, ValueError):
         if name.startswith("RTMIN"):
             return _SIGRTMIN + int(name.removeprefix("RTMIN") or 0)

@@ -184,7 +184,7 @@ class NetworkRecovery:
             _log.warning(
                 "connected a task that had been disconnected", task=task.id, network=endpoint.network
             )
-        container.update_from(await self._engine.inspect(container.id))
+        await self._containers.inspect(container)
         container.host_address = await self._networks.host_address(container.id)
 
 

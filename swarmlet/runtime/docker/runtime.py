@@ -162,9 +162,7 @@ class DockerRuntime(Containers):
         await self.ready()
         container = self.container(task_id)
         if container is not None and not container.ended.is_set():
-            container.update_from(await self.engine.inspect(container.id))
-            if container.is_running:
-                await self.engine.call_unless_done(APIClient.stop, container.id)
+            await self._stop_on_engine(container)
         await self.remove(task_id)
         await self.networks.collect()
 

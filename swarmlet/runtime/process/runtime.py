@@ -367,9 +367,12 @@ class ProcessController(Controller):
 
     async def shutdown(self) -> None:
         program = await self._begin_stop()
-        if program is not None:
-            with self._waiting_for_exit():
-                await program.stop(stop_signal_of(self._task), grace_period_ns(self._task) / 1e9)
+        if program is not None and program.is_alive:
+            if not self._has_stop_signal:
+                program.signal(stop_signal_of(self._task))
+                self._begin_grace_period()
+            await self._wait_for_exit(program)
+            await self.terminate()
 
     async def terminate(self) -> None:
         program = await self._begin_stop()

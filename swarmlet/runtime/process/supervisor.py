@@ -176,8 +176,6 @@ class SupervisedProgram(ContainerState):
         self._directory = directory
         self._supervisor = supervisor
         self._watch: asyncio.Task[None] | None = None
-        self._grace_deadline: float | None = None
-        """The loop's time; None until the program was told to stop."""
 
     @property
     def pid(self) -> int:
@@ -211,15 +209,10 @@ class SupervisedProgram(ContainerState):
             procfs.send_signal(self.program, signal_number)
 
     async def stop(self, stop_signal: int, grace_seconds: float) -> None:
-        """Sends `stop_signal`, and SIGKILL after the grace period; returns when the program has ended.
-
-        If called again, it only waits for the rest of that period.
-        """
-        if self._grace_deadline is None:
-            self.signal(stop_signal)
-            self._grace_deadline = asyncio.get_running_loop().time() + grace_seconds
+        """Sends `stop_signal`, and SIGKILL after the grace period; returns when the program has ended."""
+        self.signal(stop_signal)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(self._grace_deadline):
+            async with asyncio.timeout(grace_seconds):
                 await self.ended.wait()
         await self.kill()
 

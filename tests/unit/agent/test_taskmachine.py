@@ -23,7 +23,7 @@ READY, STARTING, RUNNING = pb.TASK_STATE_READY, pb.TASK_STATE_STARTING, pb.TASK_
 COMPLETE, SHUTDOWN, FAILED = pb.TASK_STATE_COMPLETE, pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_FAILED
 REJECTED, REMOVE = pb.TASK_STATE_REJECTED, pb.TASK_STATE_REMOVE
 ROUTED = {"spec": {"routes": [{"target_port": 80}]}}
-CLEAN_UP = ["withdraw", "release", "terminate"]
+CLEAN_UP = ["shutdown", "withdraw", "release", "terminate"]
 MOMENT = 0.01
 
 
@@ -178,7 +178,7 @@ async def test_the_desired_state_only_moves_forward():
     await node.after()
 
     assert (node.machine.desired, node.states) == (SHUTDOWN, [SHUTDOWN])
-    assert node.calls == ["shutdown", *CLEAN_UP]
+    assert node.calls == CLEAN_UP
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ async def test_a_task_that_is_stopped_while_it_waits_never_starts(fields, option
     status = await node.stop()
 
     assert (status.state, status.message) == (SHUTDOWN, "shutdown") and STARTING not in node.states
-    assert node.calls == ["prepare", "shutdown", *CLEAN_UP]
+    assert node.calls == ["prepare", *CLEAN_UP]
 
 
 @pytest.mark.parametrize(
@@ -318,7 +318,7 @@ async def test_an_error_ends_the_task_at_its_step_and_a_bad_disk_is_the_fault_of
     status = await node.after(2)
 
     assert (status.state, status.err, status.message) == (state, err, message)
-    assert status.interrupted is is_interrupted and node.calls[-3:] == CLEAN_UP
+    assert status.interrupted is is_interrupted and node.calls[-4:] == CLEAN_UP
 
 
 @pytest.mark.parametrize(("method", "exit_code"), [("start", 3), ("start", 0), ("wait", None)])
@@ -498,7 +498,7 @@ async def test_a_task_that_does_not_open_its_routed_port_in_time_is_stopped_grac
 
     assert (status.state, status.closed_ports.ports, status.not_ready.is_starting) == (FAILED, [80], True)
     assert status.err.startswith("task: after 30 s, nothing accepts connections on port 80")
-    assert node.calls == ["prepare", "start", "shutdown", *CLEAN_UP]
+    assert node.calls == ["prepare", "start", *CLEAN_UP]
 
 
 @pytest.mark.parametrize(("exit_code", "state"), [(0, COMPLETE), (3, FAILED)])
@@ -615,14 +615,14 @@ async def test_a_kill_is_reported_only_if_it_ended_a_whole_grace_period(
 @in_exact_time
 async def test_a_task_that_cannot_be_stopped_is_not_reported_as_ended_until_it_is_killed():
     node = Node()
-    node.fail("shutdown", times=1)
+    node.fail("shutdown", times=5)
     node.fail("terminate", times=4)
 
     status = await node.stop(11)
 
     assert (status.state, status.wait_reason) == (
         RUNNING,
-        "waits for its node to kill it: the engine is down",
+        "waits for its node to stop it: the engine is down",
     )
     assert (await node.after(2)).state == SHUTDOWN and node.runtime.running_task_ids() == []
 

@@ -426,3 +426,33 @@ async def test_a_node_follows_its_hosts_name_unless_it_was_given_one(tmp_path, m
     await runtime.close()
     await node.stop()
     assert description.hostname == expected
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_removable", [True, False])
+async def test_leaving_stops_a_task_with_its_signal_and_warns_if_it_cannot_be_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_removable: bool
+) -> None:
+    address, note = f"127.0.0.1:{free_port()}", tmp_path / "note"
+    config = DaemonConfig(
+        state_dir=tmp_path / "state", socket=tmp_path / "s", listen_addr=address, runtime="process"
+    )
+    node = daemon.Daemon(config, rng=random.Random(1))
+    script = f"trap 'echo clean >{note}; exit' TERM; : >{note}; sleep 100 & wait"
+    container = {"image": "sh", "command": ["sh", "-c", script]}
+    if not is_removable:
+        monkeypatch.setattr(ProcessRuntime, "forget", AsyncMock(side_effect=OSError("read-only file system")))
+        monkeypatch.setattr("swarmlet.node.swarm.REMOVAL_STALL_SECONDS", 0.1)
+    try:
+        await node.init(pb.SwarmInitRequest(advertise_addr=address))
+        spec = pb.ServiceSpec(name="db", task_template={"container_spec": container})
+        await node.control().create_service(pb.CreateServiceRequest(spec=spec))
+        while not note.exists():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+        response = await node.leave(pb.SwarmLeaveRequest(force=True))
+    finally:
+        await node.stop()
+
+    assert note.read_text() == "clean\n"
+    assert any("were not removed" in warning for warning in response.warnings) != is_removable

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 
 import pytest
@@ -80,3 +81,24 @@ async def test_first_of_cancels_the_other_coroutines_when_one_ends() -> None:
 
     assert isinstance(ended.exception(), OSError)
     assert cancelled.is_set()
+
+
+async def test_work_that_fails_after_its_caller_was_cancelled_logs_no_traceback() -> None:
+    reported, may_fail = [], asyncio.Event()
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["message"]))
+
+    async def work() -> None:
+        await may_fail.wait()
+        raise OSError("the container has ended")
+
+    caller = asyncio.create_task(run_to_completion(work()))
+    await asyncio.sleep(0)
+    caller.cancel()
+    await asyncio.sleep(0)
+    may_fail.set()
+    await asyncio.wait([caller])
+    del caller
+    await asyncio.sleep(0)
+    gc.collect()
+
+    assert not reported

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from swarmlet.api.features import ROUTE_TRAFFIC_LEVEL
-from swarmlet.api.wire import ELECTION_TICKS, ELECTION_TICKS_MAX, TICK_NS, TOO_OLD
+from swarmlet.api.wire import ELECTION_TICKS, ELECTION_TICKS_MAX, LEAVE_TIMEOUT_SECONDS, TICK_NS, TOO_OLD
 from swarmlet.cli.commands.backup import backup_flags, set_backup_config
 from swarmlet.cli.commands.certificate import acme_changes, acme_flags, acme_secret_flags
 from swarmlet.cli.commands.swarm.ca import ca, read_root
@@ -563,6 +563,8 @@ def import_docker(
 def leave(options: GlobalOptions, force: bool) -> None:
     """Leave the swarm"""
     client = options.of_one_node().connect()
-    response = client.once(client.local.Leave, pb.SwarmLeaveRequest(force=force))
+    # A daemon that does not respond at all gets only the usual timeout.
+    client.once(client.local.Info, pb.SwarmInfoRequest())
+    response = client.once(client.local.Leave, pb.SwarmLeaveRequest(force=force), LEAVE_TIMEOUT_SECONDS)
     warn(response.warnings, "WARNING: ")
     click.echo("Node left the swarm.")

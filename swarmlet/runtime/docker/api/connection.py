@@ -46,6 +46,10 @@ class EngineUnusable(EngineUnavailable):
     """The engine is there, but cannot be used until someone changes its setup or the daemon's."""
 
 
+class EngineClosed(EngineUnavailable):
+    """The daemon has closed its connection, so no retry can work."""
+
+
 class EngineRefused(FailedPrecondition):
     """The engine answered with an error; the text is its own."""
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
@@ -28,6 +29,7 @@ from swarmlet.runtime.docker.api.client import Client, pull_image, raise_for_mes
 from swarmlet.runtime.docker.api.connection import (
     CONNECT_TIMEOUT_SECONDS,
     Connection,
+    EngineClosed,
     EngineRefused,
     EngineUnavailable,
     Version,
@@ -131,7 +133,7 @@ class Engine:
     async def call_unless_done(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
         """Runs a slow client method, ignoring 404 (the object is gone) and 409 (already in progress)."""
         try:
-            await self.call_long(method, *args, **options)
+            await self.call_unpooled(method, *args, **options)
         except EngineRefused as error:
             if error.status not in (404, 409):
                 raise
@@ -179,6 +181,21 @@ class Engine:
             yield None
             async for event in documents(response):
                 yield event
+
+    async def recent_signals(self, container: str) -> set[int]:
+        """The signals sent to the container, by the engine's last 256 events since its own start."""
+        filters = json.dumps({"container": [container], "event": ["kill"]})
+        query = {"since": "1", "until": f"{time.time():.9f}", "filters": filters}
+        try:
+            async with asyncio.timeout(_RETURN_TIMEOUT_SECONDS), self._stream("/events", query) as response:
+                return {int(event["Actor"]["Attributes"]["signal"]) async for event in documents(response)}
+        except TimeoutError as error:
+            raise unavailable(self.url, error, _RETURN_TIMEOUT_SECONDS) from None
+
+    async def list_entry(self, container: str) -> Json:
+        """The container's entry in the engine's list, which also has damaged ones; empty if it is gone."""
+        listed = await self.call(APIClient.containers, all=True, filters={"id": container})
+        return dict(listed[0]) if listed else {}
 
     async def containers(self) -> list[Json]:
         """Every container with our labels, running or not, in the engine's short form."""
@@ -325,7 +342,7 @@ class Engine:
         """Calls the function with a new client in a thread, and aborts the request if cancelled."""
         client = Client(self.url, await self.version(), timeout_seconds)
         if self._is_closed:
-            raise EngineUnavailable(f"the connection to the Docker Engine at {self.url} is closed")
+            raise EngineClosed(f"the connection to the Docker Engine at {self.url} is closed")
 
         def run() -> Any:
             with client.operation() as api:

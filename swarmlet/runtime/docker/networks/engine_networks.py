@@ -24,6 +24,7 @@ from swarmlet.rules.routes.router import is_router
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
+from swarmlet.runtime.docker.api.retries import retry_server_errors
 from swarmlet.runtime.docker.config import OWNER_LABEL
 from swarmlet.runtime.docker.networks.config_networks import with_configuration
 from swarmlet.runtime.docker.networks.subnets import subnets_of
@@ -109,10 +110,11 @@ class EngineNetworks:
     def use(self, task: pb.Task) -> None:
         """Records that the task's networks are in use, because its container exists."""
         for attachment in _attachments(task):
-            self._users[attachment.network.id][task.id] = task
+            if not networks.is_predefined(attachment.network):
+                self._users[attachment.network.id][task.id] = task
 
     def tasks(self) -> Collection[pb.Task]:
-        """Returns the tasks that use networks."""
+        """Returns the tasks that use networks other than the engine's predefined ones."""
         return {task.id: task for users in self._users.values() for task in users.values()}.values()
 
     def overlay_addresses(self, task: pb.Task) -> list[tuple[str, str]]:
@@ -205,6 +207,13 @@ class EngineNetworks:
                 )
                 _log.info("disconnected a container", container=name, network=entry["Name"])
         await self._remove_entry(entry)
+
+    async def overlay_ids(self) -> set[str]:
+        """Returns the ids of the swarm's overlay networks that this node has on the engine."""
+        found = await self._labelled(NETWORK_LABEL)
+        return {
+            entry["Labels"][NETWORK_LABEL] for entry in found if entry["Driver"] == networks.ENGINE_DRIVER
+        }
 
     async def offered_ids(self) -> dict[str, str]:
         """The engine's names and ids of the `offered` networks that it has."""
@@ -345,9 +354,9 @@ class EngineNetworks:
             except NotFound as error:
                 raise TaskRejected(error.message) from None
         name = network.spec.name
-        taken = await self._engine.call(APIClient.networks, names=[name])
-        if any(entry["Name"] == name for entry in taken):
-            name = f"{name}-{network.id[:_SHORT_ID]}"
+        for entry in await self._engine.call(APIClient.networks, names=[name]):
+            if entry["Name"] == network.spec.name and not await self._remove_if_left_over(entry):
+                name = f"{network.spec.name}-{network.id[:_SHORT_ID]}"
         labels = {**network.spec.labels, NETWORK_LABEL: network.id, OWNER_LABEL: self._owner}
         config = _config(self.offered.get(network.id, network), with_ipam=self._uses_ipam(network))
         try:
@@ -373,19 +382,22 @@ class EngineNetworks:
                 for subnet in subnets_of(entry)
                 if any(networks.overlap(subnet, other) for other in desired)
             ]
-            if not shared:
-                continue
-            # The cluster has removed it, and only stopped containers still refer to it: the engine refuses
-            # to remove networks with running containers.
-            network_id = (entry.get("Labels") or {}).get(NETWORK_LABEL)
-            is_left_over = network_id and _owner_of(entry) == self._owner and network_id not in self.offered
-            if not is_left_over or not await self._remove_entry(entry):
+            if shared and not await self._remove_if_left_over(entry):
                 raise EngineRefused(
                     refusal.status,
                     f"{refusal}: network {network.spec.name} overlaps the engine's network {entry['Name']} "
                     f"({shared[0]}); remove that on this node with docker network rm, or create "
                     f"{network.spec.name} again with another --subnet",
                 ) from refusal
+
+    async def _remove_if_left_over(self, entry: Json) -> bool:
+        """Removes a network of this node whose name or subnet a newer one has; returns whether it is gone.
+
+        Only stopped containers can lose it: the engine refuses to remove networks with running containers.
+        """
+        network_id = (entry.get("Labels") or {}).get(NETWORK_LABEL)
+        is_left_over = bool(network_id) and _owner_of(entry) == self._owner and network_id not in self.offered
+        return is_left_over and await self._remove_entry(entry)
 
     async def _created_ids(self) -> list[str]:
         """Returns the ids of the swarm's networks that this node has created on the engine."""
@@ -399,7 +411,7 @@ class EngineNetworks:
     async def _remove_entry(self, found: Json) -> bool:
         """Removes a listed network from the engine; returns whether it is gone."""
         try:
-            await self._engine.call(APIClient.remove_network, found["Name"])
+            await retry_server_errors(lambda: self._engine.call(APIClient.remove_network, found["Name"]))
         except EngineRefused as error:
             # A user's container is on it, or it is already gone.
             _log.info("network not removed", network=found["Name"], reason=str(error))

@@ -42,7 +42,8 @@ class StandaloneNetworks:
         self._engine = engine
         self._networks = engine_networks
         self._known_since: dict[str, float] = {}
-        self._dropped: set[str] = set()
+        self._for_tasks: set[str] = set()
+        """The ids of the known networks that are not attachable. They are removed with their last task."""
         self._by_endpoint: dict[str, pb.Guest] = {}
         self._wake = asyncio.Event()
         self._reconciler: asyncio.Task[None] | None = None
@@ -59,13 +60,13 @@ class StandaloneNetworks:
         offered = {
             network.id: network for network in known.values() if networks.takes_standalone_containers(network)
         }
+        self._for_tasks = known.keys() - offered.keys()
         if self._networks.why_no_overlays or (
             self._reconciler is not None and offered == self._networks.offered
         ):
             return
         now = asyncio.get_running_loop().time()
         self._known_since = {network_id: self._known_since.get(network_id, now) for network_id in offered}
-        self._dropped = (self._dropped | self._networks.offered.keys()) - offered.keys()
         has_new = not offered.keys() <= self._networks.offered.keys()
         self._networks.offered = offered
         if has_new:
@@ -137,10 +138,9 @@ class StandaloneNetworks:
         """Creates and removes networks; returns whether the engine has all that it should."""
         is_done = True
         # First, since a new one may have the name of an old one.
-        for network_id in list(self._dropped):
-            if await self._networks.drop(network_id):
-                self._dropped.discard(network_id)
-            else:
+        for network_id in await self._networks.overlay_ids():
+            is_known = network_id in self._networks.offered or network_id in self._for_tasks
+            if not is_known and not await self._networks.drop(network_id):
                 is_done = False
         now = asyncio.get_running_loop().time()
         for network in list(self._networks.offered.values()):

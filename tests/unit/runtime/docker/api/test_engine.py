@@ -17,7 +17,6 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.runtime.base import LogRecord, TaskFailed
-from swarmlet.runtime.docker import containers as docker_containers
 from swarmlet.runtime.docker.api import connection as docker_connection
 from swarmlet.runtime.docker.api import engine as docker_engine
 from swarmlet.runtime.docker.api.connection import (
@@ -363,68 +362,6 @@ async def test_container_that_the_engine_makes_late_is_removed_when_nobody_wants
     runtime._on_event({"Action": "create", "Actor": {"ID": made["Id"], "Attributes": {**made["Labels"]}}})
 
     assert await asyncio.to_thread(removed.wait, 10)
-
-
-@pytest.mark.parametrize(
-    "trouble",
-    [lambda request: request.refuse(500, "RWLayer of container c1 is unexpectedly nil"), Request.hang],
-    ids=["refused", "hung"],
-)
-async def test_failed_inspect_of_one_container_does_not_hide_the_exit_of_another(
-    engine: MockEngine, runtime: DockerRuntime, trouble: Callable[[Request], None]
-) -> None:
-    state = {"Status": "exited", "Running": False, "ExitCode": 3}
-    engine.answers |= {
-        "GET /containers/c1/json": trouble,
-        "GET /containers/c2/json": lambda request: request.say(200, {"Id": "c2", "State": state}),
-    }
-    runtime.keep("task1", "c1")
-    ended = runtime.keep("task2", "c2")
-
-    await runtime.ready()
-
-    await asyncio.wait_for(ended.ended.wait(), 10)
-    assert ended.exit_code == 3
-
-
-async def test_container_that_the_engine_could_not_describe_is_looked_at_again(
-    engine: MockEngine, runtime: DockerRuntime, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(docker_containers, "_RETRY_SECONDS", 0.01)
-    responses = iter([(500, {"message": "try again"}), (404, {"message": "No such container: c1"})])
-    engine.answers["GET /containers/c1/json"] = lambda request: request.say(*next(responses))
-    container = runtime.keep("task1", "c1")
-
-    await runtime.ready()
-
-    await asyncio.wait_for(container.gone.wait(), 10)
-
-
-@pytest.mark.integration
-async def test_task_that_is_told_twice_to_stop_gets_one_grace_period(
-    engine: MockEngine, runtime: DockerRuntime
-) -> None:
-    """As when it is already being stopped because it is unhealthy."""
-    signals: list[str] = []
-
-    def kill(request: Request) -> None:
-        signals.append(parse_qs(urlsplit(request.path).query)["signal"][0])
-        if signals[-1] == "SIGKILL":
-            state = {"Status": "exited", "Running": False, "ExitCode": 137}
-            engine.answers["GET /containers/c1/json"] = lambda r: r.say(200, {"Id": "c1", "State": state})
-            request.refuse(409, "container c1 is not running")
-        else:
-            request.say(204, b"")
-
-    engine.answers["POST /containers/c1/kill"] = kill
-    runtime.keep("task1", "c1")
-    controller = runtime.controller(make_task(stop_grace_period_ns=10**9), RESOURCES, no_progress)
-
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(controller.shutdown(), 0.9)
-    await controller.shutdown()
-
-    assert signals == ["SIGTERM", "SIGKILL"]
 
 
 async def test_no_registry_is_asked_for_an_image_that_is_given_by_its_id(

@@ -3,88 +3,35 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
 
 import pytest
 
 from swarmlet.api import networks, pb
-from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.networks import standalone_containers as module
 from swarmlet.runtime.docker.networks.engine_networks import NETWORK_LABEL, EngineNetworks
 from swarmlet.runtime.docker.networks.standalone_containers import StandaloneNetworks
 from tests.builders import a_service, a_task
+from tests.fake_engine.engine import FakeEngine
+from tests.fake_engine.transport import URL, Transport, fake_transport
 
 SHARE = "10.0.1.224/28"
 
 
 @dataclass
-class FakeEngine:
-    """Implements what is used of `docker_engine.Engine`."""
-
-    made: dict[str, dict[str, Any]] = field(default_factory=dict)
-    containers: dict[str, dict[str, Any]] = field(default_factory=dict)
-    held: set[str] = field(default_factory=set)
-    silent: bool = False
-
-    async def call(self, method: Any, *args: Any, **options: Any) -> Any:
-        await asyncio.sleep(0)
-        if self.silent:
-            await asyncio.Event().wait()
-        return getattr(self, method.__name__)(*args, **options)
-
-    call_long = call
-
-    find = call
-
-    def inspect_network(self, name: str) -> dict[str, Any]:
-        return self.made[name]
-
-    def create_network(
-        self, name: str, labels: Any, ipam: Any = None, enable_ipv6: bool = False, **_: Any
-    ) -> None:
-        self.made[name] = {
-            "Name": name,
-            "Labels": labels,
-            "IPAM": ipam,
-            "EnableIPv6": enable_ipv6,
-            "Containers": {},
-        }
-
-    def remove_network(self, name: str) -> None:
-        if name in self.held:
-            raise EngineRefused(403, "has active endpoints")
-        del self.made[name]
-
-    async def inspect(self, container: str) -> dict[str, Any] | None:
-        return self.containers.get(container)
-
-    def networks(self, names: Sequence[str] = (), filters: Any = None) -> list[dict[str, Any]]:
-        label = (filters or {}).get("label", ())
-
-        def has(labels: dict[str, str], desired: str) -> bool:
-            key, equals, value = desired.partition("=")
-            return key in labels and (not equals or labels[key] == value)
-
-        return [
-            each
-            for each in self.made.values()
-            if (not names or each["Name"] in names) and all(has(each["Labels"], desired) for desired in label)
-        ]
-
-    def range_of(self, name: str) -> str:
-        return str(self.made[name]["IPAM"]["Config"][0]["IPRange"] or "")
-
-
-@dataclass
 class Node:
+    transport: Transport
     engine: FakeEngine
     made: EngineNetworks
     guests: StandaloneNetworks
 
     def offer(self, *known: pb.Network) -> None:
         self.guests.offer({network.id: network for network in known})
+
+    def range_of(self, name: str) -> str:
+        return str(self.engine.networks[name]["IPAM"]["Config"][0]["IPRange"] or "")
 
     async def until(self, true: Callable[[], bool]) -> None:
         async with asyncio.timeout(20):
@@ -96,13 +43,13 @@ class Node:
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.02)
     monkeypatch.setattr(module, "POLL_SECONDS", 0.05)
-    monkeypatch.setattr(module, "REQUEST_INTERVAL_SECONDS", 0.05)
-    engine = FakeEngine()
-    made = EngineNetworks(engine, "here")  # type: ignore[arg-type]
-    made.why_no_overlays = ""
-    found = Node(engine, made, StandaloneNetworks(engine, made))  # type: ignore[arg-type]
-    yield found
-    await found.guests.close()
+    with fake_transport() as transport:
+        engine = Engine(URL, labels={})
+        made = EngineNetworks(engine, "here")
+        made.why_no_overlays = ""
+        found = Node(transport, transport.engine, made, StandaloneNetworks(engine, made))
+        yield found
+        await found.guests.close()
 
 
 def an_attachable(name: str = "front", share: str = SHARE) -> pb.Network:
@@ -119,28 +66,28 @@ async def test_the_engine_has_attachable_networks_for_as_long_as_the_node_knows_
     closed.spec.attachable = False
 
     node.offer(an_attachable(), closed)
-    await node.until(lambda: "front" in node.engine.made)
-    assert list(node.engine.made) == ["front"]
-    assert node.engine.range_of("front") == SHARE
-    assert node.engine.made["front"]["Labels"][NETWORK_LABEL] == "id-front"
+    await node.until(lambda: "front" in node.engine.networks)
+    assert list(node.engine.networks) == ["front"]
+    assert node.range_of("front") == SHARE
+    assert node.engine.networks["front"]["Labels"][NETWORK_LABEL] == "id-front"
 
     node.offer(closed)
-    await node.until(lambda: not node.engine.made)
+    await node.until(lambda: not node.engine.networks)
 
 
 async def test_standalone_containers_get_the_ipv6_range_of_the_nodes_share(node: Node) -> None:
     network = an_attachable()
     node.offer(network)
-    await node.until(lambda: "front" in node.engine.made)
-    assert not node.engine.made["front"]["EnableIPv6"]
+    await node.until(lambda: "front" in node.engine.networks)
+    assert not node.engine.networks["front"]["EnableIPv6"]
     dual = pb.Network()
     dual.CopyFrom(network)
     dual.ipam_options.configs.add(subnet="fd00:1::/64", gateway="fd00:1::1")
 
     node.offer(dual)
 
-    await node.until(lambda: node.engine.made.get("front", {}).get("EnableIPv6", False))
-    four, six = node.engine.made["front"]["IPAM"]["Config"]
+    await node.until(lambda: node.engine.networks.get("front", {}).get("EnableIPv6", False))
+    four, six = node.engine.networks["front"]["IPAM"]["Config"]
     assert four["IPRange"] == SHARE
     assert (six["Subnet"], six["Gateway"]) == ("fd00:1::/64", "fd00:1::1")
     assert six["IPRange"] == networks.ipv6_range(network.share, dual.ipam_options.configs[1])
@@ -148,11 +95,11 @@ async def test_standalone_containers_get_the_ipv6_range_of_the_nodes_share(node:
 
 async def test_a_manually_removed_network_is_recreated(node: Node) -> None:
     node.offer(an_attachable())
-    await node.until(lambda: "front" in node.engine.made)
+    await node.until(lambda: "front" in node.engine.networks)
 
-    node.engine.made.clear()
+    node.engine.networks.clear()
 
-    await node.until(lambda: "front" in node.engine.made)
+    await node.until(lambda: "front" in node.engine.networks)
 
 
 async def test_a_network_without_a_share_is_created_after_a_delay_and_gets_its_range_later(
@@ -162,12 +109,12 @@ async def test_a_network_without_a_share_is_created_after_a_delay_and_gets_its_r
 
     node.offer(an_attachable(share=""))
     await asyncio.sleep(0.05)
-    assert not node.engine.made
+    assert not node.engine.networks
     monkeypatch.setattr(module, "SHARE_SECONDS", 0.0)
-    await node.until(lambda: "front" in node.engine.made)
+    await node.until(lambda: "front" in node.engine.networks)
     node.offer(an_attachable())
 
-    await node.until(lambda: "front" in node.engine.made and node.engine.range_of("front") == SHARE)
+    await node.until(lambda: "front" in node.engine.networks and node.range_of("front") == SHARE)
 
 
 async def test_a_network_in_use_by_tasks_gets_its_address_range_after_they_have_left(node: Node) -> None:
@@ -178,33 +125,35 @@ async def test_a_network_in_use_by_tasks_gets_its_address_range_after_they_have_
 
     node.offer(an_attachable())
     await asyncio.sleep(0.05)
-    assert node.engine.range_of("front") == ""
+    assert node.range_of("front") == ""
     await node.made.release(task)
 
-    await node.until(lambda: "front" in node.engine.made and node.engine.range_of("front") == SHARE)
+    await node.until(lambda: "front" in node.engine.networks and node.range_of("front") == SHARE)
 
 
 async def test_a_removed_network_stays_until_its_last_container_has_gone(node: Node) -> None:
     node.offer(an_attachable())
-    await node.until(lambda: "front" in node.engine.made)
-    node.engine.held.add("front")
+    await node.until(lambda: "front" in node.engine.networks)
+    node.engine.networks["front"]["Containers"]["c1"] = {}
 
     node.offer()
     await asyncio.sleep(0.05)
-    assert "front" in node.engine.made
-    node.engine.held.clear()
+    assert "front" in node.engine.networks
+    node.engine.networks["front"]["Containers"].clear()
 
-    await node.until(lambda: not node.engine.made)
+    await node.until(lambda: not node.engine.networks)
 
 
 @pytest.mark.parametrize(
     "names", [{"Aliases": ["asker", "c1"]}, {"Aliases": None, "DNSNames": ["asker", "c1"]}]
 )
-async def test_standalone_containers_get_their_names_and_aliases_from_the_engine(node: Node, names) -> None:
+async def test_standalone_containers_get_their_names_and_aliases_from_the_engine(
+    node: Node, names, monkeypatch
+) -> None:
     node.offer(an_attachable())
-    await node.until(lambda: "front" in node.engine.made)
+    await node.until(lambda: "front" in node.engine.networks)
     standalone = pb.Guest(endpoint_id="e1", network_id="id-front", address="10.0.1.225/24")
-    places = node.engine.made["front"]["Containers"]
+    places = node.engine.networks["front"]["Containers"]
     is_due = asyncio.Event()
     node.guests.names_missing = is_due.set
 
@@ -216,12 +165,18 @@ async def test_standalone_containers_get_their_names_and_aliases_from_the_engine
     del places["ep-e1"]
     places["c1"] = {"EndpointID": "e1", "Name": "probe"}
     place = {"EndpointID": "e1", **names}
-    node.engine.containers["c1"] = {"Name": "/probe", "NetworkSettings": {"Networks": {"front": place}}}
+    node.engine.containers["c1"] = {
+        "Id": "c1",
+        "State": {"Running": True},
+        "Name": "/probe",
+        "NetworkSettings": {"Networks": {"front": place}},
+    }
     (running,) = await node.guests.named([standalone])
     assert (running.name, running.container_id, list(running.aliases)) == ("probe", "c1", ["asker", "c1"])
     assert running.address == standalone.address
 
-    node.engine.silent = True
+    monkeypatch.setattr(module, "REQUEST_INTERVAL_SECONDS", 0.05)
+    node.transport.serve = lambda _: asyncio.Future()
     assert await node.guests.named([standalone]) == [running]
 
 
@@ -242,15 +197,15 @@ async def test_options_that_a_service_gives_a_networks_driver_reach_its_containe
 
 async def test_a_network_from_before_the_ipam_driver_is_replaced_once_nothing_runs_on_it(node: Node) -> None:
     node.offer(an_attachable())
-    await node.until(lambda: "front" in node.engine.made)
-    before = node.engine.made["front"]
+    await node.until(lambda: "front" in node.engine.networks)
+    before = node.engine.networks["front"]
     before["Containers"]["c1"] = {"EndpointID": "e1"}
 
     node.made.has_ipam = True
     assert await node.made.keep(an_attachable())
-    assert node.engine.made["front"] is before
+    assert node.engine.networks["front"] is before
     before["Containers"].clear()
 
-    await node.until(lambda: node.engine.made.get("front", before) is not before)
-    assert node.engine.made["front"]["IPAM"]["Driver"] == networks.ENGINE_IPAM_DRIVER
-    assert node.engine.range_of("front") == ""
+    await node.until(lambda: node.engine.networks.get("front", before) is not before)
+    assert node.engine.networks["front"]["IPAM"]["Driver"] == networks.ENGINE_IPAM_DRIVER
+    assert node.range_of("front") == ""

@@ -1,0 +1,205 @@
+"""Restarts and faults of a node's engine that need more than one disturbed request."""
+
+import asyncio
+from copy import deepcopy
+from datetime import timedelta
+from functools import wraps
+from types import SimpleNamespace
+
+import pytest
+
+from swarmlet.api import networks, pb
+from swarmlet.api.errors import NotLeader
+from swarmlet.node import stopping
+from tests.builders import a_network
+from tests.fake_engine.engine import Refusal
+from tests.fake_engine.node import SECRETS, a_node
+from tests.sim.harness.world.clock import run_virtually
+
+RUNNING, SHUTDOWN, FAILED = pb.TASK_STATE_RUNNING, pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_FAILED
+HOUR_NS = 3600 * 10**9
+HEALTH = {"test": ["CMD", "check"], "start_period_ns": 10**9}
+
+
+@pytest.fixture
+def node():
+    """A placeholder, which `on_a_node` replaces."""
+
+
+def on_a_node(test):
+    async def main(arguments):
+        async with a_node() as node:
+            await test(**arguments | {"node": node})
+
+    return wraps(test)(lambda **arguments: run_virtually(lambda: main(arguments)))
+
+
+def an_attachable(name, network_id):
+    return a_network(name, id=network_id, attachable=True, driver_configuration={"name": "overlay"})
+
+
+def network_ids(node):
+    return {
+        name: made["Labels"][networks.ENGINE_NETWORK_LABEL] for name, made in node.engine.networks.items()
+    }
+
+
+@on_a_node
+async def test_a_network_that_was_removed_while_the_daemon_was_away_leaves_the_engine(node):
+    kept = {"kept": an_attachable("back", "kept")}
+    node.runtime.guests.offer(kept | {"old": an_attachable("front", "old")})
+    assert await node.until(lambda: len(node.engine.networks) == 2)
+    node.crash()
+    await node.sleep(1)
+
+    node.runtime.guests.offer(kept)
+
+    assert await node.until(lambda: network_ids(node) == {"back": "kept"})
+
+
+@on_a_node
+async def test_a_new_network_takes_the_name_of_one_that_was_left_over(node):
+    await node.runtime.networks.keep(an_attachable("front", "old"))
+
+    await node.run(networks=[an_attachable("front", "new")])
+
+    assert network_ids(node) == {"front": "new"}
+
+
+@on_a_node
+async def test_a_prepared_task_gets_its_secrets_again_after_a_reboot(node):
+    task = await node.run(desired=pb.TASK_STATE_READY, secrets=SECRETS)
+
+    node.reboot()
+    node.desire(task, RUNNING)
+
+    assert await node.until(lambda: node.program(task).runs)
+
+
+@on_a_node
+async def test_an_adopted_task_is_watched_while_its_predecessor_stops(node):
+    mounts = [{"type": pb.MOUNT_TYPE_BIND, "source": str(node.directory), "target": "/data"}]
+    old = await node.run(mounts=mounts, stop_grace_period_ns=HOUR_NS, stop_seconds=600)
+    new = await node.run(mounts=mounts)
+    node.desire(old, SHUTDOWN)
+    await node.sleep(1)
+    node.crash()
+    await node.sleep(1)
+
+    node.engine.exit(node.program(new).container, 1)
+
+    assert await node.until(lambda: node.state(new) == FAILED)
+
+
+@on_a_node
+async def test_a_stop_continues_after_a_restart_of_both_the_daemon_and_the_engine(node):
+    task = await node.run(stop_grace_period_ns=60 * 10**9, stop_seconds=600)
+    node.desire(task, SHUTDOWN)
+    await node.sleep(40)
+
+    node.engine.restart(1)
+    node.crash()
+
+    assert await node.until(lambda: node.statuses[task.id].killed_after_grace)
+    (signalled_at, _), (killed_at, _) = node.program(task).signals
+    assert killed_at - signalled_at == pytest.approx(60, abs=0.1)
+
+
+@on_a_node
+async def test_a_task_that_fails_while_its_program_runs_gets_its_grace_period_first(node):
+    async def expose(*_):
+        raise OSError("address in use")
+
+    node.agent._network.expose = expose
+
+    task = node.add(stop_seconds=5)
+
+    assert await node.until(lambda: node.state(task) == FAILED)
+    assert (node.program(task).signal_names, node.program(task).runs) == (["SIGTERM"], False)
+
+
+@on_a_node
+async def test_a_node_that_leaves_waits_for_a_long_grace_period(node):
+    task = await node.run(stop_grace_period_ns=HOUR_NS, stop_seconds=600)
+    await node.agent.stop()
+
+    assert await node.agent.remove_all_tasks(stall_seconds=30) == 0
+    assert node.program(task).signal_names == ["SIGTERM"] and not node.leftovers()
+
+
+@on_a_node
+async def test_a_hung_engine_does_not_delay_the_session_with_a_new_leader(node):
+    guests = [pb.Guest(endpoint_id=name, network_id=name) for name in "ab"]
+    node.agent_options["standalone_containers"] = lambda: node.runtime.guests.named(guests)
+    node.crash()
+    await node.sleep(2)
+    node.transport.serve = lambda _: asyncio.Future()
+
+    node.manager.error = NotLeader("127.0.0.1:1")
+    node.manager.hang_up()
+    await node.sleep(0.5)
+    node.manager.error = None
+
+    assert await node.until(lambda: len(node.manager.hellos) == 2, seconds=1)
+    assert list(node.manager.hellos[1].description.guests) == guests
+
+
+@on_a_node
+async def test_a_restart_is_announced_during_a_short_outage_of_the_engine(node):
+    await node.run()
+    node.engine.restart(3)
+    assert await node.until(lambda: node.agent.why_not_ready)
+    swarm = SimpleNamespace(error="", agent=node.agent, manager=None)
+
+    await stopping.depart(swarm, is_shutdown=False, restart_grace=timedelta(minutes=1))
+
+    assert any(description.departure.restart_grace_ns for description in node.manager.descriptions)
+
+
+@on_a_node
+async def test_a_removed_task_on_the_host_network_is_forgotten(node):
+    labels = {networks.PREDEFINED_LABEL: "true"}
+    host = a_network("host", labels=labels, driver_configuration={"name": "host"})
+
+    node.delete(await node.run(networks=[host]))
+
+    assert await node.until(lambda: not node.leftovers())
+
+
+@on_a_node
+async def test_an_older_inspection_does_not_undo_a_newer_health_event(node):
+    task = await node.run(healthcheck=HEALTH)
+    container = node.program(task).container
+
+    async def serve(request):
+        if request.path != f"/containers/{container['Id']}/json":
+            return await node.engine.serve(request)
+        node.transport.serve, before = node.engine.serve, deepcopy(container)
+        node.engine.set_health(container, "unhealthy")
+        return await asyncio.sleep(1, before)
+
+    node.transport.serve = serve
+    node.engine.restart(0)
+    await node.sleep(5)
+
+    assert node.statuses[task.id].health_error
+
+
+@pytest.mark.parametrize("hang_seconds", [0, 60])
+@on_a_node
+async def test_a_failing_inspection_hides_no_exit_after_a_restart_of_the_engine(node, hang_seconds):
+    damaged, other = await node.run("damaged"), await node.run("other")
+
+    async def serve(request):
+        if request.path == f"/containers/{node.program(damaged).container['Id']}/json":
+            await asyncio.sleep(hang_seconds)
+            raise Refusal(500, "RWLayer is unexpectedly nil")
+        return await node.engine.serve(request)
+
+    node.transport.serve = serve
+    node.engine.restart(1)
+    for task in (damaged, other):
+        node.engine.exit(node.program(task).container, 3)
+
+    assert await node.until(lambda: node.statuses[other.id].container_status.exit_code == 3, seconds=5)
+    assert await node.until(lambda: "RWLayer" in node.statuses[damaged.id].err, seconds=300)
