@@ -1,0 +1,165 @@
+"""What the runtime relies on in the engine's API. Each test runs on the fake engine and on a real one."""
+
+import asyncio
+import uuid
+from contextlib import nullcontext
+
+import pytest
+from docker import APIClient
+
+from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Engine
+from tests.engine.engine import FREE_SUBNET, IMAGE
+from tests.fake_engine.transport import URL, fake_transport
+
+
+class Subject(Engine):
+    """An engine's client that records the events of its own containers."""
+
+    def __init__(self, url):
+        self.name = f"contract-{uuid.uuid4().hex[:8]}"
+        self.labels = {"test": self.name}
+        self._received = asyncio.Queue()
+        super().__init__(url, labels=self.labels, event=self._received.put_nowait)
+
+    async def create(self, host=None, **config):
+        """Creates a container whose program ends only by SIGKILL."""
+        config |= {"Image": IMAGE, "Cmd": ["sleep", "600"], "Labels": self.labels | {"stop_seconds": "600"}}
+        config["HostConfig"] = {"NetworkMode": "none"} | (host or {})
+        return (await self.call(APIClient.create_container_from_config, config, self.name))["Id"]
+
+    async def run(self, **options):
+        container = await self.create(**options)
+        await self.call(APIClient.start, container)
+        return container
+
+    async def state(self, container):
+        state = (await self.inspect(container))["State"]
+        assert state["Running"] == bool(state["Pid"]) == (state["Status"] == "running")
+        return state["Status"], state["ExitCode"]
+
+    async def events_until(self, last):
+        """Returns the next events, each with its signal or exit code."""
+        events = []
+        while last not in events:
+            event = await self._received.get()
+            attributes = event["Actor"]["Attributes"]
+            events.append(
+                f"{event['Action']} {attributes.get('signal', attributes.get('exitCode', ''))}".strip()
+            )
+        return events
+
+
+async def status_of(request):
+    with pytest.raises(EngineRefused) as refused:
+        await request
+    return refused.value.status
+
+
+@pytest.fixture(params=["fake", pytest.param("real", marks=pytest.mark.engine)])
+def url(request):
+    return URL if request.param == "fake" else request.getfixturevalue("engine_url")
+
+
+@pytest.fixture
+async def engine(url):
+    with fake_transport() if url == URL else nullcontext():
+        engine = Subject(url)
+        await engine.watch()
+        yield engine
+        await engine.call_unless_done(APIClient.remove_container, engine.name, force=True)
+        await engine.call_unless_done(APIClient.remove_network, engine.name)
+        await engine.close()
+
+
+async def test_a_container_that_has_not_started_takes_a_stop_but_no_signal(engine):
+    container = await engine.create()
+
+    await engine.call(APIClient.stop, container, timeout=0)
+
+    assert await status_of(engine.call(APIClient.kill, container, "SIGTERM")) == 409
+    assert await engine.state(container) == ("created", 0)
+
+
+async def test_a_container_is_found_by_its_unique_name_and_in_the_list(engine):
+    container = await engine.create()
+
+    inspected, entry = await engine.inspect(engine.name), await engine.list_entry(container)
+
+    assert (entry["Id"], entry["ImageID"], entry["State"]) == (inspected["Id"], inspected["Image"], "created")
+    assert [entry["Id"] for entry in await engine.containers()] == [container]
+    assert await status_of(engine.create()) == 409
+
+
+async def test_a_second_start_does_nothing_unless_the_container_has_ended(engine):
+    container = await engine.run()
+
+    await engine.call(APIClient.start, container)
+    await engine.call(APIClient.kill, container, "SIGKILL")
+    assert sorted(await engine.events_until("die 137")) == ["create", "die 137", "kill 9", "start"]
+    assert await engine.state(container) == ("exited", 137)
+    await engine.call(APIClient.start, container)
+
+    assert await engine.state(container) == ("running", 0)
+
+
+async def test_past_events_show_the_signals_that_were_sent(engine):
+    container = await engine.run()
+    assert await engine.recent_signals(container) == set()
+
+    await engine.call(APIClient.kill, container, "SIGINT")
+
+    assert await engine.recent_signals(container) == {2}
+    assert await engine.recent_signals("other") == set()
+
+
+async def test_a_stop_uses_the_signal_and_the_grace_period_of_the_container(engine):
+    container = await engine.run(StopSignal="SIGINT", StopTimeout=1)
+
+    await engine.call(APIClient.stop, container)
+
+    assert await engine.events_until("die 137") == ["create", "start", "kill 2", "kill 9", "die 137"]
+
+
+async def test_a_forced_removal_kills_without_a_stop_signal(engine):
+    container = await engine.run()
+    assert await status_of(engine.call(APIClient.remove_container, container)) == 409
+
+    await engine.call(APIClient.remove_container, container, force=True)
+
+    assert {"kill 9", "kill 15"} & set(await engine.events_until("destroy")) == {"kill 9"}
+    assert (await engine.inspect(container), await engine.list_entry(container)) == (None, {})
+    assert await status_of(engine.call(APIClient.kill, container, "SIGTERM")) == 404
+
+
+async def test_health_is_an_event_and_a_part_of_the_state(engine):
+    container = await engine.run(Healthcheck={"Test": ["CMD", "true"], "Interval": 5 * 10**8})
+
+    await engine.events_until("health_status: healthy")
+
+    assert (await engine.inspect(container))["State"]["Health"]["Status"] == "healthy"
+
+
+async def test_a_container_does_not_start_without_the_source_of_its_mount(engine, tmp_path):
+    container = await engine.create(
+        {"Mounts": [{"Type": "bind", "Source": str(tmp_path), "Target": "/data"}]}
+    )
+    tmp_path.rmdir()
+
+    assert await status_of(engine.call(APIClient.start, container)) == 400
+    assert (await engine.state(container))[0] == "created"
+
+
+async def test_only_a_running_container_keeps_its_network(engine):
+    options = {"driver": "bridge", "labels": engine.labels, "ipam": {"Config": [{"Subnet": FREE_SUBNET}]}}
+    await engine.call(APIClient.create_network, engine.name, **options)
+    (listed,) = await engine.call(APIClient.networks, filters={"label": [f"test={engine.name}"]})
+    container = await engine.run(host={"NetworkMode": listed["Name"]})
+    assert list((await engine.find(APIClient.inspect_network, engine.name))["Containers"]) == [container]
+    assert await status_of(engine.call(APIClient.remove_network, engine.name)) == 403
+
+    await engine.call(APIClient.stop, container, timeout=0)
+    await engine.events_until("die 137")
+    await engine.call(APIClient.remove_network, engine.name)
+
+    assert await status_of(engine.call(APIClient.start, container)) == 404
