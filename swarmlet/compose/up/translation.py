@@ -327,6 +327,12 @@ def _networks(project: Project) -> dict[str, Any]:
         if network.get("external"):
             continue
         found[key]["name"] = dns_name(project.name_of("networks", key))
+        pools = network.get("ipam", {}).get("config", [])
+        ipv4_pools = [pool for pool in pools if ":" not in pool.get("subnet", "")]
+        if ipv4_pools != pools and not network.get("enable_ipv6"):
+            # The engine ignores them too, so files switch IPv6 off with that one key.
+            found[key]["ipam"] = {**network["ipam"], "config": ipv4_pools}
+            project.warn(("networks", key), f"network {key}: IPv6 subnets are ignored without enable_ipv6")
         if network.get("driver", "bridge") == "bridge":
             # A bridge ends at its host.
             found[key].pop("driver", None)

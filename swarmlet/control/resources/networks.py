@@ -18,6 +18,7 @@ from swarmlet.control.references import find_named
 from swarmlet.control.validation.network_spec import (
     POOL_OVERLAPS,
     check_overlay_options,
+    encryption_warnings,
     fill_network_defaults,
     make_canonical,
     validate_network_spec,
@@ -46,7 +47,7 @@ class Networks(ControlBase):
         fill_network_defaults(network.spec)
         validate_network_spec(network.spec)
         make_canonical(network.spec)
-        warnings = list(_address_warnings(self.store.view, network))
+        warnings = [*_address_warnings(self.store.view, network), *encryption_warnings(network.spec)]
         if unused := networks.unused_options(network.spec):
             warnings.append(f"these options are stored, but have no effect: {', '.join(unused)}")
 

@@ -54,7 +54,7 @@ from swarmlet.control.validation.service_spec import (
 from swarmlet.control.validation.unrunnable import check_runnable, unrunnable_warnings
 from swarmlet.rules.data.project_files import folder_names, saved_files
 from swarmlet.rules.data.writers import rollback_refusal, second_writer_refusal
-from swarmlet.rules.nodes.constraints import constraint_warnings
+from swarmlet.rules.nodes.constraints import constraint_warnings, preference_warnings
 from swarmlet.rules.services import updates
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.rules.services.engine_options import engine_warnings, volume_warnings
@@ -233,6 +233,7 @@ class Services(ControlBase):
             *(warning for warn in self.checks.service_warnings for warning in warn(spec)),
             *unrunnable_warnings(self.store.view, spec),
             *constraint_warnings(template.placement.constraints),
+            *preference_warnings(template.placement.preferences),
             *engine_warnings(template.container_spec, self.store.view.nodes),
         ]
 

@@ -106,6 +106,17 @@ def check_overlay_options(spec: pb.NetworkSpec) -> None:
             raise InvalidArgument(f'unknown option "{name}": use "--opt encrypted" to encrypt the network')
 
 
+def encryption_warnings(spec: pb.NetworkSpec) -> list[str]:
+    """Returns a warning for an option like `encrypted=false`, which encrypts an overlay, as in Docker."""
+    value = spec.driver_configuration.options.get(networks.ENCRYPTED_OPTION, "")
+    if networks.driver_of(spec) != networks.OVERLAY or value.strip().lower() not in NO_ENCRYPTION:
+        return []
+    return [
+        f"encrypted={value} encrypts the network, as in Docker, so its nodes need UDP port "
+        f"{networks.ENCRYPTED_DATA_PATH_PORT}: leave the option out for a network that is not encrypted"
+    ]
+
+
 def _validate_driver(spec: pb.NetworkSpec, driver: str) -> None:
     if driver in ("host", "null"):
         raise PermissionDenied(f'only one instance of "{driver}" network is allowed')
@@ -128,13 +139,6 @@ def _validate_driver(spec: pb.NetworkSpec, driver: str) -> None:
         raise InvalidArgument(
             f"invalid value {mtu} of option {networks.MTU_OPTION}: use at least {least + overhead}; "
             f"{family} requires an MTU of at least {least}, and the overlay takes {overhead} bytes"
-        )
-    requested = spec.driver_configuration.options.get(networks.ENCRYPTED_OPTION, "")
-    if driver == networks.OVERLAY and requested.strip().lower() in NO_ENCRYPTION:
-        # Docker's overlays are encrypted whatever the value is.
-        raise InvalidArgument(
-            f'invalid value "{requested}" of option encrypted: want none ("--opt encrypted") or true, '
-            "or leave the option out for a network that is not encrypted"
         )
 
 

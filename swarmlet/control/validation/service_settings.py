@@ -15,7 +15,6 @@ from swarmlet.api.pushed_images import is_pushed
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.control.validation.service_spec import TEMPLATES_CHECKED_MAX
 from swarmlet.registry.reference import ImageReference, is_image_reference
-from swarmlet.rules.nodes.constraints import node_fact
 from swarmlet.transport.addresses import is_ip_address
 
 HOSTNAME_BYTES_MAX = 64
@@ -57,9 +56,6 @@ def _refusals(spec: pb.ServiceSpec) -> Iterator[str]:
     for server in container.dns_config.nameservers:
         if not is_ip_address(server):
             yield f"invalid DNS server {server!r}: Must be an IP address"
-    for preference in task.placement.preferences:
-        if node_fact(pb.Node(), key := preference.spread.spread_descriptor) is None:
-            yield f"invalid placement preference {key!r}: spread over a key such as node.labels.zone"
     for config in container.configs:
         if config.HasField("runtime"):
             yield f"config {config.config_name} needs a file as its target: only Windows has runtime configs"

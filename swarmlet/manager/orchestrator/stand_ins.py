@@ -12,6 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying
 from swarmlet.manager.orchestrator.tasks import time_of
 from swarmlet.placement.overlap import HAS_DATA, Act, guarded_share, why_no_overlap
+from swarmlet.rules.data.writers import several_writers_setting
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.volumes import placement_of
@@ -48,12 +49,14 @@ def why_held(view: Tables, task: pb.Task) -> str:
             continue
         if data := guarded_share(view, old, task.service_id):
             name = view.hostname(node.id)
+            service = view.services.get(task.service_id) or pb.Service()
             demote = (
                 f'"swarmlet node demote {name}" and then ' if node.spec.role == pb.NODE_ROLE_MANAGER else ""
             )
             return (
                 f"waits for {name}, which is down and may still write to {data} on a file server. "
-                f'Once that host is off, {demote}"swarmlet node rm {name}" lets it start elsewhere'
+                f'Once that host is off, {demote}"swarmlet node rm {name}" lets it start elsewhere. '
+                f"To accept the risk of two writers instead, use {several_writers_setting(service.spec)}"
             )
     return ""
 

@@ -125,7 +125,7 @@ class MemoryRoom:
                 return ()
             self.has_refused = True
             # The message has no number: it is stored, and must not change with every measurement.
-            return ["it needs as much as its running replicas use"]
+            return ["it needs as much as its running replicas use, unless it has --reserve-memory"]
 
         return check
 

@@ -153,6 +153,6 @@ class Branch:
 
 
 def spread_labels(task: pb.Task) -> list[str]:
-    """Returns the keys of the spread preferences, without unknown keys that earlier versions stored."""
+    """Returns the keys of the spread preferences, without unknown keys, which Docker ignores too."""
     descriptors = (preference.spread.spread_descriptor for preference in task.spec.placement.preferences)
     return [descriptor for descriptor in descriptors if node_fact(_ANY_NODE, descriptor) is not None]

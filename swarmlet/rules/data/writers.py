@@ -62,6 +62,9 @@ def second_writer_refusal(
         remedy = "use one replica"
     elif any(_export(mount) for mount in _written_mounts(spec) if mount.source in names):
         remedy += " in both the volume's name and its device"
+    elif spec.mode.HasField("replicated") and not any(is_on_file_server(mount, nodes) for mount in mounts):
+        limit = "max_replicas_per_node: 1" if STACK_LABEL in spec.labels else "--replicas-max-per-node 1"
+        remedy += f", or keep the members of a cluster apart with {limit}"
     return (
         f"{_describe_owner(spec, names)}, and cannot have {_describe_tasks(spec.mode)}: "
         f"{remedy}. Two database servers on the same files destroy them; only for a program that is made to "

@@ -111,6 +111,16 @@ def constraint_warnings(expressions: Iterable[str]) -> list[str]:
     ]
 
 
+def preference_warnings(preferences: Iterable[pb.PlacementPreference]) -> list[str]:
+    """Returns a warning for each placement preference with an unknown key, which the scheduler ignores."""
+    keys = (preference.spread.spread_descriptor for preference in preferences)
+    return [
+        f"the placement preference spread={key} has no effect: spread over a key such as node.labels.zone"
+        for key in keys
+        if node_fact(pb.Node(), key) is None
+    ]
+
+
 def _has_label(node: pb.Node, key: str) -> bool:
     """Whether the node has the label that `key` names as `node.labels.NAME` or `engine.labels.NAME`."""
     if key.lower().startswith(NODE_LABEL_PREFIX):

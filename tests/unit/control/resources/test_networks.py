@@ -69,23 +69,12 @@ async def test_an_encrypted_network_shows_the_option_as_it_was_given(value: str)
     assert dict(shown.spec.driver_configuration.options) == {"encrypted": value}
 
 
-@pytest.mark.parametrize(
-    ("value", "fields", "error"),
-    [
-        ("false", {}, 'invalid value "false" of option encrypted'),
-        ("No", {}, 'invalid value "No" of option encrypted'),
-        ("0", {}, 'invalid value "0" of option encrypted'),
-        ("", {"ingress": True}, "ingress network cannot be encrypted"),
-    ],
-)
-async def test_the_encrypted_option_is_refused_with_a_false_value_or_on_ingress(
-    value: str, fields: dict[str, object], error: str
-) -> None:
+async def test_the_encrypted_option_is_refused_on_ingress() -> None:
     fixture = make_fixture()
-    spec = a_network_spec(**fields)  # type: ignore[arg-type]
-    spec.driver_configuration.options["encrypted"] = value
+    spec = a_network_spec(ingress=True)
+    spec.driver_configuration.options["encrypted"] = ""
 
-    with pytest.raises(InvalidArgument, match=error):
+    with pytest.raises(InvalidArgument, match="ingress network cannot be encrypted"):
         await create(fixture, spec)
 
 

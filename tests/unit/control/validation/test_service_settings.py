@@ -23,7 +23,6 @@ REFUSED = [
     ({"Mounts": [{"Type": "volume", "Target": "/a", "TmpfsOptions": {"Mode": 1}}]}, "tmpfs options cannot"),
 ]
 REFUSED = [({"ContainerSpec": container}, reason) for container, reason in REFUSED] + [
-    ({"Placement": {"Preferences": [{"Spread": {"SpreadDescriptor": "zone"}}]}}, "preference 'zone'"),
     ({"Resources": {"Reservations": {"Pids": 5}}}, "not reserved"),
     ({"Resources": {"Limits": {"GenericResources": [{}]}}}, "not limited"),
 ]
