@@ -365,7 +365,8 @@ class TaskMachine:
 
     async def _shut_down(self) -> None:
         """Waits for open requests, stops the task, and reports SHUTDOWN, or FAILED if evicted."""
-        await self._wait_for_requests()
+        if not self.task.HasField("stop_signalled_at"):
+            await self._wait_for_requests()
         loop = asyncio.get_running_loop()
         began = self.task.stop_signalled_at or loop.time()
         await self._stop()
@@ -380,7 +381,7 @@ class TaskMachine:
 
     async def _wait_for_requests(self) -> None:
         """Waits, for a limited time, until a running task has finished its open requests."""
-        if self.status.state != pb.TASK_STATE_RUNNING or self.task.HasField("stop_signalled_at"):
+        if self.status.state != pb.TASK_STATE_RUNNING:
             return
         namespace, addresses = self.controller.network_namespace(), self.controller.endpoint_addresses()
         with self._explaining(lambda: "waits for its open requests to finish"), suppress(TimeoutError):

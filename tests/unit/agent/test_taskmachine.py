@@ -627,6 +627,31 @@ async def test_a_task_that_cannot_be_stopped_is_not_reported_as_ended_until_it_i
     assert (await node.after(2)).state == SHUTDOWN and node.runtime.running_task_ids() == []
 
 
+@pytest.mark.parametrize(("desired", "state"), [(RUNNING, FAILED), (SHUTDOWN, SHUTDOWN)])
+@in_exact_time
+async def test_an_adopted_task_that_has_had_its_stop_signal_continues_to_stop(desired, state):
+    node = Node(task_in(state=RUNNING, desired=desired, stop_signalled_at=5))
+
+    assert (await node.after()).state == state and node.calls == CLEAN_UP
+
+
+@in_exact_time
+async def test_a_stop_that_the_engine_fails_is_retried_without_a_kill():
+    node = Node()
+    errors = [TaskFailed("no response")] * 4
+
+    async def shutdown():
+        if errors:
+            raise errors.pop()
+        await asyncio.sleep(60)
+
+    node.controller.shutdown = shutdown
+    node.controller.wait_reason = lambda: "waits for its program"
+
+    assert (await node.stop(11)).wait_reason == "waits for its node to stop it: no response"
+    assert (await node.after(8)).wait_reason == "waits for its program" and "terminate" not in node.calls
+
+
 @pytest.mark.parametrize("method", ["release", "terminate"])
 @in_exact_time
 async def test_the_clean_up_of_an_ended_task_is_retried_without_further_reports(method):

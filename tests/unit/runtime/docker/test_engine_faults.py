@@ -78,13 +78,13 @@ async def test_a_prepared_task_gets_its_secrets_again_after_a_reboot(node):
 
 @on_a_node
 async def test_an_adopted_task_is_watched_while_its_predecessor_stops(node):
-    mounts = [{"type": pb.MOUNT_TYPE_BIND, "source": str(node.directory), "target": "/data"}]
+    mounts = [{"type": pb.MOUNT_TYPE_VOLUME, "source": "data", "target": "/data"}]
     old = await node.run(mounts=mounts, stop_grace_period_ns=HOUR_NS, stop_seconds=600)
     new = await node.run(mounts=mounts)
     node.desire(old, SHUTDOWN)
     await node.sleep(1)
     node.crash()
-    await node.sleep(1)
+    await node.sleep(5)
 
     node.engine.exit(node.program(new).container, 1)
 
