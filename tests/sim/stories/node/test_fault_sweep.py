@@ -62,15 +62,15 @@ class Case:
         self.takes_tasks = True
         self._now = asyncio.get_running_loop().time
         node.engine.image_config = {"StopSignal": "SIGINT"}
-
-    def arm(self):
-        self.node.transport.serve = self._serve
+        node.transport.serve = self._serve
+        self.is_armed = False
+        """Whether requests count. Steps that another scenario sweeps are left out, to save time."""
 
     async def given(self, **options):
         """Returns a task that has reached its desired state undisturbed. Later requests count."""
         task = self.add(**options)
         await self.expect(task, task.desired_state)
-        self.arm()
+        self.is_armed = True
         return task
 
     def add(self, *arguments, **options):
@@ -156,7 +156,7 @@ class Case:
 
     async def _serve(self, request):
         node = self.node
-        if self._is_repeated_description(request) or next(self._countdown) != 0:
+        if not self.is_armed or self._is_repeated_description(request) or next(self._countdown) != 0:
             if self.is_broken and str(request) == self.request:
                 raise Refusal(500, ERROR)
             return await node.engine.serve(request)
@@ -191,7 +191,7 @@ class Case:
 async def replaced_replica(case):
     """A replica with a secret, a health check and two networks outlives two restarts, and is replaced."""
     node = case.node
-    case.arm()
+    case.is_armed = True
     health = {"test": ["CMD", "check"], "start_period_ns": 10**9}
     old = case.add(desired=READY, networks=NETWORKS, secrets=SECRETS, healthcheck=health, stop_seconds=8)
     await case.expect(old, READY)
@@ -200,8 +200,12 @@ async def replaced_replica(case):
     await case.expect_survival(old, node.crash)
     await case.expect_survival(old, partial(node.engine.restart, 1))
 
+    case.is_armed = False
+    new = case.add(desired=READY)
+    await node.sleep(1)
+    case.is_armed = True
     node.delete(old)
-    new = case.add()
+    node.desire(new, RUNNING)
     await case.expect(new, RUNNING)
     before, after = node.program(old), node.program(new)
     if before.starts and after.starts:
@@ -229,6 +233,8 @@ async def container_damaged_by_a_power_loss(case):
     node.engine.damaged.add(node.program(old).container["Id"])
     await case.expect(old, pb.TASK_STATE_FAILED)
     node.delete(old)
+    await node.sleep(3)
+    case.is_armed = False
     await case.expect(case.add(), RUNNING)
 
 
