@@ -383,16 +383,12 @@ def completed_work_does_not_run_again(record: Record) -> Verdicts:
 
 @check
 def scheduled_job_runs_only_when_it_is_due(record: Record) -> Verdicts:
-    """It is due at every full minute. Tasks that replace failed or displaced ones come later."""
-    for key, old, new in record.lasting():
-        revisions = [old.settings, new.settings]
-        if (
-            new.settings.has("cron")
-            and record.kind
-            and not record.is_disturbed
-            and all(is_good(r.image) for r in revisions)
-        ):
-            for run in record.started(new):
-                if is_good(run.image):
-                    second = run.task.created_at.seconds % 60
-                    yield second < 10, f"{key}: {run} was created {second} s after it was due"
+    """It is due at every full minute. Tasks come later if they replace others, or if their run goes on."""
+    for key, old, new in record.lasting() if record.kind and not record.is_disturbed else ():
+        if not (new.settings.has("cron") and is_good(old.settings.image) and is_good(new.settings.image)):
+            continue
+        for container in record.started(new):
+            second = container.task.created_at.seconds % 60
+            earlier = (other for other in new.containers if other.started_at < container.started_at - 1)
+            goes_on = any(other.ended_at > container.started_at - 3 for other in earlier)
+            yield second < 3 or goes_on, f"{key}: {container} was created {second} s after it was due"

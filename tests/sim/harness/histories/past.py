@@ -18,7 +18,7 @@ class ServicePast:
     """Where `service rollback` may go. There are several where the manual leaves a choice."""
     revisions: dict[int, Settings] = field(default_factory=dict)
     kept: set[tuple[str, object]] = field(default_factory=set)
-    """The fields and values that were set during an unfinished update. A rollback may keep them."""
+    """The fields and values that were set before a release was good. A rollback may keep them."""
     needs: set[str] = field(default_factory=set)
     stopped_replicas: int = 0
     """What `compose start` brings back."""
@@ -47,14 +47,11 @@ class Past:
             del self.services[key]
             for deployment in self.deployments:
                 deployment.pop(key, None)
-        # A deployment is recorded in the services that it has changed, and goes with the last of them.
-        if self.deployments and not self.deployments[-1]:
-            self._files = None
-        self.deployments = list(filter(None, self.deployments))
         for key, service in record.after.services.items():
             past = self.services.setdefault(key, ServicePast(service.settings))
             past.revisions.setdefault(service.revision, service.settings)
-            if service.is_settled and (service.serving or service.settings.is_job):
+            is_proven = service.serving or service.settings.release == past.good.release
+            if service.is_settled and (is_proven or service.settings.is_job):
                 past.good = service.settings
             if record.kind == "deploy" and service.settings in record.aims[key]:
                 past.needs = record.needs[key]
@@ -72,7 +69,7 @@ class Past:
             past.previous += origins
         else:
             past.previous = origins
-        if not old.is_settled:
+        if not old.is_settled or old.settings != past.good:
             values = {name: getattr(new.settings, name) for name in _KEPT_FIELDS}
             past.kept |= {
                 (name, value) for name, value in values.items() if value != getattr(old.settings, name)

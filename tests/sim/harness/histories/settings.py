@@ -95,6 +95,11 @@ class Settings:
         return self.has("global", "global_job")
 
     @property
+    def release(self) -> object:
+        """What a container runs with."""
+        return self.image, self.secret, self.networks, self.has_port
+
+    @property
     def batch(self) -> int:
         return 2 if self.has("pairs") else 1
 
