@@ -46,8 +46,9 @@ def _is_sound(service: Service) -> bool:
     return service.is_settled and is_good(service.settings.image)
 
 
-def _has_two_images(service: Service) -> bool:
-    return len({container.image for container in service.running}) > 1
+def _shares_secret(service: Service) -> bool:
+    """Whether canaries are held that have the same secret as the others. Another is part of their release."""
+    return service.state == "held" and len({container.secret for container in service.running}) == 1
 
 
 def _budget_may_wait(snapshot: Snapshot, service: Service) -> bool:
@@ -66,8 +67,13 @@ def _runs_its_settings(snapshot: Snapshot, service: Service) -> bool:
     )
 
 
-def _replicas_min(snapshot: Snapshot, service: Service) -> int:
-    return snapshot.placeable(service.settings) - len(service.finished_slots(snapshot.time))
+def _replicas_min(record: Record, snapshot: Snapshot, key: str) -> int:
+    service = snapshot.services[key]
+    settings = service.settings
+    if service.state == "held":
+        # All but the canaries have the last good revision, with its constraints.
+        settings = replace(settings, constraints=(*settings.constraints, *record.good[key].constraints))
+    return snapshot.placeable(settings) - len(service.finished_slots(snapshot.time))
 
 
 # ---- the past does not matter
@@ -81,7 +87,7 @@ def replicas_are_those_of_a_new_service(record: Record) -> Verdicts:
         if service.is_paused or not is_good(settings.image) or not record.has_worked(key):
             continue
         # Without restarts, a replica that is drained or fails to start is gone for good.
-        least = 0 if settings.has("no_restart") else _replicas_min(after, service)
+        least = 0 if settings.has("no_restart") else _replicas_min(record, after, key)
         most = len(after.nodes) if settings.is_global else settings.replicas
         yield least <= len(service.running) <= most, _describe(key, service)
 
@@ -91,7 +97,7 @@ def containers_have_the_settings_of_their_service(record: Record) -> Verdicts:
     for key, service in _servers(record.after):
         if _is_sound(service) and record.after.has_room(service.settings):
             yield _runs_its_settings(record.after, service), _describe(key, service)
-        elif service.state == "held" and record.kind == "rotate" and _has_two_images(service):
+        elif service.state == "held" and record.kind == "rotate" and _shares_secret(record.before.services[key]):
             eligible = record.after.eligible(service.settings)
             secrets = {container.secret for container in service.running if container.node in eligible}
             yield secrets <= {service.settings.secret}, _describe(key, service)
@@ -233,7 +239,7 @@ def success_means_the_wanted_containers(record: Record) -> Verdicts:
         else:
             is_reached = _runs_its_settings(now, service) and service.serving == service.running
         if record.has_worked(key) and not record.is_disturbed and not settings.has("no_restart"):
-            is_reached &= len(service.running) >= _replicas_min(now, service)
+            is_reached &= len(service.running) >= _replicas_min(record, now, key)
         if not settings.is_global and not settings.replicas:
             is_reached &= not service.running
         yield is_reached, _describe(key, service)
