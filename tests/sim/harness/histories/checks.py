@@ -72,7 +72,10 @@ def _replicas_min(record: Record, snapshot: Snapshot, key: str) -> int:
     settings = service.settings
     if service.state == "held":
         # All but the canaries have the last good revision, with its constraints.
-        settings = replace(settings, constraints=(*settings.constraints, *record.good[key].constraints))
+        added = [rule for name, rules in record.kept[key] if name == "constraints" for rule in rules]
+        settings = replace(
+            settings, constraints=(*settings.constraints, *record.good[key].constraints, *added)
+        )
     return snapshot.placeable(settings) - len(service.finished_slots(snapshot.time))
 
 
@@ -97,7 +100,11 @@ def containers_have_the_settings_of_their_service(record: Record) -> Verdicts:
     for key, service in _servers(record.after):
         if _is_sound(service) and record.after.has_room(service.settings):
             yield _runs_its_settings(record.after, service), _describe(key, service)
-        elif service.state == "held" and record.kind == "rotate" and _shares_secret(record.before.services[key]):
+        elif (
+            service.state == "held"
+            and record.kind == "rotate"
+            and _shares_secret(record.before.services[key])
+        ):
             eligible = record.after.eligible(service.settings)
             secrets = {container.secret for container in service.running if container.node in eligible}
             yield secrets <= {service.settings.secret}, _describe(key, service)
@@ -209,7 +216,9 @@ def _planned_stops(record: Record, key: str, old: Service) -> int:
     misplaced = sum(not record.after.allows(container.node, settings) for container in old.serving) - drained
     # A container that crashes later has replaced its predecessor in either order.
     crashes = any(aim.image.startswith("crash") for aim in record.aims.get(key, [settings]))
-    stops = settings.batch * is_updated + misplaced if crashes or not overlaps else 0
+    stops_first = crashes or not overlaps
+    stops = settings.batch * (is_updated and stops_first)
+    stops += misplaced * (stops_first or settings.has("no_restart"))
     is_interchangeable = settings.replicas > 1 and not settings.has("slot_in_hostname")
     moves_first = (overlaps or is_interchangeable) and not (settings.has("no_restart") or record.is_disturbed)
     return stops + (0 if moves_first else drained)
