@@ -119,6 +119,11 @@ class PlanContext:
         """Whether the task runs the release of the service's last good revision."""
         return self._good_revision.is_same_release(task)
 
+    def has_old_secret(self, task: pb.Task) -> bool:
+        """Whether the task uses a secret that is being replaced behind canaries: see `secret_rotation`."""
+        rotated = self.service.gate.rotated_secrets
+        return any(secret.secret_id in rotated for secret in task.spec.container_spec.secrets)
+
     def spares(self, task: pb.Task) -> bool:
         """Whether an outdated task that does not serve keeps its revision until the first batch has passed.
 

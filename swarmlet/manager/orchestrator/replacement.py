@@ -49,8 +49,12 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
             if not is_moved:
                 return moving, None
             return task, (moving if context.is_up(moving) or context.serves_while_leaving(moving) else None)
-    new, *others = slot.current or slot.outdated
-    replaced = slot.outdated if slot.current else []
+    current, replaced = slot.current, slot.outdated if slot.current else []
+    if not current and any(map(context.has_old_secret, slot.outdated)):
+        # Behind canaries, a task with a new secret takes over, although its revision is outdated too.
+        current = [task for task in slot.outdated if not context.has_old_secret(task)]
+        replaced = list(filter(context.has_old_secret, slot.outdated)) if current else []
+    new, *others = current or slot.outdated
     serving = [task for task in replaced if context.is_up(task)]
     if slot.current or not context.is_rolling or context.awaits_first_batch:
         # Otherwise the update is about to create the slot's new task, and one old task suffices until then.
@@ -58,7 +62,7 @@ def pair_of(context: PlanContext, slot: SlotTasks) -> tuple[pb.Task, pb.Task | N
     old = next(iter(serving), None)
     if (
         context.is_paused
-        and slot.current
+        and current
         and old is not None
         and context.is_up(old)
         and not _has_taken_over(context, new)

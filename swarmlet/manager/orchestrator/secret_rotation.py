@@ -7,7 +7,6 @@ have run for the monitor time, the stable revision gets the secret too, and its 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from itertools import islice
 
 from swarmlet.api import pb
@@ -29,7 +28,7 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
 
     Returns a task whose failure with the new secret stops the rotation, if there is one.
     """
-    if _has_old_secret(context, context.service.gate.stable):
+    if context.has_old_secret(context.service.gate.stable):
         plan.edits.append(send_event(context, updates.SecretsRotated(context.service.gate.rotated_secrets)))
         return None
     waiting, busy = [], 0
@@ -40,9 +39,12 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
                 return failed
         elif not slot.outdated:
             continue
-        elif _has_old_secret(context, task := slot.outdated[0]):
+        elif _overlaps(context, slot) and len({context.has_old_secret(task) for task in slot.outdated}) > 1:
+            # The old task serves until its successor has taken over.
+            busy += 1
+        elif context.has_old_secret(task := slot.outdated[0]):
             waiting.append(slot)
-        elif lacks_node_anyway(context, SlotTasks(slot.tasks, partial(_has_old_secret, context))):
+        elif lacks_node_anyway(context, SlotTasks(slot.tasks, context.has_old_secret)):
             continue
         elif task.status.state != pb.TASK_STATE_RUNNING or awaits_ports(task) or is_unhealthy(task):
             busy += 1
@@ -51,31 +53,31 @@ def plan_rotation(context: PlanContext, slots: Sequence[SlotTasks], plan: Reconc
             plan.requeue_at(time_of(ready_since(task)) + pause)
     # Tasks that can no longer run with the old secret are replaced first.
     waiting.sort(key=lambda slot: context.is_up(slot.outdated[0]))
-    allowed = (slot for slot in waiting if context.budget.allows(slot.outdated[0]))
+    allowed = (
+        slot for slot in waiting if _overlaps(context, slot) or context.budget.allows(slot.outdated[0])
+    )
     parallelism = context.update_config.parallelism or len(slots)
     for slot in islice(allowed, max(parallelism - busy, 0)):
         stable = numbered_model(context.service.gate.stable, context.service, slot.tasks)
-        plan.edits.append(replace(context, slot.outdated[0], like=stable))
+        plan.edits.append(
+            replace(context, slot.outdated[0], like=stable, stop_old=not _overlaps(context, slot))
+        )
     if not waiting and not busy:
         plan.edits.append(_finish(context))
     return None
 
 
-def _has_old_secret(context: PlanContext, task: pb.Task) -> bool:
-    """Whether the task uses one of the secrets that the service's current secret rotation replaces."""
-    return any(
-        secret.secret_id in context.service.gate.rotated_secrets
-        for secret in task.spec.container_spec.secrets
-    )
+def _overlaps(context: PlanContext, slot: SlotTasks) -> bool:
+    """Whether the slot's task keeps running while its successor starts."""
+    task = slot.outdated[0]
+    return context.is_up(task) and not context.stops_first(task)
 
 
 def _failure(context: PlanContext, slot: SlotTasks) -> pb.Task | None:
     """Returns a task of the slot that was created in this update, has no old secret, and has failed."""
     began = time_of(context.service.update_status.started_at)
     new = (
-        task
-        for task in slot.tasks
-        if time_of(task.created_at) >= began and not _has_old_secret(context, task)
+        task for task in slot.tasks if time_of(task.created_at) >= began and not context.has_old_secret(task)
     )
     return next((task for task in new if fails_update(context, task)), None)
 

@@ -253,14 +253,13 @@ def _supersede(service: pb.Service, spec: pb.ServiceSpec) -> None:
     """
     last_good = _as_last_good(service.spec) if is_verified(service) else deepcopy(_last_good(service))
     returns_to_good = classify(last_good.spec, spec) not in (Change.RELEASE, Change.PLACEMENT)
-    if returns_to_good or is_job(spec.mode):
-        _mark_good(service)
-    else:
-        service.last_good.CopyFrom(last_good)
+    service.last_good.CopyFrom(last_good)
     if service.HasField("gate"):
         note_new_data(service, spec)
     _replace_spec(service, spec)
     service.ClearField("update_status")
+    if returns_to_good or is_job(spec.mode):
+        _mark_good(service)
 
 
 def _amend_update(service: pb.Service, spec: pb.ServiceSpec) -> None:
@@ -309,7 +308,11 @@ def _request_rollback(service: pb.Service, spec: pb.ServiceSpec, now: datetime) 
     # After a failure or a rollback, any revision but the good one may be the very release that has failed.
     may_have_failed = service.update_status.state in (*UNFINISHED, *ROLLED_BACK)
     if spec != service.spec:
+        undone = deepcopy(service.spec)
         _supersede(service, spec)
+        if is_verified(service):
+            # As in Docker, the next rollback undoes this one.
+            service.previous_spec.CopyFrom(undone)
     if is_job(spec.mode):
         return
     _reset_status(service, pb.UPDATE_STATE_ROLLBACK_STARTED, "manually requested rollback", now)

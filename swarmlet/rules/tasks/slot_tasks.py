@@ -194,7 +194,7 @@ class SlotTasks:
             is_changing = self.is_replaced and not any(map(reached_running_at, self.attempts(is_viable)))
             return Progress.CHANGING if is_changing else Progress.DONE
         if not self.outdated:
-            return Progress.DONE if self.recent or self.survivors else Progress.IDLE
+            return Progress.IDLE if self._is_outdated(self.last) else Progress.DONE
         old = self.outdated[0]
         serves = is_running(old) and not awaits_ports(old) and is_viable(old)
         return Progress.OUTDATED if serves else Progress.IDLE

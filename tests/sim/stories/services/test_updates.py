@@ -289,3 +289,78 @@ async def test_a_global_update_continues_when_its_stuck_node_is_paused(operator)
     await asyncio.sleep(200)
 
     assert len(containers(operator, "ok:1")) == 0
+
+
+@story(
+    on_workers,
+    {"flags": "--replicas 3"},
+    {"flags": "--mode global"},
+    {"flags": "--replicas 3 --max-unavailable 0"},
+)
+async def test_a_new_secret_reaches_the_tasks_behind_a_canary_in_the_order_start_first(operator):
+    flags = f"{operator.case['flags']} --secret password --update-canary 1 --update-order start-first"
+    await run_all(
+        operator,
+        "secret create password FILE",
+        f"{WAITING_CREATE} {flags} ok:1",
+        f"{WAITING_UPDATE} --image ok:2 web",
+    )
+    operator.count_from_now()
+
+    await run_all(operator, "secret update --wait-timeout 1m password FILE")
+
+    assert len({task.spec.container_spec.secrets[0].secret_id for task in containers(operator)}) == 1
+    assert (operator.fewest, operator.images()) == (3, {"ok:1": 2, "ok:2": 1})
+
+
+@story(on_workers)
+async def test_a_start_first_task_behind_a_canary_stays_if_its_successor_fails_with_a_new_secret(operator):
+    flags = "--replicas 3 --secret password --update-canary 1 --update-order start-first"
+    await run_all(
+        operator,
+        "secret create password FILE",
+        f"{WAITING_CREATE} {flags} ok:1",
+        f"{WAITING_UPDATE} --image ok:2 web",
+    )
+    stable = containers(operator, "ok:1")
+    for host in operator.world.hosts.values():
+        host.engine.behaviour = lambda task: Behaviour(
+            fail_start="denied" * (task.spec.container_spec.image == "ok:1")
+        )
+
+    result = await operator.run("secret update password FILE")
+    await asyncio.sleep(30)
+
+    assert (result.status, containers(operator, "ok:1")) == (1, stable)
+
+
+@story(on_workers)
+async def test_a_rollback_skips_a_failed_release_that_was_fixed_with_the_earlier_image(operator):
+    await run_all(operator, f"{WAITING_CREATE} --replicas 2 ok:1")
+    await operator.run(f"{WAITING_UPDATE} --image badstart:2 web")
+    await run_all(operator, f"{WAITING_UPDATE} --image ok:1 web")
+
+    result = await operator.run("service rollback web")
+
+    assert operator.images() == {"ok:1": 2}
+    assert "changes nothing" in result.stderr
+
+
+@story(on_workers)
+async def test_a_release_that_is_tried_again_reaches_a_replica_that_has_finished_since_its_rollback(operator):
+    await run_all(
+        operator, f"{WAITING_CREATE} --restart-condition on-failure --update-order start-first ok:1"
+    )
+    (survivor,) = containers(operator)
+    fault = "the database is away"
+    for host in operator.world.hosts.values():
+        host.engine.behaviour = lambda _: Behaviour(fail_start=fault)
+    await operator.run(f"{WAITING_UPDATE} --image ok:2 web")
+    fault = ""
+    await run_all(operator, "service rollback web")
+    engine_of(operator, survivor).end_task(survivor.id, 0)
+    await asyncio.sleep(10)
+
+    await operator.run(f"{WAITING_UPDATE} --image ok:2 web")
+
+    assert operator.images() == {"ok:2": 1}

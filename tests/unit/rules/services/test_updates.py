@@ -121,7 +121,7 @@ def test_a_change_that_an_older_leader_has_stored_can_be_rolled_back():
 def test_deploying_the_good_revision_again_needs_no_first_batch_and_has_no_rollback_target():
     service = after(updating(), FAILED, spec("app:1", replicas=5), Started())
 
-    assert is_verified(service) and service.previous_spec == V2
+    assert is_verified(service) and service.previous_spec == V1
     assert service.update_status == running_status(first_batch=pb.FIRST_BATCH_NOT_REQUIRED)
     assert not is_verified(after(updating(), spec("app:1", placement=HERE)))
 
