@@ -22,7 +22,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskcause import has_cause
-from swarmlet.api.taskstate import is_desired, is_running, is_running_healthy, is_terminal
+from swarmlet.api.taskstate import awaits_ports, is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back
 from swarmlet.convergence.global_nodes import exclusion_reason, has_matching_node, why_none
 from swarmlet.convergence.goal import (
@@ -190,6 +190,20 @@ class Convergence:
         elif not status.is_over:
             self._check_given_up(status, now_seconds)
             self._check_progress(status, now_seconds)
+        return status
+
+    def replicas(self, now_seconds: float) -> ConvergenceStatus:
+        """How far the slots have settled, with tasks of any revision, and whatever an update waits for."""
+        assert self._service is not None
+        status = self._compute_status(self._service, now_seconds, of_all_revisions=True)
+        for slot in status.slots.values():
+            if awaits_ports(slot.task):
+                # As in an update, the monitor time begins when the task listens.
+                self._up_since[slot.task.id] = now_seconds
+                slot.is_up = slot.is_settled = False
+        status.troubles = together(
+            (slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble
+        )
         return status
 
     def lets_dependents_start(self, status: ConvergenceStatus) -> bool:

@@ -23,7 +23,8 @@ from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
 from swarmlet.provision.rolling import RollingRestart, how_to_skip, unlock_notices
-from swarmlet.provision.upgrade import announces_restarts
+from swarmlet.provision.service_watch import ServiceWatch
+from swarmlet.provision.versions import announces_restarts
 from swarmlet.rules.commands.losses import describe_loss, loses_data
 from swarmlet.rules.commands.records import BEGUN_LABEL, REBOOT_LABEL, RESUME_SECONDS, is_begun
 
@@ -62,7 +63,7 @@ def reboot_nodes(
             host = hosts[node.id]
             restart.begin(node, host)
             if not force and not _old_boot(node):
-                _check_data_again(restart, node)
+                _check_turn(restart, node)
             restart.wait_for_budgets(node, host)
             _reboot(restart, node, host)
             restart.finish(node.id, host)
@@ -143,10 +144,19 @@ def _check_data(client: Client, nodes: Iterable[pb.Node], *, force: bool) -> lis
     return losses
 
 
-def _check_data_again(restart: RollingRestart, node: pb.Node) -> None:
-    """Raises CliError if the reboot would lose data now: earlier ones may have made room for a move."""
+def _check_turn(restart: RollingRestart, node: pb.Node) -> None:
+    """Raises CliError if the reboot would now lose data, or the last working replicas of a failing service.
+
+    Earlier reboots may have made room for a move, or have broken the other replicas.
+    """
     losses = losses_of_drain(restart.client, node)
-    if reasons := [describe_loss(loss) for loss in losses if loses_data(loss)]:
+    reasons = [describe_loss(loss) for loss in losses if loses_data(loss)]
+    for status in ServiceWatch(restart.client).statuses():
+        slots = status.slots.values()
+        is_failing = any(slot.trouble and slot.task.node_id not in ("", node.id) for slot in slots)
+        if is_failing and {slot.task.node_id for slot in slots if slot.is_up} == {node.id}:
+            reasons.append(f"service {status.service.spec.name} fails on all its other nodes")
+    if reasons:
         restart.label(node.id, BEGUN_LABEL, None)
         name = node.description.hostname
         fail_with([*reasons, f"{name} was not rebooted. To go on all the same, use --force"])

@@ -21,10 +21,11 @@ from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.losses import losses_of_drain
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.work import CommandRecord, is_superseded
+from swarmlet.convergence.results import ConvergenceStatus
 from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
-from swarmlet.provision.service_watch import ServiceWatch, has_converged
+from swarmlet.provision.service_watch import ServiceWatch, lacks_tasks, settled_count
 from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
 from swarmlet.rules.commands.records import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
 from swarmlet.rules.routes.router import is_router
@@ -75,14 +76,14 @@ class RollingRestart:
         """Waits for the restart lease, and labels the node's restart as begun. Raises CliError."""
         with progress.step("wait for the other managers"):
             self._acquire_lease(node, progress)
-            statuses = ServiceWatch(self.client).statuses()
-            lacking = {
-                status.service.id: status.service.spec.name for status in statuses if status.up < status.total
-            }
-            if BEGUN_LABEL not in self.client.get(pb.Node, node.id).spec.labels:
-                if lacking:
-                    progress.say(f"not waiting for services that lack tasks already: {_join_names(lacking)}")
-                self.label(node.id, BEGUN_LABEL, ",".join(lacking))
+            if BEGUN_LABEL in self.client.get(pb.Node, node.id).spec.labels:
+                return
+            lacking = list(filter(lacks_tasks, ServiceWatch(self.client).statuses()))
+            if names := ", ".join(sorted(status.service.spec.name for status in lacking)):
+                progress.say(f"not waiting for all replicas of services that lack tasks already: {names}")
+            # Such a service only has to get back the replicas that it has now.
+            counts = (f"{status.service.id}:{settled_count(status)}" for status in lacking)
+            self.label(node.id, BEGUN_LABEL, ",".join(counts))
 
     def confirm(self, node: pb.Node, progress: Progress) -> None:
         """Renews or retakes the node's restart lease: the command may have been suspended since `begin`."""
@@ -131,19 +132,22 @@ class RollingRestart:
             is_new = version in ("", found.description.swarmlet_version)
             return why_not_ready(found) or ("" if is_new else "it does not report the new version")
 
-        def why_not_running() -> str:
-            return services.why_not(lambda status: status.service.id in excused or has_converged(status))
+        def is_back(status: ConvergenceStatus) -> bool:
+            return settled_count(status) >= min(expected.get(status.service.id, status.total), status.total)
 
         with progress.step("wait until the node is back"):
             self.wait_until(why_not_back)
             labels = self.client.get(pb.Node, node_id).spec.labels
             if DRAINED_LABEL in labels:
                 self.client.update(pb.Node, node_id, _restore_availability)
-        excused = labels.get(BEGUN_LABEL, "").split(",")
+        entries = (entry.partition(":") for entry in labels.get(BEGUN_LABEL, "").split(","))
+        expected = {service_id: int(count) if count.isdecimal() else 0 for service_id, _, count in entries}
         with progress.step("wait for the services"):
             services = ServiceWatch(self.client)
             try:
-                self.wait_until(why_not_running, extra_seconds=services.longest_monitor_seconds())
+                self.wait_until(
+                    lambda: services.why_not(is_back), extra_seconds=services.longest_monitor_seconds()
+                )
             except CliError:
                 # Else a service that stays broken would stop every later run too.
                 self.label(node_id, BEGUN_LABEL, None)
@@ -278,10 +282,6 @@ def _rank(node: pb.Node) -> tuple[bool, bool, bool, str]:
     """Sort key: an interrupted node first, then workers, managers, and the leader."""
     is_manager = node.spec.role == pb.NODE_ROLE_MANAGER
     return not is_begun(node), is_manager, node.manager_status.leader, node.description.hostname
-
-
-def _join_names(names: dict[str, str]) -> str:
-    return ", ".join(sorted(names.values()))
 
 
 def _drain(node: pb.Node) -> None:

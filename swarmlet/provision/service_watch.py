@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
+from swarmlet.api.taskstate import is_ready
 from swarmlet.client.client import Client
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal, monitor_of
-from swarmlet.convergence.results import ConvergenceStatus, NotConverged
+from swarmlet.convergence.results import ConvergenceStatus
 from swarmlet.convergence.timeout import WaitTimeout
 from swarmlet.rules.tasks.task_errors import format_failures
 
@@ -45,27 +46,27 @@ class ServiceWatch:
         for task in self._client.find(pb.Task):
             tasks.setdefault(task.service_id, []).append(task)
         for service in self._client.find(pb.Service):
-            if is_job(service.spec.mode):
-                continue
-            try:
+            if not is_job(service.spec.mode):
                 yield self._evaluate(service, tasks.get(service.id, []))
-            except NotConverged as error:
-                # The next poll begins anew: the failure may be that of a colleague's update, or be repaired.
-                del self._followed[service.id]
-                yield ConvergenceStatus(service, {}, 1, troubles={str(error): [service.spec.name]})
 
     def _evaluate(self, service: pb.Service, tasks: list[pb.Task]) -> ConvergenceStatus:
         if service.id not in self._followed:
-            goal = Goal(service, is_changed=False, accepts_pause=True)
+            goal = Goal(service, is_changed=False)
             self._followed[service.id] = Convergence(goal, WaitTimeout(math.inf), lambda: self._nodes)
         convergence = self._followed[service.id]
         convergence.forget()
         convergence.take(pb.WatchEvent(object=pb.StoreObject(service=service)))
         for task in tasks:
             convergence.take(pb.WatchEvent(object=pb.StoreObject(task=task)))
-        return convergence.evaluate(time.monotonic())
+        return convergence.replicas(time.monotonic())
 
 
-def has_converged(status: ConvergenceStatus) -> bool:
-    """Whether every replica has a node and has served for the monitor time. Old tasks may still stop."""
-    return (status.is_over or not status.total) and not status.unplaced
+def settled_count(status: ConvergenceStatus) -> int:
+    """Returns how many replicas have served for the monitor time, or have completed."""
+    return sum(slot.is_settled for slot in status.slots.values())
+
+
+def lacks_tasks(status: ConvergenceStatus) -> bool:
+    """Whether a replica does not serve at this moment."""
+    serving = (slot.is_up or is_ready(slot.task) for slot in status.slots.values())
+    return sum(serving) < status.total

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -17,6 +16,7 @@ from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.host import Host
 from swarmlet.provision.reinstall import reinstall_broken
 from swarmlet.provision.rolling import RollingRestart, unlock_notices
+from swarmlet.provision.versions import announces_restarts, version_key
 from swarmlet.rules.commands.records import is_begun
 
 _HEARTBEAT_LABEL = "swarmlet.upgrade.heartbeat"
@@ -39,7 +39,7 @@ def upgrade_nodes(options: GlobalOptions, names: Sequence[str], settings: Settin
     new = version.current()
 
     def is_downgrade(installed: str) -> bool:
-        return not settings.force and _version_key(installed) > _version_key(new)
+        return not settings.force and version_key(installed) > version_key(new)
 
     has_reinstalled = reinstall_broken(options, names, is_downgrade, settings.timeout_seconds)
     restart = RollingRestart(options, settings.timeout_seconds)
@@ -82,14 +82,9 @@ def refuse_downgrade(upgrades: Iterable[tuple[pb.Node, str]], advice: str) -> No
         [
             f"{node.description.hostname} has the newer version {running}, and would get {new}: {advice}"
             for node, new in upgrades
-            if _version_key(running := node.description.swarmlet_version) > _version_key(new)
+            if version_key(running := node.description.swarmlet_version) > version_key(new)
         ]
     )
-
-
-def announces_restarts(node: pb.Node) -> bool:
-    """Whether its version tells the leader before it stops, and as a leader honours that: 0.2 and newer."""
-    return _version_key(node.description.swarmlet_version) >= (0, 2)
 
 
 def lengthen_heartbeat(client: Client) -> None:
@@ -120,9 +115,3 @@ def restore_heartbeat(client: Client) -> None:
             client.update(pb.Cluster, None, restore)
     except CliError:
         click.echo("WARNING: if this run lengthened the heartbeat period, the next one restores it", err=True)
-
-
-def _version_key(text: str) -> tuple[int, ...]:
-    """Parses a version into a sort key: the release's numbers, then the commit's. The default is 0.1."""
-    found = re.match(r"(\d+)\.(\d+)\.(\d+)(?:\+(\d+)\.)?", text)
-    return tuple(int(number or 0) for number in found.groups()) if found else (0, 1, 0, 0)

@@ -45,6 +45,8 @@ from swarmlet.rules.tasks.slot_tasks import (
     Progress,
     SlotTasks,
     age_order,
+    is_done,
+    reached_running_at,
 )
 from swarmlet.rules.tasks.task_errors import name_with_node
 
@@ -141,7 +143,9 @@ def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: Reconcil
     elif not is_held and not _is_monitor_over(context, canaries, plan):
         return
     elif not context.service.gate.rotated_secrets:
-        is_tested = not lack_nodes or paused_canaries > 0
+        is_tested = (
+            paused_canaries > 0 or not canaries or any(_has_lasted(context, slot) for slot in canaries)
+        )
         _hold_at_canaries(context, len(canaries) + paused_canaries, len(slots) + len(paused), plan, is_tested)
     elif failed := plan_rotation(context, [slot.slot for slot in others], plan):
         plan.edits.append(send_event(context, updates.TaskFailed(_reason(context, failed))))
@@ -172,13 +176,23 @@ def _candidates(context: PlanContext, outdated: list[SlotUpdate]) -> list[SlotUp
     )
 
 
+def _has_lasted(context: PlanContext, canary: SlotUpdate) -> bool:
+    """Whether the canary has had a node and a ready task since the hold began, or has ended by itself."""
+    if canary.has_no_capacity:
+        return False
+    if canary.failed is not None or any(map(is_done, canary.slot.recent)):
+        return True
+    since = reached_running_at(canary.task)
+    return since is not None and is_over(since + context.canary_wait, context.canary_wait, context.now)
+
+
 def _hold_at_canaries(
     context: PlanContext, canaries: int, slots: int, plan: ReconcilePlan, is_tested: bool
 ) -> None:
     """Plans to hold the update at its canaries, or to promote it once the canary wait is over.
 
     `canaries` and `slots` are the numbers of updated slots and of all slots, for the status message.
-    Without `is_tested`, no canary has a node, and the wait begins again when it is over.
+    Without `is_tested`, no canary has run throughout, and the wait begins again when it is over.
     """
     status, since = context.service.update_status, time_of(context.service.gate.held_at)
     is_due = bool(context.canary_wait) and context.now >= since + context.canary_wait

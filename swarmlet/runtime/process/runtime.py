@@ -372,7 +372,7 @@ class ProcessController(Controller):
                 program.signal(stop_signal_of(self._task))
                 self._begin_grace_period()
             await self._wait_for_exit(program)
-            await self.terminate()
+        await self.terminate()
 
     async def terminate(self) -> None:
         program = await self._begin_stop()

@@ -238,7 +238,8 @@ def _two_services(
 
 def _are_separate_databases(spec: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     """Whether both services are database servers, and not known to have the same data directory."""
-    first, second = data_directory(spec.task_template), data_directory(other.task_template)
+    first = data_directory(spec.task_template)
+    second = data_directory(other.task_template)
     if first and second:
         return (first.location, first.instance) != (second.location, second.instance)
     containers = spec.task_template.container_spec, other.task_template.container_spec

@@ -9,12 +9,18 @@ from datetime import timedelta
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.manager.preview.outages import OutageTrial
 from swarmlet.node.stopping import depart
+from swarmlet.provision import removal_checks
 from swarmlet.provision.host import Host
 from tests.sim.harness.operators import lockstep
 from tests.sim.harness.operators.member_operator import operating
 from tests.sim.harness.story import story
 from tests.simulated import Behaviour
+from tests.simulated_sockets import SimulatedSockets, simulate_sockets
 
 CREATE = "service create -d --no-resolve-image --name"
 BOOT_SECONDS = 20.0
@@ -183,3 +189,157 @@ async def test_a_rolling_restart_stops_at_the_first_node_on_which_a_service_brea
     await asyncio.sleep(20)
 
     assert (result.status, operator.fewest) == (1, 1), result.stdout + result.stderr
+
+
+PAIR = f"{CREATE} web --replicas 2 --replicas-max-per-node 1"
+
+
+@asynccontextmanager
+async def listening_after(world, seconds_on):
+    """Programs open port 80 after `seconds_on(node)`. Yields the counts of those that listen, over time."""
+    sockets, due, counts = {}, {}, []
+
+    def sockets_of(task):
+        due.setdefault(task.id, world.time() + seconds_on(task.node_id))
+        return sockets.setdefault(task.id, SimulatedSockets())
+
+    async def run():
+        while True:
+            running = [task for host in world.hosts.values() for task in host.engine.running_task_ids()]
+            listening = [task for task in running if task in due and due[task] <= world.time()]
+            for task in listening:
+                sockets[task].ports.add(80)
+            counts.append(len(listening))
+            await asyncio.sleep(0.5)
+
+    programs = asyncio.create_task(run())
+    with pytest.MonkeyPatch.context() as patch:
+        simulate_sockets(patch, sockets_of)
+        try:
+            yield counts
+        finally:
+            programs.cancel()
+
+
+@story(swarm, {"command": "reboot", "seconds": 90})
+async def test_a_rolling_restart_waits_until_a_slow_starter_listens(operator):
+    async with listening_after(operator.world, lambda _: operator.case.seconds) as counts:
+        await given(operator, f"{PAIR} -p 8000:80 ok:1")
+        await asyncio.sleep(operator.case.seconds)
+        counts.clear()
+
+        with orderly_reboots(operator.world):
+            result = await operator.run(f"node {operator.case.command} w0 w1")
+
+    assert (result.status, counts.count(0) / 2) == (0, 0)
+
+
+@story(swarm)
+async def test_a_server_stays_while_its_service_does_not_listen_elsewhere(operator):
+    async with listening_after(operator.world, {"w0": 0, "w1": 9999}.get) as counts:
+        await create_on(operator, "w0", "web -p 8000:80")
+
+        result = await operator.run("node rm --uninstall w0")
+
+    assert result.status == 1 and not counts[-1]
+
+
+def set_behaviour(operator, behaviour, *names):
+    for name in names or ("w0", "w1"):
+        operator.world.hosts[name].engine.behaviour = lambda _: behaviour
+
+
+@story(swarm, *({"state": state} for state in ("paused", "rolling", "migrating", "crashed once")))
+async def test_a_reboot_stops_at_the_first_broken_node_in_any_state_of_the_service(operator):
+    await given(operator, f"{PAIR} ok:1")
+    update = "service update -d --no-resolve-image"
+    match operator.case.state:
+        case "paused":
+            await given(operator, f"{update} --image ok:2 --update-parallelism 2 --update-monitor 20s web")
+            operator.crash_member(0)
+            await asyncio.sleep(60)
+            assert operator.services()[0].update_status.state == pb.UPDATE_STATE_PAUSED
+        case "rolling":
+            await given(operator, f"{update} --image ok:2 --update-delay 10m web")
+        case "migrating":
+            await given(operator, "node update --availability active m0")
+            set_behaviour(operator, Behaviour(), "m0")
+            await given(operator, f"{update} --image ok:2 --pre-start 'sleep 500' web")
+            await given(operator, "node update --availability pause m0")
+        case "crashed once":
+            await given(operator, f"{update} --update-monitor 2m web")
+            await asyncio.sleep(130)
+            operator.crash_member(0)
+            await asyncio.sleep(40)
+    assert sum(not task.one_off for task in operator.running()) == 2
+    broken = Behaviour(fail_start="cannot start")
+
+    with orderly_reboots(operator.world, lambda name: set_behaviour(operator, broken, name)):
+        result = await operator.run("node reboot --wait-timeout 1m w0 w1")
+
+    serving = sum(not task.one_off for task in operator.running())
+    assert (result.status, serving) == (1, 1), result.stderr
+
+
+@story(swarm, {"delay": "10m"})
+async def test_a_server_is_removed_during_a_slow_update(operator):
+    await given(
+        operator,
+        f"{CREATE} web --replicas 6 ok:1",
+        f"service update -d --no-resolve-image --image ok:2 --update-delay {operator.case.delay} web",
+    )
+
+    result = await operator.run("node rm --uninstall --wait-timeout 1m w0")
+
+    assert (result.status, len(operator.running())) == (0, 6), result.stderr
+
+
+@story(swarm)
+async def test_the_only_server_of_a_service_is_not_drained_under_a_leader_without_the_trial(operator):
+    await given(operator, f"{CREATE} web --constraint node.hostname==w0 ok:1")
+
+    with (
+        mock.patch.object(OutageTrial, "losses", lambda _: ()),
+        mock.patch.object(removal_checks, "finds_outages", lambda _: False),
+    ):
+        result = await operator.run("node rm --uninstall --wait-timeout 20s w0")
+
+    assert (result.status, len(operator.running())) == (1, 1), result.stderr
+
+
+@story(swarm, {"flags": "--mode global"}, {"flags": "--replicas 2 --replicas-max-per-node 1"})
+async def test_the_server_with_the_only_working_task_is_not_removed(operator):
+    set_behaviour(operator, Behaviour(start_seconds=3600), "w1")
+    await given(operator, f"{CREATE} web {operator.case.flags} ok:1")
+
+    result = await operator.run("node rm --uninstall --wait-timeout 20s w0")
+
+    assert result.status == 1 and "w0" in await hostnames(operator)
+
+
+@story(swarm)
+async def test_a_repeated_reboot_does_not_take_the_last_replica(operator):
+    await given(operator, f"{PAIR} ok:1")
+    broken = Behaviour(fail_start="cannot start")
+
+    with orderly_reboots(operator.world, lambda name: set_behaviour(operator, broken, name)):
+        results = [await operator.run("node reboot --wait-timeout 20s w0 w1") for _ in range(2)]
+
+    assert results[1].status == 1 and operator.running(), [result.stderr for result in results]
+
+
+@story(swarm, {"away": 70})
+async def test_a_canary_that_has_only_just_got_a_node_again_is_not_promoted(operator):
+    await given(
+        operator,
+        f"{PAIR} --update-canary 1 --update-canary-wait 90s ok:1",
+        "service update -d --no-resolve-image --image late:2 web",
+    )
+    (node,) = (task.node_id for task in operator.running() if "late" in task.spec.container_spec.image)
+    await given(operator, f"node update -d --availability drain {node}")
+    await asyncio.sleep(operator.case.away - 5)
+
+    await given(operator, f"node update -d --availability active {node}")
+    await asyncio.sleep(100)
+
+    assert operator.images()["ok:1"] == 1

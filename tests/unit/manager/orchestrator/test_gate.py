@@ -295,7 +295,7 @@ def test_a_hold_writes_nothing_while_it_lasts(wait, ending, requeue):
 
 @pytest.mark.parametrize("since", [-60, -61])
 def test_a_hold_ends_when_its_wait_is_over(since):
-    state = after_rollout_plan(at_canaries(2, HELD, wait=60, held_at=at(since)), *canary(), old(2))
+    state = after_rollout_plan(at_canaries(2, HELD, wait=60, held_at=at(since)), *canary(ran=-70), old(2))
 
     assert (state.service.gate.stage, state.status.state) == (RELEASED, UPDATING)
 
