@@ -281,7 +281,9 @@ def command_fails_while_its_port_is_blocked(record: Record) -> Verdicts:
 @check
 def bad_release_costs_one_batch(record: Record) -> Verdicts:
     for key, old, new in record.lasting():
-        if _is_bad_release(record, key):
+        # The rollback of a completed update does not wait for its first batch, so a crash comes too late.
+        is_unwatched = record.is_rollback and old.state in ("none", "completed")
+        if _is_bad_release(record, key) and not (is_unwatched and new.settings.image.startswith("crash")):
             yield from _judge_dip(record, key, old, new)
 
 
@@ -290,7 +292,8 @@ def bad_release_leaves_a_renamed_route_served(record: Record) -> Verdicts:
     def is_served(snapshot: Snapshot) -> bool:
         return any(service.serving for service in snapshot.services.values() if service.settings.has("route"))
 
-    is_renamed = record.kind == "deploy" and not all(record.aims.values())
+    removed = [service for key, service in record.before.services.items() if record.aims.get(key) == []]
+    is_renamed = record.kind == "deploy" and any(service.serving for service in removed)
     # A published port has one owner, so the old service has to go first.
     needs_port = any(aim.has_port for aims in record.aims.values() for aim in aims)
     if (
