@@ -20,14 +20,17 @@ def remedy_for_pause(service: pb.Service) -> str:
     if service.gate.stage == pb.ROLLOUT_STAGE_PRE_START:
         left = "The old tasks stay" if service.gate.HasField("stable") else "No task was started"
         return f"{left}. Deploy again, or run `swarmlet service update {name}`, to try again"
+    resume = ""
+    if service.update_status.failed_before_start:
+        resume = f". Once the cause is fixed, `swarmlet service update {name}` resumes it"
     if cannot_roll_back(service.update_status) or not service.HasField("previous_spec"):
-        return f"The update is paused: see `swarmlet service ps {name}`"
+        return f"The update is paused: see `swarmlet service ps {name}`{resume}"
     remedy = f"The update is paused: go back with `swarmlet service rollback {name}`"
     if service.update_status.failed_port_check:
         remedy += (
             f", or, if the port is closed on purpose, run `swarmlet service update --no-port-check {name}`"
         )
-    return remedy
+    return remedy + resume
 
 
 def ending(status: pb.UpdateStatus) -> str:

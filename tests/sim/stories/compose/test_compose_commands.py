@@ -323,6 +323,7 @@ async def test_a_checkout_under_another_name_is_told_of_the_deployed_project(sho
 
 @story(web_project)
 async def test_the_advice_for_several_writers_works_in_a_project(shop):
+    shop.services["db"]["command"] = "redis-server"
     refusal = await shop.up("--scale", "db=3", status=1)
     assert "--single-writer" not in refusal
 

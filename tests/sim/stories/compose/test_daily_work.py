@@ -203,7 +203,7 @@ async def test_up_supports_force_recreate_no_deps_and_scale(shop):
     await shop.up("--no-deps", "--remove-orphans", "--scale", "web=1", "web", db="ok:2", web="ok:2")
     assert shop.images() == "ok:1 ok:2"
     assert "--scale takes SERVICE=NUM" in await shop.up("--scale", "wbe=1", status=1)
-    assert "--allow-data-loss" in await shop.up("--scale", "db=2", status=1)
+    assert "may write to the same local volume" in await shop.up("--scale", "db=2")
 
 
 @story(web_project)

@@ -85,3 +85,34 @@ async def test_a_database_that_waits_for_its_lost_node_names_the_setting_that_st
 
     await run(operator, f"{UPDATE} --single-writer=false db")
     assert containers(operator)
+
+
+@story(
+    swarm,
+    {"settings": {}, "replicas": 3},
+    {"settings": {"x-swarmlet": {"single_writer": True}}, "replicas": 1},
+    {"settings": {"volumes": ["data:/var/lib/mysql"]}, "replicas": 1},
+    {"settings": {"command": "redis-server /etc/redis.conf"}, "replicas": 1},
+    {"settings": {"image": "bitnami/postgresql", "volumes": ["data:/bitnami/postgresql"]}, "replicas": 1},
+)
+async def test_scaling_on_a_volume_in_use_only_gets_a_warning_unless_its_data_is_exclusive(operator):
+    worker = {"image": "ok:1", "volumes": ["data:/files"], **operator.case["settings"]}
+    command = compose(operator, "shop", {"services": {"worker": worker}, "volumes": {"data": {}}})
+    await run(operator, f"{command} {UP}")
+
+    result = await operator.run(f"{command} {UP} --scale worker=3")
+
+    assert len(containers(operator)) == operator.case["replicas"]
+    assert (result.status == 0) == (operator.case["replicas"] == 3)
+    assert "single_writer: false" in result.stderr
+
+
+@story(swarm)
+async def test_an_update_that_found_no_node_names_the_command_that_resumes_it(operator):
+    await run(operator, f"{CREATE} web --replicas 2 ok:1")
+
+    paused = await operator.run(f"{UPDATE} --image ok:2 --constraint-add node.labels.disk==ssd web")
+    assert paused.status == 1 and "`swarmlet service update web`" in paused.stderr
+
+    await run(operator, "node update --label-add disk=ssd w0", "service update web")
+    assert [task.spec.container_spec.image for task in containers(operator)] == ["ok:2", "ok:2"]

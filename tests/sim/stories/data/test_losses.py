@@ -111,7 +111,11 @@ ACTS = {
     "compose up --remove-orphans with a new name": ("..RR..R", up("--remove-orphans", name="postgres")),
     "compose up with a constraint": ("nnnnnnn", up(constraint=ELSEWHERE), up(constraint="")),
     "compose up from a checkout without the folder": ("....R..", up(has_files=False)),
-    "compose up with two replicas": ("RR---RR", up(settings={"replicas": 2})),
+    "compose up with two replicas": ("-----RR", up(settings={"replicas": 2})),
+    "compose up with two replicas of a known database": (
+        "RR---RR",
+        up(image="postgres:17", settings={"replicas": 2}),
+    ),
     "compose down, and up": ("...W..W", run("compose -f FILE -p shop down"), again),
     "compose stop, and start": (
         "...R..R",
