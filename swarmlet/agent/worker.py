@@ -214,10 +214,13 @@ class Worker:
         self._remove_orphans(set(self._tasks))
         clock = asyncio.get_running_loop().time
         began = clock()
+        unadopted = [task for task in self._journal.load() if task.id in self._orphans]
         while pending := set(self._background.tasks):
-            done, _ = await asyncio.wait(pending, timeout=stall_seconds)
-            stopping = (machine.task for machine in self.machines() if machine.is_stopping)
+            # Before the wait: a task that ends during it still needs time for its removal.
+            stopping = [other.task for other in self.machines() if other.is_stopping or not other.has_ended]
+            stopping += (task for task in unadopted if task.id in self._orphans)
             stop_ns = max((request_wait_ns(task) + grace_period_ns(task) for task in stopping), default=0)
+            done, _ = await asyncio.wait(pending, timeout=stall_seconds)
             if not done and clock() - began >= stop_ns / 1e9 + (stall_seconds or 0):
                 break
         return len(self._tasks) + len(self._orphans)

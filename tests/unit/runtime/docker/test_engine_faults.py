@@ -127,6 +127,33 @@ async def test_a_node_that_leaves_waits_for_a_long_grace_period(node):
     assert node.program(task).signal_names == ["SIGTERM"] and not node.leftovers()
 
 
+@pytest.mark.parametrize("stop_seconds", [20, 29, 59])
+@on_a_node
+async def test_a_node_that_leaves_waits_for_the_removal_of_a_task_that_has_just_stopped(node, stop_seconds):
+    async def serve(request):
+        await asyncio.sleep(2 * (request.method == "DELETE"))
+        return await node.engine.serve(request)
+
+    await node.run(stop_grace_period_ns=HOUR_NS, stop_seconds=stop_seconds)
+    node.transport.serve = serve
+    await node.agent.stop()
+
+    assert await node.agent.remove_all_tasks(stall_seconds=30) == 0
+
+
+@pytest.mark.parametrize("stop_seconds", [20, 50])
+@on_a_node
+async def test_a_node_that_leaves_before_it_has_adopted_a_task_waits_for_its_grace_period(node, stop_seconds):
+    await node.run(stop_grace_period_ns=60 * 10**9, stop_seconds=stop_seconds)
+    node.crash()
+    node.engine.restart(5)
+    await node.sleep(1)
+    await node.agent.stop()
+    await node.sleep(5)
+
+    assert await node.agent.remove_all_tasks(stall_seconds=30) == 0
+
+
 @on_a_node
 async def test_a_hung_engine_does_not_delay_the_session_with_a_new_leader(node):
     guests = [pb.Guest(endpoint_id=name, network_id=name) for name in "ab"]
