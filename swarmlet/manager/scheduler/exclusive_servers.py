@@ -64,10 +64,9 @@ class Program:
         """
         if self._database is None:
             return False
+        has_default_files = self._database.path == "." and self._database.instance in ("", "dump.rdb")
         in_same_place = (data.mount.target == self._database.mount.target for data in other._data)
-        return bool(other._database) or (
-            not other._command and self._database.path == "." and any(in_same_place)
-        )
+        return bool(other._database) or (not other._command and has_default_files and any(in_same_place))
 
     def opens(self, task: pb.Task, other: Program, directory: PurePosixPath) -> bool:
         """Whether the task has files in one of the `directories` of another program.

@@ -138,13 +138,10 @@ def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.
 
 
 def _default_path(layout: _Layout, container: pb.ContainerSpec) -> str:
-    """Returns the data directory of the official image. From PostgreSQL 18 on, it has the major version."""
+    """Returns the data directory of the official image, or PostgreSQL's mount for one major version."""
     if layout is not _POSTGRES:
         return layout.default
     targets = [mount.target for mount in container.mounts]
-    tag = _POSTGRES_IMAGE.match(container.image)
-    if tag and int(tag[1]) >= 18 and layout.default not in targets:
-        return f"{POSTGRES_PATHS[0]}/{tag[1]}/docker"
     return next(filter(_POSTGRES_VERSION_PATH.fullmatch, targets), layout.default)
 
 
@@ -155,6 +152,14 @@ def _configured_path(layout: _Layout, default: str, container: pb.ContainerSpec,
     path = Template(_option(args, *layout.options) or default).safe_substitute(variables)
     if not path or "$" in path or "`" in path or "--sentinel" in args:
         return ""
+    has_parent = any(mount.target == POSTGRES_PATHS[0] for mount in container.mounts)
+    if (
+        has_parent
+        and (tag := _POSTGRES_IMAGE.match(container.image))
+        and path == f"{POSTGRES_PATHS[0]}/{tag[1]}/docker"
+    ):
+        # It spells out the image's default. All defaults count as one, since few tags tell their version.
+        return POSTGRES_PATHS[1]
     return posixpath.join(container.dir or (layout.default if layout is _REDIS else ""), path)
 
 

@@ -6,8 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.client.stalled import not_running
-from swarmlet.provision import remove
-from tests.builders import a_node, a_service, a_task
+from tests.builders import a_service, a_task
 
 DONE, FAILED = pb.TASK_STATE_COMPLETE, pb.TASK_STATE_FAILED
 
@@ -35,17 +34,3 @@ def test_a_run_once_service_counts_as_not_running_unless_every_slot_has_complete
     client = Mock(find=lambda kind, **_: tasks if kind is pb.Task else [service])
 
     assert bool(not_running(client)) == is_missed
-
-
-def test_a_drain_does_not_wait_for_the_next_run_of_a_nightly_command(monkeypatch):
-    service = a_service("dump")
-    service.spec.task_template.restart_policy.delay_ns = 86_400 * 10**9
-    next_run = a_task(service, 1, pb.TASK_STATE_READY, desired=pb.TASK_STATE_READY)
-    client = Mock(find=lambda *_: [an_ended_task(service, 1, DONE, 0), next_run])
-    reasons = []
-    monkeypatch.setattr(remove.DrainProgress, "why_not_empty", lambda *_: "")
-    monkeypatch.setattr(remove, "wait_until", lambda why_not, *_: reasons.append(why_not()))
-
-    remove._drain(client, a_node(), Mock(force=True))
-
-    assert reasons == ["", ""]

@@ -343,3 +343,13 @@ async def test_a_canary_that_has_only_just_got_a_node_again_is_not_promoted(oper
     await asyncio.sleep(100)
 
     assert operator.images()["ok:1"] == 1
+
+
+@story(swarm)
+async def test_a_removal_does_not_wait_for_the_next_run_of_a_nightly_command(operator):
+    set_behaviour(operator, Behaviour(run_seconds=2))
+    await create_on(operator, "w0", "dump --restart-delay 24h")
+
+    await given(operator, "node rm --uninstall --wait-timeout 20s w0")
+
+    assert "w0" not in await hostnames(operator)

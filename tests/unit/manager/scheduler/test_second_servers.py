@@ -203,6 +203,10 @@ PAIRS = {
     **{name: (server, server) for name, server in SERVERS.items()},
     "default-command": (at("/data", AOF), at("/data", "redis")),
     "declared": (at("/data", AOF, single=True), at("/data", "redis redis-server /r.conf", single=True)),
+    "postgis": (
+        at("/var/lib/postgresql", "postgres:18"),
+        at("/var/lib/postgresql", "postgis/postgis:18-3.6"),
+    ),
     "postgres18": (
         at("/var/lib/postgresql", "postgres:18"),
         at("/var/lib/postgresql", "postgres:18", env=["PGDATA=/var/lib/postgresql/18/docker"]),
@@ -239,12 +243,3 @@ def test_servers_with_their_own_directories_run_wherever_the_password_comes_from
         start_in_turn(cluster, *(service(name, **at("/data", line + name)) for name in "ab"))
 
         assert started(cluster) == ["a", "b"]
-
-
-def test_two_major_versions_of_postgres_run_on_one_parent_volume():
-    with Cluster(a_node()) as cluster:
-        start_in_turn(
-            cluster, *(service(f"v{v}", **at("/var/lib/postgresql", f"postgres:{v}")) for v in (18, 19))
-        )
-
-        assert started(cluster) == ["v18", "v19"]

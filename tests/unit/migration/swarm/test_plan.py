@@ -42,7 +42,11 @@ def test_deploying_the_file_of_an_imported_stack_changes_nothing(tmp_path):
         done = cluster.run("stack", "deploy", "-d", "-c", str(tmp_path / "shop.yml"), "shop")
 
     assert done.exit_code == 0 and "keeps its settings" not in done.output
-    assert cluster.versions() == imported and len(imported) == 7
+    # Networks only record the stack's names.
+    changed = {key for key, _ in cluster.versions().items() ^ imported.items()}
+    assert (
+        changed <= {network.id for network in cluster.view.networks} <= imported.keys() and len(imported) == 7
+    )
     assert [(c.spec.name, c.spec.hostname) for c in cluster.view.volume_claims] == [("shop_data", "docker1")]
 
 
@@ -130,9 +134,7 @@ def test_a_service_whose_tasks_have_completed_does_not_run_again():
 
 
 def test_the_plan_finds_invalid_objects_without_contacting_a_swarm():
-    swarm = a_docker_swarm(
-        [], [a_docker_service("db", Preferences=[{"Spread": {"SpreadDescriptor": "x"}}])], []
-    )
+    swarm = a_docker_swarm([], [a_docker_service("db", Constraints=["no operator"])], [])
     swarm.secrets.append({"Spec": {"Name": "key", "Driver": {"Name": "vault"}}})
 
     assert [str(each).partition(":")[0] for each in make_plan(swarm).problems] == ["secret key", "service db"]
