@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from swarmlet.api import pb
+from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.enum_names import by_word, word_of
 from swarmlet.api.taskstate import is_ready, is_running
 from swarmlet.client.client import Client
@@ -30,6 +31,7 @@ from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
 from swarmlet.rules.commands.records import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
 from swarmlet.rules.routes.router import is_router
 from swarmlet.rules.services.budget import budget_group
+from swarmlet.util.quantities import format_duration
 
 
 class Progress(Protocol):
@@ -144,10 +146,11 @@ class RollingRestart:
         expected = {service_id: int(count) if count.isdecimal() else 0 for service_id, _, count in entries}
         with progress.step("wait for the services"):
             services = ServiceWatch(self.client)
+            monitor_ns = round(services.longest_monitor_seconds() * 1e9)
+            if monitor_ns > UPDATE_MONITOR_NS:
+                progress.say(f"waiting for the services' monitor time, up to {format_duration(monitor_ns)}")
             try:
-                self.wait_until(
-                    lambda: services.why_not(is_back), extra_seconds=services.longest_monitor_seconds()
-                )
+                self.wait_until(lambda: services.why_not(is_back), extra_seconds=monitor_ns / 1e9)
             except CliError:
                 # Else a service that stays broken would stop every later run too.
                 self.label(node_id, BEGUN_LABEL, None)

@@ -11,6 +11,7 @@ import pytest
 
 from swarmlet.manager.orchestrator import budget
 from tests.sim.harness.operators.member_operator import operating
+from tests.sim.harness.operators.ssh_steps import REBOOT_SECONDS
 from tests.sim.harness.runs.search import play, schedule_of, without_collection
 from tests.sim.harness.story import run_story
 
@@ -232,11 +233,14 @@ def test_a_volume_move_ignores_the_budget(run_scenario):
 @pytest.mark.parametrize("command", ["reboot", "upgrade"])
 def test_nodes_restart_one_at_a_time_and_wait_out_the_monitor_time(run_scenario, replicas, command):
     async def story(operator):
+        start = operator.world.loop.time()
+
         result = await operator.run(f"node {command} w0 w1 w2")
 
         assert result.status == 0 and operator.fewest >= 2
         if command == "reboot":
-            assert result.stderr.count("has run for 10s") == 2
+            assert result.stderr.count("monitor time, up to 10s") == 3
+            assert operator.world.loop.time() - start >= 3 * (REBOOT_SECONDS + 10)
 
     run_scenario(story, replicas=replicas)
 

@@ -122,6 +122,7 @@ async def test_drain_names_what_stays_down_and_returns_when_the_rest_runs_elsewh
         web=app(replicas=2),
         worker=app("slowstop:1"),
     )
+    assert await swarm.world.until(lambda: any(map(is_running, swarm.on("m0"))), 30)
 
     result = await swarm.run(DRAIN)
 
