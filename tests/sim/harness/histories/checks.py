@@ -375,7 +375,10 @@ def finished_replica_does_not_run_again(record: Record) -> Verdicts:
     for key, old, new in record.lasting():
         if key not in record.aims and old.is_settled:
             for slot in old.finished_slots(record.after.time):
-                ended_at = max(container.ended_at for container in old.containers if container.slot == slot)
+                runs = [run for run in old.containers if run.slot == slot]
+                if all(run.image != old.settings.image for run in runs):
+                    continue  # The last release's task has waited for a node, so this is its first run.
+                ended_at = max(run.ended_at for run in runs)
                 again = [run for run in record.started(new) if run.slot == slot and run.started_at > ended_at]
                 yield not again, f"{again}"
 
