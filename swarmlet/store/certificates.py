@@ -11,8 +11,9 @@ from swarmlet.store.tables import Tables
 def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
     """The certificate that serves a host name, or will once it has `issued`; None if there is none yet.
 
-    Those that users asked for come before automatic ones, and of them the one that lasts longest. An
-    automatic wildcard comes before the name's own, but no name waits for one that has a problem.
+    Those that users asked for come before automatic ones, and of them the one that lasts longest. Of an
+    automatic wildcard and the name's own, the one that was issued last serves. No name waits for a wildcard
+    that has a problem.
     `host` is in lower case and ASCII, and may be a wildcard.
     """
     wildcard = wildcard_of(host)
@@ -23,11 +24,12 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
             chosen, key=lambda certificate: (certificate.issued.not_after.seconds, certificate.spec.name)
         )
     own, shared = view.certificates.by_name(host), view.certificates.by_name(wildcard)
-    if shared is None or not shared.spec.automatic or shared.unreachable:
+    if shared is None or not shared.spec.automatic:
         return own
-    if shared.HasField("issued") or (own is None and not shared.HasField("failure")):
-        return shared
-    return own
+    if not shared.HasField("issued"):
+        return own if own is not None or shared.unreachable or shared.HasField("failure") else shared
+    is_own_newer = own is not None and own.issued.not_before.seconds > shared.issued.not_before.seconds
+    return own if is_own_newer else shared
 
 
 def coverage_of(certificate: pb.Certificate) -> object:

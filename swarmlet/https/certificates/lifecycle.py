@@ -93,10 +93,18 @@ class CertificateLifecycle:
                 )
                 yield None if is_waiting else _create_automatic_certificate(host, source_for(host, settings))
                 continue
-            source = source_for(certificate.spec.name, settings)
-            used.add(certificate.id)
-            is_outdated = certificate.spec.automatic and certificate.spec.source != source
-            yield _set_source(certificate.id, source) if is_outdated else None
+            needed = [certificate]
+            if certificate.spec.name != host and _is_not_renewed(certificate, now, plan):
+                # The wildcard serves until the name has its own certificate.
+                if (own := view.certificates.by_name(host)) is None:
+                    yield _create_automatic_certificate(host, source_for(host, settings), certificate.id)
+                else:
+                    needed.append(own)
+            for certificate in needed:
+                source = source_for(certificate.spec.name, settings)
+                used.add(certificate.id)
+                is_outdated = certificate.spec.automatic and certificate.spec.source != source
+                yield _set_source(certificate.id, source) if is_outdated else None
         unused = []
         for certificate in view.certificates:
             if (certificate.id in used) == certificate.HasField("unused_since"):
@@ -116,6 +124,23 @@ class CertificateLifecycle:
                 yield _remove_if_unchanged(certificate)
 
 
+def _is_not_renewed(wildcard: pb.Certificate, now: datetime, plan: ReconcilePlan) -> bool:
+    """Whether an automatic wildcard cannot be renewed, so that its names need their own certificates.
+
+    Failed orders count only in the last sixth of its lifetime, for which this requeues the plan. Otherwise
+    one failure would use up the authority's limit on new certificates.
+    """
+    if not wildcard.spec.automatic:
+        return False
+    if wildcard.unreachable or not wildcard.HasField("failure"):
+        return bool(wildcard.unreachable)
+    expiry = wildcard.issued.not_after.ToDatetime(UTC)
+    deadline = expiry - (expiry - wildcard.issued.not_before.ToDatetime(UTC)) / 6
+    if now < deadline:
+        plan.requeue_at(deadline)
+    return now >= deadline
+
+
 def _kept_until(certificate: pb.Certificate) -> datetime:
     """Returns until when an unused certificate is kept.
 
@@ -131,8 +156,12 @@ def _kept_until(certificate: pb.Certificate) -> datetime:
 
 
 @edit
-def _create_automatic_certificate(tx: Transaction, host: str, source: pb.CertificateSource.ValueType) -> None:
-    if certificate_for(tx.view, host) is None:
+def _create_automatic_certificate(
+    tx: Transaction, host: str, source: pb.CertificateSource.ValueType, serving_id: str = ""
+) -> None:
+    """Creates the name's own certificate, unless another than that with `serving_id` serves it by now."""
+    serving = certificate_for(tx.view, host) or pb.Certificate()
+    if serving.id == serving_id and tx.view.certificates.by_name(host) is None:
         spec = pb.CertificateSpec(name=host, source=source, automatic=True)
         tx.create(pb.Certificate(id=tx.new_id(), spec=spec))
 
