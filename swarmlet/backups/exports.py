@@ -17,7 +17,7 @@ from swarmlet.backups.databases.dump_formats import is_plain_sql
 from swarmlet.backups.repository import Restic
 from swarmlet.backups.restic.layout import DUMP, format_time, volume_path
 from swarmlet.backups.restore.dump_sources import SavedDump, read_head
-from swarmlet.backups.snapshots import choose_source, newest_dump, snapshots_of
+from swarmlet.backups.snapshots import choose_source, current_dump, saved_as_files, snapshots_of
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.store.tables import Tables
 
@@ -55,11 +55,11 @@ def _choose_snapshot(
     source = pb.RestoreVolumeRequest(name=request.service, replica=request.replica, origin=request.origin)
     if request.HasField("at"):
         source.at.CopyFrom(request.at)
+    if request.path and request.service in saved_as_files(view.services):
+        snapshots = [snapshot for snapshot in snapshots if snapshot.kind != DUMP] or snapshots
     # A service's dump comes before the files of a volume with the same name.
-    dumps = [snapshot for snapshot in snapshots_of(view, snapshots, request.service) if snapshot.kind == DUMP]
-    snapshot = (
-        newest_dump(dumps, source) if dumps and not request.path else choose_source(view, snapshots, source)
-    )
+    dump = None if request.path else current_dump(snapshots_of(view, snapshots, request.service), source)
+    snapshot = dump or choose_source(view, snapshots, source)
     if snapshot.kind == DUMP and request.path:
         raise InvalidArgument(
             f"the backup of {request.service} is a dump, which has no paths: leave the path out"

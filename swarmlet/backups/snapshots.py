@@ -1,21 +1,23 @@
 """Which snapshots of the repository belong to a volume or a service. Pure.
 
 A snapshot names the service that made it. That service may have been renamed or removed since.
+`choose_snapshot` decides which backup a volume gets, for restores, restore tests and exports alike.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, NotFound
-from swarmlet.backups.databases.databases import dump_command
-from swarmlet.backups.restic.layout import DUMP, VOLUME, newest
+from swarmlet.backups.databases.data_files import directory_in
+from swarmlet.backups.databases.databases import can_load, dump_command
+from swarmlet.backups.restic.layout import DUMP, VOLUME, format_time, newest
 from swarmlet.control.resources.volumes import key_of
-from swarmlet.rules.data.backup_coverage import saved_volumes
+from swarmlet.rules.data.backup_coverage import makes_dump, mounted_volumes, saved_volumes
 from swarmlet.rules.data.project_files import is_folder
-from swarmlet.rules.data.volumes import LOST, SHARED, VolumeKey, local_mounts, volume_keys
+from swarmlet.rules.data.volumes import LOST, SHARED, VolumeKey, local_mounts, volume_argument, volume_keys
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of
 
@@ -53,9 +55,8 @@ def choose_source(
     found = snapshots_named(view, snapshots, key.name)
     if not found:
         raise NotFound(f'no volume or service {key.name} has a backup: see "swarmlet backup ls --snapshots"')
-    # The service may have changed its method.
-    if found[-1].kind == DUMP:
-        return newest_dump([snapshot for snapshot in found if snapshot.kind == DUMP], request)
+    if dump := current_dump(found, request):
+        return dump
     volumes = sorted({snapshot.volume for snapshot in found if snapshot.kind == VOLUME})
     if len(volumes) > 1:
         raise InvalidArgument(
@@ -64,12 +65,17 @@ def choose_source(
     return choose_snapshot(view, key_of(volumes[0], request.replica), snapshots, request, None)
 
 
-def newest_dump(dumps: Sequence[pb.BackupSnapshot], request: pb.RestoreVolumeRequest) -> pb.BackupSnapshot:
-    """Returns the newest dump up to `request.at`. Raises NotFound."""
-    chosen = newest(dumps, request.at.ToDatetime(UTC) if request.HasField("at") else None)
-    if chosen is None:
-        raise NotFound(f"{request.name} has no dump{_too_recent(dumps)}")
-    return chosen
+def current_dump(
+    found: Sequence[pb.BackupSnapshot], request: pb.RestoreVolumeRequest
+) -> pb.BackupSnapshot | None:
+    """Returns the newest of a service's snapshots up to `request.at`; None unless that is a dump.
+
+    The service may have changed its method. Raises NotFound if it began with dumps, after that time.
+    """
+    chosen = newest(found, request.at.ToDatetime(UTC) if request.HasField("at") else None)
+    if chosen is None and found and found[0].kind == DUMP:
+        raise NotFound(f"{request.name} has no dump{_too_recent(found)}")
+    return chosen if chosen is not None and chosen.kind == DUMP else None
 
 
 def choose_snapshot(
@@ -98,20 +104,69 @@ def choose_snapshot(
     return chosen
 
 
+def keys_in_dump(
+    view: Tables, service: pb.Service, snapshots: Sequence[pb.BackupSnapshot]
+) -> list[VolumeKey]:
+    """Returns the volumes that the service's dumps are a backup of.
+
+    A dump does not say which volumes its data came from, and loading it leaves the others empty. So of
+    several volumes, it does not stand for one whose files another service backs up, such as uploads. That
+    also holds while that service's backups are turned off, except for the directory of a known database.
+    """
+    keys = written_keys(service)
+    if len(keys) == 1 and can_load(service.spec.backup):
+        return keys
+    saved_apart = saved_as_files(other for other in view.services if other.id != service.id)
+    uncertain = {key.name for key in keys if len(keys) > 1 and directory_in(service.spec, key.name) is None}
+    for name, volume in {
+        (s.service, s.volume) for s in snapshots if s.kind == VOLUME and s.volume in uncertain
+    }:
+        saver = view.services.by_name(name)
+        if saver is not None and saver.id != service.id and volume in mounted_volumes(saver):
+            saved_apart.add(volume)
+    return [key for key in keys if key.name not in saved_apart]
+
+
+def saved_as_files(services: Iterable[pb.Service]) -> set[str]:
+    """Returns the names of the volumes whose files these services back up."""
+    return {name for saver in services if not makes_dump(saver.spec.backup) for name in saved_volumes(saver)}
+
+
+def other_backups(
+    view: Tables, chosen: pb.BackupSnapshot, keys: Sequence[VolumeKey], snapshots: Sequence[pb.BackupSnapshot]
+) -> Iterator[str]:
+    """Yields a warning for each restored volume whose data may be in a backup of the other kind instead."""
+    for key in keys:
+        files = newest((s for s in _files_of(key, snapshots) if s.service != chosen.service), None)
+        if chosen.kind == DUMP and len(keys) > 1 and files is not None:
+            yield (
+                f"volume {key.name} has only what the dump has put there. For the files that {files.service} "
+                f'has saved: "swarmlet volume restore --at {format_time(files)} {volume_argument(key)}"'
+            )
+        if chosen.kind == DUMP or key.name in saved_as_files(view.services):
+            continue
+        for writer in writers_of(view, key):
+            later = (s for s in snapshots if s.time.seconds > chosen.time.seconds)
+            if any(is_dump_of(view, s, writer) for s in later) and key not in keys_in_dump(
+                view, writer, snapshots
+            ):
+                yield (
+                    f"service {writer.spec.name} has a newer dump. If that has the data of {key.name}, get "
+                    f'it with "swarmlet backup export {writer.spec.name}", and restore it with --file'
+                )
+
+
+def _files_of(key: VolumeKey, snapshots: Sequence[pb.BackupSnapshot]) -> list[pb.BackupSnapshot]:
+    return [s for s in snapshots if s.kind == VOLUME and VolumeKey(s.volume, s.replica or SHARED) == key]
+
+
 def _snapshots_of_volume(
     view: Tables, key: VolumeKey, snapshots: Sequence[pb.BackupSnapshot]
 ) -> list[pb.BackupSnapshot]:
-    """Returns the snapshots that can restore the volume: those of its files, and its writers' dumps."""
-    found = [s for s in snapshots if s.kind == VOLUME and VolumeKey(s.volume, s.replica or SHARED) == key]
-    writers = writers_of(view, key)
-    dumps = [
-        snapshot for snapshot in snapshots if any(is_dump_of(view, snapshot, service) for service in writers)
-    ]
-    saver = view.services.by_name(found[-1].service) if found else None
-    # A dump says nothing of a shared volume whose files another service backs up.
-    if saver is None or dump_command(saver.spec.backup):
-        found = sorted([*found, *dumps], key=lambda snapshot: snapshot.time.ToNanoseconds())
-    return found
+    """Returns the snapshots that can restore the volume, oldest first: its files, and its writers' dumps."""
+    writers = [writer for writer in writers_of(view, key) if key in keys_in_dump(view, writer, snapshots)]
+    dumps = [s for s in snapshots if any(is_dump_of(view, s, writer) for writer in writers)]
+    return sorted([*_files_of(key, snapshots), *dumps], key=lambda snapshot: snapshot.time.ToNanoseconds())
 
 
 def _too_recent(found: Sequence[pb.BackupSnapshot]) -> str:

@@ -163,14 +163,18 @@ def claimed_keys(view: Tables, task: pb.Task) -> list[VolumeKey]:
     return [key for key in claimable_keys(view, task) if claim_of(view, key) is not None]
 
 
+def claims_of(view: Tables, task: pb.Task) -> list[pb.VolumeClaim]:
+    """Returns the unreleased claims that the task follows."""
+    return list(filter(None, (claim_of(view, key) for key in claimable_keys(view, task))))
+
+
 def awaited_claims(view: Tables, task: pb.Task, node_id: str) -> list[pb.VolumeClaim]:
     """The task's claims that keep it from that node: they are for another one, and are not moving there."""
 
     def destination(claim: pb.VolumeClaim) -> str:
         return claim.move.target_node_id if is_moving(claim) else claim.spec.node_id
 
-    claims = filter(None, (claim_of(view, key) for key in claimable_keys(view, task)))
-    return [claim for claim in claims if destination(claim) != node_id]
+    return [claim for claim in claims_of(view, task) if destination(claim) != node_id]
 
 
 def way_off_node(view: Tables, claim: pb.VolumeClaimSpec | VolumeKey, node_id: str, target: str) -> str:

@@ -3614,6 +3614,7 @@ class Task(_message.Message):
     RUNNING_SINCE_FIELD_NUMBER: _builtins.int
     MOVES_FROM_FIELD_NUMBER: _builtins.int
     MOVES_TO_FIELD_NUMBER: _builtins.int
+    KEEPS_ROOM_ON_FIELD_NUMBER: _builtins.int
     TAKES_PLACE_OF_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
@@ -3648,6 +3649,8 @@ class Task(_message.Message):
     """A task of the same slot on another node, which it takes the place of once it runs."""
     moves_to: _builtins.str
     """With `moves_from`: the id of the node that it is to get. An older leader chooses one itself."""
+    keeps_room_on: _builtins.str
+    """The node on which its predecessor was stopped for a backup, a restore or a move."""
     takes_place_of: _builtins.str
     """A task of the same slot that has to stop before this one starts. It goes on until this one
     is READY, and what it uses of its node is counted as free for this one.
@@ -3771,6 +3774,7 @@ class Task(_message.Message):
         running_since: _timestamp_pb2.Timestamp | None = ...,
         moves_from: _builtins.str = ...,
         moves_to: _builtins.str = ...,
+        keeps_room_on: _builtins.str = ...,
         takes_place_of: _builtins.str = ...,
         restarts: _builtins.int = ...,
         sequence: _builtins.int = ...,
@@ -3794,7 +3798,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "created_at", b"created_at", "drain", b"drain", "endpoint", b"endpoint", "expected_ports", b"expected_ports", "job_iteration", b"job_iteration", "node_lost_at", b"node_lost_at", "ready_since", b"ready_since", "rollback_image", b"rollback_image", "running_since", b"running_since", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "status", b"status", "stop_signalled_at", b"stop_signalled_at", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "job_iteration", b"job_iteration", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image", "_stop_signalled_at", b"_stop_signalled_at", "assigned_generic_resources", b"assigned_generic_resources", "awaited_service", b"awaited_service", "created_at", b"created_at", "desired_state", b"desired_state", "drain", b"drain", "endpoint", b"endpoint", "evicted", b"evicted", "expected_ports", b"expected_ports", "id", b"id", "is_archived", b"is_archived", "job_iteration", b"job_iteration", "keeps_room_on", b"keeps_room_on", "labels", b"labels", "left_volumes_on", b"left_volumes_on", "may_return", b"may_return", "moves_from", b"moves_from", "moves_to", b"moves_to", "name", b"name", "networks_attachments", b"networks_attachments", "node_id", b"node_id", "node_lost_at", b"node_lost_at", "one_off", b"one_off", "ready_since", b"ready_since", "restarts", b"restarts", "rollback_image", b"rollback_image", "running_since", b"running_since", "sequence", b"sequence", "service_id", b"service_id", "service_labels", b"service_labels", "service_name", b"service_name", "shared_paths", b"shared_paths", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "start_after", b"start_after", "started_without", b"started_without", "status", b"status", "stop_grace_period_ns", b"stop_grace_period_ns", "stop_signal", b"stop_signal", "stop_signalled_at", b"stop_signalled_at", "takes_place_of", b"takes_place_of", "unnamed_volumes", b"unnamed_volumes", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__rollback_image: _TypeAlias = _typing.Literal["rollback_image"]  # noqa: Y015
     _WhichOneofArgType__rollback_image: _TypeAlias = _typing.Literal["_rollback_image", b"_rollback_image"]  # noqa: Y015

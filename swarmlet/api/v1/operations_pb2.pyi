@@ -647,24 +647,50 @@ class VolumeInstall(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class OptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     FILLED_FIELD_NUMBER: _builtins.int
     KEPT_AS_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     filled: _builtins.str
     kept_as: _builtins.str
     """The volume that gets the former data, if there is any, and the mark for it."""
     @_builtins.property
     def mark(self) -> _objects_pb2.VolumeMark: ...
+    @_builtins.property
+    def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The driver options with which services mount the volume."""
+
     def __init__(
         self,
         *,
         filled: _builtins.str = ...,
         kept_as: _builtins.str = ...,
         mark: _objects_pb2.VolumeMark | None = ...,
+        options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filled", b"filled", "kept_as", b"kept_as", "mark", b"mark"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filled", b"filled", "kept_as", b"kept_as", "mark", b"mark", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -694,12 +720,15 @@ class VolumeFacts(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    TAKES_OPTIONS_FIELD_NUMBER: _builtins.int
     EXISTS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     MOVE_ID_FIELD_NUMBER: _builtins.int
     WRITERS_FIELD_NUMBER: _builtins.int
+    takes_options: _builtins.bool
+    """The node's version knows `VolumeInstall.options`."""
     exists: _builtins.bool
     size_bytes: _builtins.int
     free_bytes: _builtins.int
@@ -715,6 +744,7 @@ class VolumeFacts(_message.Message):
     def __init__(
         self,
         *,
+        takes_options: _builtins.bool = ...,
         exists: _builtins.bool = ...,
         size_bytes: _builtins.int = ...,
         free_bytes: _builtins.int = ...,
@@ -724,7 +754,7 @@ class VolumeFacts(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "free_bytes", b"free_bytes", "labels", b"labels", "move_id", b"move_id", "size_bytes", b"size_bytes", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "free_bytes", b"free_bytes", "labels", b"labels", "move_id", b"move_id", "size_bytes", b"size_bytes", "takes_options", b"takes_options", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb
@@ -9,16 +10,24 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired
 from swarmlet.backups.databases.databases import DATABASES, can_load
 from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES
-from swarmlet.backups.snapshots import is_dump_of, writers_of, written_keys
+from swarmlet.backups.snapshots import is_dump_of, keys_in_dump, other_backups, writers_of, written_keys
 from swarmlet.control.operations.volume_calls import node_with
-from swarmlet.control.operations.volume_moves import following_tasks, is_kept_name
+from swarmlet.control.operations.volume_companions import with_companions
+from swarmlet.control.operations.volume_moves import following_tasks, is_kept_name, present_node
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import copies_of, key_of
 from swarmlet.placement.fit import model_task, room_for, why_never_fit
-from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, import_name
+from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, import_name
 from swarmlet.store.tables import Tables
-from swarmlet.store.volumes import claim_of, claimed_keys, ignores_claims, users_of
+from swarmlet.store.volumes import (
+    awaited_claims,
+    claim_of,
+    claimed_keys,
+    ignores_claims,
+    users_of,
+    way_off_node,
+)
 
 _REASONS_MAX = 3
 
@@ -45,6 +54,7 @@ class RestorePlan:
     kept_name: str = ""
     """The volume that has the data already, if it does not come from the snapshot."""
     suffix: str = FILLED_SUFFIX
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def filled_names(self) -> list[str]:
@@ -61,9 +71,14 @@ class RestorePlan:
 
 
 def plan_restore(
-    view: Tables, key: VolumeKey, snapshot: pb.BackupSnapshot, node: pb.Node | None, origin: str
+    view: Tables,
+    key: VolumeKey,
+    snapshot: pb.BackupSnapshot,
+    node: pb.Node | None,
+    origin: str,
+    snapshots: Sequence[pb.BackupSnapshot] = (),
 ) -> RestorePlan:
-    """Plans the restore of a volume from its own backup."""
+    """Plans the restore of a volume from its own backup. `snapshots` are all that the swarm has."""
     service = _source_service(view, snapshot)
     keys = [key]
     if snapshot.kind == DUMP:
@@ -71,21 +86,24 @@ def plan_restore(
             raise NotFound(f"service {snapshot.service} was removed: deploy it, so that it can load its dump")
         name = service.spec.name
         if not can_load(service.spec.backup):
+            flags = "--backup-restore-command COMMAND"
+            if not service.spec.backup.command:
+                flags = "--backup-cron SCHEDULE --backup-database KIND"
             raise FailedPrecondition(
                 f"the backup is a dump, and service {name} has no command that loads it: set one "
-                f'with "swarmlet service update --backup-restore-command COMMAND {name}", or '
-                f'get it as a file with "swarmlet backup export {snapshot.service}"'
+                f'with "swarmlet service update {flags} {name}", or get it as a file with '
+                f'"swarmlet backup export {snapshot.service}", and restore that with --file and --command'
             )
-        keys = _filled_together(view, service, key)
+        keys = _filled_together(view, service, key, snapshots)
     # A restore claims the volume, so that its tasks go to the restored data. But where each node has data of
     # its own, a claim would supersede that of all the others.
     is_per_node = bool(snapshot.node or origin) or _is_global(service)
     is_claimed = claim_of(view, key) is not None or not is_per_node
     _check_node_is_known(key, node, is_claimed=is_claimed)
     policy = (service or pb.Service()).spec.backup
-    return RestorePlan(
-        snapshot, node or _choose_node(view, key), keys, service, is_claimed, policy, originals=keys
-    )
+    node = node or _choose_node(view, keys)
+    warnings = list(other_backups(view, snapshot, keys, snapshots))
+    return RestorePlan(snapshot, node, keys, service, is_claimed, policy, originals=keys, warnings=warnings)
 
 
 def plan_load(
@@ -104,16 +122,16 @@ def plan_load(
             raise InvalidArgument("--database and --command are for dumps, and this is a backup of files")
         service = next(iter(writers), None)
         return RestorePlan(
-            snapshot, node or _choose_node(view, key), [key], service, is_claimed, is_copy=True
+            snapshot, node or _choose_node(view, [key]), [key], service, is_claimed, is_copy=True
         )
     # A dump is loaded by a database. That is the target's own service if it has one, and else the original's
     # program, started on the new volume.
     originals = written_keys(source_service) if source_service is not None else []
     if writers:
         service = _loading_service(key, writers)
-        keys = _filled_together(view, service, key)
+        keys = _filled_together(view, service, key, ())
         policy = _loading_policy(request, service, source_service)
-        node = node or _choose_node(view, key, service)
+        node = node or _choose_node(view, keys, service)
         return RestorePlan(
             snapshot, node, keys, service, is_claimed, policy, is_copy=True, originals=originals or keys
         )
@@ -123,7 +141,7 @@ def plan_load(
         )
     policy = _loading_policy(request, source_service, None)
     # A new volume is best made where the original is, because that node has the image.
-    node = node or _choose_node(view, key if copies_of(view, key.name) else originals[0], source_service)
+    node = node or _choose_node(view, [key] if copies_of(view, key.name) else originals, source_service)
     return RestorePlan(
         snapshot,
         node,
@@ -184,12 +202,47 @@ def _tasks_to_run(view: Tables, key: VolumeKey, service: pb.Service | None) -> l
     return tasks or [pb.Task(service_name=BACKUP_SERVICE)]
 
 
-def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None) -> pb.Node:
+def check_tasks_follow(view: Tables, plan: RestorePlan) -> None:
+    """Raises FailedPrecondition if a service would miss the restored data, or lose its other volumes."""
+    key = plan.keys[0]
+    hostname = view.hostname(plan.node.id)
+    service = plan.service or pb.Service()
+    if ignores_claims(service.spec.task_template.placement) and not _is_global(service):
+        for task in view.tasks.find("local_volume", key.name):
+            if task.service_id == service.id and is_desired(task) and task.node_id:
+                raise FailedPrecondition(
+                    f"service {service.spec.name} has turned pinning off, so it would keep its present data: "
+                    f'first run "swarmlet service update --pin-volumes {service.spec.name}"'
+                )
+    home = present_node(view, key)
+    if home is None or home.id == plan.node.id:
+        return
+    # A service that is stopped waits for its claimed volumes, so these can be restored one by one.
+    is_in_use = any(is_desired(task) and task.node_id == home.id for task in users_of(view, key))
+    for other in _left_behind(view, plan.keys, home, plan.node):
+        if is_in_use or claim_of(view, other) is None:
+            raise FailedPrecondition(
+                f"the services of volume {key.name} also need the {describe_claimed(other.name)}, which "
+                f"is not on {hostname}: {way_off_node(view, other, home.id, hostname)}. Then restore again"
+            )
+
+
+def _left_behind(view: Tables, keys: list[VolumeKey], home: pb.Node, target: pb.Node) -> list[VolumeKey]:
+    """Returns the other volumes and paths on `home` that the users of `keys` would lack on `target`."""
+    users = filter(is_desired, users_of(view, keys[0]))
+    awaited = (claim.spec for task in users for claim in awaited_claims(view, task, target.id))
+    claimed = (VolumeKey(spec.name, spec.replica) for spec in awaited if spec.node_id == home.id)
+    return [key for key in (*with_companions(view, keys[0], home, target, ()), *claimed) if key not in keys]
+
+
+def _choose_node(view: Tables, keys: list[VolumeKey], service: pb.Service | None = None) -> pb.Node:
     """Returns the volume's node if that can run its tasks, else the best of those that can.
 
     A task needs all its volumes on one node. So a node where its tasks are, or its other volumes, comes
-    before the host that has replaced the lost one.
+    before the host that has replaced the lost one. And while their node is up, `keys` never leave the other
+    volumes of their tasks unasked.
     """
+    key = keys[0]
     users = [task for task in users_of(view, key) if is_desired(task)]
     claimed_id = (claim_of(view, key) or pb.VolumeClaim()).spec.node_id
     others = (claim_of(view, other) for task in users for other in claimed_keys(view, task))
@@ -199,7 +252,7 @@ def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None
     }
     tasks = _tasks_to_run(view, key, service)
     user_ids = {task.id for task in users}
-    return max(
+    best = max(
         candidates(view, key, service),
         key=lambda node: (
             node.id == claimed_id,
@@ -213,6 +266,8 @@ def _choose_node(view: Tables, key: VolumeKey, service: pb.Service | None = None
             node.description.hostname,
         ),
     )
+    home = present_node(view, key)
+    return home if home is not None and _left_behind(view, keys, home, best) else best
 
 
 def _source_service(view: Tables, snapshot: pb.BackupSnapshot) -> pb.Service | None:
@@ -221,10 +276,13 @@ def _source_service(view: Tables, snapshot: pb.BackupSnapshot) -> pb.Service | N
     return view.services.by_name(snapshot.service) or next(heirs, None)
 
 
-def _filled_together(view: Tables, service: pb.Service, key: VolumeKey) -> list[VolumeKey]:
-    """Returns the volumes that a dump replaces: `key`, and those that only this service writes to."""
+def _filled_together(
+    view: Tables, service: pb.Service, key: VolumeKey, snapshots: Sequence[pb.BackupSnapshot]
+) -> list[VolumeKey]:
+    """Returns the volumes that a dump replaces: `key`, and its others that only this service writes to."""
     shared = {volume for other in view.services if other.id != service.id for volume in written_keys(other)}
-    return [key, *(volume for volume in written_keys(service) if volume != key and volume not in shared)]
+    dumped = keys_in_dump(view, service, snapshots) or written_keys(service)
+    return [key, *(volume for volume in dumped if volume != key and volume not in shared)]
 
 
 def _is_global(service: pb.Service | None) -> bool:

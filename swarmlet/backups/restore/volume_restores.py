@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -29,6 +29,7 @@ from swarmlet.backups.restore.dump_sources import DumpSource, SavedDump, Uploade
 from swarmlet.backups.restore.restore_plans import (
     RestorePlan,
     candidates,
+    check_tasks_follow,
     plan_load,
     plan_restore,
     plan_return,
@@ -44,6 +45,7 @@ from swarmlet.control.operations.volume_moves import (
     SPARE_BYTES,
     begin_replacement,
     check_replacement,
+    driver_options,
     kept_name,
     starting_services,
 )
@@ -51,7 +53,7 @@ from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, key_of
 from swarmlet.rules.data.backup_coverage import inner_volumes
-from swarmlet.rules.data.volumes import VolumeKey, import_name, is_moving, is_path, local_mounts
+from swarmlet.rules.data.volumes import VolumeKey, bound_path, import_name, is_moving, is_path, local_mounts
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, users_of
@@ -94,10 +96,10 @@ class Restores:
             yield await self._undo_restore(plan_return(view, key, request, own_id))
             return
         node = find_node(view, request.node, own_id=own_id) if request.node else None
-        snapshot = choose_snapshot(view, key, await self._snapshots(), request, node)
-        async with aclosing(
-            self._execute_plan(plan_restore(view, key, snapshot, node, request.origin))
-        ) as responses:
+        snapshots = await self._snapshots()
+        snapshot = choose_snapshot(view, key, snapshots, request, node)
+        plan = plan_restore(view, key, snapshot, node, request.origin, snapshots)
+        async with aclosing(self._execute_plan(plan)) as responses:
             async for response in responses:
                 yield response
 
@@ -118,14 +120,21 @@ class Restores:
             async for response in responses:
                 yield response
 
-    async def rehearse(self, snapshot: pb.BackupSnapshot, key: VolumeKey, home: pb.Node | None) -> Loaded:
+    async def rehearse(
+        self,
+        snapshot: pb.BackupSnapshot,
+        key: VolumeKey,
+        home: pb.Node | None,
+        snapshots: Sequence[pb.BackupSnapshot] = (),
+    ) -> Loaded:
         """Fills scratch volumes from the snapshot, and removes them. Raises NoRoom and FailedPrecondition.
 
-        `home` is the node with the present data, which is tried first.
+        `home` is the node with the present data, which is tried first. `snapshots` are all of the swarm.
         """
         view = self.store.view
         nodes = sorted(candidates(view, key), key=lambda node: (home is None or node.id != home.id, node.id))
-        plan = replace(plan_restore(view, key, snapshot, nodes[0], ""), suffix=SCRATCH_SUFFIX)
+        plan = replace(plan_restore(view, key, snapshot, nodes[0], "", snapshots), suffix=SCRATCH_SUFFIX)
+        await self._check_options(plan)
         # Nobody waits for a rehearsal, so it leaves the services more of their disk.
         needed_bytes = max(await self._needed_bytes(plan), 2 * snapshot.size_bytes + SPARE_BYTES)
         unnamed: set[str] = set()
@@ -179,6 +188,7 @@ class Restores:
                 await self._prepare(plan)
                 yield response
                 result = deepcopy(response)
+                result.warnings.extend(plan.warnings)
                 result.warnings.extend((await self._fill(plan, upload, unnamed)).warnings)
                 await self.scratch.until_unused(plan.filled_names)
                 result.MergeFrom(await self._put_in_place(plan, response.move_id))
@@ -198,7 +208,7 @@ class Restores:
         if not (await self._inspect(plan.node.id, plan.kept_name)).exists:
             raise NotFound(f"node {view.hostname(plan.node.id)} has no volume {plan.kept_name}")
         result = await self._put_in_place(plan, new_id(self.rng))
-        # It is empty now. After a move, the mover may have been first.
+        # It is not needed any more. After a move, the mover may have been first.
         with suppress(SwarmletError):
             removal = pb.VolumeCall(name=plan.kept_name, remove=True)
             await complete_call(view, self.agents, plan.node.id, removal)
@@ -242,6 +252,9 @@ class Restores:
                 check_replacement(view, key, plan.node)
             else:
                 _check_unused(view, key, plan.node)
+        if plan.is_claimed:
+            check_tasks_follow(view, plan)
+        await self._check_options(plan)
         if plan.snapshot.kind == VOLUME and plan.service is not None:
             # The service would keep using its image's own volume, whatever is restored around it.
             misplaced = await self.misplaced_data(plan.service)
@@ -259,6 +272,22 @@ class Restores:
                 f"it needs {format_size(needed_bytes, 3)}, and {format_size(facts.free_bytes, 3)} are free. "
                 "Make room, or choose another node with --node"
             )
+
+    async def _check_options(self, plan: RestorePlan) -> None:
+        """Raises FailedPrecondition if the node cannot put data into a volume with its driver options."""
+        view = self.store.view
+        for key in plan.keys:
+            options = driver_options(view, key.name, plan.node.id)
+            if options and not bound_path(options):
+                raise FailedPrecondition(
+                    f"volume {key.name} cannot be restored in place, because its driver options bind no "
+                    f'folder: "swarmlet volume restore --into NAME {key.name}" fills a new volume instead'
+                )
+            if options and not (await self._inspect(plan.node.id, plan.filled(key))).takes_options:
+                raise FailedPrecondition(
+                    f"Swarmlet on {view.hostname(plan.node.id)} is too old to restore volume {key.name}, "
+                    "which binds a folder: upgrade it"
+                )
 
     async def _check_files(self, plan: RestorePlan) -> None:
         """Raises FailedPrecondition if a database's files would be replaced by files of another kind."""
@@ -339,7 +368,7 @@ class Restores:
     async def _replace(self, plan: RestorePlan, move_id: str) -> list[pb.Volume]:
         """Replaces claimed volumes through a move. Returns the superseded volumes with the former data."""
         view = self.store.view
-        before = {key: claim_of(view, key) for key in plan.keys}
+        before: dict[VolumeKey, pb.VolumeClaimSpec] = {}
 
         def begin(tx: Transaction) -> None:
             # All volumes of one dump begin in one transaction, so no task starts on a mix of old and new.
@@ -348,6 +377,7 @@ class Restores:
                 begin_replacement(
                     tx, key, node, filled=plan.source(key), operation_id=move_id, now=self.now()
                 )
+                before[key] = (tx.get(pb.VolumeClaim, key.claim_id) or pb.VolumeClaim()).spec
             if plan.service is None or plan.is_copy:
                 return
             # A restore of all that the service's backup saves has proved as much as a rehearsal would.
@@ -367,9 +397,9 @@ class Restores:
                     f"volume {key.name} was not replaced: {move.error or 'it was moved'}"
                 )
             # On another node, the former data keeps its name. On this one, it was renamed.
-            was_here = old is None or old.spec.node_id == plan.node.id
-            if old is not None and not was_here and view.nodes.get(old.spec.node_id):
-                kept.append(pb.Volume(name=key.name, hostname=old.spec.hostname, is_current=True))
+            was_here = old.node_id == plan.node.id
+            if not was_here and view.nodes.get(old.node_id):
+                kept.append(pb.Volume(name=key.name, hostname=old.hostname, is_current=True))
             kept += await self._kept_volume(plan.node.id, move.kept_as, was_current=was_here)
         return kept
 
@@ -382,7 +412,8 @@ class Restores:
             mark = pb.VolumeMark(name=name, id=new_id(self.rng), successor=view.hostname(plan.node.id))
             # The files in a path without a claim may be anybody's, so the node does not move them aside.
             kept_as = "" if is_path(name) else kept_name(name, self.now())
-            install = pb.VolumeInstall(filled=plan.source(key), kept_as=kept_as, mark=mark)
+            options = driver_options(view, name, plan.node.id)
+            install = pb.VolumeInstall(filled=plan.source(key), kept_as=kept_as, mark=mark, options=options)
             call = pb.VolumeCall(name=name, install=install)
             await run_to_completion(complete_call(view, self.agents, plan.node.id, call))
             kept += await self._kept_volume(plan.node.id, install.kept_as, was_current=True)

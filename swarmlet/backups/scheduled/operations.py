@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from swarmlet.api import pb
-from swarmlet.api.errors import FailedPrecondition
+from swarmlet.api.errors import FailedPrecondition, NotFound
 from swarmlet.api.features import BACKUPS_LEVEL
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.backups.databases.databases import dump_command, in_shell
@@ -26,7 +26,7 @@ from swarmlet.backups.scheduled.copies import (
     is_in_transition,
 )
 from swarmlet.backups.scheduled.stopping import stop_service
-from swarmlet.backups.snapshots import dumped_volumes, is_dump_of, written_keys
+from swarmlet.backups.snapshots import choose_snapshot, dumped_volumes, is_dump_of, keys_in_dump, written_keys
 from swarmlet.backups.state import credentials_of, repository_of
 from swarmlet.control.agents import TransientError
 from swarmlet.control.resources.clusters import require_cluster
@@ -38,6 +38,8 @@ from swarmlet.store.watch import ObjectChange
 
 StateSource = Callable[[str], Awaitable[bytes]]
 """Returns the file of `system backup`, encrypted with that passphrase."""
+SavedCopies = set[tuple[VolumeKey, str]]
+"""Volumes, each with the id of its node."""
 
 TRANSITION_SECONDS_MAX = 120.0
 """How long a backup waits for a move, or for a task to start. All other backups wait behind it."""
@@ -76,43 +78,39 @@ class Operations:
         self._state_source = state_source
         self._now = now
 
-    async def back_up_service(self, service: pb.Service, deadline: datetime) -> Outcome:
+    async def back_up_service(self, service: pb.Service, deadline: datetime, saved: SavedCopies) -> Outcome:
         """Backs up the service's dump or volumes.
 
         With `stop`, the service stays stopped until the caller stores the outcome, or the deadline.
+        `saved` has what earlier attempts of this run have saved, and gets what this one saves.
         """
         await self._until_settled(service)
         misplaced = await self._restores.misplaced_data(service)
         # What can be saved is still worth having.
-        outcome = await self._back_up_data(service, deadline)
+        outcome = await self._back_up_data(service, deadline, saved)
         if misplaced:
             raise FailedPrecondition(f"it could not be restored: {misplaced[0]}{_MOVE_ADVICE}")
         return outcome
 
     async def rehearse(self, service: pb.Service) -> Outcome:
-        """Restores the service's newest dump, or the newest backup of each of its volumes, into scratch."""
+        """Restores into scratch volumes what a restore of the service's volumes would take."""
         name = service.spec.name
         policy = service.spec.backup
         listed = await self._restic.snapshots("--host", require_cluster(self._view).id)
         copies = copies_of(self._view, service, self._now())
         if dump_command(policy):
-            copies = [copy for copy in copies if copy.key in written_keys(service)][:1]
+            keys = keys_in_dump(self._view, service, listed) or written_keys(service)
+            copies = [copy for copy in copies if copy.key in keys][:1]
         elif misplaced := await self._restores.misplaced_data(service):
             raise FailedPrecondition(misplaced[0])
         if not copies:
             raise FailedPrecondition(f"{name} has no named local volume that its dump could be loaded into")
         size_bytes = 0
         for copy in copies:
-            snapshot = layout.newest(
-                (candidate for candidate in listed if _is_backup_of(self._view, candidate, copy, service)),
-                None,
-            )
-            if snapshot is None:
-                raise FailedPrecondition(
-                    f'volume {copy.key.name} has no backup yet: run "swarmlet backup now {name}"'
-                )
-            loaded = await self._restores.rehearse(snapshot, copy.key, self._view.nodes.get(copy.node_id))
-            size_bytes += snapshot.size_bytes
+            home = self._view.nodes.get(copy.node_id)
+            for snapshot in _snapshots_to_test(self._view, service, copy, listed):
+                loaded = await self._restores.rehearse(snapshot, copy.key, home, listed)
+                size_bytes += snapshot.size_bytes
         if not policy.database:
             return Outcome(size_bytes)
         summary = f"tables: {loaded.tables}, rows: {loaded.rows}"
@@ -120,7 +118,7 @@ class Operations:
             raise FailedPrecondition(f"the newest dump holds no data ({summary})")
         return Outcome(size_bytes, summary=summary)
 
-    async def _back_up_data(self, service: pb.Service, deadline: datetime) -> Outcome:
+    async def _back_up_data(self, service: pb.Service, deadline: datetime, saved: SavedCopies) -> Outcome:
         """Backs up the service's dump, or else its volumes, for which its policy may stop it first."""
         if dump_command(service.spec.backup):
             try:
@@ -138,9 +136,13 @@ class Operations:
             await stop_service(self._store, service.id, deadline, self._now)
         size_bytes = 0
         errors: list[FailedPrecondition] = []
-        for copy in copies:
+        for copy in sorted(copies, key=lambda copy: (copy.key, copy.node_id) in saved):
+            if errors and (copy.key, copy.node_id) in saved:
+                # With a snapshot from each failed retry, the retention would drop its earlier backups.
+                break
             try:
                 size_bytes += await self._back_up_volume(service, copy)
+                saved.add((copy.key, copy.node_id))
             except ResticError as error:
                 if error.exit_code != INCOMPLETE:
                     raise
@@ -273,12 +275,23 @@ class Operations:
         return await self._restic.run(args, node_id=node_id, mounts=mounts, inputs=messages())
 
 
-def _is_backup_of(view: Tables, snapshot: pb.BackupSnapshot, copy: VolumeCopy, service: pb.Service) -> bool:
-    """Whether the snapshot is the service's dump or, if it makes none, its backup of this volume copy."""
-    if dump_command(service.spec.backup):
-        return is_dump_of(view, snapshot, service)
-    saved = (snapshot.kind, snapshot.service, VolumeKey(snapshot.volume, snapshot.replica), snapshot.node)
-    return saved == (layout.VOLUME, service.spec.name, copy.key, copy.node_tag)
+def _snapshots_to_test(
+    view: Tables, service: pb.Service, copy: VolumeCopy, listed: Sequence[pb.BackupSnapshot]
+) -> list[pb.BackupSnapshot]:
+    """Returns the snapshot that a restore of the copy takes. Raises FailedPrecondition if there is none.
+
+    If the service makes dumps, the list ends with its newest one, even if a restore takes newer files.
+    """
+    request = pb.RestoreVolumeRequest(origin=copy.node_tag)
+    with suppress(NotFound):
+        chosen = choose_snapshot(view, copy.key, listed, request, view.nodes.get(copy.node_id))
+        if not dump_command(service.spec.backup) or is_dump_of(view, chosen, service):
+            return [chosen]
+        if dump := layout.newest((s for s in listed if is_dump_of(view, s, service)), None):
+            return [chosen, dump]
+    raise FailedPrecondition(
+        f'volume {copy.key.name} has no backup yet: run "swarmlet backup now {service.spec.name}"'
+    )
 
 
 def _is_task_or_claim(change: ObjectChange) -> bool:

@@ -27,7 +27,7 @@ from swarmlet.backups.jobs import (
 )
 from swarmlet.backups.repository import LOCKED, Restic, ResticError
 from swarmlet.backups.restore.volume_restores import NoRoom, Restores
-from swarmlet.backups.scheduled.operations import Operations, Outcome, StateSource
+from swarmlet.backups.scheduled.operations import Operations, Outcome, SavedCopies, StateSource
 from swarmlet.backups.state import editing_status, job_of, queue_run, repository_of
 from swarmlet.control.agents import TransientError
 from swarmlet.manager.reconcile import WAIT_SECONDS_MAX
@@ -64,6 +64,8 @@ class BackupRunner:
         self._store = store
         self._operations = Operations(store, restic, restores, state_source, now)
         self._now = now
+        self._retries: dict[tuple[str, int, int], SavedCopies] = {}
+        """What the failed attempts of a run have saved, by `_run_key` of its queued retry."""
 
     async def run(self) -> None:
         """Requeues interrupted jobs, then runs queued jobs one at a time until cancelled.
@@ -102,7 +104,8 @@ class BackupRunner:
         started_at = self._now()
         repository = repository_of(self._store.view).repository
         await self._store.update(partial(_record_start, job.key, started_at))
-        finished = (await first_of(self._execute(job), self._until_removed(job.key)))[0]
+        saved = self._retries.pop(_run_key(job), set())
+        finished = (await first_of(self._execute(job, saved), self._until_removed(job.key)))[0]
         outcome = finished.result()
         if isinstance(outcome, SwarmletError):
             log.warning("backup job failed", job=job.title, error=outcome.message)
@@ -111,8 +114,19 @@ class BackupRunner:
         await self._store.update(
             partial(_record_outcome, job.key, outcome, repository, started_at, self._now())
         )
+        self._remember_retry(job.key, saved)
 
-    async def _execute(self, job: BackupJob) -> Outcome | SwarmletError:
+    def _remember_retry(self, key: str, saved: SavedCopies) -> None:
+        """Keeps `saved` for the job's retry, if one is queued, and forgets the retries that are not."""
+        view = self._store.view
+        self._retries = {
+            run: copies for run, copies in self._retries.items() if run[0] != key and job_of(view, run[0])
+        }
+        job = job_of(view, key)
+        if job is not None and job.status.queued_at.ToDatetime(UTC) > self._now():
+            self._retries[_run_key(job)] = saved
+
+    async def _execute(self, job: BackupJob, saved: SavedCopies) -> Outcome | SwarmletError:
         """Runs the job's operation with its timeout. Returns the outcome or the error."""
         service = self._store.view.services.get(service_id_of(job.key)) or pb.Service()
         policy = service.spec.backup
@@ -125,7 +139,7 @@ class BackupRunner:
                 if job.is_rehearsal:
                     return await self._operations.rehearse(service)
                 if job.service:
-                    return await self._operations.back_up_service(service, self._now() + timeout)
+                    return await self._operations.back_up_service(service, self._now() + timeout, saved)
                 operations = self._operations
                 run = {STATE: operations.back_up_state, PRUNE: operations.prune, CHECK: operations.check}
                 return await run[job.key]()
@@ -149,6 +163,11 @@ class BackupRunner:
             return job is None or not job.status.HasField("started_at")
 
         await self._store.until(is_removed, _concerns_backups)
+
+
+def _run_key(job: BackupJob) -> tuple[str, int, int]:
+    """Identifies the job's queued run. The key changes when a user or the schedule asks for a new one."""
+    return job.key, job.status.queued_at.ToNanoseconds(), job.status.next_run.seconds
 
 
 def _place_in_queue(now: datetime, job: BackupJob) -> tuple[bool, datetime]:

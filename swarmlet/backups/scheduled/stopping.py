@@ -13,12 +13,10 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired_up, is_terminal
 from swarmlet.backups.state import editing_status
-from swarmlet.manager.orchestrator.context import PlanContext
-from swarmlet.manager.orchestrator.slot import replace
+from swarmlet.manager.volumes.stopping import stop_users
 from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
-from swarmlet.store.watch import ObjectChange
 
 MARGIN = timedelta(seconds=30)
 """Between the backup's deadline and the service's start: restic has to end first."""
@@ -28,27 +26,14 @@ async def stop_service(
     store: Store, service_id: str, deadline: datetime, now: Callable[[], datetime]
 ) -> None:
     """Stops the service's tasks until the deadline, and waits for their end. Raises FailedPrecondition."""
-    view = store.view
 
     def mark_stopped(tx: Transaction) -> None:
         _check_nodes(tx.view, _active_tasks(tx.view, service_id))
         with editing_status(tx, service_id) as status:
             status.stopped_until.FromDatetime(deadline + MARGIN)
 
-    def concerns_service_or_node(change: ObjectChange) -> bool:
-        found = change.current
-        return isinstance(found, pb.Node) or service_id in (found.id, getattr(found, "service_id", ""))
-
     await store.update(mark_stopped)
-    with store.watching(concerns_service_or_node) as watcher:
-        while (service := view.services.get(service_id)) and (active := _active_tasks(view, service_id)):
-            context = PlanContext(view, service, now())
-            await store.batch(
-                replace(context, task, keep_revision=True, node_id=task.node_id, ignores_budget=True)
-                for task in active
-                if is_desired_up(task)
-            )
-            await watcher.changed()
+    await stop_users(store, lambda: _active_tasks(store.view, service_id), now)
 
 
 def _active_tasks(view: Tables, service_id: str) -> list[pb.Task]:

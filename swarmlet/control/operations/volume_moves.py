@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
@@ -14,13 +15,21 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmletError
 from swarmlet.api.features import VOLUME_SAFEGUARDS_LEVEL, require_feature
 from swarmlet.api.taskstate import is_desired, is_occupying
+from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.api.updatestate import UPDATING
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
 from swarmlet.control.operations.volume_calls import call_node
 from swarmlet.control.operations.volume_companions import describe_move, with_companions
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
 from swarmlet.placement.fit import NEW_DATA_FILTERS, model_task, why_never_fit, why_unfit
-from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, is_moving, is_path
+from swarmlet.rules.data.volumes import (
+    NAME_LENGTH_MAX,
+    VolumeKey,
+    describe_claimed,
+    is_moving,
+    is_path,
+    local_mounts,
+)
 from swarmlet.rules.services.unpinned_images import may_be_local
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -34,6 +43,7 @@ from swarmlet.store.volumes import (
     users_of,
     way_off_node,
     write_claim,
+    written_copies,
 )
 from swarmlet.util.quantities import format_size
 
@@ -237,21 +247,59 @@ def begin_replacement(
     The present data is kept as superseded, also if it is on that node. Raises FailedPrecondition.
     """
     view = transaction.view
-    hostname = transaction.view.hostname(node.id)
     check_replacement(view, key, node)
     claim = claim_of(view, key)
     if claim is None:
-        write_claim(transaction, key, node, has_data=False)
+        # If the replacement fails, the claim keeps the tasks with their present data.
+        source = present_node(view, key) or node
+        hostname = view.hostname(source.id)
+        write_claim(transaction, key, source, has_data=source.id != node.id)
+    else:
+        hostname = claim.spec.hostname
     move = pb.VolumeMove(
         id=operation_id,
         operation_id=operation_id,
         state=pb.VOLUME_MOVE_STATE_STOPPING,
-        source_hostname=hostname if claim is None else claim.spec.hostname,
+        source_hostname=hostname,
         target_node_id=node.id,
         filled_volume=filled,
         kept_as=kept_name(key.name, now),
     )
     _store_move(transaction, key, move)
+
+
+def present_node(view: Tables, key: VolumeKey) -> pb.Node | None:
+    """Returns the node with the volume's present data; None if that node is down, or is not known.
+
+    That is the claimed node, else the node of the volume's first task, else the only one with the volume.
+    """
+    users = [task for task in users_of(view, key) if is_desired(task) and task.node_id]
+    if (claim := claim_of(view, key)) is not None:
+        node = view.nodes.get(claim.spec.node_id)
+    elif users:
+        node = view.nodes.get(min(users, key=slot_key).node_id)
+    else:
+        of_replicas = {other.spec.node_id for other in view.volume_claims.find("name", key.name)}
+        holders = [holder for holder in written_copies(view, key.name) if holder.id not in of_replicas]
+        node = holders[0] if len(holders) == 1 else None
+    return node if node is not None and node.status.state != pb.NODE_STATE_DOWN else None
+
+
+def driver_options(view: Tables, name: str, node_id: str) -> dict[str, str]:
+    """Returns the driver options with which services mount the local volume on that node."""
+    description = (view.nodes.get(node_id) or pb.Node()).description
+    slots = sorted({1, *(task.slot for task in view.tasks.find("local_volume", name))})
+    for service in view.services:
+        for mount in local_mounts(service.spec.task_template):
+            options = mount.volume_options.driver_config.options
+            for slot in slots if options else ():
+                task = model_task(service, (slot, node_id))
+                context = context_for(task, description.hostname, description.platform)
+                # The node rejects a task whose template fails.
+                with suppress(InvalidArgument):
+                    if expand(mount.source, context, "mount source") == name:
+                        return {key: expand(value, context, "mount option") for key, value in options.items()}
+    return {}
 
 
 def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:

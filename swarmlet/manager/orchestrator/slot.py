@@ -277,6 +277,7 @@ def replace(
     is_canary: bool = False,
     stop_old: bool = True,
     ignores_budget: bool = False,
+    keeps_room: bool = False,
     waits_for: str = "",
     node_id: str = "",
     like: pb.Task | None = None,
@@ -289,7 +290,7 @@ def replace(
 
     With `stop_old`, the old task is shut down too. `waits_for` is the id of the task that has to stop before
     the new task starts: see `Task.takes_place_of`. `ignores_budget` is for a stop that a user has explicitly
-    requested, as for a backup.
+    requested, as for a backup. With `keeps_room`, no other task gets the old task's resources.
     """
     current = tx.get(pb.Task, old.id)
     service = tx.get(pb.Service, old.service_id)
@@ -336,6 +337,8 @@ def replace(
     # If a budget has kept the task that `old` was waiting for, the new one waits for it too.
     is_still_up = any(other.id == current.takes_place_of and is_desired_up(other) for other in slot)
     task.takes_place_of = waits_for or (current.takes_place_of if is_still_up else "")
+    if keeps_room:
+        task.keeps_room_on = current.node_id
     tx.create(task)
 
 

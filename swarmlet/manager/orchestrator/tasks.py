@@ -150,7 +150,11 @@ def new_task(
     else:
         task = pb.Task(spec=like.spec, spec_version=like.spec_version)
         task.endpoint.spec.CopyFrom(like.endpoint.spec)
-        PlacementRules(service, tx.view.nodes.get).apply(task)
+        rules = PlacementRules(service, tx.view.nodes.get)
+        rules.apply(task)
+        if node_id and node_id == like.node_id and task.spec.placement.constraints:
+            # The constraints that `like` was created with may have been removed since.
+            task.spec.placement.constraints[:] = rules.of(like).constraints
     task.id, task.name = tx.new_id(), f"{spec.name}.{slot or node_id}"
     task.service_id, task.service_name = service.id, spec.name
     task.service_labels.MergeFrom(spec.labels)

@@ -22,6 +22,7 @@ from swarmlet.manager.orchestrator.restart import timedelta_from_ns
 from swarmlet.manager.orchestrator.stand_ins import STAND_IN_DELAY, absent_tasks, awaited_until, why_held
 from swarmlet.manager.orchestrator.tasks import is_over
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.manager.scheduler.kept_room import keep_room
 from swarmlet.manager.scheduler.memory import FIRST_REPORTS, RECHECK, MemoryRoom, serving_slots
 from swarmlet.manager.scheduler.predecessors import (
     has_to_stop_first,
@@ -152,6 +153,13 @@ def _place_all(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
         for task in (task for task in waiting if not task.one_off):
             yield from _set_pending_reason(context, task, (WAITS_FOR_RESTORE, VOLUME), cause)
         waiting = [task for task in waiting if task.one_off]
+    returning = [task for task in waiting if task.keeps_room_on]
+    yield from _place_groups(context, returning)
+    yield from keep_room(context.view, context.node_set, returning)
+    yield from _place_groups(context, [task for task in waiting if not task.keeps_room_on])
+
+
+def _place_groups(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | None]:
     for group in _group_equivalent(waiting):
         others = []
         for task in _with_inherited(context.view, group):

@@ -24,11 +24,11 @@ import structlog
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.ids import id_from
-from swarmlet.api.taskstate import is_desired_up, is_occupying
+from swarmlet.api.taskstate import is_occupying
 from swarmlet.control.agents import AgentCaller, InputPipe, TransientError
 from swarmlet.control.operations.volume_calls import call_node, complete_call
-from swarmlet.control.operations.volume_moves import check_still_fits
-from swarmlet.manager.orchestrator.slot import force_replace
+from swarmlet.control.operations.volume_moves import check_still_fits, driver_options
+from swarmlet.manager.volumes.stopping import stop_users
 from swarmlet.rules.data.volumes import VolumeKey, is_moving
 from swarmlet.store.authors import acting_as, controller
 from swarmlet.store.store import Store, Transaction
@@ -131,7 +131,7 @@ class _Move:
     async def _prepare_target(self) -> None:
         """Stops the volumes' tasks, puts the data on the target, and marks the source as superseded."""
         view = self._store.view
-        await self._stop_users()
+        await stop_users(self._store, self._users, self._now)
         for volume in self._volumes:
             if not volume.is_on_target:
                 await (self._install(volume) if self._filled else self._copy(volume))
@@ -151,7 +151,10 @@ class _Move:
     async def _install(self, volume: _Volume) -> None:
         """Replaces the volume's data on the target with the restored data, and keeps the old data."""
         kept_as = volume.claim.move.kept_as
-        install = pb.VolumeInstall(filled=self._filled, kept_as=kept_as, mark=self._mark(volume))
+        options = driver_options(self._store.view, volume.key.name, self._target)
+        install = pb.VolumeInstall(
+            filled=self._filled, kept_as=kept_as, mark=self._mark(volume), options=options
+        )
         call = pb.VolumeCall(name=volume.key.name, install=install)
         await complete_call(self._store.view, self._agents, self._target, call)
 
@@ -164,29 +167,21 @@ class _Move:
         for ended in await first_of(reading, self._write(volume, inputs, checksum)):
             ended.result()
 
-    async def _stop_users(self) -> None:
-        """Stops the tasks that use the volumes on the source, and waits until they have ended.
+    def _users(self) -> list[pb.Task]:
+        """Returns the tasks that have yet to end, on any node: what they wrote from now on would be lost.
 
-        They are replaced whatever their restart policy is: the scheduler keeps the new tasks waiting.
+        Raises FailedPrecondition if one is on a node that the move needs, and that node is down.
         """
         view = self._store.view
-        with self._store.watching(lambda change: isinstance(change.current, (pb.Task, pb.Node))) as watcher:
-            while users := self._users_on_source():
-                node = view.nodes.get(self._source)
-                if node is None or node.status.state == pb.NODE_STATE_DOWN:
-                    is_restore_elsewhere = bool(self._filled) and self._source != self._target
-                    if is_restore_elsewhere:
-                        # The source's data is not needed, and the orchestrator replaces its tasks.
-                        return
-                    raise FailedPrecondition(f"node {self._source_hostname} is down")
-                await self._store.batch(
-                    force_replace(view, t, self._now()) for t in users if is_desired_up(t)
-                )
-                await watcher.changed()
-
-    def _users_on_source(self) -> list[pb.Task]:
-        users = {task.id: task for volume in self._volumes for task in users_of(self._store.view, volume.key)}
-        return [task for task in users.values() if task.node_id == self._source and is_occupying(task)]
+        users = {task.id: task for volume in self._volumes for task in users_of(view, volume.key)}
+        reachable = []
+        for task in filter(is_occupying, users.values()):
+            node = view.nodes.get(task.node_id)
+            if node is not None and node.status.state != pb.NODE_STATE_DOWN:
+                reachable.append(task)
+            elif task.node_id == (self._target if self._filled else self._source):
+                raise FailedPrecondition(f"node {view.hostname(task.node_id)} is down")
+        return reachable
 
     async def _read(self, volume: _Volume, inputs: InputPipe, checksum: asyncio.Future[str]) -> None:
         """Streams the volume from the source into `inputs`, and sets `checksum`.

@@ -79,6 +79,11 @@ def saved_volumes(service: pb.Service) -> set[str]:
     return _names(service, mounts)
 
 
+def mounted_volumes(service: pb.Service) -> set[str]:
+    """Returns the names of the local volumes that the service's replicas mount."""
+    return _names(service, local_mounts(service.spec.task_template))
+
+
 def added_volumes(service: pb.Service) -> list[str]:
     """Returns the volumes that the service's next backup saves, and its last one did not."""
     last = service.backup_status.volumes

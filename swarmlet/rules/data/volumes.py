@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -114,6 +114,13 @@ def is_local(driver: pb.Driver) -> bool:
     options = driver.options
     is_remote = "addr=" in options.get("o", "") or _NOT_ON_A_DISK.fullmatch(options.get("type", ""))
     return driver.name in LOCAL_DRIVERS and not is_remote
+
+
+def bound_path(options: Mapping[str, str]) -> str:
+    """Returns the node's path that a local volume with these driver options binds; empty if none."""
+    return (
+        options.get("device", "") if {"bind", "rbind"}.intersection(options.get("o", "").split(",")) else ""
+    )
 
 
 def is_remote(mount: pb.Mount) -> bool:

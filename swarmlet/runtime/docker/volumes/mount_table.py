@@ -51,6 +51,11 @@ def read_mounts(root: Path = Path("/")) -> pb.VolumeInventory:
     return pb.VolumeInventory(shared_mounts=shared, local_mounts=local)
 
 
+def mount_points() -> list[Path]:
+    """Returns where this host has mounted file systems. Blocks."""
+    return [Path(entry.point) for entry in _entries(_read_or_empty(Path("/proc/self/mounts")))]
+
+
 def _automounts(root: Path, trigger: _Entry) -> Iterator[tuple[str, str]]:
     """Yields the mount points and file system types that an autofs trigger would mount. Later ones win."""
     if trigger.source == "-hosts":

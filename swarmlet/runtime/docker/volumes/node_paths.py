@@ -42,7 +42,7 @@ async def install(source: Path, path: Path, kept_as: str, running: Iterable[Json
         raise FailedPrecondition(f"path {path} is a mount point: give the service a folder inside it")
     incoming = real.with_name(f"{real.name}.swarmlet-import")
     try:
-        await asyncio.to_thread(_copy, source, incoming)
+        await asyncio.to_thread(copy_directory, source, incoming)
         if await archives.checksum(incoming) != expected:
             raise FailedPrecondition(f"the file system of {path} cannot store the files as they are")
         await archives.sync(incoming)
@@ -54,11 +54,15 @@ async def install(source: Path, path: Path, kept_as: str, running: Iterable[Json
     await archives.sync(real)
 
 
-def _copy(source: Path, destination: Path) -> None:
+def copy_directory(source: Path, destination: Path) -> None:
     """Replaces `destination` with a copy of the directory, including owners and modes. Raises OSError."""
     shutil.rmtree(destination, ignore_errors=True)
     destination.parent.mkdir(parents=True, exist_ok=True)
-    command = ["cp", "--archive", "--reflink=auto", "--no-target-directory", str(source), str(destination)]
+    run_command("cp", "--archive", "--reflink=auto", "--no-target-directory", str(source), str(destination))
+
+
+def run_command(*command: str) -> None:
+    """Runs a program to its end. Raises OSError with its error output if it fails."""
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise OSError(done.stderr.strip()[:600])

@@ -20,12 +20,19 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmletError, Unavailable
 from swarmlet.rules.data.project_files import FOLDER_LABEL, RECORD
-from swarmlet.rules.data.volumes import import_name, is_path
+from swarmlet.rules.data.volumes import bound_path, import_name, is_path
 from swarmlet.runtime import archives
+from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.config import TASK_ID_LABEL
-from swarmlet.runtime.docker.volumes import node_paths, volume_files
-from swarmlet.runtime.docker.volumes.checks import NOT_RUNNING, containers_of, with_true_states, writers_of
+from swarmlet.runtime.docker.volumes import bound_volumes, node_paths, volume_files
+from swarmlet.runtime.docker.volumes.checks import (
+    NOT_RUNNING,
+    containers_of,
+    reconcile_volumes,
+    with_true_states,
+    writers_of,
+)
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
 from swarmlet.runtime.docker.volumes.volume_files import IMPORT_LABEL, MOVE_LABEL
@@ -64,9 +71,14 @@ class Transfers:
                         async for step in steps:
                             yield step
                 case "remove":
-                    await self._remove(call.name, call.move_id)
+                    # An installation that its caller has abandoned may still copy from the volume.
+                    async with self._publishing:
+                        await self._remove(call.name, call.move_id)
                     yield pb.VolumeAnswer(is_done=True)
                 case "mark" | "unmark" | "install":
+                    if call.HasField("install"):
+                        # Copying may take longer than the leader waits for a first response.
+                        yield pb.VolumeAnswer()
                     await run_to_completion(self._change_files(call))
                     yield pb.VolumeAnswer(is_done=True)
                 case _:
@@ -91,6 +103,7 @@ class Transfers:
             raise FailedPrecondition(
                 f"the daemon cannot reach the engine's {root}: {error.strerror}"
             ) from error
+        facts.takes_options = True
         if is_path(name):
             facts.exists = await asyncio.to_thread(Path(name).exists)
         elif (volume := await self._engine.find(APIClient.inspect_volume, name)) is not None:
@@ -219,8 +232,7 @@ class Transfers:
         """Gives a volume or host path the filled volume's data, and keeps the former data as `kept_as`."""
         filled = await self._require_volume(call.install.filled)
         if is_path(call.name):
-            listed = await with_true_states(self._engine, await self._engine.call(APIClient.containers))
-            running = [container for container in listed if container["State"] not in NOT_RUNNING]
+            running = await self._running_containers()
             await node_paths.install(_directory(filled), Path(call.name), call.install.kept_as, running)
             return
         if filled["Name"] == import_name(call.name) and await self._has_same_data(call.name, filled):
@@ -234,10 +246,10 @@ class Transfers:
             ]:
                 raise FailedPrecondition(f"volume {name} is in use by container {_container_name(users[0])}")
         await archives.sync(volume_files.data_path(filled).parent)
-        # The engine answers with the volume that exists, if there is one.
-        volume = await self._engine.call(
-            APIClient.create_volume, call.name, labels=filled.get("Labels") or None
-        )
+        volume = await self._volume_to_fill(call, filled)
+        if volume["Driver"] == "local" and (device := bound_path(volume.get("Options") or {})):
+            await self._install_bound(call.install, filled, volume, device)
+            return
         kept = None
         if not volume_files.is_installed(filled, volume):
             # Whatever the volume has now is kept under another name, so that the restore can be undone.
@@ -245,6 +257,44 @@ class Transfers:
             if has_data:
                 kept = await self._engine.call(APIClient.create_volume, call.install.kept_as)
         await asyncio.to_thread(volume_files.install, filled, volume, kept, call.install.mark)
+
+    async def _volume_to_fill(self, call: pb.VolumeCall, filled: Json) -> Json:
+        """Returns the volume as its next task would get it. Raises FailedPrecondition if that is rejected."""
+        options = dict(call.install.options)
+        mount = {
+            "Type": "volume",
+            "Source": call.name,
+            "VolumeOptions": {"DriverConfig": {"Options": options}},
+        }
+        try:
+            await reconcile_volumes(self._engine, [mount])
+        except TaskRejected as error:
+            raise FailedPrecondition(str(error)) from error
+        # The engine answers with the volume that exists, if there is one.
+        volume: Json = await self._engine.call(
+            APIClient.create_volume,
+            call.name,
+            driver_opts=options or None,
+            labels=filled.get("Labels") or None,
+        )
+        return volume
+
+    async def _install_bound(
+        self, install: pb.VolumeInstall, filled: Json, volume: Json, device: str
+    ) -> None:
+        """Gives the filled volume's data to a volume that binds the node's folder `device`."""
+        running = await self._running_containers()
+        folder = await asyncio.to_thread(bound_volumes.checked_folder, device, filled, running)
+        kept = await self._engine.call(APIClient.create_volume, install.kept_as)
+        try:
+            await asyncio.to_thread(bound_volumes.install, filled, volume, folder, kept, install.mark)
+        finally:
+            if not await asyncio.to_thread(volume_files.has_entries, volume_files.data_path(kept)):
+                await self._engine.call(APIClient.remove_volume, install.kept_as)
+
+    async def _running_containers(self) -> list[Json]:
+        listed = await with_true_states(self._engine, await self._engine.call(APIClient.containers))
+        return [container for container in listed if container["State"] not in NOT_RUNNING]
 
     async def _has_same_data(self, name: str, other: Json) -> bool:
         """Whether the named volume exists, is not superseded, and has the same checksum as `other`."""

@@ -14,6 +14,7 @@ from google.protobuf import json_format
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.rules.data.volumes import bound_path
 from swarmlet.runtime.docker.api.engine import Json
 from swarmlet.util.files import replace_file, sync_directory
 
@@ -31,9 +32,9 @@ def data_path(volume: Json) -> Path:
     if volume["Driver"] != "local":
         raise FailedPrecondition(f"volume {volume['Name']} is of driver {volume['Driver']}, not a local one")
     if options := volume.get("Options"):
-        if "bind" in options.get("o", "").split(","):
+        if path := bound_path(options):
             raise FailedPrecondition(
-                f"volume {volume['Name']} only mounts the node's path {options.get('device')}: copy that "
+                f"volume {volume['Name']} only mounts the node's path {path}: copy that "
                 'yourself. "swarmlet volume claim --force" chooses another node for it'
             )
         kind = options.get("type") or "another file system"
