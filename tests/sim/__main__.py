@@ -11,7 +11,8 @@ with `--kind bad-releases` a series of bad releases with default settings,
 with `--kind operator` one of an operator's commands for a stack or a Compose
 project (only the latter: `--kind project`), with `--kind all` (the default) one of these
 by turns. With `--kind history`, a seed gives a service or a project a past of ordinary acts,
-and the totals say how often each act and each check ran.
+and the totals say how often each act and each check ran. `--kind data` does the same with
+backups, restores and moves.
 
 Prints a line per violating seed with the command that replays it, then totals.
 Of the schedules that violate the same, the first is made as small as it can be and kept in

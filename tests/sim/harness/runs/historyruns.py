@@ -12,7 +12,7 @@ import importlib
 import random
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import NamedTuple
@@ -120,26 +120,42 @@ def _draw(operator: HistoryOperator, rng: random.Random) -> Iterator[tuple[str, 
         yield name, rng.choice(ACTS[name].options(operator))
 
 
-class HistoryRun(OperatorRun):
-    """A step with a `delay` happens during the next one. A step that is not possible is skipped."""
+class DrawnRun(OperatorRun):
+    """A run whose steps are drawn as it goes, unless its schedule has recorded ones."""
 
     def __init__(self, schedule: Schedule) -> None:
         super().__init__(schedule)
-        self.counts = Counter({f"act {name}": 0 for name in ACTS})
-        self.counts.update({f"check {name}": 0 for name in (*(c.__name__ for c in CHECKS), *NAME_CHECKS)})
+        self.counts: Counter[str] = Counter()
         self._played: list[Step] = []
 
     @property
     def played(self) -> Schedule:
         return replace(self.schedule, seconds=float(len(self._played)), steps=tuple(self._played))
 
-    def _classes(self) -> tuple[type, type]:
-        return RecordingEngine, HistoryOperator
-
-    async def go(self) -> HistoryRun:
+    async def go(self) -> DrawnRun:
         with _limits(is_history_short=bool(self.schedule.seed % 2)):
             await super().go()
         return self
+
+    def _steps(
+        self, draw: Callable[[random.Random], Iterable[tuple[str, dict]]]
+    ) -> Iterable[tuple[str, dict]]:
+        steps = [(step.act, step.args) for step in self.schedule.steps]
+        if steps == [("draw", {})]:
+            return draw(random.Random(f"{self.schedule.kind} {self.schedule.seed}"))
+        return steps
+
+
+class HistoryRun(DrawnRun):
+    """A step with a `delay` happens during the next one. A step that is not possible is skipped."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        super().__init__(schedule)
+        self.counts.update({f"act {name}": 0 for name in ACTS})
+        self.counts.update({f"check {name}": 0 for name in (*(c.__name__ for c in CHECKS), *NAME_CHECKS)})
+
+    def _classes(self) -> tuple[type, type]:
+        return RecordingEngine, HistoryOperator
 
     async def _carry_out(self, operator: HistoryOperator) -> None:
         self._operator = operator
@@ -153,10 +169,7 @@ class HistoryRun(OperatorRun):
 
     async def _play_steps(self) -> None:
         operator, meanwhile = self._operator, None
-        steps = [(step.act, step.args) for step in self.schedule.steps]
-        if steps == [("draw", {})]:
-            steps = _draw(operator, random.Random(f"history {self.schedule.seed}"))
-        for name, args in steps:
+        for name, args in self._steps(lambda rng: _draw(operator, rng)):
             step = Step(float(len(self._played)), name, args)
             if _arguments(step) not in ACTS[name].options(operator):
                 continue

@@ -23,6 +23,7 @@ from tests.sim.harness.runs.badreleaseruns import bad_release_schedule, play_bad
 from tests.sim.harness.runs.budgetruns import budget_schedule, play_budget, release_schedule
 from tests.sim.harness.runs.clusterruns import ClusterRun
 from tests.sim.harness.runs.clusterschedule import cluster_schedule
+from tests.sim.harness.runs.dataruns import DataRun, data_schedule
 from tests.sim.harness.runs.gapruns import gap_schedule, play_gaps
 from tests.sim.harness.runs.historyruns import HistoryRun, history_schedule
 from tests.sim.harness.runs.operatorruns import OperatorRun
@@ -47,6 +48,7 @@ SCHEDULES: dict[str, Callable[[int], Schedule]] = {
     "operator": lambda seed: project_schedule(seed) if seed % 4 == 1 else operator_schedule(seed),
     "project": project_schedule,
     "history": history_schedule,
+    "data": data_schedule,
 }
 MIXTURE = ("cluster", "raft", "raft", "raft", "weak-power", "operator", "gaps", "weather", "placement")
 """The kinds of a search of all kinds, by turns."""
@@ -89,6 +91,7 @@ def play(schedule: Schedule) -> Outcome:
             "operator": _play_operator,
             "project": _play_operator,
             "history": _play_history,
+            "data": _play_history,
         }
         return players.get(schedule.kind, _play_raft)(schedule)
 
@@ -153,7 +156,8 @@ def _play_operator(schedule: Schedule) -> Outcome:
 
 
 def _play_history(schedule: Schedule) -> Outcome:
-    run = run_virtually(HistoryRun(schedule).go)
+    new_run = DataRun if schedule.kind == "data" else HistoryRun
+    run = run_virtually(new_run(schedule).go)
     return replace(_outcome_of(run), counts=run.counts, played=run.played)
 
 
