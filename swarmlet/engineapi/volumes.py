@@ -1,10 +1,11 @@
-"""`/volumes/prune`: clients mean anonymous volumes, which older engines cannot tell from named ones."""
+"""`/volumes/prune`: an engine would prune pinned anonymous volumes, and an older one named volumes too."""
 
 from __future__ import annotations
 
+import asyncio
 import json
-import re
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 from urllib.parse import urlencode
 
 from aiohttp import web
@@ -15,26 +16,44 @@ from swarmlet.engineapi.params import PruneConditions, filters_of, is_true
 from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import json_response
 from swarmlet.engineapi.versions import version_of
+from swarmlet.rules.data.volumes import ANONYMOUS
 from swarmlet.runtime.docker.api.connection import EngineRefused
+from swarmlet.runtime.docker.api.engine import Json
+from swarmlet.runtime.docker.volumes.volume_files import is_pinned
 
 _ONLY_ANONYMOUS_SINCE: Final = (1, 42)
-_ANONYMOUS = re.compile(r"[0-9a-f]{64}")
+_ANONYMOUS_LABEL: Final = "com.docker.volume.anonymous"
 
 
 async def prune(request: web.Request) -> web.StreamResponse:
-    """Prunes the engine's unused volumes. On old engines, emulates the default of only anonymous ones."""
+    """Prunes the engine's unused volumes, one by one if the engine would remove too many."""
     engine = engine_of(request, "volumes")
-    is_supported = (await engine.supported_versions()).newest >= _ONLY_ANONYMOUS_SINCE
-    if is_supported or version_of(request) < _ONLY_ANONYMOUS_SINCE:
-        return await pass_on(request, engine)
+    knows_anonymous = (await engine.supported_versions()).newest >= _ONLY_ANONYMOUS_SINCE
     filters = {filter_.key: list(filter_.values) for filter_ in filters_of(request)}
-    if any(map(is_true, filters.pop("all", ()))):
+    is_old_client = version_of(request) < _ONLY_ANONYMOUS_SINCE
+    is_all = any(map(is_true, filters.pop("all", ()))) or is_old_client
+    pinned = await asyncio.to_thread(_pinned_names, await engine.send_request("/volumes"))
+    if not pinned and (knows_anonymous or is_old_client):
+        return await pass_on(request, engine)
+    if not pinned and is_all:
         path = "/volumes/prune?" + urlencode({"filters": json.dumps(filters)})
         return await pass_on(request, engine, path=path)
-    return json_response(await _prune_anonymous(engine, PruneConditions(filters)))
+
+    def is_meant(volume: Json) -> bool:
+        has_label = _ANONYMOUS_LABEL in (volume.get("Labels") or {})
+        is_anonymous = has_label if knows_anonymous else bool(ANONYMOUS.fullmatch(volume["Name"]))
+        return (is_all or is_anonymous) and volume["Name"] not in pinned
+
+    return json_response(await _prune_each(engine, PruneConditions(filters), is_meant))
 
 
-async def _prune_anonymous(engine: Engine, conditions: PruneConditions) -> dict[str, Any]:
+def _pinned_names(listed: Json) -> set[str]:
+    """Returns the anonymous volumes of pinned services, which no container uses while these stop. Blocks."""
+    volumes = listed.get("Volumes") or ()
+    return {volume["Name"] for volume in volumes if ANONYMOUS.fullmatch(volume["Name"]) and is_pinned(volume)}
+
+
+async def _prune_each(engine: Engine, conditions: PruneConditions, is_meant: Callable[[Json], bool]) -> Json:
     removed, reclaimed_bytes = [], 0
     # No timeout: the engine may take long to measure its disk usage.
     async with engine.request("GET", "/system/df") as response:
@@ -44,8 +63,10 @@ async def _prune_anonymous(engine: Engine, conditions: PruneConditions) -> dict[
     for volume in found.get("Volumes") or ():
         usage, created_at = volume.get("UsageData") or {}, Timestamp()
         created_at.FromJsonString(volume["CreatedAt"])
-        is_unused = usage.get("RefCount") == 0 and _ANONYMOUS.fullmatch(volume["Name"])
-        if not is_unused or not conditions.are_met_by(volume.get("Labels") or {}, created_at):
+        is_unused = usage.get("RefCount") == 0 and not volume.get("Options")
+        if not (is_unused and is_meant(volume)) or not conditions.are_met_by(
+            volume.get("Labels") or {}, created_at
+        ):
             continue
         try:
             await engine.send_request(f"/volumes/{volume['Name']}", method="DELETE")

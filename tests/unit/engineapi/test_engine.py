@@ -15,9 +15,11 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import pytest
 
+from swarmlet.api import pb
 from swarmlet.engineapi import events
 from swarmlet.engineapi.engine import Engine
 from swarmlet.runtime.docker.api import connection as docker_connection
+from swarmlet.runtime.docker.volumes.volume_files import write_record
 from swarmlet.store.store import Transaction
 from tests.builders import NOW, a_network, a_node, a_service
 from tests.mockengine import MockEngine, Request, mock_engine
@@ -368,6 +370,7 @@ async def test_no_named_volume_is_pruned_that_the_client_means_to_keep(engine: M
         unused | {"Name": "d" * 64},
         unused | {"Name": "named"},
     ]
+    engine.answers["GET /volumes"] = lambda request: request.say(200, {"Volumes": []})
     engine.answers["GET /system/df"] = lambda request: request.say(200, {"Volumes": volumes})
     engine.answers[f"DELETE /volumes/{'a' * 64}"] = lambda request: request.say(204, b"")
     engine.answers[f"DELETE /volumes/{'d' * 64}"] = lambda request: request.refuse(409, "volume is in use")
@@ -379,6 +382,27 @@ async def test_no_named_volume_is_pruned_that_the_client_means_to_keep(engine: M
 
     assert pruned == {"VolumesDeleted": ["a" * 64], "SpaceReclaimed": 5}
     assert all_unused == older == {"VolumesDeleted": ["v"]}
+
+
+@pytest.mark.parametrize("newest", [(1, 41), (1, 47)])
+@pytest.mark.parametrize(("filters", "named"), [("{}", []), ('{"all":{"true":true}}', ["named"])])
+async def test_a_prune_spares_a_pinned_anonymous_volume(engine, api, tmp_path, newest, filters, named):
+    names, volumes = ["a" * 64, "b" * 64, "named"], []
+    unused = {"CreatedAt": "2026-01-01T00:00:00Z", "UsageData": {"RefCount": 0}}
+    for name in names:
+        (tmp_path / name).mkdir()
+        labels = {} if name == "named" else {"com.docker.volume.anonymous": ""}
+        volumes.append(unused | {"Name": name, "Labels": labels, "Mountpoint": f"{tmp_path}/{name}/_data"})
+        engine.answers[f"DELETE /volumes/{name}"] = lambda request: request.say(204, b"")
+    write_record(volumes[0], pb.UnnamedVolume(is_pinned=True))
+    engine.newest = newest
+    for path in ("/volumes", "/system/df"):
+        engine.answers[f"GET {path}"] = lambda request: request.say(200, {"Volumes": volumes})
+    engine.answers["POST /volumes/prune"] = lambda request: request.say(200, {"VolumesDeleted": names})
+
+    pruned = await api.post("/v1.44/volumes/prune", None, filters=filters)
+
+    assert pruned["VolumesDeleted"] == ["b" * 64, *named]
 
 
 @pytest.mark.parametrize(("filters", "is_all"), [("{}", False), ('{"dangling":{"false":true}}', True)])
@@ -399,6 +423,7 @@ async def test_the_images_of_services_are_protected_during_a_prune(engine, api, 
 
 async def test_a_prune_says_why_the_engine_cannot_count_its_volumes(engine: MockEngine, api: Api) -> None:
     words = "a disk usage operation is already running"
+    engine.answers["GET /volumes"] = lambda request: request.say(200, {"Volumes": []})
     engine.answers["GET /system/df"] = lambda request: request.refuse(500, words)
 
     assert await api.send_request("POST", "/v1.44/volumes/prune") == (500, {"message": words})
