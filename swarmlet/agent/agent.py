@@ -33,6 +33,7 @@ from swarmlet.api.errors import AlreadyExists, NotFound, NotLeader, SwarmletErro
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.network.reachability import Probe, Reachability
 from swarmlet.network.table import EndpointTable, ServiceProxy
+from swarmlet.rules.data.inventories import fit_inventory
 from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.grpc_streams import raise_if_cancelled
 from swarmlet.util.backoff import Backoff
@@ -516,6 +517,7 @@ class Agent:
         description.feature_level = FEATURE_LEVEL
         if self._departure is not None:
             description.departure.CopyFrom(self._departure)
+        fit_inventory(description, self._worker.used_volumes())
         self._description = self._worker.description = description
 
     def _take_session_info(self, info: pb.SessionInfo) -> None:

@@ -26,7 +26,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
 from swarmlet.api.taskstate import is_terminal, is_to_run
 from swarmlet.network.table import EndpointTable, ServiceProxy
-from swarmlet.rules.data.volumes import written_names
+from swarmlet.rules.data.volumes import volume_names, written_names
 from swarmlet.rules.services.port_targets import with_ipv6_addresses
 from swarmlet.rules.tasks.stop_settings import grace_period_ns, request_wait_ns
 from swarmlet.runtime.base import Runtime, TaskResources
@@ -184,6 +184,10 @@ class Worker:
 
     def machines(self) -> list[TaskMachine]:
         return list(self._tasks.values())
+
+    def used_volumes(self) -> set[str]:
+        """Returns the names of the local volumes of this node's tasks."""
+        return {name for machine in self.machines() for name in volume_names(machine.task)}
 
     def host_ports(self) -> list[tuple[str, pb.PortConfig]]:
         """What running tasks have published in host mode, each with its service's id."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from swarmlet.api.errors import FailedPrecondition
 
-FEATURE_LEVEL = 9
+FEATURE_LEVEL = 10
 """The highest feature level that this version knows.
 
 It rises by one with every change of what entries of the log do: a new kind of object, change or
@@ -38,6 +38,7 @@ node's description says which level its version knows.
 8: records of work that has several steps; node certificates that begin with their root; steps of the leader's
    clock.
 9: last good revisions.
+10: updates of a node that list only the volumes that were added or removed.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
@@ -89,6 +90,7 @@ LAST_GOOD_LEVEL = 9
 """Leaders of this level maintain `Service.last_good`. An older one would let it become stale."""
 MEASURED_MEMORY_LEVEL = 9
 """Nodes of this level keep the leader's figures of their memory up to date."""
+VOLUME_DIFFERENCES_LEVEL = 10
 
 
 class VersionTooOld(FailedPrecondition):

@@ -21,6 +21,8 @@ TASKS_STOPPING = "tasks-stopping"
 TASKS_STOPPING_SECONDS = 60.0
 """How long the removal waits for them, if its caller does."""
 
+DESCRIPTION_BYTES_MAX = 512 << 10
+"""Managers of every release refuse a node whose description is larger."""
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 MESSAGE_OPTIONS = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),

@@ -21,6 +21,7 @@ from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.https.routes.options import option_texts
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.data.backup_coverage import data_volumes
+from swarmlet.rules.data.inventories import is_cut
 from swarmlet.rules.data.volumes import describe_mark, volume_names
 from swarmlet.rules.nodes.copies import describe_copies
 from swarmlet.rules.nodes.departure import down_cause, is_silent
@@ -87,6 +88,7 @@ def node_row(node: pb.Node) -> Row:
         "platform": f"{described.platform.os}/{described.platform.architecture}",
         "labels": dict(node.spec.labels),
         "volumes": list(described.volumes.names),
+        "hasUnreportedVolumes": is_cut(described.volumes),
         "folders": {folder.name: folder.is_written for folder in described.volumes.folders},
         "superseded": {mark.name: describe_mark(mark) for mark in described.volumes.superseded},
         "unnamed": [

@@ -86,6 +86,13 @@ class Folder:
             report.is_written, self._verified_ns = False, began_ns - _CLOCK_TICK_NS
         return report
 
+    def brief_report(self, name: str) -> pb.ProjectFolder:
+        """Reads only the folder's record, and counts the folder as written."""
+        report = pb.ProjectFolder(name=name, is_written=True)
+        with self._lock, suppress(OSError), _open_dir(self._directory) as root:
+            report.has_files = _read_record(root).has_files
+        return report
+
     def lay(
         self,
         files: Path,

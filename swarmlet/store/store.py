@@ -22,6 +22,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, InvalidArgument, SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL, require_level
 from swarmlet.api.ids import new_id
+from swarmlet.store import volume_differences
 from swarmlet.store.authors import acting_as
 from swarmlet.store.snapshot import Restoring, encoded_state
 from swarmlet.store.tables import REFERENCES, StoredObject, Table, Tables, copy_of, unwrap
@@ -62,6 +63,7 @@ class _Write:
 
     @classmethod
     def of(cls, change: pb.StoreChange, view: Tables) -> _Write:
+        volume_differences.expand(change, view)
         value = unwrap(change.object)
         table, object_id = view.table_for(value), value.id
         return cls(change.kind, change.expected_version, table, object_id, value, table.get(object_id))
@@ -222,6 +224,8 @@ class Store:
         self.annotate(transaction, entry)
         if not entry.changes and not entry.records:
             return
+        for change in entry.changes:
+            volume_differences.shorten(change, self.view)
         now = self._now()
         entry.time.seconds = int(now.timestamp())
         entry.time.nanos = now.microsecond * 1000

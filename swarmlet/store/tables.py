@@ -119,6 +119,10 @@ class Table(Generic[T]):
     def count(self, index: str, key: object) -> int:
         return len(self._by_key[index].get(key, ()))
 
+    def has(self, index: str, key: object, object_id: str) -> bool:
+        """Whether the index has that object under `key`."""
+        return object_id in self._by_key[index].get(key, ())
+
     def index_keys(self, index: str) -> list[Any]:
         """Every key under which the index has an object, each once."""
         return list(self._by_key[index])

@@ -22,8 +22,8 @@ from swarmlet.rules.data.volumes import (
     has_mounts,
     is_moving,
     is_path,
+    reported_folder,
     reported_mark,
-    unwritten_folders,
     volume_argument,
     volume_keys,
 )
@@ -119,7 +119,8 @@ def is_unwritten(view: Tables, name: str, node_id: str = "") -> bool:
     False for every other volume, and for one that no node has.
     """
     nodes = [node for node in view.nodes.find("volume", name) if node_id in ("", node.id)]
-    return name in unwritten_folders(node.description.volumes for node in nodes)
+    folders = [reported_folder(node, name) for node in nodes]
+    return bool(folders) and all(folder is not None and not folder.is_written for folder in folders)
 
 
 def written_copies(view: Tables, name: str) -> list[pb.Node]:

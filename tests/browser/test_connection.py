@@ -322,6 +322,7 @@ async def test_a_task_that_was_killed_as_unhealthy_is_not_said_to_lack_memory(br
 async def test_a_stack_shows_its_volumes_its_files_and_a_migration_that_is_done(browser: Browser) -> None:
     node, labels = a_node("one"), {STACK_LABEL: "shop"}
     node.description.volumes.names.append("shop_data")
+    node.description.volumes.is_complete = True
     database, migration = a_service("shop_db", labels=labels), a_service("shop_migrate", labels=labels)
     mounts = database.spec.task_template.container_spec.mounts
     mounts.add(type=pb.MOUNT_TYPE_VOLUME, source="shop_data", target="/data")

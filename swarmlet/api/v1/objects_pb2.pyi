@@ -1185,10 +1185,13 @@ class VolumeInventory(_message.Message):
     LOCAL_MOUNTS_FIELD_NUMBER: _builtins.int
     EMPTY_FIELD_NUMBER: _builtins.int
     IMPORTED_FIELD_NUMBER: _builtins.int
+    WAS_COMPLETE_FIELD_NUMBER: _builtins.int
     is_complete: _builtins.bool
     """False where there are too many to report, and for versions that report none."""
     keeps_folders: _builtins.bool
     """Whether the daemon can lay a project's files into the engine's volumes."""
+    was_complete: _builtins.bool
+    """Set by the leader while it keeps an earlier, complete list, because the node's new daemon has none yet."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1240,10 +1243,11 @@ class VolumeInventory(_message.Message):
         local_mounts: _abc.Iterable[_builtins.str] | None = ...,
         empty: _abc.Iterable[_builtins.str] | None = ...,
         imported: _abc.Iterable[Global___ImportedVolume] | None = ...,
+        was_complete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty", b"empty", "folders", b"folders", "imported", b"imported", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "local_mounts", b"local_mounts", "names", b"names", "remote", b"remote", "shared_mounts", b"shared_mounts", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty", b"empty", "folders", b"folders", "imported", b"imported", "is_complete", b"is_complete", "keeps_folders", b"keeps_folders", "local_mounts", b"local_mounts", "names", b"names", "remote", b"remote", "shared_mounts", b"shared_mounts", "superseded", b"superseded", "unnamed", b"unnamed", "unwritten", b"unwritten", "was_complete", b"was_complete"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,23 +28,23 @@ from swarmlet.api.v1 import objects_pb2 as swarmlet_dot_api_dot_v1_dot_objects__
 from swarmlet.api.v1 import work_pb2 as swarmlet_dot_api_dot_v1_dot_work__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bswarmlet/api/v1/store.proto\x12\x0bswarmlet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dswarmlet/api/v1/history.proto\x1a\x1dswarmlet/api/v1/objects.proto\x1a\x1aswarmlet/api/v1/work.proto\"\x90\x04\n\x0bStoreObject\x12\'\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x14.swarmlet.v1.ClusterH\x00\x12!\n\x04node\x18\x02 \x01(\x0b\x32\x11.swarmlet.v1.NodeH\x00\x12\'\n\x07service\x18\x03 \x01(\x0b\x32\x14.swarmlet.v1.ServiceH\x00\x12!\n\x04task\x18\x04 \x01(\x0b\x32\x11.swarmlet.v1.TaskH\x00\x12\'\n\x07network\x18\x05 \x01(\x0b\x32\x14.swarmlet.v1.NetworkH\x00\x12%\n\x06secret\x18\x06 \x01(\x0b\x32\x13.swarmlet.v1.SecretH\x00\x12%\n\x06\x63onfig\x18\x07 \x01(\x0b\x32\x13.swarmlet.v1.ConfigH\x00\x12/\n\x0b\x63\x65rtificate\x18\x0c \x01(\x0b\x32\x18.swarmlet.v1.CertificateH\x00\x12\x30\n\x0cvolume_claim\x18\x08 \x01(\x0b\x32\x18.swarmlet.v1.VolumeClaimH\x00\x12\x30\n\x0c\x66ollowed_tag\x18\t \x01(\x0b\x32\x18.swarmlet.v1.FollowedTagH\x00\x12\x30\n\x0cpushed_image\x18- \x01(\x0b\x32\x18.swarmlet.v1.PushedImageH\x00\x12!\n\x04work\x18\r \x01(\x0b\x32\x11.swarmlet.v1.WorkH\x00\x42\x08\n\x06object\"x\n\x0bStoreChange\x12%\n\x04kind\x18\x01 \x01(\x0e\x32\x17.swarmlet.v1.ChangeKind\x12(\n\x06object\x18\x02 \x01(\x0b\x32\x18.swarmlet.v1.StoreObject\x12\x18\n\x10\x65xpected_version\x18\x03 \x01(\x04\"\xd4\x01\n\x0bTransaction\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12(\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12)\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x18.swarmlet.v1.StoreChange\x12)\n\x07records\x18\x04 \x03(\x0b\x32\x18.swarmlet.v1.AuditRecord\x12/\n\trevisions\x18\x05 \x03(\x0b\x32\x1c.swarmlet.v1.ServiceRevision\"7\n\x10\x41ppliedOperation\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\"\xc9\x01\n\rStoreSnapshot\x12)\n\x07objects\x18\x01 \x03(\x0b\x32\x18.swarmlet.v1.StoreObject\x12\x31\n\noperations\x18\x02 \x03(\x0b\x32\x1d.swarmlet.v1.AppliedOperation\x12)\n\x07records\x18\x03 \x03(\x0b\x32\x18.swarmlet.v1.AuditRecord\x12/\n\trevisions\x18\x04 \x03(\x0b\x32\x1c.swarmlet.v1.ServiceRevision*T\n\nChangeKind\x12\x16\n\x12\x43HANGE_KIND_CREATE\x10\x00\x12\x16\n\x12\x43HANGE_KIND_UPDATE\x10\x01\x12\x16\n\x12\x43HANGE_KIND_DELETE\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bswarmlet/api/v1/store.proto\x12\x0bswarmlet.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dswarmlet/api/v1/history.proto\x1a\x1dswarmlet/api/v1/objects.proto\x1a\x1aswarmlet/api/v1/work.proto\"\x90\x04\n\x0bStoreObject\x12\'\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x14.swarmlet.v1.ClusterH\x00\x12!\n\x04node\x18\x02 \x01(\x0b\x32\x11.swarmlet.v1.NodeH\x00\x12\'\n\x07service\x18\x03 \x01(\x0b\x32\x14.swarmlet.v1.ServiceH\x00\x12!\n\x04task\x18\x04 \x01(\x0b\x32\x11.swarmlet.v1.TaskH\x00\x12\'\n\x07network\x18\x05 \x01(\x0b\x32\x14.swarmlet.v1.NetworkH\x00\x12%\n\x06secret\x18\x06 \x01(\x0b\x32\x13.swarmlet.v1.SecretH\x00\x12%\n\x06\x63onfig\x18\x07 \x01(\x0b\x32\x13.swarmlet.v1.ConfigH\x00\x12/\n\x0b\x63\x65rtificate\x18\x0c \x01(\x0b\x32\x18.swarmlet.v1.CertificateH\x00\x12\x30\n\x0cvolume_claim\x18\x08 \x01(\x0b\x32\x18.swarmlet.v1.VolumeClaimH\x00\x12\x30\n\x0c\x66ollowed_tag\x18\t \x01(\x0b\x32\x18.swarmlet.v1.FollowedTagH\x00\x12\x30\n\x0cpushed_image\x18- \x01(\x0b\x32\x18.swarmlet.v1.PushedImageH\x00\x12!\n\x04work\x18\r \x01(\x0b\x32\x11.swarmlet.v1.WorkH\x00\x42\x08\n\x06object\"\x98\x01\n\x0bStoreChange\x12%\n\x04kind\x18\x01 \x01(\x0e\x32\x17.swarmlet.v1.ChangeKind\x12(\n\x06object\x18\x02 \x01(\x0b\x32\x18.swarmlet.v1.StoreObject\x12\x18\n\x10\x65xpected_version\x18\x03 \x01(\x04\x12\x1e\n\x16has_volume_differences\x18\x04 \x01(\x08\"\xd4\x01\n\x0bTransaction\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12(\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12)\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x18.swarmlet.v1.StoreChange\x12)\n\x07records\x18\x04 \x03(\x0b\x32\x18.swarmlet.v1.AuditRecord\x12/\n\trevisions\x18\x05 \x03(\x0b\x32\x1c.swarmlet.v1.ServiceRevision\"7\n\x10\x41ppliedOperation\x12\x14\n\x0coperation_id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\"\xc9\x01\n\rStoreSnapshot\x12)\n\x07objects\x18\x01 \x03(\x0b\x32\x18.swarmlet.v1.StoreObject\x12\x31\n\noperations\x18\x02 \x03(\x0b\x32\x1d.swarmlet.v1.AppliedOperation\x12)\n\x07records\x18\x03 \x03(\x0b\x32\x18.swarmlet.v1.AuditRecord\x12/\n\trevisions\x18\x04 \x03(\x0b\x32\x1c.swarmlet.v1.ServiceRevision*T\n\nChangeKind\x12\x16\n\x12\x43HANGE_KIND_CREATE\x10\x00\x12\x16\n\x12\x43HANGE_KIND_UPDATE\x10\x01\x12\x16\n\x12\x43HANGE_KIND_DELETE\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'swarmlet.api.v1.store_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CHANGEKIND']._serialized_start=1296
-  _globals['_CHANGEKIND']._serialized_end=1380
+  _globals['_CHANGEKIND']._serialized_start=1329
+  _globals['_CHANGEKIND']._serialized_end=1413
   _globals['_STOREOBJECT']._serialized_start=168
   _globals['_STOREOBJECT']._serialized_end=696
-  _globals['_STORECHANGE']._serialized_start=698
-  _globals['_STORECHANGE']._serialized_end=818
-  _globals['_TRANSACTION']._serialized_start=821
-  _globals['_TRANSACTION']._serialized_end=1033
-  _globals['_APPLIEDOPERATION']._serialized_start=1035
-  _globals['_APPLIEDOPERATION']._serialized_end=1090
-  _globals['_STORESNAPSHOT']._serialized_start=1093
-  _globals['_STORESNAPSHOT']._serialized_end=1294
+  _globals['_STORECHANGE']._serialized_start=699
+  _globals['_STORECHANGE']._serialized_end=851
+  _globals['_TRANSACTION']._serialized_start=854
+  _globals['_TRANSACTION']._serialized_end=1066
+  _globals['_APPLIEDOPERATION']._serialized_start=1068
+  _globals['_APPLIEDOPERATION']._serialized_end=1123
+  _globals['_STORESNAPSHOT']._serialized_start=1126
+  _globals['_STORESNAPSHOT']._serialized_end=1327
 # @@protoc_insertion_point(module_scope)

@@ -113,9 +113,12 @@ class StoreChange(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     OBJECT_FIELD_NUMBER: _builtins.int
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
+    HAS_VOLUME_DIFFERENCES_FIELD_NUMBER: _builtins.int
     kind: Global___ChangeKind.ValueType
     expected_version: _builtins.int
     """The version that the writer saw; an update or delete of another one is refused."""
+    has_volume_differences: _builtins.bool
+    """Whether `names` and `empty` of a node's volumes list only what was added or removed. From feature level 10 on."""
     @_builtins.property
     def object(self) -> Global___StoreObject:
         """The whole object; for a delete its id is enough."""
@@ -126,10 +129,11 @@ class StoreChange(_message.Message):
         kind: Global___ChangeKind.ValueType = ...,
         object: Global___StoreObject | None = ...,
         expected_version: _builtins.int = ...,
+        has_volume_differences: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_version", b"expected_version", "kind", b"kind", "object", b"object"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_version", b"expected_version", "has_volume_differences", b"has_volume_differences", "kind", b"kind", "object", b"object"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

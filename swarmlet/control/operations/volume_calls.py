@@ -10,6 +10,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, S
 from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
 from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, find_host, key_of
+from swarmlet.rules.data.inventories import is_cut
 from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_path
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
@@ -72,6 +73,13 @@ async def _noticing_absence(
         raise NotFound(refusal.message) from refusal
 
 
+async def _exists(view: Tables, agents: AgentCaller, node: pb.Node, name: str) -> bool:
+    """Whether the node has the volume. Queries a node that has not reported all of its volumes."""
+    if is_cut(node.description.volumes) and not is_path(name):
+        return (await inspect_volume(view, agents, node.id, name)).exists
+    return name in node.description.volumes.names
+
+
 def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_claim: bool) -> str:
     """Returns the id of the node that `reference` names, or else of the only node that has the volume.
 
@@ -83,6 +91,8 @@ def node_with(view: Tables, name: str, reference: str, *, own_id: str, uses_clai
     claimed = [copy for copy in copies if copy.HasField("claim")]
     candidates = claimed if claimed and uses_claim else copies
     if not candidates:
+        if cut := sorted(view.hostname(node.id) for node in view.nodes if is_cut(node.description.volumes)):
+            raise NotFound(f"volume {name} may be among the unreported ones of {', '.join(cut)}: give --node")
         raise NotFound(f"no node has a local volume {name}")
     if len(candidates) > 1:
         hostnames = ", ".join(copy.hostname for copy in candidates)
@@ -160,7 +170,7 @@ async def remove_volume(
         raise NotFound(f"path {name} has no claim on {view.hostname(node_id)}")
     node = view.nodes.get(node_id)
     # The claim goes last, so it still protects the data if the node refuses or does not answer.
-    if node is not None and (not claims or name in node.description.volumes.names):
+    if node is not None and (not claims or await _exists(view, agents, node, name)):
         async with _noticing_absence(view, agents, node_id, name):
             await complete_call(view, agents, node_id, pb.VolumeCall(name=name, remove=True))
 

@@ -13,6 +13,7 @@ from swarmlet.control import filters
 from swarmlet.control.base import ControlBase, cooperatively
 from swarmlet.control.references import find_node
 from swarmlet.rules.data.backup_coverage import saved_volumes
+from swarmlet.rules.data.inventories import lacks_volume
 from swarmlet.rules.data.storage import is_data_path
 from swarmlet.rules.data.volumes import (
     NAME,
@@ -322,8 +323,7 @@ def _check_claim(view: Tables, key: VolumeKey, node: pb.Node, *, is_forced: bool
             f'volume {key.name} is claimed for {claim.spec.hostname}: "swarmlet volume move" takes its data '
             f"along; with --force, tasks use what {hostname} has instead"
         )
-    inventory = node.description.volumes
-    if inventory.is_complete and key.name not in inventory.names and view.nodes.count("volume", key.name):
+    if lacks_volume(node, key.name) and view.nodes.count("volume", key.name):
         holders = ", ".join(sorted(view.hostname(holder.id) for holder in holders_of(view, key.name)))
         raise FailedPrecondition(
             f"volume {key.name} is not on {hostname}, but on {holders}; with --force, tasks start on "

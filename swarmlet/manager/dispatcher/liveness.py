@@ -22,6 +22,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
 from swarmlet.api.features import CAUSES_LEVEL, SIGNING_TIME_LEVEL
 from swarmlet.manager.heartbeats import MISSED_PERIODS
+from swarmlet.rules.data.inventories import with_known_volumes
 from swarmlet.rules.nodes.departure import (
     CERTIFICATE_EXPIRED,
     HEARTBEAT_FAILURE,
@@ -414,7 +415,7 @@ def _as_ready(
     elif caller.source_addr:
         changed.status.caller.CopyFrom(caller)
     if hello.HasField("description"):
-        changed.description.CopyFrom(hello.description)
+        changed.description.CopyFrom(with_known_volumes(hello.description, node.description))
     return changed
 
 

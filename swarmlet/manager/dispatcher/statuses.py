@@ -20,6 +20,7 @@ from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import SwarmletError, Unavailable
 from swarmlet.api.taskcause import has_cause
 from swarmlet.manager.dispatcher.session import Session
+from swarmlet.rules.data.inventories import with_known_volumes
 from swarmlet.rules.nodes.rejections import is_excused
 from swarmlet.rules.services.revision import Revision, revision_digest
 from swarmlet.store.hostnames import note_hostname
@@ -162,7 +163,10 @@ def _describe(session: Session, description: pb.NodeDescription, transaction: Tr
     Does nothing after the session's end: the node may have a new session with a newer description.
     """
     node = transaction.get(pb.Node, session.node_id)
-    if node is not None and node.description != description and not session.closed.is_set():
+    if node is None or session.closed.is_set():
+        return
+    description = with_known_volumes(description, node.description)
+    if node.description != description:
         with transaction.edit(node) as changed:
             changed.description.CopyFrom(description)
             note_hostname(transaction, node, changed)

@@ -2,7 +2,7 @@
 
 Used by the dispatcher and by the collectors of logs, reports and answers. Agents are authenticated nodes
 of the cluster, but one that is broken or taken over must not be able to fill the state of all managers,
-or to put unreadable data into it. An honest agent stays far below every bound.
+or to put unreadable data into it. An honest agent stays within every bound.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.wire import DESCRIPTION_BYTES_MAX
 from swarmlet.rules.services.callers import CALLS_MAX
 from swarmlet.rules.services.readiness import PORTS_MAX
 from swarmlet.rules.tasks.error_redaction import redact_error
@@ -18,7 +19,6 @@ from swarmlet.store.tables import Table
 
 FIRST_MESSAGES = ("hello", "not_ready", "copy", "indirect_heartbeat")
 ADDRESS_LENGTH_MAX = 256
-DESCRIPTION_BYTES_MAX = 512 << 10
 RESOURCE_MAX = 1 << 60
 UPDATES_MAX = 2_000
 """The most tasks in one report."""

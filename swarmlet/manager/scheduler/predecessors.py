@@ -9,6 +9,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up, is_occupying, is_to_run
 from swarmlet.manager.scheduler.folders import takes_over_data
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
+from swarmlet.rules.data.inventories import is_cut
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import storages
 from swarmlet.rules.data.volumes import has_mounts, local_mounts, written_names, written_volumes
@@ -76,8 +77,8 @@ def previous_node(view: Tables, task: pb.Task) -> str:
 def _written_on(view: Tables, task: pb.Task) -> str:
     """Returns the id of the node where the task's slot last ran with the same volumes or paths.
 
-    Failing that, returns the only node that has the task's volumes. Returns an empty string if there is no
-    such node, or if the task need not follow its data.
+    Failing that, returns the only node that has the task's volumes, or may have them. Returns an empty string
+    if there is no such node, or if the task need not follow its data.
     """
     places = {storage.place for storage in storages(task.spec)}
     if not places or ignores_claims(placement_of(view, task)) or task.HasField("job_iteration"):
@@ -101,6 +102,8 @@ def _written_on(view: Tables, task: pb.Task) -> str:
         for node in holders_of(view, name)
         if not is_superseded(view, name, node)
     }
+    if own_volumes and not any(view.nodes.count("volume", name) for name in own_volumes):
+        holders = {node.id for node in view.nodes if is_cut(node.description.volumes)}
     return holders.pop() if len(holders) == 1 else ""
 
 

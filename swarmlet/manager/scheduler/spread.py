@@ -131,7 +131,7 @@ class Branch:
 
     def _has_data_on(self, account: NodeInfo) -> bool:
         """Whether the node has one of the task's volumes: it is then used even if it is impaired."""
-        return not set(volume_names(self._task)).isdisjoint(account.node.description.volumes.names)
+        return any(name in account.node.description.volumes.names for name in volume_names(self._task))
 
     def _handicap(self) -> tuple[float, bool]:
         """Returns a sort key from the branch's best node: its retry position, and whether it is impaired.

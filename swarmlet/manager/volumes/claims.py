@@ -19,6 +19,7 @@ from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_r
 from swarmlet.manager.orchestrator.slot import force_replace
 from swarmlet.manager.orchestrator.tasks import stop
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.data.inventories import changed_volumes
 from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import claimable_names, is_shared
 from swarmlet.rules.data.volumes import VolumeKey, is_moving, is_path, local_mounts
@@ -67,10 +68,10 @@ class VolumeClaims:
                 return claimable_names(value)
             case pb.Service() if local_mounts(task := value.spec.task_template) or task.placement.pin_volumes:
                 return [("service", value.id)]
-            case pb.Node() if change.differs(
-                lambda node: (node.status.state, node.description.volumes, node.description.hostname)
-            ):
+            case pb.Node() if change.differs(_facts_for_all_volumes):
                 return [("node", value.id), *value.description.volumes.names]
+            case pb.Node() if isinstance(change.old, pb.Node):
+                return changed_volumes(change.old.description.volumes, value.description.volumes)
             case pb.Cluster() if change.differs(lambda c: (c.feature_level, c.spec.orchestration)):
                 return [("cluster", value.id)]
             case _:
@@ -113,6 +114,13 @@ class VolumeClaims:
                 )
             case _:
                 return ReconcilePlan(others=list(self.all_keys(view)))
+
+
+def _facts_for_all_volumes(node: pb.Node) -> tuple[object, ...]:
+    """Returns what concerns every volume and path of the node."""
+    inventory = node.description.volumes
+    mounts = inventory.shared_mounts, inventory.local_mounts
+    return node.status.state, node.description.hostname, inventory.is_complete, *mounts
 
 
 def _evict(view: Tables, claim: pb.VolumeClaim, now: datetime, plan: ReconcilePlan) -> None:
@@ -250,7 +258,7 @@ def _reconcile_claim(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
     """
     spec = claim.spec
     node = view.nodes.get(spec.node_id)
-    is_there = node is not None and spec.name in node.description.volumes.names
+    is_there = view.nodes.has("volume", spec.name, spec.node_id)
     is_absent = not is_there and (node is None or node.description.volumes.is_complete)
     if is_moving(claim):
         return None
@@ -289,8 +297,8 @@ def _follow_rejoined_host(view: Tables, claim: pb.VolumeClaim) -> Edit | None:
     spec = claim.spec
     rejoined = []
     for other in view.nodes.find("hostname", spec.hostname):
-        has_volume = (
-            other.status.state == pb.NODE_STATE_READY and spec.name in other.description.volumes.names
+        has_volume = other.status.state == pb.NODE_STATE_READY and view.nodes.has(
+            "volume", spec.name, other.id
         )
         # A machine that has had the same name all along is another one.
         has_joined_since = other.created_at.ToNanoseconds() > claim.updated_at.ToNanoseconds()

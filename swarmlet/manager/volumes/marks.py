@@ -18,6 +18,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.control.agents import AgentCaller
 from swarmlet.control.operations.volume_calls import complete_call
+from swarmlet.rules.data.inventories import lacks_volume
 from swarmlet.rules.data.volumes import is_moving, reported_mark
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
@@ -74,10 +75,7 @@ def _is_set(view: Tables, pending: pb.PendingVolumeMark) -> bool:
 
 def _needs_no_mark(node: pb.Node, mark: pb.VolumeMark) -> bool:
     """Whether the node reports the volume as marked, or certainly does not have it."""
-    inventory = node.description.volumes
-    if reported_mark(node, mark.name) is not None:
-        return True
-    return inventory.is_complete and mark.name not in inventory.names
+    return reported_mark(node, mark.name) is not None or lacks_volume(node, mark.name)
 
 
 def _drop_settled(claim_id: str, tx: Transaction) -> None:

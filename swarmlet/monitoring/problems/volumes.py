@@ -17,7 +17,8 @@ def volume_problems(
     nodes: Mapping[str, Row],
     claims: Iterable[Row],
 ) -> Iterator[Problem]:
-    """Yields at most one volume problem for each service. A claim settles which copy of a volume counts."""
+    """Yields at most one problem for each node and service. A claim settles which copy of a volume counts."""
+    yield from (_unreported(node) for node in nodes.values() if node["hasUnreportedVolumes"])
     unnamed: defaultdict[str, list[Row]] = defaultdict(list)
     for node in nodes.values():
         for volume in (volume for volume in node["unnamed"] if volume["hasData"]):
@@ -53,6 +54,17 @@ def volume_problems(
             _left_unnamed(service, left),
         )
         yield from islice(found, 1)
+
+
+def _unreported(node: Row) -> Problem:
+    return Problem(
+        WARNING,
+        "node",
+        f"volumes-of-{node['id']}",
+        f"Not all volumes of {node['name']} are known",
+        "It has too many to report, so a new task may miss its data there.",
+        advice=f'Remove unused volumes with "swarmlet volume rm --node {node["name"]} VOLUME".',
+    )
 
 
 def _superseded_in_use(service: Row, tasks: Iterable[Row], nodes: Mapping[str, Row]) -> Iterator[Problem]:

@@ -13,6 +13,7 @@ CLAIM = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id=
 def titles(*more, holders="ab", left_on="", unnamed=(), written=None, superseded=""):
     nodes = [a_node(name, id=name) for name in "ab"]
     for node in nodes:
+        node.description.volumes.is_complete = True
         node.description.volumes.names.extend(["data"] if node.id in holders else [])
         if node.id in superseded:
             node.description.volumes.superseded.add(name="data")
@@ -62,3 +63,10 @@ def test_data_in_an_unnamed_volume_is_a_problem_unless_it_is_claimed():
 
     assert titles(holders="b", unnamed=unnamed) == ["db has left data in an anonymous volume"]
     assert titles(claim, holders="b", unnamed=unnamed) == []
+
+
+def test_node_that_has_reported_only_some_of_its_volumes_is_a_problem():
+    crowded = a_node("c", id="c")
+    crowded.description.volumes.names.append("leftover")
+
+    assert titles(crowded, holders="b") == ["Not all volumes of c are known"]

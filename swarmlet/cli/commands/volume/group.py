@@ -95,7 +95,7 @@ def _copy(volume: pb.Volume, *, has_others: bool) -> str:
 def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:
     """Returns, by volume name, the state of its backup, or "none" if it needs one and has none."""
     from swarmlet.backups.jobs import service_job
-    from swarmlet.rules.data.backup_coverage import saved_volumes, unsaved_volumes
+    from swarmlet.rules.data.backup_coverage import VOLUMES_SHOWN_MAX, saved_volumes, unsaved_volumes
 
     services = client.find(pb.Service)
     unsaved = unsaved_volumes(services, volumes, client.find(pb.Node))
@@ -103,8 +103,9 @@ def _backups(client: Client, volumes: Sequence[pb.Volume]) -> dict[str, str]:
     for service in (service for service in services if service.spec.HasField("backup")):
         names = {*saved_volumes(service), *service.backup_status.volumes} - states.keys()
         state = service_job(service).state(datetime.now(UTC))
+        last = service.backup_status.volumes
         for name in names:
-            is_new = state == "ok" and name not in service.backup_status.volumes
+            is_new = state == "ok" and name not in last and len(last) < VOLUMES_SHOWN_MAX
             states[name] = "scheduled" if is_new else state
     return states
 

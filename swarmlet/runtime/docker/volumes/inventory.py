@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from contextlib import aclosing, suppress
 from copy import deepcopy
 from pathlib import Path
@@ -33,10 +33,8 @@ from swarmlet.runtime.docker.volumes.volume_files import (
 )
 from swarmlet.runtime.folder_files import Folder
 
-NAMES_BYTES_MAX = 32 << 10
-UNNAMED_BYTES_MAX = 64 << 10
 FOLDERS_MAX = 200
-"""The most folders that are reported. Further ones count as written to."""
+"""The most unused folders whose files are compared with the project's. Further ones count as written to."""
 _FIRST_LIST_TIMEOUT_SECONDS = 1.0
 _RETRY_SECONDS = 1.0
 _EVENTS = ["create", "destroy", "unmount"]
@@ -53,6 +51,9 @@ class Inventory:
         self._is_listed: asyncio.Event | None = None
         self._changed: Callable[[], None] = lambda: None
         self._listing = asyncio.Lock()
+        self._is_outdated = asyncio.Event()
+        self.mounted: dict[str, dict[str, Path]] = {}
+        """By task id, the directories of its volumes. A former folder may be mounted as data."""
 
     async def current(self) -> pb.VolumeInventory:
         """Returns the inventory, which is incomplete unless `follow` has listed the volumes."""
@@ -71,7 +72,8 @@ class Inventory:
         async with self._listing:
             listed = await self._engine.call_long(APIClient.volumes)
             before = self._current
-            self._current = await asyncio.to_thread(self._build, listed.get("Volumes") or [])
+            mounted = {name for directories in self.mounted.values() for name in directories}
+            self._current = await asyncio.to_thread(self._build, listed.get("Volumes") or [], mounted)
             self._current.unwritten.extend(sorted(self._unwritten)[:FOLDERS_MAX])
         if self._is_listed is not None:
             self._is_listed.set()
@@ -90,21 +92,27 @@ class Inventory:
         """The one object through which the volume's data directory is read and changed."""
         return self._folders.setdefault(directory, Folder(directory))
 
-    def _build(self, volumes: list[Json]) -> pb.VolumeInventory:
+    def _build(self, volumes: list[Json], mounted: Set[str]) -> pb.VolumeInventory:
         """Builds the inventory, with the reports of project folders and the volumes' origins. Blocks."""
+        volumes = sorted(volumes, key=lambda volume: volume["Name"])
         inventory = _inventory(volumes)
         inventory.keeps_folders = self._current.keeps_folders
         for directory in self._folders.keys() - {Path(volume.get("Mountpoint", "")) for volume in volumes}:
             self._folders.pop(directory, None)
-        for volume in sorted(volumes, key=lambda volume: volume["Name"]):
-            is_folder = volume["Name"] in inventory.names and _is_folder(volume)
-            if is_folder and len(inventory.folders) < FOLDERS_MAX:
-                inventory.folders.append(self.folder(Path(volume["Mountpoint"])).report(volume["Name"]))
-        _add_origins(inventory, volumes)
+        names = set(inventory.names)
+        reported = [volume for volume in volumes if volume["Name"] in names]
+        for number, volume in enumerate(filter(_is_folder, reported)):
+            name, folder = volume["Name"], self.folder(Path(volume["Mountpoint"]))
+            is_compared = number < FOLDERS_MAX or name in mounted
+            inventory.folders.append(folder.report(name) if is_compared else folder.brief_report(name))
+        _add_origins(inventory, reported)
         return inventory
 
     def _affects_inventory(self, event: Json) -> bool:
         """Whether a volume event may change the inventory."""
+        if self._listing.locked():
+            # The listing may have passed that volume already.
+            return True
         name = event["Actor"]["ID"]
         if event.get("Action") == "unmount":
             # The container that has ended may have filled it.
@@ -119,18 +127,36 @@ class Inventory:
         """
         self._is_listed = asyncio.Event()
         self._changed = changed
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._refresh_when_outdated())
+            await self._follow_events(connected)
+
+    async def _refresh_when_outdated(self) -> None:
+        """Makes one listing for all events that have arrived during the last."""
+        while True:
+            await self._is_outdated.wait()
+            self._is_outdated.clear()
+            try:
+                await self.refresh()
+            except SwarmletError as error:
+                _log.debug("cannot list the engine's volumes", error=str(error))
+                self._is_outdated.set()
+                await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _follow_events(self, connected: Callable[[], Awaitable[None]]) -> None:
         while True:
             try:
                 events = self._engine.events({"type": ["volume", "network"], "event": _EVENTS})
                 async with aclosing(events):
                     async for event in events:
-                        if event is not None and event.get("Type") == "network":
-                            if event["Actor"]["Attributes"].get("type") == CONFIG_ONLY_DRIVER:
-                                changed()
-                        elif event is None or self._affects_inventory(event):
-                            await self.refresh()
                         if event is None:
+                            await self.refresh()
                             await connected()
+                        elif event.get("Type") == "network":
+                            if event["Actor"]["Attributes"].get("type") == CONFIG_ONLY_DRIVER:
+                                self._changed()
+                        elif self._affects_inventory(event):
+                            self._is_outdated.set()
             except SwarmletError as error:
                 _log.debug("cannot follow the engine's volumes", error=str(error))
             await asyncio.sleep(_RETRY_SECONDS)
@@ -152,37 +178,26 @@ def _is_folder(volume: Json) -> bool:
 
 
 def _inventory(volumes: list[Json]) -> pb.VolumeInventory:
-    """Builds the inventory from the engine's volumes.
-
-    Blocks. Superseded copies come first, so that they are reported even if not all volumes are.
-    """
-    found = [
-        (volume["Name"], read_mark(volume))
-        for volume in volumes
-        if not ANONYMOUS.fullmatch(volume["Name"])
-        and is_local(pb.Driver(name=volume["Driver"], options=volume.get("Options")))
-    ]
-    inventory = _unnamed(volumes)
-    size_bytes = 0
-    for name, mark in sorted(found, key=lambda pair: (pair[1] is None, pair[0])):
-        size_bytes += len(name) + 2 + (mark.ByteSize() if mark is not None else 0)
-        if size_bytes > NAMES_BYTES_MAX:
-            return inventory
-        inventory.names.append(name)
-        if mark is not None:
-            inventory.superseded.append(mark)
-    inventory.is_complete = True
-    named = {volume["Name"] for volume in volumes if not ANONYMOUS.fullmatch(volume["Name"])}
-    inventory.remote.extend(sorted(named.difference(inventory.names))[:REMOTE_VOLUMES_MAX])
+    """Lists the named volumes, and the unnamed ones that hold data or belong to a pinned service. Blocks."""
+    inventory = pb.VolumeInventory(is_complete=True)
+    for volume in volumes:
+        if ANONYMOUS.fullmatch(volume["Name"]):
+            record, _ = read_record(volume)
+            if not (record is not None and record.has_data) and not is_pinned(volume):
+                continue
+            inventory.unnamed.extend(filter(None, [record]))
+        elif not is_local(pb.Driver(name=volume["Driver"], options=volume.get("Options"))):
+            inventory.remote.append(volume["Name"])
+            continue
+        inventory.names.append(volume["Name"])
+        inventory.superseded.extend(filter(None, [read_mark(volume)]))
+    del inventory.remote[REMOTE_VOLUMES_MAX:]
     return inventory
 
 
 def _add_origins(inventory: pb.VolumeInventory, volumes: list[Json]) -> None:
-    """Adds which of the inventory's volumes were imported, and which have no file. Blocks."""
-    names = set(inventory.names)
-    for volume in sorted(
-        (volume for volume in volumes if volume["Name"] in names), key=lambda volume: volume["Name"]
-    ):
+    """Adds which of the volumes were imported, and which have no file. Blocks."""
+    for volume in volumes:
         imported = (volume.get("Labels") or {}).get(IMPORT_LABEL, "")
         if re.fullmatch(r"[0-9]{1,19}", imported):
             inventory.imported.add(name=volume["Name"]).at.FromNanoseconds(int(imported))
@@ -191,18 +206,3 @@ def _add_origins(inventory: pb.VolumeInventory, volumes: list[Json]) -> None:
             is_known = not volume.get("Options") and volume.get("Mountpoint") and is_readable(volume)
             if is_known and not has_entries(Path(volume["Mountpoint"])):
                 inventory.empty.append(volume["Name"])
-
-
-def _unnamed(volumes: list[Json]) -> pb.VolumeInventory:
-    """Returns an inventory of the unnamed volumes that hold data or belong to a pinned service. Blocks."""
-    inventory = pb.VolumeInventory()
-    for volume in sorted((v for v in volumes if ANONYMOUS.fullmatch(v["Name"])), key=lambda v: v["Name"]):
-        record, _ = read_record(volume)
-        if not (record is not None and record.has_data) and not is_pinned(volume):
-            continue
-        if inventory.ByteSize() > UNNAMED_BYTES_MAX:
-            break
-        inventory.names.append(volume["Name"])
-        inventory.unnamed.extend(filter(None, [record]))
-        inventory.superseded.extend(filter(None, [read_mark(volume)]))
-    return inventory

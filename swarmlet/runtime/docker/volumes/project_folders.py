@@ -81,8 +81,7 @@ class ProjectFolders:
         self._lock = asyncio.Lock()
         self._users: dict[str, dict[str, _User]] = {}
         """By volume and task id."""
-        self._mounted: dict[str, dict[str, Path]] = {}
-        """By task id, the directories of its volumes. A former folder may be mounted as data."""
+        self._mounted = inventory.mounted
         self._deployed: dict[tuple[str, str], tuple[tuple[str, ...], int]] = {}
         """By volume and service: its latest configs, and when the first task with them was created."""
 

@@ -121,3 +121,15 @@ async def test_a_removal_that_is_unclear_unsafe_or_unconfirmed_keeps_the_claim(o
         await removed(fixture, **request_)
 
     assert len(list(fixture.store.view.volume_claims)) == 1
+
+
+async def test_a_claimed_volume_is_removed_although_its_node_has_not_reported_it():
+    crowded = a_host("c", "leftover")
+    crowded.description.volumes.is_complete = False
+    fixture = fixture_with(crowded)
+    await fixture.control.claim_volume(pb.ClaimVolumeRequest(name="shop", node="c"))
+    fixture.agents.answers = {"c": [pb.AgentAnswer(volume={"facts": {"exists": True}, "is_done": True})]}
+
+    await removed(fixture, "shop")
+
+    assert ("c", pb.AgentCall(volume={"name": "shop", "remove": True})) in fixture.agents.asked

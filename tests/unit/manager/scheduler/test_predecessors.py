@@ -211,3 +211,10 @@ def test_only_the_first_task_after_pre_start_follows_it(task_id, revision, expec
     view = cluster_store(host("n1"), host("n2"), step(revision=4), ran(revision), task).view
 
     assert previous_node(view, task) == expected
+
+
+def test_a_single_replica_goes_to_the_node_that_may_not_have_reported_its_volume():
+    task, crowded = a_waiting_task(DB, 1), host("n2", "leftover")
+    crowded.description.volumes.is_complete = False
+
+    assert previous_node(cluster_store(host("n1", "other"), crowded, DB, task).view, task) == "n2"

@@ -1,0 +1,52 @@
+"""Keeps the unchanged names of a node's volumes out of the log. There may be ten thousand of them.
+
+An update is applied only to the version that its writer has read, so all managers have the same base.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from swarmlet.api import pb
+from swarmlet.api.features import VOLUME_DIFFERENCES_LEVEL
+from swarmlet.store.tables import Tables
+
+
+def shorten(change: pb.StoreChange, view: Tables) -> None:
+    """In an update of a node, replaces the lists of its volumes by the names that were added or removed."""
+    base = _base(change, view)
+    if base is None or not base.names or view.feature_level < VOLUME_DIFFERENCES_LEVEL:
+        return
+    inventory = change.object.node.description.volumes
+    # Only sorted lists come back as they were, and older nodes do not sort theirs.
+    lists = (list(inventory.names), list(inventory.empty))
+    if inventory.names and all(names == sorted(dict.fromkeys(names)) for names in lists):
+        _toggle(inventory, base)
+        change.has_volume_differences = True
+
+
+def expand(change: pb.StoreChange, view: Tables) -> None:
+    """Undoes `shorten`. A change whose base is gone stays as it is, because it will be refused."""
+    if change.has_volume_differences and (base := _base(change, view)) is not None:
+        _toggle(change.object.node.description.volumes, base)
+
+
+def _base(change: pb.StoreChange, view: Tables) -> pb.VolumeInventory | None:
+    """Returns the inventory of the node that the change updates; None for other and for outdated changes."""
+    if change.kind != pb.CHANGE_KIND_UPDATE or not change.object.HasField("node"):
+        return None
+    node = view.nodes.get(change.object.node.id)
+    if node is None or node.version.index != change.expected_version:
+        return None
+    return node.description.volumes
+
+
+def _toggle(inventory: pb.VolumeInventory, base: pb.VolumeInventory) -> None:
+    inventory.names[:] = _symmetric_difference(inventory.names, base.names)
+    inventory.empty[:] = _symmetric_difference(inventory.empty, base.empty)
+
+
+def _symmetric_difference(first: Iterable[str], second: Iterable[str]) -> list[str]:
+    # Unlike sets, dicts keep the order, which makes the sorting linear.
+    left, right = dict.fromkeys(first), dict.fromkeys(second)
+    return sorted([name for name in left if name not in right] + [name for name in right if name not in left])
