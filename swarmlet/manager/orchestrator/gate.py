@@ -136,11 +136,23 @@ def after_pre_start(view: Tables, service: pb.Service, now: datetime) -> pb.Serv
     """Returns a copy of the service at the rollout stage after `pre_start`: canaries, or else released."""
     if not service.gate.HasField("stable"):
         service = after_event(view, service, updates.FirstDeploymentPassed(), now)
-    elif service.spec.canary.tasks and Revision(service, view.nodes.get).is_outdated(service.gate.stable):
+    elif _needs_canaries(view, service):
         at_canaries = deepcopy(service)
         at_canaries.gate.stage = pb.ROLLOUT_STAGE_CANARY
         return at_canaries
     return after_event(view, service, updates.Promoted(), now)
+
+
+def _needs_canaries(view: Tables, service: pb.Service) -> bool:
+    """Whether the service has canaries, and its new revision replaces tasks without being known to work.
+
+    A return to the last good revision needs none. They would keep the other replicas on an unproven one.
+    """
+    stable = service.gate.stable
+    is_last_good = service.HasField("last_good") and updates.is_verified(service)
+    if is_last_good and stable.spec.container_spec != service.spec.task_template.container_spec:
+        return False
+    return bool(service.spec.canary.tasks) and Revision(service, view.nodes.get).is_outdated(stable)
 
 
 @edit

@@ -282,3 +282,14 @@ async def test_a_canary_without_a_node_is_not_promoted(operator):
     await asyncio.sleep(200)
 
     assert len(containers(operator, "ok:1")) == 2
+
+
+@story(on_workers)
+async def test_a_return_to_the_last_good_revision_is_not_held_behind_a_bad_one(operator):
+    await run_all(operator, f"{WAITING_CREATE} --replicas 3 --update-canary 1 ok:1", "service scale web=0")
+    await run_all(operator, "service update --image badstart:2 web", "service scale -d web=3")
+    await asyncio.sleep(10)
+
+    await run_all(operator, "service update --image ok:1 web")
+
+    assert len(containers(operator, "ok:1")) == 3
