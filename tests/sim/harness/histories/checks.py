@@ -221,7 +221,9 @@ def _planned_stops(record: Record, key: str, old: Service) -> int:
     stops += misplaced * (stops_first or settings.has("no_restart"))
     is_interchangeable = settings.replicas > 1 and not settings.has("slot_in_hostname")
     moves_first = (overlaps or is_interchangeable) and not (settings.has("no_restart") or record.is_disturbed)
-    return stops + (0 if moves_first else drained)
+    # The failing replica of a paused update takes up a node too.
+    is_full = old.is_paused and settings.has("one_per_node") and not record.after.has_room(settings)
+    return stops + (0 if moves_first and not is_full else drained)
 
 
 # ---- status 0 means that the aim is reached
@@ -394,9 +396,8 @@ def completed_work_does_not_run_again(record: Record) -> Verdicts:
             yield len(steps) <= is_due, f"pre_start of {key}: {steps}"
         is_unchanged = key not in record.aims or (record.kind == "deploy" and old.settings == new.settings)
         if new.settings.has("job", "global_job") and (is_unchanged or record.kind == "rotate"):
-            run_of = {run: (run.task.job_iteration.index, run.slot) for run in new.containers}
-            latest = max((run_of[run][0] for run in old.containers), default=0)
-            done = {run.slot for run in old.containers if run.has_completed and run_of[run][0] == latest}
+            latest = [run for run in old.containers if run.task.job_iteration.index == old.job_iteration]
+            done = {run.slot for run in latest if run.has_completed}
             if old.has_completed and record.before.has_room(old.settings):
                 again = [run for run in record.started(new) if run.slot in done]
                 yield not again, f"{again}"

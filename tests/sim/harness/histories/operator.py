@@ -174,6 +174,7 @@ class HistoryOperator(Operator):
             containers,
             [container for container in own if container.task.one_off],
             [container for container in containers if container.exit_code is None],
+            service.job_status.job_iteration.index,
         )
 
     def _settings(self, key: str, spec: pb.ServiceSpec) -> Settings:

@@ -22,6 +22,7 @@ class Service:
     """All that have started so far, oldest first, without the steps of `pre_start`."""
     steps: list[Container]
     running: list[Container]
+    job_iteration: int
 
     @property
     def serving(self) -> list[Container]:
