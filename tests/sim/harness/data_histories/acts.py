@@ -297,13 +297,15 @@ def _may_lose_node(model: Model) -> bool:
     return is_promised and model.are_nodes_active and len(model.workers) > 1
 
 
-@act(lambda model: combinations(_may_lose_node(model), volume=model.rows))
-async def lose_node(operator: RowOperator, volume: str) -> None:
+@act(lambda model: combinations(_may_lose_node(model), volume=model.rows, is_backup_due=[False, True]))
+async def lose_node(operator: RowOperator, volume: str, *, is_backup_due: bool) -> None:
     model = operator.model
     model.lost = operator.home(volume)
     model.unreachable = {name for name, node in operator.mounted() if node == model.lost}
     operator.world.crash(model.lost, power=True)
     await operator.until_nodes_are_known()
+    if is_backup_due:
+        await back_up(operator, "")
 
 
 @act(lambda model: combinations(model.lost, retries=[0, 3]))

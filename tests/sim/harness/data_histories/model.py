@@ -80,13 +80,7 @@ class Model:
         return list(self.rows) if service == "db" else self.replicas["proxy.1"]
 
     def backups_of(self, volume: str) -> list[Backup]:
-        """Returns the backups that count for a volume, oldest first.
-
-        A swarm cannot see what a dump covers. So only files count while another service backs them up.
-        """
-        takes_dumps = volume not in self.saved_by("proxy")
-        having = [backup for backup in self.backups if volume in backup.rows]
-        return [backup for backup in having if takes_dumps or not backup.is_dump]
+        return [backup for backup in self.backups if volume in backup.rows]
 
     def can_load(self, backup: Backup) -> bool:
         return not backup.is_dump or self.methods["db"] == "dump"
