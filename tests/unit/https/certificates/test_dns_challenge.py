@@ -1,9 +1,11 @@
 """Wildcards and the DNS challenge over months and with failures, on a virtual clock."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 
+from swarmlet.https.certificates import backoff
 from swarmlet.https.certificates.issuer import NO_PROVIDER
 from swarmlet.https.certificates.outside import NameCheck
 from tests.unit.https.certificates.virtual_time import BLOG, DAY, HOUR, SHOP, virtually, with_new_leaders
@@ -49,6 +51,40 @@ async def test_wildcard_takes_over_and_is_renewed_for_as_long_as_it_covers_a_rou
 
     assert ordered(authority) == [(SHOP, False), (WILDCARD, True), (WILDCARD, True)]
     assert [each.spec.name for each in leader.view.certificates] == [WILDCARD]
+
+
+@virtually
+async def test_name_gets_its_own_certificate_when_its_wildcard_has_lost_its_provider(leader, authority):
+    await served_by_a_former_wildcard(leader)
+    await leader.change_cluster(lambda cluster: cluster.spec.ClearField("acme"))
+
+    await leader.until(lambda: leader.certificate(SHOP).issued.names != [WILDCARD], 65 * DAY)
+
+    assert leader.certificate(SHOP).issued.names == [SHOP]
+    await asyncio.sleep(60)
+    settled = list(leader.view.certificates)
+    await asyncio.sleep(HOUR)
+    assert list(leader.view.certificates) == settled
+
+
+@virtually
+async def test_name_gets_its_own_certificate_before_a_wildcard_expires_whose_renewals_fail(leader, authority):
+    await served_by_a_former_wildcard(leader)
+    authority.dns.token = "revoked"
+
+    with mock.patch.object(backoff, "UNAVAILABLE_SECONDS", (5, DAY)):
+        await asyncio.sleep(70 * DAY)
+        assert leader.certificate(SHOP).HasField("failure")
+        await leader.until(lambda: leader.certificate(SHOP).issued.names != [WILDCARD], 10 * DAY)
+
+    assert leader.certificate(SHOP).issued.names == [SHOP]
+
+
+async def served_by_a_former_wildcard(leader):
+    await use_dns(leader)
+    await leader.route(WILDCARD, SHOP)
+    await leader.valid(SHOP, seconds=ORDER)
+    await leader.unroute(WILDCARD)
 
 
 @virtually

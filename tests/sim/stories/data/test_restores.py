@@ -1,0 +1,178 @@
+"""A restore brings the right data back, and services run again after backups, restores and moves."""
+
+import asyncio
+from datetime import timedelta
+from unittest import mock
+
+import click
+
+from swarmlet.api import pb
+from swarmlet.backups.scheduled import runner
+from swarmlet.cli.commands.swarm import recovery
+from swarmlet.cli.commands.volume.restore import restore as restore_command
+from tests.sim.harness.story import story
+from tests.sim.harness.world.repository import with_backups
+
+CREATE = "service create --no-resolve-image --update-monitor 1s"
+UPDATE = "service update --no-resolve-image"
+YEARLY = "--backup-cron '0 3 1 7 *'"
+DUMPS = f"{YEARLY} --backup-command dump --backup-restore-command load"
+DATA = "--mount source=data,target=/data"
+UPLOADS = "--mount source=uploads,target=/uploads"
+
+
+def advice_in(message):
+    """Returns the first command that the message quotes."""
+    assert '"swarmlet ' in message
+    return message.partition('"swarmlet ')[2].partition('"')[0]
+
+
+def other_node(swarm, service):
+    return min({"w0", "w1"} - set(swarm.nodes(service)))
+
+
+@story(with_backups, {"pinning": "unset"}, {"pinning": "off"})
+async def test_a_restore_on_another_node_takes_an_unpinned_service_along(swarm):
+    flag = "--pin-volumes=false" if swarm.case["pinning"] == "off" else ""
+    await swarm.run(f"{CREATE} --name web {flag} {DATA} {YEARLY} ok:1")
+    swarm.write("web", "data", b"saved")
+    await swarm.run("backup now web")
+    swarm.write("web", "data", b"damaged")
+    restore = f"volume restore --node {other_node(swarm, 'web')} data"
+    if flag:
+        await swarm.run(advice_in((await swarm.operator.run(restore)).stderr))
+
+    result = await swarm.run(restore)
+
+    assert swarm.read("web", "data") == [b"saved"]
+    await swarm.run(result.stdout.partition("To return to it: swarmlet ")[2].splitlines()[0])
+    await asyncio.sleep(10)
+    assert swarm.read("web", "data") == [b"damaged"]
+
+
+@story(with_backups, {"cause": "paused"}, {"cause": "other-node"})
+async def test_a_restore_that_would_split_a_service_s_volumes_is_refused_with_advice_that_works(swarm):
+    is_paused = swarm.case["cause"] == "paused"
+    await swarm.run(f"{CREATE} --name web {'--pin-volumes' * is_paused} {DATA} {UPLOADS} {YEARLY} ok:1")
+    swarm.write("web", "uploads", b"saved")
+    await swarm.run("backup now web")
+    swarm.write("web", "uploads", b"damaged")
+    swarm.write("web", "data", b"rows")
+    restore = f"volume restore --node {other_node(swarm, 'web')} uploads"
+    if is_paused:
+        await swarm.run(f"node update --availability pause {swarm.nodes('web')[0]}")
+        restore = "volume restore uploads"
+
+    refused = await swarm.operator.run(restore)
+
+    assert (refused.status, swarm.read("web", "uploads")) == (1, [b"damaged"])
+    await swarm.run(advice_in(refused.stderr), restore)
+    assert swarm.read("web", "data") + swarm.read("web", "uploads") == [b"rows", b"saved"]
+
+
+@story(with_backups)
+async def test_a_service_starts_after_its_backup_although_a_former_constraint_fails(swarm):
+    await swarm.run(
+        "node update --label-add db=yes w0",
+        f"{CREATE} --name db --pin-volumes --constraint node.labels.db==yes {DATA} {YEARLY} "
+        "--backup-stop ok:1",
+        f"{UPDATE} --constraint-rm node.labels.db==yes db",
+    )
+    await swarm.run("node update --label-rm db w0")
+    await asyncio.sleep(5)
+    assert swarm.nodes("db")
+
+    await swarm.run("backup now db")
+    await asyncio.sleep(10)
+
+    assert swarm.nodes("db")
+
+
+@story(with_backups)
+async def test_a_swarm_s_restore_brings_back_files_beside_a_dump(swarm):
+    await swarm.run(f"{CREATE} --name app --pin-volumes {DATA} {UPLOADS} {DUMPS} ok:1")
+    await swarm.run(f"{CREATE} --name proxy --pin-volumes {UPLOADS},readonly {YEARLY} ok:1")
+    swarm.write("app", "data", b"rows")
+    swarm.write("app", "uploads", b"photos")
+    await swarm.run("backup now")
+    (home,) = swarm.nodes("app")
+    swarm.world.crash(home, power=True)
+    await asyncio.sleep(30)
+    await swarm.run(f"node rm --force {home}")
+
+    @click.pass_obj
+    def restore_lost_volumes(options, **_):
+        """The step of `swarm restore` for volumes. Its other steps need SSH."""
+        assert recovery._restore_volumes(options.connect(), pb.Recovery(), None, []) == []
+
+    with mock.patch.object(restore_command, "callback", restore_lost_volumes):
+        await swarm.run("volume restore all")
+    await asyncio.sleep(15)
+
+    assert swarm.read("app", "data") + swarm.read("app", "uploads") == [b"rows", b"photos"]
+
+
+@story(with_backups)
+async def test_a_restore_with_backups_turned_off_does_not_go_back_to_a_former_method(swarm):
+    await swarm.run(f"{CREATE} --name db --pin-volumes {DATA} {YEARLY} ok:1")
+    swarm.write("db", "data", b"january")
+    await swarm.run("backup now db", f"{UPDATE} {DUMPS} db")
+    swarm.write("db", "data", b"june")
+    await swarm.run("backup now db")
+    await swarm.run(f"{UPDATE} --backup-cron off db")
+    swarm.write("db", "data", b"damaged")
+
+    refused = await swarm.operator.run("volume restore data")
+
+    assert (refused.status, swarm.read("db", "data")) == (1, [b"damaged"])
+    await swarm.run(f"{UPDATE} {DUMPS} db", "volume restore data")
+    assert swarm.read("db", "data") == [b"june"]
+
+
+@story(with_backups)
+async def test_retries_for_a_lost_node_do_not_push_out_the_backups_of_the_others(swarm):
+    mount = "--mount source=data-{{.Task.Slot}},target=/data"
+    await swarm.run("swarm update --backup-keep last=5")
+    await swarm.run(f"{CREATE} --name web --replicas 2 --pin-volumes {mount} {YEARLY} ok:1")
+    healthy, lost = swarm.nodes("web")
+    for day in (b"monday", b"tuesday"):
+        swarm.volumes(healthy)["data-1"].data = day
+        await swarm.run("backup now web")
+    swarm.volumes(healthy)["data-1"].data = b"wednesday"
+    swarm.world.crash(lost, power=True)
+    await asyncio.sleep(30)
+
+    # Seconds stand for minutes here: the node is away for a good hour.
+    with mock.patch.object(runner, "RETRY_DELAY", timedelta(seconds=10)):
+        await swarm.operator.run("backup now web")
+        await asyncio.sleep(70)
+        swarm.volumes(healthy)["data-1"].data = b"latest"
+        swarm.world.start(lost)
+        await asyncio.sleep(30)
+
+    assert {b"monday", b"tuesday", b"wednesday", b"latest"} <= {
+        swarm.contents[snapshot["id"]] for snapshot in swarm.snapshots
+    }
+
+
+@story(with_backups, {"act": "move"}, {"act": "restore"}, {"act": "cancelled-move"})
+async def test_a_pending_task_does_not_take_the_room_of_a_stopped_database(swarm):
+    room = f"--reserve-memory {swarm.view.nodes.get('w0').description.resources.memory_bytes * 6 // 10}"
+    await swarm.run(f"{CREATE} --name db --pin-volumes {room} {DATA} {YEARLY} --backup-stop ok:1")
+    (home,) = swarm.nodes("db")
+    other = other_node(swarm, "db")
+    await swarm.run(f"{CREATE} -d --name web --constraint node.hostname=={home} {room} ok:1", "backup now db")
+    await asyncio.sleep(5)
+
+    if swarm.case["act"] == "restore":
+        await swarm.run("volume restore --wait-timeout 20s data")
+    elif swarm.case["act"] == "cancelled-move":
+        await swarm.run(f"volume move --detach data {other}")
+        await asyncio.sleep(0.7)
+        await swarm.run("volume move --cancel data")
+    else:
+        await swarm.run(f"volume move data {other}")
+    await asyncio.sleep(10)
+
+    expected = ([other], [home]) if swarm.case["act"] == "move" else ([home], [])
+    assert (swarm.nodes("db"), swarm.nodes("web")) == expected

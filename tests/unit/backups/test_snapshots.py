@@ -1,0 +1,67 @@
+"""Which backup a volume gets when it has both files and dumps, and which volumes a dump replaces."""
+
+import pytest
+
+from swarmlet.api import pb
+from swarmlet.backups.restore.restore_plans import plan_restore
+from swarmlet.backups.snapshots import choose_snapshot, choose_source
+from swarmlet.rules.data.volumes import VolumeKey
+from tests.builders import a_cluster, make_store
+from tests.unit.backups.builders import a_host, a_user
+
+DUMP = pb.BackupSnapshot(id="dump", kind="dump", service="db", time={"seconds": 20})
+
+
+def files_of(volume, seconds=10, service="web"):
+    return pb.BackupSnapshot(
+        id="files", kind="volume", service=service, volume=volume, time={"seconds": seconds}
+    )
+
+
+def a_reader(*volumes, **policy):
+    service = a_user("web", *volumes, **policy)
+    for mount in service.spec.task_template.container_spec.mounts:
+        mount.read_only = True
+    return service
+
+
+def planned(name, snapshots, *services):
+    view = make_store(a_cluster(), a_host("a"), *services).view
+    request = pb.RestoreVolumeRequest(name=name)
+    snapshot = choose_snapshot(view, VolumeKey(name), snapshots, request, None)
+    assert choose_source(view, snapshots, request) == snapshot
+    return plan_restore(view, VolumeKey(name), snapshot, None, "", snapshots)
+
+
+@pytest.mark.parametrize(
+    "reader", [a_reader("data", stop=True), a_reader("data"), a_reader()], ids=["saves", "off", "unmounted"]
+)
+def test_a_database_s_only_volume_gets_its_newest_backup_of_either_kind(reader):
+    services = a_user("db", "data", database="postgres"), reader
+
+    assert planned("data", [files_of("data"), DUMP], *services).snapshot.id == "dump"
+    assert planned("data", [DUMP, files_of("data", 30)], *services).snapshot.id == "files"
+
+
+@pytest.mark.parametrize("policy", [{"stop": True}, {}], ids=["saves", "off"])
+def test_a_dump_does_not_stand_for_the_files_that_another_service_saves(policy):
+    services = a_user("db", "data", "uploads", database="postgres"), a_reader("uploads", **policy)
+
+    data, uploads = (planned(name, [files_of("uploads"), DUMP], *services) for name in ("data", "uploads"))
+
+    assert (data.snapshot.id, data.keys, uploads.snapshot.id) == ("dump", [VolumeKey("data")], "files")
+    assert ("has a newer dump" in "".join(uploads.warnings)) == (not policy)
+
+
+def test_a_dump_that_replaces_the_files_of_a_removed_service_says_how_to_get_them():
+    plan = planned("data", [files_of("uploads"), DUMP], a_user("db", "data", "uploads", database="postgres"))
+
+    (warning,) = plan.warnings
+    assert warning.endswith('"swarmlet volume restore --at 1970-01-01T00:00:10Z uploads"')
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(25, "dump"), (35, "files")])
+def test_a_service_s_name_leads_to_the_method_that_it_had_at_that_time(seconds, expected):
+    request = pb.RestoreVolumeRequest(name="db", at={"seconds": seconds})
+
+    assert choose_source(make_store().view, [DUMP, files_of("data", 30, "db")], request).id == expected
