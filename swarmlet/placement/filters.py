@@ -61,7 +61,11 @@ def _ready(task: pb.Task) -> Check:
         is_up = account.node.status.state == pb.NODE_STATE_READY
         if is_up and (fault := describe_fault(account.node)):
             return [fault]
-        if is_up and runs_on_drained_nodes(task) and not describe_departure(account.node):
+        # A paused node keeps its tasks, also one that was only stopped for its volume's sake.
+        returns = (
+            task.keeps_room_on == account.id and account.node.spec.availability == pb.NODE_AVAILABILITY_PAUSE
+        )
+        if is_up and (returns or runs_on_drained_nodes(task)) and not describe_departure(account.node):
             return ()
         if not is_up:
             return ["down"]

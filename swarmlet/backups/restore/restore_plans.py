@@ -13,7 +13,7 @@ from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIX
 from swarmlet.backups.snapshots import is_dump_of, keys_in_dump, other_backups, writers_of, written_keys
 from swarmlet.control.operations.volume_calls import node_with
 from swarmlet.control.operations.volume_companions import with_companions
-from swarmlet.control.operations.volume_moves import following_tasks, is_kept_name, present_node
+from swarmlet.control.operations.volume_moves import following_tasks, is_kept_name, present_node, why_no_room
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import copies_of, key_of
@@ -203,7 +203,7 @@ def _tasks_to_run(view: Tables, key: VolumeKey, service: pb.Service | None) -> l
 
 
 def check_tasks_follow(view: Tables, plan: RestorePlan) -> None:
-    """Raises FailedPrecondition if a service would miss the restored data, or lose its other volumes."""
+    """Raises FailedPrecondition if a service would miss the restored data, or could not start on it."""
     key = plan.keys[0]
     hostname = view.hostname(plan.node.id)
     service = plan.service or pb.Service()
@@ -217,8 +217,10 @@ def check_tasks_follow(view: Tables, plan: RestorePlan) -> None:
     home = present_node(view, key)
     if home is None or home.id == plan.node.id:
         return
-    # A service that is stopped waits for its claimed volumes, so these can be restored one by one.
     is_in_use = any(is_desired(task) and task.node_id == home.id for task in users_of(view, key))
+    if is_in_use and (reason := why_no_room(view, plan.keys, plan.node)):
+        raise FailedPrecondition(f"{reason}: make room there, or choose another node with --node")
+    # A service that is stopped waits for its claimed volumes, so these can be restored one by one.
     for other in _left_behind(view, plan.keys, home, plan.node):
         if is_in_use or claim_of(view, other) is None:
             raise FailedPrecondition(

@@ -11,6 +11,7 @@ from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.backups.databases.databases import dump_command
 from swarmlet.control.agents import TransientError
+from swarmlet.placement.fit import model_task
 from swarmlet.rules.data.volumes import VolumeKey, is_moving, volume_keys
 from swarmlet.store.one_off import one_off_task
 from swarmlet.store.tables import Tables
@@ -53,9 +54,18 @@ def copies_of(view: Tables, service: pb.Service, now: datetime) -> list[VolumeCo
 
 
 def dump_task(view: Tables, service: pb.Service) -> pb.Task | None:
-    """The task in which the service's backup command runs; None if no task serves."""
-    tasks = view.tasks.find("service", service.id)
-    serving = (task for task in tasks if is_desired_up(task) and is_serving(view, task))
+    """The task in which the service's backup command runs; None if no suitable task serves.
+
+    A dump is restored into the first replica's volumes, so a replica with other volumes cannot make it.
+    """
+    placement = service.spec.task_template.placement
+    first, second = (volume_keys(model_task(service, (slot, "")), placement) for slot in (1, 2))
+    tasks = [task for task in view.tasks.find("service", service.id) if is_desired_up(task)]
+    if first != second:
+        # Scaling down may have removed slot 1.
+        first_slot = min((task.slot for task in tasks), default=0)
+        tasks = [task for task in tasks if task.slot == first_slot]
+    serving = (task for task in tasks if is_serving(view, task))
     return min(serving, key=lambda task: (task.slot, task.node_id), default=None)
 
 

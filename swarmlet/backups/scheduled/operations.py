@@ -206,7 +206,9 @@ class Operations:
         name = service.spec.name
         task = dump_task(self._view, service)
         if task is None:
-            raise TransientError(f"no task of {name} is running, so its backup command cannot run")
+            raise TransientError(
+                f"no task of {name} is running on its data, so its backup command cannot run"
+            )
         if (self._view.nodes.get(task.node_id) or pb.Node()).description.feature_level < BACKUPS_LEVEL:
             hostname = self._view.hostname(task.node_id)
             raise FailedPrecondition(f"Swarmlet on {hostname} is too old for backup commands: upgrade it")

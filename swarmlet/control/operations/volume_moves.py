@@ -6,7 +6,7 @@ A volume and its companions (`volume_companions`) begin in one transaction, and 
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -183,11 +183,10 @@ def _describe_copies(view: Tables, node: pb.Node, names: Sequence[str]) -> str:
 async def _warnings(view: Tables, agents: AgentCaller, plan: _MovePlan) -> list[str]:
     """Returns what a user has to know before the move begins."""
     warnings = describe_move(view, plan.moves, plan.staying, plan.target)
-    tasks = {slot_key(task): task for key in plan.moves for task in following_tasks(view, key)}
-    beside = [task for task in view.tasks.find("node", plan.target.id) if slot_key(task) not in tasks]
-    if reason := why_unfit(plan.target, tasks.values(), beside=beside):
+    tasks = [task for key in plan.moves for task in following_tasks(view, key)]
+    if reason := why_no_room(view, plan.moves, plan.target):
         warnings.append(f"{reason}, so it will have nowhere to run until there is room")
-    for image in sorted({task.spec.container_spec.image for task in tasks.values()}):
+    for image in sorted({task.spec.container_spec.image for task in tasks}):
         if may_be_local(image) and await _lacks_image(agents, plan.target, image):
             warnings.append(
                 f"node {view.hostname(plan.target.id)} does not have the image {image}, and no registry is "
@@ -195,6 +194,13 @@ async def _warnings(view: Tables, agents: AgentCaller, plan: _MovePlan) -> list[
                 'run "docker pull" or "docker load" there'
             )
     return warnings
+
+
+def why_no_room(view: Tables, keys: Iterable[VolumeKey], node: pb.Node) -> str:
+    """Says why the volumes' tasks cannot all run beside the node's other tasks; empty if they can."""
+    tasks = {slot_key(task): task for key in keys for task in following_tasks(view, key)}
+    beside = [task for task in view.tasks.find("node", node.id) if slot_key(task) not in tasks]
+    return why_unfit(node, tasks.values(), beside=beside)
 
 
 async def _lacks_image(agents: AgentCaller, node: pb.Node, image: str) -> bool:

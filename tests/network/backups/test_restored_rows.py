@@ -24,7 +24,8 @@ class Shop:
         self.lab = site.lab
         self.name = name
         mount = ("--mount", f"source={name},target={POSTGRES.volume}{options}")
-        self.lab.create(name, "--env=POSTGRES_PASSWORD=one", "--stop-signal=INT", *mount, *flags, IMAGE)
+        variables = ("--env=POSTGRES_PASSWORD=one", "--env=POSTGRES_DB=shop")
+        self.lab.create(name, *variables, "--stop-signal=INT", *mount, *flags, IMAGE)
         self.sql("CREATE TABLE orders (id int)")
 
     def shell(self, script):

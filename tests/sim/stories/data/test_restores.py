@@ -155,8 +155,10 @@ async def test_retries_for_a_lost_node_do_not_push_out_the_backups_of_the_others
     }
 
 
-@story(with_backups, {"act": "move"}, {"act": "restore"}, {"act": "cancelled-move"})
-async def test_a_pending_task_does_not_take_the_room_of_a_stopped_database(swarm):
+@story(
+    with_backups, {"act": "move"}, {"act": "restore"}, {"act": "cancelled-move"}, {"act": "cancelled-paused"}
+)
+async def test_a_stopped_database_keeps_its_room_for_as_long_as_it_may_return(swarm):
     room = f"--reserve-memory {swarm.view.nodes.get('w0').description.resources.memory_bytes * 6 // 10}"
     await swarm.run(f"{CREATE} --name db --pin-volumes {room} {DATA} {YEARLY} --backup-stop ok:1")
     (home,) = swarm.nodes("db")
@@ -166,12 +168,15 @@ async def test_a_pending_task_does_not_take_the_room_of_a_stopped_database(swarm
 
     if swarm.case["act"] == "restore":
         await swarm.run("volume restore --wait-timeout 20s data")
-    elif swarm.case["act"] == "cancelled-move":
+    elif swarm.case["act"] != "move":
+        if swarm.case["act"] == "cancelled-paused":
+            await swarm.run(f"node update --availability pause {home}")
         await swarm.run(f"volume move --detach data {other}")
         await asyncio.sleep(0.7)
         await swarm.run("volume move --cancel data")
     else:
         await swarm.run(f"volume move data {other}")
+        assert "make room there" in (await swarm.operator.run(f"volume restore --node {home} data")).stderr
     await asyncio.sleep(10)
 
     expected = ([other], [home]) if swarm.case["act"] == "move" else ([home], [])

@@ -14,7 +14,7 @@ from swarmlet.backups.jobs import service_job
 from swarmlet.backups.repository import INCOMPLETE, LOCKED, NO_REPOSITORY, ResticError
 from swarmlet.backups.restore.dump_loader import Loaded
 from swarmlet.backups.restore.volume_restores import NoRoom
-from swarmlet.backups.scheduled.copies import check_readable, copies_of
+from swarmlet.backups.scheduled.copies import check_readable, copies_of, dump_task
 from swarmlet.backups.scheduled.runner import REHEARSAL_PERIOD, RETRY_DELAY, BackupRunner
 from swarmlet.backups.state import editing_status
 from swarmlet.control.agents import TransientError
@@ -327,6 +327,17 @@ async def test_dump_is_repeated_in_another_task_if_its_task_is_stopped():
         status = await status_after(store, service, asyncio.sleep(0))
 
     assert status.error == ""
+
+
+def test_replica_with_another_volume_does_not_make_the_first_one_s_dump():
+    service = queued(command="dump")
+    service.spec.task_template.container_spec.mounts[0].source = "data-{{.Task.Slot}}"
+    tasks = (
+        a_task(service, 1, pb.TASK_STATE_PENDING),
+        a_task(service, 2, pb.TASK_STATE_RUNNING, node_id="one"),
+    )
+
+    assert dump_task(make_store(service, a_host("one"), *tasks).view, service) is None
 
 
 async def test_incomplete_snapshot_is_a_failure_and_loses_its_tags():
