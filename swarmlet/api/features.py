@@ -90,6 +90,8 @@ LAST_GOOD_LEVEL = 9
 """Leaders of this level maintain `Service.last_good`. An older one would let it become stale."""
 MEASURED_MEMORY_LEVEL = 9
 """Nodes of this level keep the leader's figures of their memory up to date."""
+BOUND_VOLUMES_LEVEL = 10
+"""Nodes of this level restore a volume whose driver options bind a folder."""
 VOLUME_DIFFERENCES_LEVEL = 10
 
 

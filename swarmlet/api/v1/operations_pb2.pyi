@@ -678,7 +678,7 @@ class VolumeInstall(_message.Message):
     def mark(self) -> _objects_pb2.VolumeMark: ...
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The driver options with which services mount the volume."""
+        """The driver options with which services mount the volume. From feature level 10 on."""
 
     def __init__(
         self,
@@ -720,15 +720,12 @@ class VolumeFacts(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    TAKES_OPTIONS_FIELD_NUMBER: _builtins.int
     EXISTS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     MOVE_ID_FIELD_NUMBER: _builtins.int
     WRITERS_FIELD_NUMBER: _builtins.int
-    takes_options: _builtins.bool
-    """The node's version knows `VolumeInstall.options`."""
     exists: _builtins.bool
     size_bytes: _builtins.int
     free_bytes: _builtins.int
@@ -744,7 +741,6 @@ class VolumeFacts(_message.Message):
     def __init__(
         self,
         *,
-        takes_options: _builtins.bool = ...,
         exists: _builtins.bool = ...,
         size_bytes: _builtins.int = ...,
         free_bytes: _builtins.int = ...,
@@ -754,7 +750,7 @@ class VolumeFacts(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "free_bytes", b"free_bytes", "labels", b"labels", "move_id", b"move_id", "size_bytes", b"size_bytes", "takes_options", b"takes_options", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "free_bytes", b"free_bytes", "labels", b"labels", "move_id", b"move_id", "size_bytes", b"size_bytes", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

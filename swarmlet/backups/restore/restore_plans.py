@@ -7,18 +7,25 @@ from dataclasses import dataclass, field
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmlet.api.features import BOUND_VOLUMES_LEVEL
 from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired
 from swarmlet.backups.databases.databases import DATABASES, can_load
 from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES
 from swarmlet.backups.snapshots import is_dump_of, keys_in_dump, other_backups, writers_of, written_keys
 from swarmlet.control.operations.volume_calls import node_with
 from swarmlet.control.operations.volume_companions import with_companions
-from swarmlet.control.operations.volume_moves import following_tasks, is_kept_name, present_node, why_no_room
+from swarmlet.control.operations.volume_moves import (
+    driver_options,
+    following_tasks,
+    is_kept_name,
+    present_node,
+    why_no_room,
+)
 from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import copies_of, key_of
 from swarmlet.placement.fit import model_task, room_for, why_never_fit
-from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, describe_claimed, import_name
+from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, bound_path, describe_claimed, import_name
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import (
     awaited_claims,
@@ -187,19 +194,20 @@ def candidates(view: Tables, key: VolumeKey, service: pb.Service | None = None) 
     return nodes
 
 
-def _tasks_to_run(view: Tables, key: VolumeKey, service: pb.Service | None) -> list[pb.Task]:
-    """The tasks that will follow the volume, and one of each of its services that has none at the moment."""
-    tasks = following_tasks(view, key)
-    followers = (
-        writer
-        for writer in writers_of(view, key)
-        if not (_is_global(writer) or ignores_claims(writer.spec.task_template.placement))
-    )
-    services = {writer.id: writer for writer in (*followers, service) if writer is not None}
-    idle = (writer for writer in services.values() if all(task.service_id != writer.id for task in tasks))
-    tasks += (model_task(writer, (1, ""), view.networks.get) for writer in idle)
-    # Without any service, it still has to be a node that takes tasks.
-    return tasks or [pb.Task(service_name=BACKUP_SERVICE)]
+def check_options(view: Tables, plan: RestorePlan) -> None:
+    """Raises FailedPrecondition if the node cannot put data into a volume with its driver options."""
+    for key in plan.keys:
+        options = driver_options(view, key.name, plan.node.id)
+        if options and not bound_path(options):
+            raise FailedPrecondition(
+                f"volume {key.name} cannot be restored in place, because its driver options bind no "
+                f'folder: "swarmlet volume restore --into NAME {key.name}" fills a new volume instead'
+            )
+        if options and plan.node.description.feature_level < BOUND_VOLUMES_LEVEL:
+            raise FailedPrecondition(
+                f"Swarmlet on {view.hostname(plan.node.id)} is too old to restore volume {key.name}, "
+                "which binds a folder: upgrade it"
+            )
 
 
 def check_tasks_follow(view: Tables, plan: RestorePlan) -> None:
@@ -227,6 +235,21 @@ def check_tasks_follow(view: Tables, plan: RestorePlan) -> None:
                 f"the services of volume {key.name} also need the {describe_claimed(other.name)}, which "
                 f"is not on {hostname}: {way_off_node(view, other, home.id, hostname)}. Then restore again"
             )
+
+
+def _tasks_to_run(view: Tables, key: VolumeKey, service: pb.Service | None) -> list[pb.Task]:
+    """The tasks that will follow the volume, and one of each of its services that has none at the moment."""
+    tasks = following_tasks(view, key)
+    followers = (
+        writer
+        for writer in writers_of(view, key)
+        if not (_is_global(writer) or ignores_claims(writer.spec.task_template.placement))
+    )
+    services = {writer.id: writer for writer in (*followers, service) if writer is not None}
+    idle = (writer for writer in services.values() if all(task.service_id != writer.id for task in tasks))
+    tasks += (model_task(writer, (1, ""), view.networks.get) for writer in idle)
+    # Without any service, it still has to be a node that takes tasks.
+    return tasks or [pb.Task(service_name=BACKUP_SERVICE)]
 
 
 def _left_behind(view: Tables, keys: list[VolumeKey], home: pb.Node, target: pb.Node) -> list[VolumeKey]:

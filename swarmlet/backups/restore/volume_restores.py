@@ -29,6 +29,7 @@ from swarmlet.backups.restore.dump_sources import DumpSource, SavedDump, Uploade
 from swarmlet.backups.restore.restore_plans import (
     RestorePlan,
     candidates,
+    check_options,
     check_tasks_follow,
     plan_load,
     plan_restore,
@@ -53,7 +54,7 @@ from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import check_not_moving, claim_key, copies_of, key_of
 from swarmlet.rules.data.backup_coverage import inner_volumes
-from swarmlet.rules.data.volumes import VolumeKey, bound_path, import_name, is_moving, is_path, local_mounts
+from swarmlet.rules.data.volumes import VolumeKey, import_name, is_moving, is_path, local_mounts
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, users_of
@@ -134,7 +135,7 @@ class Restores:
         view = self.store.view
         nodes = sorted(candidates(view, key), key=lambda node: (home is None or node.id != home.id, node.id))
         plan = replace(plan_restore(view, key, snapshot, nodes[0], "", snapshots), suffix=SCRATCH_SUFFIX)
-        await self._check_options(plan)
+        check_options(view, plan)
         # Nobody waits for a rehearsal, so it leaves the services more of their disk.
         needed_bytes = max(await self._needed_bytes(plan), 2 * snapshot.size_bytes + SPARE_BYTES)
         unnamed: set[str] = set()
@@ -254,7 +255,7 @@ class Restores:
                 _check_unused(view, key, plan.node)
         if plan.is_claimed:
             check_tasks_follow(view, plan)
-        await self._check_options(plan)
+        check_options(view, plan)
         if plan.snapshot.kind == VOLUME and plan.service is not None:
             # The service would keep using its image's own volume, whatever is restored around it.
             misplaced = await self.misplaced_data(plan.service)
@@ -272,22 +273,6 @@ class Restores:
                 f"it needs {format_size(needed_bytes, 3)}, and {format_size(facts.free_bytes, 3)} are free. "
                 "Make room, or choose another node with --node"
             )
-
-    async def _check_options(self, plan: RestorePlan) -> None:
-        """Raises FailedPrecondition if the node cannot put data into a volume with its driver options."""
-        view = self.store.view
-        for key in plan.keys:
-            options = driver_options(view, key.name, plan.node.id)
-            if options and not bound_path(options):
-                raise FailedPrecondition(
-                    f"volume {key.name} cannot be restored in place, because its driver options bind no "
-                    f'folder: "swarmlet volume restore --into NAME {key.name}" fills a new volume instead'
-                )
-            if options and not (await self._inspect(plan.node.id, plan.filled(key))).takes_options:
-                raise FailedPrecondition(
-                    f"Swarmlet on {view.hostname(plan.node.id)} is too old to restore volume {key.name}, "
-                    "which binds a folder: upgrade it"
-                )
 
     async def _check_files(self, plan: RestorePlan) -> None:
         """Raises FailedPrecondition if a database's files would be replaced by files of another kind."""

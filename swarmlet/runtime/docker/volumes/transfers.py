@@ -103,7 +103,6 @@ class Transfers:
             raise FailedPrecondition(
                 f"the daemon cannot reach the engine's {root}: {error.strerror}"
             ) from error
-        facts.takes_options = True
         if is_path(name):
             facts.exists = await asyncio.to_thread(Path(name).exists)
         elif (volume := await self._engine.find(APIClient.inspect_volume, name)) is not None:

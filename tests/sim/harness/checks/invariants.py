@@ -395,7 +395,7 @@ def _is_fit(node: pb.Node | None, task: pb.Task, *, paused_too: bool = False) ->
     if node is None or node.status.state != pb.NODE_STATE_READY:
         return False
     if node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
-        return paused_too
+        return paused_too or task.keeps_room_on == node.id
     is_active = node.spec.availability == pb.NODE_AVAILABILITY_ACTIVE
     return is_active and meets(node, task.spec.placement.constraints)
 

@@ -75,7 +75,6 @@ class VolumeEngine(Engine):
             case "inspect":
                 move_id = "" if copy is None else copy.move_id
                 facts = pb.VolumeFacts(exists=copy is not None, free_bytes=1 << 40, move_id=move_id)
-                facts.takes_options = True
                 yield pb.VolumeAnswer(facts=facts)
                 return
             case "export":
