@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -27,12 +27,14 @@ from swarmlet.control.resources.access import require_operator
 from swarmlet.control.serving.frontend import Node, pin_image, rebuild_warnings, send_request
 from swarmlet.dashboard import stacks
 from swarmlet.dashboard.dependencies import until_ended
+from swarmlet.dashboard.preconditions import require_seen, versions_of
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, number_in, text_in
 from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
+from swarmlet.monitoring.rows import Changeable
 from swarmlet.placement.overlap import rebalance_warnings
 from swarmlet.registry.pinning import PinnedImage
-from swarmlet.rules.commands.losses import describe_loss
+from swarmlet.rules.commands.losses import describe_loss, without_explained_outages
 from swarmlet.rules.services.scaling import set_replicas
 from swarmlet.stack.history import removal_order
 from swarmlet.stack.losses import losses_of_plan, read_losses
@@ -41,7 +43,7 @@ from swarmlet.stack.rollback import plan_rollback, rollback_target
 _ATTEMPTS: Final = 5
 """How often a change is tried while it conflicts with others."""
 _HIDDEN: Final = "…"
-_SECRET_KEYS: Final = frozenset({"set", "file", "base"})
+_SECRET_KEYS: Final = frozenset({"set", "file", "base", "accepted"})
 """The request keys that may hold values of variables, and so are not logged."""
 _LOGGED_LENGTH_MAX: Final = 500
 
@@ -58,12 +60,32 @@ class ActionRequest:
     body: dict[str, Any]
     worker: Worker
 
-    async def check_losses(self, **change: Any) -> None:
-        """Raises _Unconfirmed if the request has "askFirst" and the change would lose something."""
-        if self.body.get("askFirst") is True:
+    async def read(self, kind: str) -> Any:
+        """Returns the requested object. Raises FailedPrecondition if the user saw another version."""
+        response = await send_request(self.control, f"get_{kind}", reference=text_in(self.body, "id"))
+        self.require_seen(f"This {kind}", [getattr(response, kind)])
+        return getattr(response, kind)
+
+    def require_seen(self, subject: str, objects: Iterable[Changeable]) -> None:
+        require_seen(self.body, subject, versions_of(objects))
+
+    @property
+    def asks_first(self) -> bool:
+        return self.body.get("askFirst") is True or "accepted" in self.body
+
+    def confirm(self, warnings: Warnings) -> None:
+        """Raises _Unconfirmed if the user wants to be asked, and has not accepted all these warnings."""
+        accepted = self.body.get("accepted", [])
+        if not isinstance(accepted, list):
+            raise InvalidArgument("accepted: expected a list")
+        if self.asks_first and any(warning not in accepted for warning in warnings):
+            raise _Unconfirmed(*warnings)
+
+    async def check_losses(self, notes: Iterable[str] = (), **change: Any) -> None:
+        """Has the user confirm the notes, and what the change would lose."""
+        if self.asks_first:
             losses = await read_losses(stacks.cluster_of(self.control), **change)
-            if losses:
-                raise _Unconfirmed(*map(describe_loss, losses))
+            self.confirm([*notes, *map(describe_loss, without_explained_outages(losses))])
 
 
 class _Unconfirmed(Exception):
@@ -77,7 +99,7 @@ async def act(request: web.Request) -> web.Response:
     """Runs the action that the body names, and responds with its warnings.
 
     The action completes even if the page is closed meanwhile. With "askFirst", an action that would lose
-    something is not run, and the response lists the losses.
+    something is not run, and the response lists the losses. The next request names them as "accepted".
     """
     access, control = await access_of(request), await control_of(request)
     body, state = await body_of(request, access), request.app[PARTS]
@@ -131,20 +153,20 @@ async def _edit_service(
     """
 
     async def change() -> pb.UpdateServiceResponse:
-        found = await requested.control.get_service(
-            pb.GetServiceRequest(reference=text_in(requested.body, "id"))
-        )
-        service = found.service
+        service = await requested.read("service")
         edit(service.spec)
         spec: pb.ServiceSpec | None = service.spec
+        notes: Warnings = []
         if "rollback" in request:
             number, revisions = request.get("revision"), []
             if number is not None:
                 revisions += (
                     await send_request(requested.control, "list_revisions", reference=service.id)
                 ).revisions
-            spec, _ = rollback_target(service, revisions, number)
-        await requested.check_losses(specs=[] if spec is None else [spec], is_rollback="rollback" in request)
+            spec, notes = rollback_target(service, revisions, number)
+        await requested.check_losses(
+            notes, specs=[] if spec is None else [spec], is_rollback="rollback" in request
+        )
         return await requested.control.update_service(
             pb.UpdateServiceRequest(
                 service_id=service.id, version=service.version.index, spec=service.spec, **request
@@ -171,10 +193,8 @@ async def _update(requested: ActionRequest) -> Warnings:
     template = pb.TaskSpec()
     if image:
         template.container_spec.image = image
-        found = await requested.control.get_service(
-            pb.GetServiceRequest(reference=text_in(requested.body, "id"))
-        )
-        warnings = await pin_image(requested.node, template, found.service)
+        service = await requested.read("service")
+        warnings = await pin_image(requested.node, template, service)
 
     def edit(spec: pb.ServiceSpec) -> None:
         container = spec.task_template.container_spec
@@ -189,9 +209,9 @@ async def _update(requested: ActionRequest) -> Warnings:
             container.env.extend([*kept, *added])
 
     if image:
-        edited = deepcopy(found.service.spec)
+        edited = deepcopy(service.spec)
         edit(edited)
-        warnings = [*warnings, *await rebuild_warnings(requested.node, found.service, edited)]
+        warnings = [*warnings, *await rebuild_warnings(requested.node, service, edited)]
     return [*warnings, *await _edit_service(requested, edit)]
 
 
@@ -208,12 +228,22 @@ async def _restart_service(requested: ActionRequest) -> Warnings:
     return await _edit_service(requested, edit)
 
 
-async def _rebalance_service(requested: ActionRequest) -> Warnings:
-    def confirm_warnings(spec: pb.ServiceSpec) -> None:
-        if requested.body.get("askFirst") is True and (warnings := rebalance_warnings([spec])):
-            raise _Unconfirmed(*warnings)
-
-    return await _edit_service(requested, confirm_warnings, rebalance=True)
+async def _rebalance_services(requested: ActionRequest) -> Warnings:
+    """Rebalances the service, or with "all" every replicated one."""
+    if requested.body.get("all") is True:
+        listed = (await send_request(requested.control, "list_services")).services
+        services = [service for service in listed if service.spec.mode.HasField("replicated")]
+        requested.require_seen("A service", services)
+    else:
+        services = [await requested.read("service")]
+    requested.confirm(await requested.worker.run(rebalance_warnings, [service.spec for service in services]))
+    warnings = []
+    for service in services:
+        body: dict[str, Any] = {"id": service.id}
+        if "seen" in requested.body:
+            body["seen"] = versions_of([service])
+        warnings += await _edit_service(replace(requested, body=body), rebalance=True)
+    return list(dict.fromkeys(warnings))
 
 
 async def _update_node(requested: ActionRequest) -> Warnings:
@@ -224,14 +254,12 @@ async def _update_node(requested: ActionRequest) -> Warnings:
         raise InvalidArgument("unknown availability or role")
 
     async def change() -> pb.UpdateNodeResponse:
-        node = (
-            await requested.control.get_node(pb.GetNodeRequest(reference=text_in(requested.body, "id")))
-        ).node
+        node = await requested.read("node")
         if availability:
             node.spec.availability = availabilities[availability]
         if role:
             node.spec.role = roles[role]
-        await requested.check_losses(nodes=[node])
+        await requested.check_losses(nodes=[node], finds_outages=availability == "drain")
         return await requested.control.update_node(
             pb.UpdateNodeRequest(node_id=node.id, version=node.version.index, spec=node.spec)
         )
@@ -245,22 +273,32 @@ def _removing(kind: str) -> Action:
     async def remove(requested: ActionRequest) -> Warnings:
         force = {"force": True} if kind == "node" and requested.body.get("force") is True else {}
         object_id = text_in(requested.body, "id")
+        await requested.read(kind)
         if kind in ("service", "node"):
             await requested.check_losses(**{f"removed_{kind}_ids": [object_id]})
+            # The preview takes time, and a removal names no version that the leader could check.
+            await requested.read(kind)
         await send_request(requested.control, f"remove_{kind}", **{f"{kind}_id": object_id}, **force)
         return []
 
     return remove
 
 
+async def _read_stack(requested: ActionRequest) -> dict[str, Any]:
+    """Returns the stack's objects by kind. Raises FailedPrecondition if the user saw others."""
+    filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={text_in(requested.body, 'id')}"])]
+    found = {
+        kind: getattr(await send_request(requested.control, f"list_{kind}s", filters=filters), f"{kind}s")
+        for kind in ("service", "secret", "config", "network")
+    }
+    requested.require_seen("This stack", (value for objects in found.values() for value in objects))
+    return found
+
+
 async def _remove_stack(requested: ActionRequest) -> Warnings:
     """Removes the stack, each service before those it depends on. Networks that tasks are still on stay."""
     stack, control = text_in(requested.body, "id"), requested.control
-    filters = [pb.Filter(key="label", values=[f"{STACK_LABEL}={stack}"])]
-    found = {
-        kind: getattr(await send_request(control, f"list_{kind}s", filters=filters), f"{kind}s")
-        for kind in ("service", "secret", "config", "network")
-    }
+    found = await _read_stack(requested)
     if not any(found.values()):
         raise NotFound(f"nothing found in stack: {stack}")
     await requested.check_losses(removed_service_ids=[service.id for service in found["service"]])
@@ -293,8 +331,10 @@ async def _roll_back_stack(requested: ActionRequest) -> Warnings:
     cluster = stacks.cluster_of(requested.node.control())
     plan, _ = await plan_rollback(cluster, text_in(requested.body, "id"), 1, force=False)
     losses = [*map(describe_loss, await losses_of_plan(cluster, plan))]
-    if requested.body.get("askFirst") is True and (losses or plan.warnings[1:]):
-        raise _Unconfirmed(*losses, *plan.warnings)
+    # Checked after planning, so that the plan cannot be that of a newer deployment.
+    await _read_stack(requested)
+    if losses or plan.warnings[1:]:
+        requested.confirm([*losses, *plan.warnings])
     return await stacks.carry_out(plan, requested.control, losses, "rollback")
 
 
@@ -304,7 +344,7 @@ ACTIONS: Final[Mapping[str, Action]] = {
     "service restart": _restart_service,
     "service rollback": _roll_back_service,
     "service promote": partial(_edit_service, promote=True),
-    "service rebalance": _rebalance_service,
+    "service rebalance": _rebalance_services,
     "service rm": _removing("service"),
     "node update": _update_node,
     "node rm": _removing("node"),

@@ -53,6 +53,7 @@ def make_application(
             web.get("/api/history/{id}", details.history),
             web.get("/api/logs", details.download_logs),
             web.get("/api/diagnose", details.diagnose),
+            web.get("/api/node-labels", details.node_labels),
             web.get("/api/routes", details.routes),
             web.get("/api/volume-sizes", details.volume_sizes),
             web.get("/api/{path:.*}", _not_found),
@@ -121,9 +122,10 @@ async def _page(request: web.Request) -> web.Response:
     return response
 
 
-async def _ping(_: web.Request) -> web.Response:
+async def _ping(request: web.Request) -> web.Response:
     """Answers the liveness probe of pages from other managers, with an empty response."""
-    return web.Response(status=204, headers={"Access-Control-Allow-Origin": "*"})
+    status = 204 if request.app[PARTS].node.info().control_available else 503
+    return web.Response(status=status, headers={"Access-Control-Allow-Origin": "*"})
 
 
 async def _serve_shell_page(request: web.Request) -> web.Response:

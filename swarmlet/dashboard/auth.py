@@ -1,8 +1,11 @@
 """Authentication: by a one-time link, an access token, or another manager's handoff token.
 
 There are no passwords, and no initial account that the first visitor could claim. A link's session
-lives in this process. A token is looked up for each request, on any manager, so that removing it logs
-its user out at once. "Cookie" here means the credential in it, which `cookies` encrypts.
+lives in this process, and ends when the swarm's root is rotated: whoever could make a link could also read
+the root's key, and sign handoff tokens with it. A token is looked up for each request, on any manager, so
+that removing it logs its user out at once.
+
+"Cookie" here means the credential in it, which `cookies` encrypts.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from swarmlet.api import pb
@@ -31,10 +34,16 @@ REFUSED: Final = (
 )
 
 
+class LookupFailed(Unauthenticated):
+    """This node cannot tell whether a token is valid, as after its demotion. A manager may accept it."""
+
+
 @dataclass(frozen=True)
 class _Entry:
     access: pb.AccessToken
     ends: float
+    key: bytes = field(repr=False)
+    """The managers' shared key when the entry was made."""
     token: bytes = b""
     """The digest of the access token that the session depends on."""
 
@@ -51,7 +60,7 @@ class Authenticator:
 
     def link(self, access: pb.AccessToken) -> str:
         """Creates the secret of a one-time login link with these permissions."""
-        return _issue_secret(self._links, access, LINK_SECONDS)
+        return _issue_secret(self._links, access, LINK_SECONDS, self._shared_key())
 
     async def enter(self, secret: str) -> str:
         """Logs in with a link's secret, an access token or a handoff token, and returns the cookie.
@@ -64,8 +73,8 @@ class Authenticator:
         if not 0 < len(secret) <= SECRET_LENGTH_MAX:
             raise Unauthenticated(REFUSED)
         entry = self._links.pop(_digest(secret), None)
-        if entry is not None and entry.ends > time.monotonic():
-            return _issue_secret(self._sessions, entry.access, SESSION_SECONDS)
+        if entry is not None and not self._has_ended(entry):
+            return _issue_secret(self._sessions, entry.access, SESSION_SECONDS, entry.key)
         if entry is None and await self._find_access_token(_digest(secret)) is not None:
             self._revoked.pop(_digest(secret).hex(), None)
             return secret
@@ -106,7 +115,9 @@ class Authenticator:
         if token and await self._find_access_token(token) is None:
             raise Unauthenticated(REFUSED)
         access = pb.AccessToken(name=handoff.name, role=handoff.role, shell=handoff.shell)
-        return _issue_secret(self._sessions, access, handoff.session_ends - time.time(), token)
+        return _issue_secret(
+            self._sessions, access, handoff.session_ends - time.time(), self._shared_key(), token
+        )
 
     def _revoke(self, identifier: str, until: float) -> None:
         """Marks a session or handoff token as revoked until that time, and drops expired marks."""
@@ -122,12 +133,18 @@ class Authenticator:
         entry = self._sessions.get(_digest(cookie))
         if entry is None:
             return await self._find_access_token(_digest(cookie))
-        if entry.ends <= time.monotonic():
+        if self._has_ended(entry):
             return None
         return await self._find_access_token(entry.token) if entry.token else entry.access
 
+    def _has_ended(self, entry: _Entry) -> bool:
+        """Whether the entry has expired, or comes from a link that was made under another root."""
+        # A node without the key is no manager, so a login permits nothing there.
+        is_rotated = self._shared_key() not in (entry.key, b"")
+        return entry.ends <= time.monotonic() or (is_rotated and not entry.token)
+
     async def _find_access_token(self, digest: bytes) -> pb.AccessToken | None:
-        """Looks up an access token by its digest; None if unknown. Raises Unauthenticated on failure."""
+        """Looks up an access token by its digest; None if unknown. Raises LookupFailed."""
         # Also when there is no majority: that is when the pages are needed.
         control = self._node.control(CallOptions(may_be_stale=True))
         try:
@@ -135,7 +152,7 @@ class Authenticator:
         except NotFound:
             return None
         except SwarmletError as error:
-            raise Unauthenticated(f"This node cannot look up access tokens: {error.message}") from error
+            raise LookupFailed(f"This node cannot look up access tokens: {error.message}") from error
 
 
 def _digest(secret: str) -> bytes:
@@ -143,7 +160,7 @@ def _digest(secret: str) -> bytes:
 
 
 def _issue_secret(
-    entries: dict[bytes, _Entry], access: pb.AccessToken, seconds: float, token: bytes = b""
+    entries: dict[bytes, _Entry], access: pb.AccessToken, seconds: float, key: bytes, token: bytes = b""
 ) -> str:
     """Stores a link or session under a new secret, which it returns. Evicts expired and excess entries."""
     now = time.monotonic()
@@ -152,5 +169,5 @@ def _issue_secret(
     while len(entries) >= LINKS_MAX:
         del entries[next(iter(entries))]
     secret = secrets.token_urlsafe(32)
-    entries[_digest(secret)] = _Entry(access, now + seconds, token)
+    entries[_digest(secret)] = _Entry(access, now + seconds, key, token)
     return secret

@@ -15,20 +15,22 @@ from aiohttp import web
 from swarmlet.api import pb
 from swarmlet.api.docker_json import to_docker
 from swarmlet.api.enum_names import word_of
-from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unauthenticated
+from swarmlet.api.errors import FailedPrecondition, NotFound, SwarmletError, Unauthenticated, Unavailable
 from swarmlet.ca.certificate_state import state_of
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import changes_between, history_of
 from swarmlet.control.interface import CallOptions
+from swarmlet.control.resources.access import require_operator
 from swarmlet.control.serving.frontend import followed_logs, send_request
+from swarmlet.dashboard import websocket
+from swarmlet.dashboard.auth import LookupFailed
 from swarmlet.dashboard.cookies import encrypt_plain_cookie
 from swarmlet.dashboard.failover import other_pages
 from swarmlet.dashboard.request_context import PARTS, access_of, control_of
-from swarmlet.dashboard.websocket import logs_request
-from swarmlet.monitoring.rows import ROWS
 from swarmlet.rules.routes.spec import route_name
 from swarmlet.stack.redaction import masked
 
+_INSPECTED_KINDS: Final = ("node", "service", "task", "network", "secret", "config")
 _HIDDEN: Final = "(shown to operators)"
 _SMALL_BYTES_MAX: Final = 16 * 1024
 """Larger objects may take too long to convert on the event loop."""
@@ -38,6 +40,8 @@ async def current_user(request: web.Request) -> web.Response:
     """The user who is logged in, with permissions; null, without an error, if nobody is."""
     try:
         access = await access_of(request)
+    except LookupFailed as error:
+        raise Unavailable(error.message) from error
     except Unauthenticated:
         return web.json_response(None)
     response = web.json_response(
@@ -46,6 +50,7 @@ async def current_user(request: web.Request) -> web.Response:
             "role": word_of(pb.AccessRole, access.role),
             "shell": access.shell,
             "others": await other_pages(request),
+            "heartbeatSeconds": websocket.HEARTBEAT_SECONDS,
         }
     )
     encrypt_plain_cookie(request, response)
@@ -58,15 +63,14 @@ async def inspect(request: web.Request) -> web.Response:
     A viewer gets no free text, which may have passwords, and no data of a config.
     """
     kind = request.match_info["kind"]
-    if kind not in ROWS:
+    if kind not in _INSPECTED_KINDS:
         raise NotFound("no such kind of object")
     access, control = await access_of(request), await control_of(request, CallOptions(may_be_stale=True))
     stored = getattr(await send_request(control, f"get_{kind}", reference=request.match_info["id"]), kind)
 
     def as_json() -> str:
         found = to_docker(stored)
-        # A node has nothing of a project, and its labels say where tasks can run.
-        if access.role != pb.ACCESS_ROLE_OPERATOR and kind != "node":
+        if access.role != pb.ACCESS_ROLE_OPERATOR:
             found = masked(found, _HIDDEN)
             if "Data" in found.get("Spec", {}):
                 found["Spec"]["Data"] = ""
@@ -74,6 +78,14 @@ async def inspect(request: web.Request) -> web.Response:
 
     is_large = stored.ByteSize() > _SMALL_BYTES_MAX
     return web.json_response(text=await request.app[PARTS].worker.run(as_json) if is_large else as_json())
+
+
+async def node_labels(request: web.Request) -> web.Response:
+    """Responds with the labels by node id. Only for operators: the feed has no values."""
+    require_operator(await access_of(request))
+    control = await control_of(request, CallOptions(may_be_stale=True))
+    nodes = (await control.list_nodes(pb.ListNodesRequest())).nodes
+    return web.json_response({node.id: dict(node.spec.labels) for node in nodes})
 
 
 async def history(request: web.Request) -> web.Response:
@@ -123,7 +135,7 @@ async def download_logs(request: web.Request) -> web.StreamResponse:
     """The whole log of a service, task or stack, as `service logs --timestamps` writes it."""
     control = await control_of(request)
     reference = request.query.get("of", "") or request.query.get("stack", "")
-    requested = logs_request(
+    requested = websocket.logs_request(
         {"of": request.query.get("of", ""), "stack": request.query.get("stack", ""), "tail": -1}
     )
     name = re.sub(r"[^\w.-]", "_", reference)[:100] or "logs"

@@ -1,7 +1,7 @@
 """Signed handoff tokens, with which a page whose manager is lost logs in at another one.
 
 All managers have the signing key. An open page keeps a token (its "pass") in memory and gets a new one every
-few minutes. Tokens are neither stored nor looked up, so they also work without a majority. Each manager
+few seconds. Tokens are neither stored nor looked up, so they also work without a majority. Each manager
 accepts a token once.
 """
 

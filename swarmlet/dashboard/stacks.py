@@ -18,6 +18,7 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import require_operator
 from swarmlet.control.serving.frontend import Node, pin_image, send_request
 from swarmlet.dashboard.dependencies import PageProgress
+from swarmlet.dashboard.preconditions import require_seen, versions_of
 from swarmlet.dashboard.request_context import PARTS, access_of, body_of, control_of, text_in
 from swarmlet.dashboard.work import recorded
 from swarmlet.dashboard.worker import Worker
@@ -67,6 +68,7 @@ async def preview(request: web.Request) -> web.Response:
             "plan": [_change_row(change) for change in found.changes],
             "warnings": [*warnings, *warnings_of(found)],
             "difference": lines,
+            "seen": _versions_in(plan),
         }
     )
 
@@ -77,6 +79,7 @@ async def deploy(body: dict[str, Any], node: Node, control: ControlInterface, wo
     Raises SwarmletError: before any change, unless a dependency does not come up.
     """
     plan, _, warnings = await _plan(body, node, worker)
+    require_seen(body, "This stack or one of its images", _versions_in(plan))
     warnings += map(describe_loss, await losses_of_plan(cluster_of(control), plan))
     return await carry_out(plan, control, warnings, "edit")
 
@@ -122,6 +125,14 @@ async def _plan(body: dict[str, Any], node: Node, worker: Worker) -> tuple[Deplo
         ):
             warnings += await pin_image(node, template, current)
     return plan, state, warnings
+
+
+def _versions_in(plan: DeploymentPlan) -> dict[str, str]:
+    """Returns the versions of what the plan changes, and the images that it deploys: a tag may move."""
+    services = [*plan.services, *plan.other_users]
+    changed = [*(change.current for change in services), *(change.current for change in plan.payloads)]
+    images = {change.spec.name: change.spec.task_template.container_spec.image for change in services}
+    return versions_of([*plan.removed, *(value for value in changed if value is not None)]) | images
 
 
 def _parse_project(text: str) -> Project:

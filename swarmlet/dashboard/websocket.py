@@ -2,14 +2,14 @@
 
 A page sends {"do": "logs" | "events" | "use", "id": N, ...} and gets messages with that id until it
 sends {"do": "stop", "id": N} or receives the last one, which has "end". Each stream waits for the
-tab by itself and holds no more than a few thousand lines.
+tab by itself and holds no more than a few thousand lines. A last message with "retry" says that the
+stream can be requested again once there is a leader.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import math
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
@@ -21,13 +21,13 @@ from aiohttp import WSCloseCode, WSMsgType, web
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import USAGE_STEP_SECONDS
-from swarmlet.api.errors import InvalidArgument, SwarmletError, Unauthenticated
+from swarmlet.api.errors import InvalidArgument, SwarmletError, Unauthenticated, Unavailable
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import PermittedControl
 from swarmlet.control.serving.frontend import followed_logs
 from swarmlet.control.streams.event_mapping import without_labels
-from swarmlet.dashboard.handoff_tokens import PASS_SECONDS
+from swarmlet.dashboard.auth import LookupFailed
 from swarmlet.dashboard.request_context import PARTS, access_of, number_in, pass_of, text_in
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.monitoring.view_model import dumps
@@ -44,7 +44,8 @@ LINES_AT_ONCE: Final = 1_000
 LINE_LENGTH_MAX: Final = 16 * 1024
 _BATCH_SECONDS: Final = 0.1
 _USE_SECONDS: Final = 2.0
-_HEARTBEAT_SECONDS: Final = 20.0
+_PING_SECONDS: Final = 20.0
+HEARTBEAT_SECONDS: Final = 2.0
 _CHECK_SECONDS: Final = 10.0
 LOGGED_OUT: Final = 4401
 """The code with which a connection is closed after its token was removed."""
@@ -57,9 +58,7 @@ Messages = AsyncGenerator[Row, None]
 async def serve(request: web.Request) -> web.WebSocketResponse:
     """Serves an authenticated tab's WebSocket until it closes."""
     access = await access_of(request)
-    socket = web.WebSocketResponse(
-        heartbeat=_HEARTBEAT_SECONDS, max_msg_size=MESSAGE_BYTES_MAX, compress=False
-    )
+    socket = web.WebSocketResponse(heartbeat=_PING_SECONDS, max_msg_size=MESSAGE_BYTES_MAX, compress=False)
     await socket.prepare(request)
     tab = _Tab(request, socket, access)
     request.app[PARTS].tabs.add(socket)
@@ -81,6 +80,7 @@ class _Tab:
     async def run(self) -> None:
         """Sends the feed and handles the page's stream requests until the socket closes."""
         feeding = asyncio.create_task(self._send_feed())
+        beating = asyncio.create_task(self._send_heartbeats())
         checking = asyncio.create_task(self._watch_login())
         try:
             async for message in self._socket:
@@ -90,7 +90,7 @@ class _Tab:
                     # The dashboard's pages send no invalid messages.
                     await self._socket.close(code=WSCloseCode.POLICY_VIOLATION)
         finally:
-            await cancel(feeding, checking, *self._streams.values())
+            await cancel(feeding, beating, checking, *self._streams.values())
 
     def _control(self, options: CallOptions = CallOptions()) -> ControlInterface:
         """Returns control, limited to the user's permissions."""
@@ -108,16 +108,23 @@ class _Tab:
         except ConnectionError:
             pass
 
+    async def _send_heartbeats(self) -> None:
+        """Regularly sends the feed's mark, which proves a page's state current. Scripts cannot see pings."""
+        with suppress(ConnectionError):
+            while True:
+                await self._socket.send_str(dumps({"heartbeat": self._request.app[PARTS].feed.mark}))
+                await asyncio.sleep(HEARTBEAT_SECONDS)
+
     async def _watch_login(self) -> None:
         """Renews the tab's handoff token, and closes the socket once the user is logged out."""
-        passed_at = -math.inf
         while True:
             try:
                 await access_of(self._request)
-                if time.monotonic() - passed_at > PASS_SECONDS / 2:
-                    passed_at = time.monotonic()
-                    if text := await pass_of(self._request):
-                        await self._socket.send_str(dumps({"pass": text}))
+                if text := await pass_of(self._request):
+                    await self._socket.send_str(dumps({"pass": text}))
+            except LookupFailed:
+                await self._socket.close(code=WSCloseCode.TRY_AGAIN_LATER)
+                return
             except Unauthenticated:
                 await self._socket.close(code=LOGGED_OUT)
                 return
@@ -164,6 +171,8 @@ class _Tab:
                     await self._socket.send_str(dumps({"id": number, **message}))
         except SwarmletError as error:
             last["error"] = error.message
+            if isinstance(error, Unavailable):
+                last["retry"] = True
         except ConnectionError:
             return
         except Exception:

@@ -92,20 +92,20 @@ class Feed(SharedPoller):
 
     async def _snapshot_frame(self) -> Frame:
         """Returns a frame with the whole view, cached until the next change."""
-        if self._snapshot is None or self._snapshot[0] != self._mark:
+        if self._snapshot is None or self._snapshot[0] != self.mark:
             text = self._with_mark(self._view_model.snapshot())
             # Several that come at once share it.
-            self._snapshot = self._mark, await asyncio.to_thread(packed, text)
+            self._snapshot = self.mark, await asyncio.to_thread(packed, text)
         return self._snapshot[1]
 
     @property
-    def _mark(self) -> str:
+    def mark(self) -> str:
         """The era and the number of the last frame: the position at which a reader resumes."""
         return f"{self._era}.{self._number}"
 
     def _with_mark(self, message: str) -> str:
         """Wraps JSON members in an object, together with the current mark."""
-        return f'{{"mark":"{self._mark}",{message}}}'
+        return f'{{"mark":"{self.mark}",{message}}}'
 
     def _forget(self) -> None:
         """Discards the view and all frames."""

@@ -29,6 +29,8 @@ START_SECONDS: Final = 30.0
 """How long a task may take to start before that counts as a problem."""
 FAILURE_SECONDS: Final = 300.0
 """How long a task's failure counts as a problem of a service that runs again."""
+RECOVERY_SECONDS: Final = 10.0
+"""By how much a task must outlast the one before it to end a crash loop."""
 
 
 @dataclass
@@ -50,6 +52,8 @@ class Health:
     """The hostnames of the drained nodes on which a task has yet to end."""
     failed: int = 0
     """Failures within FAILURE_SECONDS of tasks with the present spec. A power loss counts only for jobs."""
+    crash_looping: int = 0
+    """Slots that count as running, but only between two crashes, as far as is known."""
     reason: str = ""
     """The full reason why the last task that should run does not."""
     reason_task: str = ""
@@ -90,6 +94,10 @@ class Health:
     @property
     def is_short(self) -> bool:
         return self.running + self.completed < self.wanted
+
+    @property
+    def runs_only_between_crashes(self) -> bool:
+        return 0 < self.running == self.crash_looping
 
     @property
     def short_since(self) -> float:
@@ -148,7 +156,9 @@ def health_of(
         # A task that the probe has ended is replaced at once, and without a probe.
         past = _past_failures(slot) | {task.id for task in slot.tasks if task.status.ended_after_probe}
         failed = (task for task in failed_tasks(slot) if task.id not in past)
-        failures += (task for task in failed if task.spec_version.index == service["version"])
+        present = [task for task in failed if task.spec_version.index == service["version"]]
+        failures += present
+        health.crash_looping += _is_between_crashes(slot, present, now)
         # A lost node has its own problem, and the replacement has its time to start.
         errors = (
             task
@@ -193,6 +203,18 @@ def _is_completed(slot: SlotTasks, now: float) -> bool:
         return now < slot.next_run.timestamp() + START_SECONDS
     # The clients of a server miss it, however it has ended.
     return slot.phase is Phase.DONE and (has_completed(slot.task) or not is_server(slot.task))
+
+
+def _is_between_crashes(slot: SlotTasks, failures: Iterable[pb.Task], now: float) -> bool:
+    """Whether the slot runs again after repeated crashes, but not yet for longer than the last time."""
+    ran = (task for task in failures if task.HasField("running_since") and not was_interrupted(task))
+    crashes = [task for task in ran if now - since_of(task) < FAILURE_SECONDS]
+    if slot.phase is not Phase.RUNNING or len(crashes) < 2:
+        return False
+    last = max(crashes, key=since_of)
+    lasted = since_of(last) - seconds(last.running_since)
+    started_at = min(map(since_of, filter(is_running, slot.tasks)), default=0)
+    return now - started_at < lasted + RECOVERY_SECONDS
 
 
 def _past_failures(slot: SlotTasks) -> set[str]:

@@ -35,6 +35,7 @@ from swarmlet.store.volumes import ignores_claims
 FAILS_HEALTH_CHECK = "the task fails its health check"
 
 Row = dict[str, Any]
+Changeable = pb.Service | pb.Node | pb.Network | pb.Secret | pb.Config
 
 _STAGES = {pb.ROLLOUT_STAGE_PRE_START: "pre_start", pb.ROLLOUT_STAGE_CANARY: "canary"}
 
@@ -43,10 +44,23 @@ def seconds(time: Timestamp) -> float:
     return round(time.seconds + time.nanos / 1e9, 3)
 
 
+def spec_version(value: Changeable) -> str:
+    """Returns a text that changes with the settings that an action applies to, but not with a status.
+
+    Autoscaling does not change it. A network cannot be changed, and new data replaces a secret or config.
+    """
+    if isinstance(value, pb.Service):
+        return str(value.spec_version.index)
+    if isinstance(value, pb.Node):
+        return f"{value.spec.role}.{value.spec.availability}"
+    return "" if isinstance(value, pb.Network) else value.replaced_by
+
+
 def node_row(node: pb.Node) -> Row:
     described, disk = node.description, node.description.disk
     return {
         "id": node.id,
+        "specVersion": spec_version(node),
         "name": node.spec.name or described.hostname or node.id,
         "role": word_of(pb.NodeRole, node.spec.role),
         "state": word_of(pb.NodeState, node.status.state),
@@ -67,6 +81,7 @@ def node_row(node: pb.Node) -> Row:
         "since": seconds(node.status.silent_since)
         or seconds(node.status.down_since)
         or seconds(node.updated_at),
+        "updated": seconds(node.updated_at),
         "gaps": [
             {"ended": seconds(gap.ended_at), "seconds": gap.duration_ns / 1e9} for gap in node.status.gaps
         ],
@@ -86,7 +101,8 @@ def node_row(node: pb.Node) -> Row:
         "engine": described.engine.engine_version,
         "version": described.swarmlet_version,
         "platform": f"{described.platform.os}/{described.platform.architecture}",
-        "labels": dict(node.spec.labels),
+        # Viewers get the same rows as operators.
+        "labels": dict.fromkeys(sorted(node.spec.labels), "…"),
         "volumes": list(described.volumes.names),
         "hasUnreportedVolumes": is_cut(described.volumes),
         "folders": {folder.name: folder.is_written for folder in described.volumes.folders},
@@ -122,6 +138,7 @@ def service_row(service: pb.Service) -> Row:
     update, skipped = service.update_status, skipped_at(service.job_status)
     return {
         "id": service.id,
+        "specVersion": spec_version(service),
         "name": spec.name,
         "stack": spec.labels.get(STACK_LABEL, ""),
         "mode": (spec.mode.WhichOneof("mode") or "replicated").replace("_", "-"),
@@ -304,6 +321,7 @@ def network_row(network: pb.Network) -> Row:
     spec = network.spec
     return {
         "id": network.id,
+        "specVersion": spec_version(network),
         "name": spec.name,
         "stack": spec.labels.get(STACK_LABEL, ""),
         "driver": network.driver_state.name or spec.driver_configuration.name,
@@ -320,6 +338,7 @@ def file_row(value: pb.Secret | pb.Config) -> Row:
     """Returns the row of a secret or config, without its data. A source is a path of a project."""
     return {
         "id": value.id,
+        "specVersion": spec_version(value),
         "name": value.spec.name,
         "stack": value.spec.labels.get(STACK_LABEL, ""),
         "created": seconds(value.created_at),

@@ -223,7 +223,8 @@ class ViewModel:
         if service["iteration"] is not None or health.completed >= health.wanted:
             return False
         is_critical = problem is not None and problem.severity == problems.CRITICAL
-        return is_critical or (health.has_outage and not health.is_serving)
+        has_lost_all = health.has_outage and not health.is_serving
+        return has_lost_all or (is_critical and not health.runs_only_between_crashes)
 
     def under_way(self, now: float) -> list[str]:
         """Describes the commands, updates, starts and drains in progress, as of the last `changes`."""

@@ -17,15 +17,18 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from swarmlet.api import pb
+from swarmlet.api.errors import Unavailable
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
-from swarmlet.dashboard import auth, websocket
+from swarmlet.control.serving import frontend
+from swarmlet.dashboard import actions, auth, websocket
 from swarmlet.monitoring import feed
 from tests.browser.chromium import WAIT_TIMEOUT_SECONDS, Browser, Page
 from tests.browser.visits import following
 from tests.builders import a_cluster, a_config, a_node, a_service, a_task
 from tests.unit.control.fakes import ControlFixture, FakeConsensus, make_fixture, scaled, updated
 from tests.unit.dashboard.pages import Pages, Torrent, the_pages
+from tests.unit.engineapi.logs import ScriptedLogs
 
 OPERATOR = pb.AccessToken(name="ann", role=pb.ACCESS_ROLE_OPERATOR)
 SERVICE = a_service("web", replicas=0)
@@ -75,6 +78,49 @@ async def test_a_page_fails_over_to_another_manager_once_its_dialog_is_closed(br
             # Browsers complain of every manager that does not answer.
             assert all(lost in each for each in page.errors)
             page.errors.clear()
+
+
+async def test_a_page_notices_a_silent_manager_and_its_return(browser: Browser, monkeypatch) -> None:
+    monkeypatch.setattr(websocket, "HEARTBEAT_SECONDS", 0.2)
+    async with the_pages(fixture=a_fixture("one")) as pages, visiting(browser, pages) as page:
+        await page.go(f"{pages.origin}/services/web")
+        await page.click("Restart")
+        is_back = asyncio.Event()
+
+        async def hang(*_: object) -> list[str]:
+            await is_back.wait()
+            return []
+
+        with monkeypatch.context() as silence:
+            silence.setattr(web.WebSocketResponse, "send_str", hang)
+            silence.setitem(actions.ACTIONS, "service restart", hang)
+            await page.click("Restart", within="dialog footer")
+
+            await page.sees("This is the state of")
+            await page.sees("The change may or may not have been made")
+        is_back.set()
+
+        await page.until("!document.querySelector('.stale')")
+        page.errors.clear()
+
+
+async def test_the_page_of_a_demoted_manager_raises_no_alarm_and_fails_over(
+    browser: Browser, monkeypatch
+) -> None:
+    monkeypatch.setattr(websocket, "_CHECK_SECONDS", 0.1)
+    fixture = a_fixture("one", "two")
+    token = pb.AccessToken(name="joe", digest=hashlib.sha256(b"secret").digest())
+    await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+    async with the_pages(fixture=fixture, hostname="two", host="127.0.0.3") as two:
+        for is_link in (True, False):
+            async with the_pages(fixture=fixture, host="127.0.0.2", port=two.client.port) as one:
+                secret = one.authenticator.link(OPERATOR) if is_link else "secret"
+                async with following(browser, f"{one.origin}/login#{secret}") as page:
+                    one.node.is_manager = False
+
+                    await page.sees("The present state is not known")
+                    await page.sees("two, 1.2.3")
+                    page.errors.clear()
 
 
 async def test_a_page_catches_up_and_reconnects_after_the_browser_slept(
@@ -205,6 +251,20 @@ async def test_an_interrupted_log_resumes_without_missing_or_repeated_lines(brow
         # Chromium itself interrupts it too when other tests make networks.
         assert len(shown) >= 3 and shown == [f"entry {number}" for number in range(len(shown))]
         page.errors.clear()
+
+
+async def test_an_open_log_resumes_when_there_is_a_leader_again(browser: Browser, monkeypatch) -> None:
+    monkeypatch.setattr(frontend, "LEADERLESS_TIMEOUT_SECONDS", -1)
+    fixture = a_fixture("one")
+    fixture.control.log_source = ScriptedLogs(failure=Unavailable("no leader"))
+    async with the_pages(fixture=fixture) as pages, visiting(browser, pages) as page:
+        await page.go(f"{pages.origin}/logs?of=web")
+        await page.sees("no leader")
+
+        fixture.control.log_source = Diary()
+
+        await page.sees("entry 0")
+        assert "no leader" not in await page.run("document.body.innerText")
 
 
 async def test_an_open_service_shows_its_present_spec(browser: Browser) -> None:

@@ -72,7 +72,7 @@ async def change(
         await page.write(text)
     await page.until(f"document.querySelector('dialog .command code')?.innerText === {json.dumps(command)}")
     await page.click(button, within="dialog footer")
-    await page.sees(f"Done: {command}")
+    await page.sees(f"{'Begun' if button == 'Drain' else 'Done'}: {command}")
 
 
 async def test_everything_can_be_done_from_the_page_and_shows_its_command_line(
@@ -340,7 +340,8 @@ async def test_pages_name_a_down_node_and_show_stale_state_and_advice_without_qu
         await page.sees("The managers have no majority: nothing can be changed")
         # Who is missing, and what to do about it.
         await page.sees("2 of 3 managers are unreachable (manager2 at")
-        await page.sees("swarmlet swarm init --force-new-cluster")
+        await page.sees('swarmlet swarm init --force-new-cluster" on manager1')
+        await page.sees("there will be two swarms")
         await page.click("Services", within="nav")
         await page.sees("shop_web")
 

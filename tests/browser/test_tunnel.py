@@ -54,3 +54,17 @@ async def test_an_open_page_stays_logged_in_and_live(browser, lab, user):
                 lab.create("later", "none", "sleep", "1000", replicas=0)
                 await page.sees("later")
                 page.errors.clear()
+
+
+async def test_the_tunnel_leaves_a_manager_that_is_demoted(browser, lab, user):
+    with user.link_to("manager3") as first, user.link_to("manager2") as second:
+        user.swarmlet("-H", urls_of(first), "version")
+        second.delay_seconds = 0.1
+        with user.running("dashboard", hosts=urls_of(first, second)) as dashboard:
+            async with following(browser, dashboard.stdout.readline().strip()) as page:
+                await page.sees("manager3,")
+
+                lab.swarmlet("node", "demote", "manager3")
+
+                await page.until("document.querySelector('.foot')?.innerText.includes('manager2,')")
+                page.errors.clear()

@@ -9,8 +9,9 @@ from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.cli.values import DURATION, parse_positive_duration
 from swarmlet.client import pb
+from swarmlet.client.errors import CliError
 from swarmlet.client.options import GlobalOptions
-from swarmlet.client.requests import print_each
+from swarmlet.client.requests import print_each, warn
 
 _HEADERS = {
     "Name": "NAME",
@@ -56,6 +57,7 @@ def open_dashboard(options: GlobalOptions, role: str, shell: bool | None) -> Non
     from swarmlet.client.remote.tunnel import Tunnel
     from swarmlet.transport.ttrpc.blocking import CallFailed
 
+    _warn_of_shell(role, shell)
     request = pb.OpenDashboardRequest(
         role=_role_of(role), shell=role == "operator" if shell is None else shell, name=getpass.getuser()
     )
@@ -102,6 +104,9 @@ def create(
     import secrets
     import time
 
+    if expires == 0:
+        raise CliError("--expires must be more than 0: leave it out for a token that never expires")
+    _warn_of_shell(role, shell)
     secret = secrets.token_urlsafe(32)
     access_token = pb.AccessToken(
         name=args[0], role=_role_of(role), shell=shell, digest=hashlib.sha256(secret.encode()).digest()
@@ -148,6 +153,13 @@ def rm(options: GlobalOptions, args: tuple[str, ...]) -> None:
     client = options.connect()
     method = client.control.RemoveAccessToken
     print_each(args, lambda name: client.write(method, pb.RemoveAccessTokenRequest(name=name)))
+
+
+def _warn_of_shell(role: str, shell: bool | None) -> None:
+    if shell and role == "viewer":
+        warn(
+            ["with --shell, this viewer can read the secrets and change the data of every task"], "WARNING: "
+        )
 
 
 def _role_of(word: str) -> pb.AccessRole.ValueType:

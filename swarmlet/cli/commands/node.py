@@ -185,7 +185,8 @@ def update(
     roles = by_word(pb.NodeRole)
     if role is not None and role.lower() not in roles:
         raise CliError(f'invalid role "{role}", only worker and manager are supported')
-    if not detach and (availability is None or availability_of(availability) != pb.NODE_AVAILABILITY_DRAIN):
+    is_drain = availability is not None and availability_of(availability) == pb.NODE_AVAILABILITY_DRAIN
+    if not detach and not is_drain:
         raise CliError("--detach=false waits for a drain: use it with --availability drain")
 
     def edit(found: pb.Node) -> None:
@@ -205,7 +206,7 @@ def update(
     client = options.connect()
     if role is not None:
         _node_for_role(client, args[0], roles[role.lower()])
-    _change(client, args[0], edit, finds_outages=not detach)
+    _change(client, args[0], edit, finds_outages=is_drain)
     click.echo(args[0])
     if not detach:
         from swarmlet.provision.drain import follow_drain
@@ -269,15 +270,14 @@ def _change(
     finds_outages: bool = False,
 ) -> None:
     """Updates a node with `edit`, after warning of the data loss or outages that this causes."""
+    from swarmlet.rules.commands.losses import without_explained_outages
+
     warnings = Warnings()
 
     def edit_and_warn(found: pb.Node) -> None:
         edit(found)
         losses = losses_of(client, nodes=[found], finds_outages=finds_outages)
-        explained = {loss.service for loss in losses if loss.kind in (pb.LOSS_KIND_WAIT, pb.LOSS_KIND_BUDGET)}
-        warnings.announce(
-            loss for loss in losses if loss.kind != pb.LOSS_KIND_OUTAGE or loss.service not in explained
-        )
+        warnings.announce(without_explained_outages(losses))
 
     response = client.update(pb.Node, reference, edit_and_warn, force=force, losses_shown=True)
     warn(response.warnings, f"WARNING: {reference}: ")

@@ -59,9 +59,11 @@ class Tunnel:
         try:
             while True:
                 with contextlib.suppress(DialFailed):
-                    while True:
-                        info_of(self._connection)
+                    # A demoted manager still responds, but has nothing to show.
+                    was_manager = info_of(self._connection).control_available
+                    while info_of(self._connection).control_available or not was_manager:
                         time.sleep(_PROBE_SECONDS)
+                    self._connection.close()
                 say(f"The connection to {self._managers.current} was lost. Reconnecting ...")
                 self._redirect(None)
                 self._reopen(say)

@@ -37,6 +37,7 @@ OUTCOME_UNKNOWN = (
 
 
 _HERE = "on this manager"
+_STALE_HINT = "; --stale shows its last known state"
 _WAITS = (
     "and such a manager waits for one that has them. Bring the last leader back; if it is lost for good, "
     'see "Loss of quorum" in the manual'
@@ -122,6 +123,13 @@ def no_leader(
     if not is_majority_lost:
         return Unavailable(text)
     return QuorumLostMeanwhile(text) if is_uncertain else QuorumLost(text)
+
+
+def as_problem_reason(text: str, hostname: str) -> str:
+    """Rewords an error of the manager `hostname` for the list of problems, which shows the stale state."""
+    warning = ". First make sure that the lost managers stay off, or there will be two swarms."
+    reason = text.removeprefix(NO_LEADER).strip() or text
+    return reason.replace(_HERE, f"on {hostname}").replace(_STALE_HINT, warning)
 
 
 def would_have_majority(consensus: Consensus) -> bool:
@@ -242,7 +250,7 @@ def _remedy(members: Sequence[pb.RaftMember], lost: Mapping[str, float]) -> str:
         back, gone = f"{'one' if needed == 1 else needed} of them", "they are"
     return (
         f'bring {back} back, or, if {gone} lost for good, run "swarmlet swarm init --force-new-cluster" '
-        f"{_HERE}; --stale shows its last known state"
+        f"{_HERE}{_STALE_HINT}"
     )
 
 

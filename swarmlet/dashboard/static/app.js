@@ -1,7 +1,7 @@
 // The frame around the pages: where one can go, who is logged in, and how current it all is.
 
 import { html, render, useEffect, useRef, useState } from "./vendor/preact.js";
-import { all, ask, line, logIn, me, nameOf, pass, problems, standing } from "./state.js";
+import { all, ask, line, logIn, me, pass, problems, standing } from "./state.js";
 import { Ago, clock, focusFilter, go, lazy, Mark, place, volumes } from "./parts.js";
 import { ChangeDialog, Command, Said, tell } from "./changes.js";
 import { goOn, other } from "./elsewhere.js";
@@ -81,12 +81,13 @@ function Nav({ at }) {
   const path = place.value.pathname;
   useEffect(() => setOpen(false), [path]);
   const found = problems.value.length;
+  const badge = found > 0 && html`<span class="badge">${found}<span class="sr"> problems</span></span>`;
   return html`<header class="side ${isOpen ? "open" : ""}">
-    <a class="brand" href="/"><img src=${new URL("icon.svg", import.meta.url).pathname} alt="" width="22" height="22" />Swarmlet</a>
+    <a class="brand" href="/"><img src=${new URL("icon.svg", import.meta.url).pathname} alt="" width="22" height="22" />Swarmlet${badge}</a>
     <button class="menu" aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>Menu</button>
     <nav aria-label="Pages"><ul>${Object.entries(PAGES).map(
       ([noun, [name]]) => html`<li><a href="/${noun}" aria-current=${noun === at ? "page" : null}>${name}
-        ${noun === "" && found > 0 && html`<span class="badge">${found}<span class="sr"> problems</span></span>`}</a></li>`,
+        ${noun === "" && badge}</a></li>`,
     )}</ul></nav>
     <div class="foot">
       <${Theme} />
@@ -107,6 +108,9 @@ function Standing() {
     const timer = setTimeout(() => setLate(true), 1500);
     return () => clearTimeout(timer);
   }, [up]);
+  if (standing.value?.isNoManager)
+    return all("node").size > 0 && html`<div class="stale" role="alert"><${Mark} is="warn" /><p><strong>This is the state of ${clock(standing.value.lost)}</strong>, <${Ago} at=${standing.value.lost} />${": "}
+      ${standing.value.answers} is no longer a manager.<${Others} /></p></div>`;
   if (!up && isLate)
     return html`<div class="stale" role="alert"><${Mark} is="warn" /><p><strong>${first ? "Connecting to the manager." : `This is the state of ${clock(since / 1000)}.`}</strong>
       ${!first && html` The connection to ${standing.value?.answers ?? "the manager"} was lost <${Ago} at=${since / 1000} />. Reconnecting.`}
@@ -124,12 +128,11 @@ function Standing() {
 function Others() {
   const found = other.value;
   if (found) return html` <button class="plain" onClick=${() => goOn(found)}>Continue with ${found.name}</button>`;
-  const { self, managers = [] } = standing.value ?? {};
-  const names = managers.filter((each) => each.id !== self).map((each) => nameOf("node", each.id));
+  const names = [...all("node").values()].filter((row) => row.role === "manager" && row.id !== standing.value?.self).map((row) => row.name);
   const known = new Map(me.value.others.map((each) => [each.name, each.url]));
   // Perhaps the browser only does not trust its certificate yet: then a click asks.
   const link = (name) => (known.has(name) ? html`<a href=${known.get(name) + location.pathname + location.search}>${name}</a>` : name);
-  return names.length > 0 && html` Or run <code>swarmlet dashboard</code> on ${names.map((name, at) => html`${at ? " or " : ""}${link(name)}`)}.`;
+  return names.length > 0 && html` You can run <code>swarmlet dashboard</code> on ${names.map((name, at) => html`${at ? " or " : ""}${link(name)}`)}.`;
 }
 
 function LogIn() {

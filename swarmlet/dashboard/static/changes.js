@@ -1,8 +1,8 @@
 // What can be changed, each shown with the command line that does the same.
 
 import { html, signal, useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask, me, problemOf, standing } from "./state.js";
-import { go, image } from "./parts.js";
+import { all, ask, line as connection, me, problemOf, standing, tasksOf } from "./state.js";
+import { go, image, isThere } from "./parts.js";
 
 /** Only operators may change something, and only while there is a leader. */
 export const mayChange = () => me.value?.role === "operator" && Boolean(standing.value?.leader);
@@ -18,6 +18,7 @@ export const commandLine = (...words) => ["swarmlet", ...words.flat()].map(quote
 /**
  * Asks before something is changed. `fields` are [key, label, type, value, note]; from their values
  * `body` makes what is asked of the manager, and `command` the words of the command line.
+ * The manager refuses if one of the rows in `seen` is outdated.
  */
 const change = (asked) => (open.value = asked);
 
@@ -45,25 +46,30 @@ function envChange(before, after) {
 
 export const FIRST_SERVICE = "swarmlet service create --name web --publish 8080:80 nginx";
 
+/** The commands for which the problem of a service has buttons. */
+export const buttonsOf = (service) => ["logs", ...(mayChange() ? ["rollback"] : [])].map((verb) => commandLine("service", verb, service.name));
+
 export const scale = (service) =>
   change({
     title: `Scale ${service.name}`,
     verb: "Scale",
+    seen: [service],
     fields: [["replicas", "Replicas", "number", service.replicas]],
     body: ({ replicas }) => ({ do: "service scale", id: service.id, replicas: Number(replicas) }),
     command: ({ replicas }) => ["service", "scale", `${service.name}=${replicas}`],
   });
 
 export async function update(service) {
-  const all = await fillEnv(service).catch((error) => tell(error.message, true));
-  if (!all) return;
+  const entries = await fillEnv(service).catch((error) => tell(error.message, true));
+  if (!entries) return;
   // A text field would also change carriage returns.
-  const long = all.filter((each) => /[\r\n]/.test(each));
-  const env = all.filter((each) => !long.includes(each)).join("\n");
+  const long = entries.filter((each) => /[\r\n]/.test(each));
+  const env = entries.filter((each) => !long.includes(each)).join("\n");
   const kept = long.length && ` Not shown, because they have several lines: ${long.map((each) => each.split("=", 1)[0]).join(", ")}.`;
   change({
     title: `Update ${service.name}`,
     verb: "Update",
+    seen: [service],
     fields: [
       ["image", "Image", "text", image(service.image)],
       ["env", "Environment", "area", env, `One NAME=VALUE per line.${kept || ""}`],
@@ -97,9 +103,11 @@ const simple = (verb, noun, row, title, text, more = {}) =>
     title,
     text,
     verb: more.verb ?? title.split(" ")[0],
+    seen: row.members ?? [row],
+    goesOn: more.goesOn,
     danger: more.danger,
     difference: more.difference,
-    body: () => ({ do: `${noun} ${verb}`, id: more.id ?? row.id, ...more.body }),
+    body: () => ({ do: `${noun} ${verb}`, id: row.id, ...more.body }),
     command: () => [noun, verb, ...(more.flags ?? []), row.name],
     then: more.then,
   });
@@ -112,6 +120,17 @@ export const promoteService = (service) =>
 
 export const rebalance = (service) =>
   simple("rebalance", "service", service, `Rebalance ${service.name}`, "Tasks move from nodes that have more of them to nodes that have fewer, one after the other.");
+
+export const rebalanceAll = () =>
+  change({
+    title: "Rebalance all services",
+    text: "Tasks move from the fullest nodes to the emptiest, one after the other. Those that their data or constraints tie to a node stay.",
+    verb: "Rebalance",
+    seen: [...all("service").values()].filter((row) => row.mode === "replicated"),
+    goesOn: true,
+    body: () => ({ do: "service rebalance", all: true }),
+    command: () => ["service", "rebalance"],
+  });
 
 const DURATION = /(Delay|Monitor|Window|Interval|Timeout|Period|Wait)$/;
 
@@ -158,15 +177,26 @@ export const removeService = (service) =>
 // ---- nodes
 
 const AVAILABLE = {
-  active: ["Activate", "It gets new tasks again. Tasks on other nodes stay there."],
+  active: ["Activate", "It gets new tasks again. Tasks on other nodes stay there until you rebalance."],
   pause: ["Pause", "It gets no new tasks. Its present tasks keep running."],
   drain: ["Drain", "Its tasks move to other nodes, except those whose data is pinned here: they stop. It gets no tasks until you activate it again."],
 };
 export const setAvailability = (node, availability) =>
   simple("update", "node", node, `${AVAILABLE[availability][0]} ${node.name}`, AVAILABLE[availability][1], {
     body: { availability },
+    goesOn: availability === "drain",
     flags: ["--availability", availability],
   });
+
+/** A button for each drained or paused node that last ran a task of the service which now finds no node. */
+export function ActivateFor({ service }) {
+  const tasks = [...tasksOf("service", service.id).rows.values()].sort((a, b) => a.created - b.created);
+  const lastNode = new Map(tasks.filter((task) => task.node).map((task) => [task.slot, all("node").get(task.node)]));
+  const nodes = new Set(tasks.filter((task) => !task.node && task.error && isThere(task)).map((task) => lastNode.get(task.slot)));
+  return [...nodes]
+    .filter((node) => node?.state === "ready" && node.availability !== "active")
+    .map((node) => html`<${Do} act=${() => setAvailability(node, "active")}>Activate ${node.name}<//>`);
+}
 
 export const promote = (node) => role(node, "promote", "manager", "It gets a vote among the managers, and can become the leader.");
 export const demote = (node) => role(node, "demote", "worker", "It then only runs tasks.");
@@ -175,27 +205,30 @@ const role = (node, verb, wanted, text) =>
     title: `${verb === "promote" ? "Promote" : "Demote"} ${node.name}`,
     text,
     verb: verb === "promote" ? "Promote" : "Demote",
+    seen: [node],
     body: () => ({ do: "node update", id: node.id, role: wanted }),
     command: () => ["node", verb, node.name],
   });
 
-export const removeNode = (node) =>
+export const removeNode = (node) => {
+  if (node.role === "manager") return role(node, "demote", "worker", "Only a worker can be removed. Demote this manager first, and then remove it.");
   simple("rm", "node", node, `Remove ${node.name}`, "It can rejoin the swarm only with a join token.", {
     danger: true,
     body: { force: node.state !== "down" },
     flags: node.state === "down" ? [] : ["--force"],
     then: () => go("/nodes"),
   });
+};
 
 // ---- the rest
 
-export const rollBackStack = (name) =>
-  simple("rollback", "stack", { id: name, name }, `Roll back ${name}`, "Its last deployment is undone in every service that it changed. Replicas and data stay.", { verb: "Roll back" });
+export const rollBackStack = (stack) =>
+  simple("rollback", "stack", stack, `Roll back ${stack.name}`, "Its last deployment is undone in every service that it changed. Replicas and data stay.", { verb: "Roll back" });
 
 const REMOVES_STACK = "Its services, networks, secrets and configs are removed. Its named volumes stay. This cannot be undone.";
 
 export const remove = (noun, row, then) =>
-  simple("rm", noun, row, `Remove ${noun} ${row.name}`, noun === "stack" ? REMOVES_STACK : "This cannot be undone.", { danger: true, id: row.id ?? row.name, then });
+  simple("rm", noun, row, `Remove ${noun} ${row.name}`, noun === "stack" ? REMOVES_STACK : "This cannot be undone.", { danger: true, then });
 
 // ---- the dialog, and what it says afterwards
 
@@ -244,7 +277,8 @@ function Dialog({ asked }) {
     setBusy(true);
     setError("");
     try {
-      const answer = await ask("/api/act", { ...asked.body(values), askFirst: !losses.length });
+      const seen = Object.fromEntries(asked.seen.map((row) => [row.id, row.specVersion]));
+      const answer = await ask("/api/act", { ...asked.body(values), askFirst: !losses.length, accepted: losses, seen });
       if (answer.losses) {
         setLosses(answer.losses);
         setBusy(false);
@@ -252,7 +286,7 @@ function Dialog({ asked }) {
       }
       const warnings = answer.warnings.filter((text) => !losses.includes(text));
       close();
-      tell([`Done: ${line}`, ...warnings].join("\n"), warnings.length > 0);
+      tell([`${asked.goesOn ? "Begun" : "Done"}: ${line}`, ...warnings].join("\n"), warnings.length > 0);
       asked.then?.();
     } catch (refused) {
       setError(refused.message);
@@ -283,6 +317,7 @@ function Dialog({ asked }) {
         <button class=${asked.danger || losses.length ? "danger" : "primary"} disabled=${busy} autofocus=${!fields.length}>
           ${busy ? "One moment…" : losses.length ? `${asked.verb} anyway` : asked.verb}</button>
       </footer>
+      ${!connection.value.up && html`<p class="note" role="alert">This page has lost its manager. It moves to another one only after you cancel.</p>`}
     </form>
   </dialog>`;
 }

@@ -90,7 +90,10 @@ export function Events({ most = 300, filter = "", everything = false }) {
   useEffect(() => {
     const known = new Map();
     return stream(
-      () => ({ do: "events", since: 0, most: most > 10 ? 0 : 20 * most }),
+      () => {
+        setNotes([]);
+        return { do: "events", since: 0, most: most > 10 ? 0 : 20 * most };
+      },
       (message) => {
         for (const event of message.events ?? []) known.set(`${event.index}${event.id}${event.action}`, event);
         for (const key of known.keys()) if (known.size > KEPT) known.delete(key);

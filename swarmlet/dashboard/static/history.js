@@ -13,7 +13,7 @@ export function History({ service }) {
   const [open, setOpen] = useState(0);
   useEffect(() => {
     let isCurrent = true;
-    const show = (response) => isCurrent && setFound(response);
+    const show = (response) => isCurrent && setFound({ ...response, service });
     ask(`/api/history/${service.id}`).then(show, (error) => show({ error: error.message }));
     return () => (isCurrent = false);
   }, [service.id, service.version]);
@@ -23,7 +23,7 @@ export function History({ service }) {
     ${row.changes.length > 0 && html`<button class="plain" aria-expanded=${open === row.number} aria-label="Details of revision ${row.number}"
       onClick=${() => setOpen(open === row.number ? 0 : row.number)}>Details</button>`}
     ${mayChange() && row.undo.length > 0 && !row.obstacle && html`<button class="plain" aria-label="Roll back to revision ${row.number}"
-      onClick=${() => rollBackTo(service, row)}>Roll back</button>`}</span>`;
+      onClick=${() => rollBackTo(found.service, row)}>Roll back</button>`}</span>`;
   return html`<section><h2>History</h2>
     <${Table} label="History" rows=${rows} id=${(row) => row.number} empty=${found.error}
       columns=${[

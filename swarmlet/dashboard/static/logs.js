@@ -152,6 +152,7 @@ export function Lines({ of, stack, filter = "", errorsOnly = false, tail = 500, 
     const stop = stream(
       // After an interruption what was said meanwhile, and not everything again.
       () => {
+        setNotes([]);
         const since = Math.floor(last);
         known = new Set(shown.kept.filter(([at]) => at >= since).map(String));
         return { do: "logs", of, stack, follow: true, ...(last ? { tail: -1, since } : { tail }) };
@@ -166,10 +167,10 @@ export function Lines({ of, stack, filter = "", errorsOnly = false, tail = 500, 
             shown.draw();
           }, DRAW_MS);
         }
-        setState(message.end ? "ended" : "live");
+        setState(message.end && !message.retry ? "ended" : "live");
         if (message.missing) setMissing((before) => before + message.missing);
         const told = [...(message.warnings ?? [])];
-        if (message.error) told.push(message.error);
+        if (message.error) told.push(message.retry ? `The log continues as soon as it can. ${message.error}` : message.error);
         if (told.length) setNotes((before) => [...new Set([...before, ...told])].slice(-5));
       },
     );
@@ -211,7 +212,10 @@ export function LastWords({ task, most = 3 }) {
   useEffect(() => {
     let found = [];
     return stream(
-      () => ({ do: "logs", of: asked, tail: most }),
+      () => {
+        found = [];
+        return { do: "logs", of: asked, tail: most };
+      },
       (message) => {
         found = [...found, ...(message.lines ?? [])].slice(-most);
         if (!message.end) return;

@@ -1,10 +1,10 @@
 // Nodes: all of them, and one.
 
-import { html } from "./vendor/preact.js";
-import { all, named, problemOf, standing, tasksOf } from "./state.js";
-import { Ago, Bar, byName, bytes, Facts, failover, Filter, href, matches, Missing, OwnProblem, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
-import { demote, Do, promote, removeNode, setAvailability } from "./changes.js";
-import { TaskTable } from "./services.js";
+import { html, useEffect, useState } from "./vendor/preact.js";
+import { all, ask, me, named, problemOf, standing, tasksOf } from "./state.js";
+import { Ago, Bar, byName, bytes, count, Facts, failover, Filter, href, matches, Missing, OwnProblem, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
+import { demote, Do, promote, rebalanceAll, removeNode, setAvailability } from "./changes.js";
+import { isUneven, TaskTable } from "./services.js";
 
 const Moves = failover("Moves");
 const NodeVolumes = volumes("NodeVolumes");
@@ -19,23 +19,43 @@ function roleOf(row) {
   return found && !found.reachable ? "manager, unreachable" : is;
 }
 
+const OCCUPYING = new Set(["assigned", "accepted", "preparing", "ready", "starting", "running"]);
+const countTasks = (row, test) => [...tasksOf("node", row.id).rows.values()].filter(test).length;
+
+/** The router stays on a drained node. */
+const mustLeave = (task) => OCCUPYING.has(task.state) && !all("service").get(task.service)?.isRouter;
+
 export function NodeState({ row }) {
   if (row.state !== "ready") return html`<${State} is=${row.state === "down" ? "bad" : "warn"}>${row.state}<//>`;
+  const left = row.availability === "drain" && countTasks(row, mustLeave);
+  if (left) return html`<${State} is="warn">draining, ${count(left, "task")} left<//>`;
   if (row.availability !== "active") return html`<${State} is="wait">${row.availability === "drain" ? "drained" : "paused"}<//>`;
   return html`<${State} is="ok">ready<//>`;
 }
 
-const running = (row) => {
-  let found = 0;
-  for (const task of tasksOf("node", row.id).rows.values()) if (task.state === "running") found++;
-  return found;
-};
+/** A node that is down cannot report that its tasks have ended. */
+const running = (row) => (row.state === "down" ? 0 : countTasks(row, (task) => task.state === "running"));
+
+function Rebalance() {
+  const movable = [...all("task").values()].filter((task) => all("service").get(task.service)?.mode === "replicated");
+  return isUneven(movable) && html`<${Do} act=${rebalanceAll}>Rebalance<//>`;
+}
+
+/** Returns a function that lists a node's labels. Rows have no values: operators fetch them whenever `trigger` changes. */
+function useLabels(trigger) {
+  const [values, setValues] = useState({});
+  useEffect(() => {
+    if (trigger && me.value?.role === "operator") ask("/api/node-labels").then(setValues, () => setValues({}));
+  }, [trigger]);
+  return (row) => Object.entries(values[row.id] ?? row.labels).map((label) => label.join("=")).sort();
+}
 
 export function NodeList() {
   const use = useUse();
   const [filter, setFilter] = useQuery("filter");
-  const rows = [...all("node").values()].filter((row) => matches(filter, row.name, row.role, row.state, row.availability, row.address, ...Object.entries(row.labels).map((each) => each.join("=")))).sort(byName);
-  return html`<${Page} title="Nodes" about="CPU and memory count only what the swarm's tasks use." />
+  const labelsOf = useLabels(Boolean(filter));
+  const rows = [...all("node").values()].filter((row) => matches(filter, row.name, row.role, row.state, row.availability, row.address, ...labelsOf(row))).sort(byName);
+  return html`<${Page} title="Nodes" about="CPU and memory count only what the swarm's tasks use." actions=${html`<${Rebalance} />`} />
     <div class="tools"><${Filter} what="nodes" value=${filter} onInput=${setFilter} /></div>
     <${Table} label="Nodes" rows=${rows} empty="No node matches."
       columns=${[
@@ -54,16 +74,18 @@ export function NodeList() {
 
 export function Node({ name }) {
   const row = named("node", name);
+  const labelsOf = useLabels(row?.updated);
   if (!row) return html`<${Missing} noun="node" name=${name} />`;
   const tasks = [...tasksOf("node", row.id).rows.values()];
   const found = problemOf(row.id);
   return html`<${Page} title=${row.name} about=${html`<${NodeState} row=${row} /><span>${roleOf(row)}</span>`}
       actions=${html`
         ${row.availability !== "active" && html`<${Do} act=${() => setAvailability(row, "active")} kind="primary">Activate<//>`}
+        ${row.availability === "active" && row.state === "ready" && html`<${Rebalance} />`}
         ${row.availability !== "drain" && html`<${Do} act=${() => setAvailability(row, "drain")}>Drain<//>`}
         ${row.availability === "active" && html`<${Do} act=${() => setAvailability(row, "pause")}>Pause<//>`}
         ${row.role === "worker" ? html`<${Do} act=${() => promote(row)}>Promote<//>` : html`<${Do} act=${() => demote(row)}>Demote<//>`}
-        <${Do} act=${() => removeNode(row)}>Remove<//>`} />
+        <${Do} kind="removes" act=${() => removeNode(row)}>Remove<//>`} />
     ${found && html`<${OwnProblem} of=${found} />`}
     <${Facts} of=${[
       ["Address", row.address],
@@ -73,7 +95,7 @@ export function Node({ name }) {
       ["Platform", row.platform],
       ["Runs tasks as", row.runtime === "docker" ? `containers, Docker ${row.engine}` : row.runtime],
       ["Swarmlet", row.version],
-      ["Labels", Object.entries(row.labels).map((each) => each.join("=")).join(", ")],
+      ["Labels", labelsOf(row).join(", ")],
       ["Overlay networks", row.overlays],
       ["Changed", html`<${Ago} at=${row.since} />`],
     ]} />

@@ -3,7 +3,7 @@
 import { html, useState } from "./vendor/preact.js";
 import { all, line, nameOf, problems, standing, summary } from "./state.js";
 import { Ago, bytes, count, failover, Image, LEVEL, Mark, Outcome, Page, pageOf, SHOWN_MAX, useUse } from "./parts.js";
-import { Command, Do, FIRST_SERVICE, rollBack, setAvailability } from "./changes.js";
+import { ActivateFor, buttonsOf, Command, Do, FIRST_SERVICE, rollBack, setAvailability } from "./changes.js";
 import { Events } from "./events.js";
 import { LastWords } from "./logs.js";
 
@@ -20,16 +20,16 @@ function Problem({ of }) {
     <div>
       <h2>${to ? html`<a href=${to}>${of.title}</a>` : of.title}</h2>
       <p class="quiet">${{ critical: "Critical", warning: "Warning" }[of.severity]}${of.since ? html`, for ${of.kind === "service" ? "at least " : ""}<${Ago} at=${of.since} bare />` : ""}
-        ${service && html` · <${Image} name=${service.image} />`}
+        ${service && !of.reason?.startsWith("Image: ") && html` · <${Image} name=${service.image} />`}
         ${of.facts?.tasks > 0 && html` · ${count(of.facts.tasks, "task")} last ran there`}</p>
       ${of.reason && html`<p class="reason">${of.reason}</p>`}
       ${of.facts?.task && html`<${LastWords} task=${of.facts.task} />`}
       ${node && of.kind === "node" && html`<${MovedAway} node=${node} />`}
-      <${Outcome} of=${of} />
+      <${Outcome} of=${of} buttons=${service && buttonsOf(service)} />
       ${of.members && html`<${Members} of=${of.members} />`}
     </div>
     <div class="actions">
-      ${service && html`<a class="button" href="/logs?of=${encodeURIComponent(service.name)}">Logs</a>
+      ${service && html`<a class="button" href="/logs?of=${encodeURIComponent(service.name)}">Logs</a><${ActivateFor} service=${service} />
         ${of.facts?.undo && html`<${Do} kind="primary" act=${() => rollBack(service)}>Roll back<//>`}`}
       ${node && of.kind === "node" && node.availability === "active" && html`<${Do} act=${() => setAvailability(node, "drain")}>Drain<//>`}
     </div>
@@ -59,13 +59,13 @@ function Facts() {
   const managers = standing.value?.managers ?? [];
   const cpus = nodes.reduce((sum, row) => sum + row.cpus, 0);
   const [cpu, used] = Object.values(use?.nodes ?? {}).reduce(([a, b], [c, d]) => [a + c, b + d], [0, 0]);
-  const when = standing.value?.leader ? "" : ", when last known";
+  const when = standing.value?.leader && line.value.up ? "" : ", when last known";
   return html`<div class="figures">
     <${Fact} to="/services" name="Services" value="${well} of ${services.length}" note=${when ? `had all their tasks${when}` : "have all their tasks"} />
     <${Fact} to="/map" name="Tasks" value=${running} note="running${when}" />
     <${Fact} to="/nodes" name="Nodes" value="${ready} of ${nodes.length}" note="ready${when}" />
-    <${Fact} to="/nodes?filter=manager" name="Managers" value="${managers.filter((each) => each.reachable).length} of ${managers.length}"
-      note=${standing.value?.leader ? `led by ${nameOf("node", standing.value.leader)}` : "without a leader"} />
+    ${managers.length > 0 && html`<${Fact} to="/nodes?filter=manager" name="Managers" value="${managers.filter((each) => each.reachable).length} of ${managers.length}"
+      note=${standing.value?.leader ? `led by ${nameOf("node", standing.value.leader)}${when}` : "without a leader"} />`}
     <${Fact} to="/nodes" name="Used by tasks" value=${used || !running ? `${Math.round(cpu / cpus) || 0} %` : "…"}
       note=${`of ${count(cpus, "CPU")}${used ? `, ${bytes(used)} RAM` : ""}`} />
   </div>`;
@@ -78,7 +78,7 @@ export function Overview() {
   const services = [...all("service").values()].filter((row) => row.iteration == null).length;
   const outage = down.length ? `${down.length} of ${count(services, "service")} ${down.length === 1 ? "is" : "are"} down` : "";
   const isAtRest = !underWay.length && [...all("node").values()].every((row) => row.state === "ready");
-  const verdict = !isAtRest ? "No problem so far" : line.value.up ? "All is well" : "All was well";
+  const verdict = !line.value.up ? "The present state is not known" : isAtRest ? "All is well" : "No problem so far";
   const title = found.length ? (found.length === 1 ? "One thing needs you" : `${found.length} things need you`) : outage || verdict;
   const news = [
     outage && `${found.length ? outage : "Down"}: ${firstFew(down, ", ")}.`,
@@ -88,7 +88,7 @@ export function Overview() {
   if (!all("node").size && !found.length)
     return html`<${Page} title="Nothing to show yet" /><p class="empty">This node is not a manager of a swarm. Create a swarm with <code>swarmlet swarm init</code>, or open the dashboard of a manager.</p>`;
   return html`<${Page} title=${title}
-      about=${news || (found.length ? "" : calm)} />
+      about=${news || (found.length || !line.value.up ? "" : calm)} />
     ${found.length > 0 && html`<${Problems} found=${found} />`}
     <${Facts} />
     ${!all("service").size && !isLost && html`<section><h2>Nothing runs here yet</h2><${Command} line=${FIRST_SERVICE} /></section>`}

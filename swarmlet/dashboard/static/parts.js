@@ -234,16 +234,19 @@ export function pageOf({ id }) {
 
 const Consequences = failover("Consequences");
 
-/** What follows from a problem, and what to do about it. */
-export const Outcome = ({ of }) => html`
-  ${of.consequences && html`<${Consequences} of=${of.consequences} />`}
-  ${of.advice && html`<p class="advice">${of.advice}</p>`}`;
+/** What follows from a problem, and what to do about it, except for the commands that `buttons` beside it run. */
+export function Outcome({ of, buttons = [] }) {
+  const sentences = (of.advice ?? "").split(/(?<=\.) /);
+  const advice = sentences.filter((text) => !buttons.some((command) => text.startsWith(`"${command}"`))).join(" ");
+  return html`${of.consequences && html`<${Consequences} of=${of.consequences} />`}
+    ${advice && html`<p class="advice">${advice}</p>`}`;
+}
 
 /** The problem of the service or node whose page this is. */
-export const OwnProblem = ({ of }) =>
+export const OwnProblem = ({ of, buttons }) =>
   html`<section class="problem ${of.severity} of-${of.kind}" aria-label="Problem"><div><h2><${State} is=${LEVEL[of.severity]}>${of.title}<//></h2>
     ${of.reason && html`<p class="reason">${of.reason}</p>`}
-    ${of.cause && html`<p class="advice">The cause: <a href="/">${of.cause.title}</a>.</p>`}<${Outcome} of=${of} /></div></section>`;
+    ${of.cause && html`<p class="advice">The cause: <a href="/">${of.cause.title}</a>.</p>`}<${Outcome} of=${of} buttons=${buttons} /></div></section>`;
 
 export function Missing({ noun, name }) {
   return html`<${Page} title=${name}><p class="empty">There is no ${noun} with this name.</p><//>`;

@@ -23,6 +23,7 @@ const BudgetWait = ({ of }) => html`<${State} is=${of.isStalled ? "warn" : "wait
 export function Rollout({ row }) {
   if (!row.rollout) return html`<section class="rollout" aria-label="Budget"><h2>A task waits to be stopped</h2><${BudgetWait} of=${row.budgetWait} /></section>`;
   const { old, healthy, failed, waits, new: placed } = row.rollout;
+  // `failed` is a lower bound, because the swarm keeps only the last few tasks of a slot.
   const shares = { healthy, starting: placed - healthy, old, missing: row.wanted - placed - old };
   return html`<section class="rollout" aria-label="Update">
     <div class="heading"><h2>${TITLES[row.update.state]}</h2>
@@ -33,7 +34,7 @@ export function Rollout({ row }) {
       <${Figure} name="Old" kind="old" value=${old} note="still running" />
       <${Figure} name="New" kind="starting" value=${placed} note="created" />
       <${Figure} name="Healthy" kind="healthy" value=${healthy} note="of the new ones" />
-      <${Figure} name="Failed" value=${failed} note="in this update" />
+      <${Figure} name="Failed" value=${failed} note="${failed ? "or more " : ""}in this update" />
     </dl>
     <ul aria-label="What it waits for">
       ${row.budgetWait && html`<li><${BudgetWait} of=${row.budgetWait} /></li>`}

@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./vendor/preact.js";
 import { all, ask, nameOf, named, problemOf, tasksOf } from "./state.js";
 import { Ago, Bar, byName, bytes, clock, configFacts, count, Facts, failover, Filter, href, Image, image, lazy, LEVEL, matches, Missing, OwnProblem, Page, Plots, State, Table, useQuery, useUse, volumes } from "./parts.js";
-import { Command, Do, FIRST_SERVICE, mayShell, promoteService, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
+import { ActivateFor, buttonsOf, Command, Do, FIRST_SERVICE, mayShell, promoteService, rebalance, removeService, restart, rollBack, scale, update } from "./changes.js";
 import { Lines } from "./logs.js";
 
 const ServiceRoutes = lazy("./routes.js")("ServiceRoutes");
@@ -83,7 +83,7 @@ export function TaskState({ task }) {
   const is = task.state === "running" ? (GONE.has(task.desired) ? "wait" : "ok") : FAILED.has(task.state) ? "bad" : GONE.has(task.state) || task.state === "complete" ? "off" : "wait";
   // Nobody knows whether a task on a lost node still runs, and it has not been told to stop.
   const isLost = task.lostAt && all("node").get(task.node)?.state !== "ready";
-  const word = task.state === "running" && GONE.has(task.desired) ? (isLost ? "lost" : "stopping") : task.state;
+  const word = task.state === "running" && GONE.has(task.desired) ? (isLost ? "lost" : "stopping") : task.state === "ready" ? "waits to start" : task.state;
   return html`<${State} is=${is}>${word}<//>`;
 }
 
@@ -99,6 +99,9 @@ function Reason({ task }) {
   const text = [task.error, exit, task.notReady && `not ready: ${task.notReady.reason}`].filter(Boolean).join(" · ");
   return text && html`<p class="reason">${text}</p>`;
 }
+
+/** The earlier task whose error explains why the slot does not run. */
+const lastFailed = ({ task, before }) => !task.error && !["running", "complete"].includes(task.state) && before.find((each) => each.error);
 
 /** Tasks of a service or node: those that are wanted, each with those that were before it. */
 export function TaskTable({ of, rows, by }) {
@@ -145,7 +148,7 @@ export function TaskTable({ of, rows, by }) {
       [
         "Actions",
         (row) => html`<span class="links">
-          <a href="/logs?task=${row.task.id}" aria-label="Logs of ${row.name}">Logs</a>
+          <a href="/logs?task=${(lastFailed(row) || row.task).id}" aria-label="Logs of ${row.name}">Logs</a>
           ${mayShell() && row.task.state === "running" && html`<a href="/shell/${row.task.id}" target="_blank" aria-label="Shell in ${row.name}">Shell</a>`}
           ${row.before.length > 0 && html`<button class="plain" aria-expanded=${open.has(row.id)} onClick=${() => toggle(row.id)}>
             ${count(row.before.length, "earlier", "earlier")}</button>`}</span>`,
@@ -154,7 +157,7 @@ export function TaskTable({ of, rows, by }) {
     ]}
     below=${({ id, task, before }) => {
       const reason = Reason({ task });
-      const last = !reason && task.state !== "running" && before.find((each) => each.error);
+      const last = lastFailed({ task, before });
       if (!reason && !last && !open.has(id)) return null;
       const waits = task.waits * 1000 > Date.now() && `Starts again at ${clock(task.waits)}`;
       return html`${reason}${last && html`<${Reason} task=${last} />`}${waits && html`<p class="quiet">${waits}</p>`}
@@ -168,9 +171,8 @@ export function TaskTable({ of, rows, by }) {
 
 // ---- one service
 
-/** Whether some node has two tasks more than another one that could take them. */
-function isUneven(row, tasks) {
-  if (row.replicas == null || row.iteration != null || row.constraints.length) return false;
+/** Whether some active node runs two more of these tasks than another. */
+export function isUneven(tasks) {
   const counts = new Map();
   for (const node of all("node").values()) if (node.state === "ready" && node.availability === "active") counts.set(node.id, 0);
   for (const task of tasks) if (task.state === "running" && counts.has(task.node)) counts.set(task.node, counts.get(task.node) + 1);
@@ -194,14 +196,15 @@ export function Service({ name }) {
   const networks = row.networks.map((id) => nameOf("network", id));
   return html`<${Page} title=${row.name} about=${html`<${ServiceState} row=${row} /><span>${image(row.image)}</span><span>changed <${Ago} at=${row.updated} /></span>`}
       actions=${html`
+        <${ActivateFor} service=${row} />
         ${row.update.stage === "canary" && html`<${Do} act=${() => promoteService(row)} kind=${row.update.state === "held" ? "primary" : ""}>Promote<//>`}
         ${row.undo && !row.isRouter && html`<${Do} act=${() => rollBack(row)} kind=${found?.facts?.undo ? "primary" : ""}>Roll back<//>`}
         ${row.replicas != null && html`<${Do} act=${() => scale(row)}>Scale<//>`}
         ${!row.isRouter && html`<${Do} act=${() => update(row)}>Update<//>`}
         <${Do} act=${() => restart(row)}>Restart<//>
-        ${isUneven(row, rows.values()) && html`<${Do} act=${() => rebalance(row)}>Rebalance<//>`}
-        ${!row.isRouter && html`<${Do} act=${() => removeService(row)}>Remove<//>`}`} />
-    ${found && html`<${OwnProblem} of=${found} />`}
+        ${row.mode === "replicated" && !row.constraints.length && isUneven(rows.values()) && html`<${Do} act=${() => rebalance(row)}>Rebalance<//>`}
+        ${!row.isRouter && html`<${Do} kind="removes" act=${() => removeService(row)}>Remove<//>`}`} />
+    ${found && html`<${OwnProblem} of=${found} buttons=${buttonsOf(row)} />`}
     ${(row.rollout || row.budgetWait) && html`<${Rollout} row=${row} />`}
     ${row.update.output && html`<section><h2>Output of pre_start</h2><pre tabindex="0">${row.update.output}</pre></section>`}
     <${Facts} of=${[

@@ -34,7 +34,7 @@ export function StackList() {
         ["Stack", (row) => html`<a href=${href("stacks", row)}>${row.name}</a>`],
         ["State", (row) => html`<${State} is=${row.failing ? "warn" : "ok"}>${row.failing ? count(row.failing, "problem") : "no problems"}<//>`],
         ["Services", (row) => row.services.length, "n"],
-        ["Running tasks", (row) => row.running, "n"],
+        ["Running tasks", (row) => row.running, "n wide"],
         ["Changed", (row) => html`<${Ago} at=${row.updated} />`, "wide"],
       ]} />`;
 }
@@ -43,12 +43,13 @@ export function Stack({ name, part }) {
   const [services, networks, secrets, configs] = ["service", "network", "secret", "config"].map((kind) => inStack(kind, name));
   if (!services.length && !networks.length && !secrets.length && !configs.length) return html`<${Missing} noun="stack" name=${name} />`;
   if (part === "edit" && mayChange()) return html`<${Editor} name=${name} />`;
+  const stack = { id: name, name, members: [...services, ...networks, ...secrets, ...configs] };
   const names = (rows) => rows.map((row) => row.name).join(", ");
   return html`<${Page} title=${name} about=${count(services.length, "service")}
       actions=${html`<a class="button" href="/logs?stack=${encodeURIComponent(name)}">Logs</a>
         ${mayChange() && html`<a class="button" href="${href("stacks", name)}/edit">Edit</a>`}
-        <${Do} act=${() => rollBackStack(name)}>Roll back<//>
-        <${Do} act=${() => remove("stack", { name }, () => go("/stacks"))}>Remove<//>`} />
+        <${Do} act=${() => rollBackStack(stack)}>Roll back<//>
+        <${Do} kind="removes" act=${() => remove("stack", stack, () => go("/stacks"))}>Remove<//>`} />
     <${ServiceTable} rows=${services} />
     <${StackVolumes} services=${services} />
     <${Facts} of=${[
@@ -88,7 +89,7 @@ function Editor({ name }) {
   const review = () => attempt(ask("/api/plan", { id: name, base, file }).then(setPlan));
   const deploy = () =>
     attempt(
-      ask("/api/act", { do: "stack deploy", id: name, base, file }).then(({ warnings }) => {
+      ask("/api/act", { do: "stack deploy", id: name, base, file, seen: plan.seen }).then(({ warnings }) => {
         tell([`${name} was changed`, ...warnings].join("\n"), warnings.length > 0);
         go(href("stacks", name));
       }),
@@ -137,7 +138,7 @@ export function Network({ name }) {
   if (!row) return html`<${Missing} noun="network" name=${name} />`;
   const users = usersOf("networks", row);
   return html`<${Page} title=${row.name} actions=${html`${diagnose}
-      ${row.subnets.length > 0 && html`<${Do} act=${() => remove("network", row, () => go("/networks"))}>Remove<//>`}`} />${findings}
+      ${row.subnets.length > 0 && html`<${Do} kind="removes" act=${() => remove("network", row, () => go("/networks"))}>Remove<//>`}`} />${findings}
     <${Facts} of=${[
       ["Driver", row.driver],
       ["Subnet", row.subnets.join(", ")],
@@ -189,7 +190,7 @@ export function FileList() {
         [title.slice(0, -1), (row) => html`${row.name}${row.source && html`<small>carries ${row.source} of the project ${row.stack}</small>`}`],
         ["Used by", (row) => html`<${Services} rows=${usersOf(`${kind}s`, row)} />`],
         ["Created", (row) => html`<${Ago} at=${row.created} />`, "wide"],
-        ["Change", (row) => html`<${Do} kind="plain" act=${() => remove(kind, row)}>Remove<//>`, "end"],
+        ["Change", (row) => html`<${Do} kind="plain removes" act=${() => remove(kind, row)}>Remove<//>`, "end"],
       ]} /></section>`;
   return html`<${Page} title="Secrets and configs" about="Only the managers and the tasks that use a secret have its content. No page shows it." />
     <div class="tools"><${Filter} what="secrets and configs" value=${filter} onInput=${setFilter} /></div>

@@ -10,6 +10,9 @@ const KINDS = ["node", "service", "task", "network", "secret", "config", "volume
 const RETRY_MS = [200, 500, 1000, 2000, 4000];
 const LOGGED_OUT = 4401;
 const ASLEEP_MS = 20_000;
+const CHECK_MS = 500;
+const LOGIN_TIMEOUT_MS = 10_000;
+const MISSED_HEARTBEATS = 3;
 
 const objects = Object.fromEntries(KINDS.map((kind) => [kind, new Map()]));
 const turns = Object.fromEntries(KINDS.map((kind) => [kind, signal(0)]));
@@ -33,7 +36,7 @@ export function problemOf(id) {
 export const me = signal(undefined);
 /** Lets this page in at other managers; see elsewhere.js. */
 export const pass = signal("");
-/** Whether the connection stands, and since when it does or does not. */
+/** Whether the state is current; if not, `since` is when it last was. */
 export const line = signal({ up: false, since: Date.now(), first: true });
 
 /** All objects of a kind, by id. */
@@ -110,9 +113,21 @@ let socket;
 let mark = "";
 let failures = 0;
 let retry;
+let heardAt = Date.now();
+let currentAt = heardAt;
+let triedAt = heardAt;
+let backoff = 1;
 let work = Promise.resolve();
 const streams = new Map();
 let streamCount = 0;
+
+function setCurrent(up) {
+  if (up) currentAt = Date.now();
+  if (up !== line.value.up) line.value = { ...line.value, up, since: currentAt };
+}
+
+/** Whether several heartbeats were due since the latest of these times. Older managers send none. */
+const isOverdue = (times, factor = 1) => Date.now() - Math.max(...times) > factor * MISSED_HEARTBEATS * 1000 * (me.value?.heartbeatSeconds ?? Infinity);
 
 async function receive(data) {
   if (typeof data !== "string") {
@@ -120,47 +135,65 @@ async function receive(data) {
     data = await new Response(inflated).text();
   }
   const frame = JSON.parse(data);
+  heardAt = Date.now();
   if (frame.pass) pass.value = frame.pass;
   else if (frame.mark) {
     mark = frame.mark;
     apply(frame);
-  } else {
-    streams.get(frame.id)?.take(frame);
-    if (frame.end) streams.delete(frame.id);
+  } else if (frame.heartbeat) {
+    if (standing.value?.leader) for (const [id, stream] of streams) if (stream.isInterrupted) begin(id);
+  } else if (streams.has(frame.id)) {
+    streams.get(frame.id).isInterrupted = frame.retry;
+    streams.get(frame.id).take(frame);
+    if (frame.end && !frame.retry) streams.delete(frame.id);
+  }
+  if (frame.mark || frame.heartbeat === mark) {
+    backoff = 1;
+    setCurrent(!standing.value?.isNoManager);
   }
 }
 
 function connect() {
   clearTimeout(retry);
   socket?.close();
+  triedAt = Date.now();
   const scheme = location.protocol === "https:" ? "wss" : "ws";
   const made = (socket = new WebSocket(`${scheme}://${location.host}/api/tab?${new URLSearchParams({ mark, key: key() })}`));
   made.onopen = () => {
     failures = 0;
-    line.value = { ...line.value, up: true, since: Date.now() };
-    for (const [id, stream] of streams) send(id, stream.ask());
+    if (!me.value?.heartbeatSeconds) setCurrent(true);
+    for (const id of streams.keys()) begin(id);
   };
   // One after the other, though long ones take time to inflate.
   made.onmessage = ({ data }) => (work = work.then(() => made === socket && receive(data)).catch(console.error));
   made.onclose = ({ code }) => {
     if (made !== socket) return;
-    if (line.value.up) line.value = { ...line.value, up: false, since: Date.now() };
+    socket = null;
+    setCurrent(false);
     if (code === LOGGED_OUT) {
       pass.value = "";
       return logIn();
     }
-    retry = setTimeout(logIn, RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]);
+    logInLater();
   };
+}
+
+function logInLater() {
+  clearTimeout(retry);
+  retry = setTimeout(logIn, RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]);
 }
 
 /** Browsers do not say why a connection was refused: the manager does. */
 export async function logIn() {
-  const answer = await fetchWithKey("/api/who").catch(() => null);
-  if (!answer?.ok) {
-    retry = setTimeout(logIn, RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]);
-    return;
+  const answer = await fetchWithKey("/api/who", { signal: AbortSignal.timeout(LOGIN_TIMEOUT_MS) }).catch(() => null);
+  const found = answer?.ok ? await answer.json().catch(() => undefined) : undefined;
+  if (found === undefined) {
+    // This node cannot check the login.
+    if (answer?.status === 503) me.value ??= null;
+    return logInLater();
   }
-  const found = await answer.json();
+  // A demoted manager no longer knows the others.
+  if (found && me.value && !found.others.length) found.others = me.value.others;
   // Behind a name of several managers another one may answer by now.
   if (!found && (await usePass())) return logIn();
   if (JSON.stringify(found) !== JSON.stringify(me.value)) me.value = found;
@@ -173,17 +206,28 @@ async function usePass() {
   return Boolean(secret) && post("/api/login", { secret }).then((answer) => answer.ok, () => false);
 }
 
-// A computer that slept has connections that only seem to stand.
+// A connection only seems to stand after this computer has slept, or the manager has lost power.
 let looked = Date.now();
 setInterval(() => {
   const slept = Date.now() - looked > ASLEEP_MS;
   looked = Date.now();
+  if (isOverdue([currentAt])) setCurrent(false);
   if (slept && me.value) connect();
-}, 2000);
+  else if (socket && isOverdue([heardAt, triedAt], backoff)) {
+    // On a slow link, a large snapshot holds the heartbeats up.
+    backoff = Math.min(2 * backoff, 16);
+    connect();
+  }
+}, CHECK_MS);
 addEventListener("online", () => me.value && connect());
 
 function send(id, request) {
   if (socket?.readyState === WebSocket.OPEN) socket.send(JSON.stringify({ id, ...request }));
+}
+
+function begin(id) {
+  streams.get(id).isInterrupted = false;
+  send(id, streams.get(id).ask());
 }
 
 /**
@@ -193,22 +237,27 @@ function send(id, request) {
 export function stream(ask, take) {
   const id = ++streamCount;
   streams.set(id, { ask, take });
-  send(id, ask());
+  begin(id);
   return () => {
     if (streams.delete(id)) send(id, { do: "stop" });
   };
 }
 
-const post = (path, body) =>
-  fetchWithKey(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
+const post = (path, body, signal) =>
+  fetchWithKey(path, { signal, method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
 
 /** The answer's JSON; throws an Error with the manager's words. */
 export async function ask(path, body) {
+  // A deployment may take minutes, so only silence ends the wait.
+  const [request, sentAt] = [new AbortController(), Date.now()];
+  const timer = setInterval(() => isOverdue([heardAt, sentAt]) && request.abort(), CHECK_MS);
   let answer;
   try {
-    answer = await (body ? post(path, body) : fetchWithKey(path));
+    answer = await (body ? post(path, body, request.signal) : fetchWithKey(path, { signal: request.signal }));
   } catch {
-    throw new Error("The manager does not answer. The change may or may not have been made.");
+    throw new Error(`The manager does not answer.${path === "/api/act" ? " The change may or may not have been made." : ""}`);
+  } finally {
+    clearInterval(timer);
   }
   const said = await answer.json().catch(() => ({ error: `The manager answered with status ${answer.status}` }));
   if (answer.status === 401) logIn();

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired, is_occupying, is_running
+from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.manager.scheduler.trial import Trial
 from swarmlet.rules.tasks.slot_tasks import may_follow, slot_of
@@ -61,9 +61,8 @@ class OutageTrial(Trial):
     def _why_down(self, service: pb.Service) -> str:
         """Says why no task of the service has a node after the trial; empty if one has."""
         tasks = list(filter(is_desired, self.view.tasks.find("service", service.id)))
-        if not service.spec.mode.HasField("replicated"):
-            # Its tasks get no successors, so one must run already.
-            return "" if any(map(is_running, tasks)) else "it runs on no other node"
         if any(map(is_occupying, tasks)):
             return ""
+        if not service.spec.mode.HasField("replicated"):
+            return "it runs on no other node"
         return tasks[0].status.err if tasks else "its restart condition is none"

@@ -213,7 +213,8 @@ def service_problem(
     # Right after a change there may be no task yet.
     is_late = now - (health.waiting_since or max(health.reason_at, service["updated"])) > START_SECONDS
     has_failed = now - health.reason_at < FAILURE_SECONDS
-    severity = CRITICAL if health.is_short and not health.running else WARNING
+    is_down = health.is_short and not health.running
+    severity = CRITICAL if is_down or health.runs_only_between_crashes else WARNING
     count = f"{health.running} of {health.wanted} running"
     if update["state"] in ("paused", "rollback_paused"):
         what = "rollback" if update["state"] == "rollback_paused" else "update"
@@ -231,14 +232,14 @@ def service_problem(
         blamed = _describe_failure(service["image"], "")
     if health.is_short and (has_failed or is_late):
         outage = f"Whether {name} still runs is not known" if health.lost else f"{name} does not run"
-        title = outage if severity == CRITICAL else f"{name} has {count}"
+        title = outage if is_down else f"{name} has {count}"
         found = problem(severity, title, health.short_since or service["updated"], blamed)
         # A rollback is a decision about one service.
         return found if is_undoable or blamed else replace(found, name=name, group=_group_of(health))
     if health.failed and (update["state"] == "updating" or health.failed >= _FAILURES_MIN):
         what = "The update of " if update["state"] == "updating" else ""
         advice = f"{task_advice(name, health)} {_FAILURES_NOTE}"
-        return problem(WARNING, f"{what}{name} keeps failing, {count}", health.failing_since, blamed, advice)
+        return problem(severity, f"{what}{name} keeps failing, {count}", health.failing_since, blamed, advice)
     if budget["isStalled"] or stalled:
         title = f"The {rolling} of {name} is stalled" if rolling else f"A task of {name} cannot be stopped"
         advice = f'To go on anyway, run "{budget["remedy"]}".' if budget["isStalled"] else ""

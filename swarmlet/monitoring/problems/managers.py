@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from swarmlet.api.wire import SCHEDULES_PAUSED
-from swarmlet.control.serving.quorum_errors import NO_LEADER
+from swarmlet.control.serving.quorum_errors import as_problem_reason
 from swarmlet.monitoring.problems.detection import CRITICAL, REPLACE_ADVICE, WARNING, Fault, Problem
 from swarmlet.monitoring.rows import Row
 
@@ -15,6 +15,9 @@ NO_MARGIN = "margin"
 
 def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Problem]:
     """Yields the problems of the group of managers. `names` has those of the swarm's nodes, by id."""
+    if standing.get("isNoManager"):
+        # Only a manager knows whether there is a leader.
+        return
     managers = standing["managers"]
     if not standing["leader"] and standing.get("unreachableLeader"):
         yield _broken_link_problem(standing, names)
@@ -25,7 +28,7 @@ def manager_problems(standing: Row, names: Mapping[str, str]) -> Iterator[Proble
             "majority",
             "majority",
             "The managers have no majority: nothing can be changed",
-            "\n".join(text.removeprefix(NO_LEADER).strip() or text for text in standing["warnings"]),
+            "\n".join(as_problem_reason(text, standing["answers"]) for text in standing["warnings"]),
             standing["lost"],
             advice="Bring the managers back into contact. Services keep running on the nodes that are up.",
         )

@@ -40,6 +40,7 @@ COMMONEST = [
     ("service update --env A=1 web", 'Did you mean "--env-add"?'),
     ("service update --env-file app.env web", 'Did you mean "--env-add"?'),
     ("service ls --timeout 5s", "--timeout belongs before the command: swarmlet --timeout ... service ls"),
+    ("dashboard token create --expires 0s ann", "leave it out for a token that never expires"),
     ("service ps wbe", 'Did you mean "web"?'),
     ("node inspect manger1", 'Did you mean "manager1"?'),
     ("stack deploy stack.yml shop", 'Did you mean "swarmlet stack deploy -c stack.yml shop"?'),

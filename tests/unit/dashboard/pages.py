@@ -32,7 +32,7 @@ class Manager(FakeNode):
     def info(self) -> pb.SwarmInfoResponse:
         found, leader = super().info(), self.fixture.consensus.leader
         found.node_id = self.hostname
-        found.leader_id = "" if leader is None else leader.node_id
+        found.leader_id = "" if leader is None or not self.is_manager else leader.node_id
         return found
 
 
@@ -97,14 +97,14 @@ class Tab:
         self.socket = socket
 
     async def next(self) -> dict[str, Any]:
-        """Returns the next message, skipping handoff tokens."""
-        while "pass" in (found := await self._next()):
-            pass
+        """Returns the next message, skipping handoff tokens and heartbeats."""
+        async with asyncio.timeout(10):
+            while (found := await self._next()).keys() & {"pass", "heartbeat"}:
+                pass
         return found
 
     async def _next(self) -> dict[str, Any]:
-        async with asyncio.timeout(10):
-            message = await self.socket.receive()
+        message = await self.socket.receive()
         data = message.data if isinstance(message.data, str) else zlib.decompress(message.data)
         found: dict[str, Any] = json.loads(data)
         return found

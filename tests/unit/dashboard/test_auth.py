@@ -34,6 +34,7 @@ async def test_a_login_link_works_once_and_its_cookie_is_hidden_from_scripts_and
             "role": "viewer",
             "shell": False,
             "others": [],
+            "heartbeatSeconds": 2,
         }
 
         status, refusal = await pages.post("/api/login", body)

@@ -112,3 +112,21 @@ async def test_the_content_security_policy_allows_connections_only_to_managers()
         assert who["others"] == [{"name": "two", "url": f"http://127.0.0.3:{port}"}]
         async with pages.client.get("/api/here", headers={"Origin": "http://127.0.0.3"}) as response:
             assert (response.status, await response.read()) == (204, b"")
+
+
+async def test_a_new_root_ends_logins_by_link_on_all_managers_but_not_those_by_token() -> None:
+    fixture, keys = make_fixture(a_cluster()), [KEY]
+    token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"a token").digest())
+    await fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+    one, two = (Authenticator(Manager(fixture, name), lambda: keys[-1]) for name in ("one", "two"))
+    here = await one.enter(one.link(VIEWER))
+    there, by_token = [await two.enter(await one.pass_on(cookie)) for cookie in (here, "a token")]
+    unused = one.link(VIEWER), await one.pass_on(here)
+
+    keys.append(b"the key of the new root")
+
+    assert await one.authenticate(here) is None and await two.authenticate(there) is None
+    for secret in unused:
+        with pytest.raises(Unauthenticated):
+            await one.enter(secret)
+    assert await two.authenticate(by_token) is not None

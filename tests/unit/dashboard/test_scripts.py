@@ -113,3 +113,19 @@ def test_events_say_in_words_what_has_changed(tmp_path: Path) -> None:
         ["reachable as a manager", "ok"],
         ["no longer the leader, unreachable as a manager", "warn"],
     ]
+
+
+@pytest.mark.integration
+def test_a_silent_managers_state_is_dated_to_its_last_heartbeat(tmp_path: Path) -> None:
+    script = """
+        state.me.value = { heartbeatSeconds: 2 };
+        const last = Date.now();
+        Date.now = () => last;
+        await tab.onmessage({ data: JSON.stringify({ heartbeat: "era.1" }) });
+        tab.close = () => {};
+        Date.now = () => last + 7000;
+        await new Promise((done) => state.line.subscribe(({ up }) => up || done()));
+        console.log(Date.now() - state.line.value.since);
+    """
+
+    assert run_in_page(tmp_path, script) == 7000

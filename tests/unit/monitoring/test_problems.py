@@ -563,3 +563,18 @@ def test_logs_are_advised_only_if_a_container_has_started(make, state, error, ha
     found = problem_of(service, task_of(service, state, desired="shutdown", error=error))
 
     assert ("service logs" in found.advice) == has_log
+
+
+@pytest.mark.parametrize(
+    ("state", "seconds", "severity"),
+    [("ready", 1, CRITICAL), ("running", 1, CRITICAL), ("running", 20, WARNING)],
+)
+def test_a_crash_loop_stays_critical_until_a_task_outlasts_the_one_before_it(state, seconds, severity):
+    service = a_service("web")
+    crashes = [
+        task_of(service, "failed", error="exit 1", desired="shutdown", ago=ago) for ago in (50, 40, 30)
+    ]
+    for task in crashes:
+        task.running_since.FromSeconds(task.status.timestamp.seconds - 3)
+
+    assert problem_of(service, *crashes, task_of(service, state, ago=seconds)).severity == severity

@@ -134,6 +134,7 @@ async def test_drain_names_what_stays_down_and_returns_when_the_rest_runs_elsewh
     assert lines[-1] == "w0 is drained, and can be switched off."
     again = await swarm.run(DRAIN)
     assert again.status == 0 and "s_db stays down" in again.stderr
+    assert "s_db stays down" in (await swarm.run("node update --availability drain w0")).stderr
 
 
 @story(swarm)

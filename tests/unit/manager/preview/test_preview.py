@@ -255,3 +255,19 @@ def test_a_second_database_on_a_volume_is_only_a_risk_if_it_has_its_own_director
     losses = losses_in_steps(view, pb.PreviewLossesRequest(specs=[second.spec]), NOW)
 
     assert [loss.kind for loss in losses if loss is not None] == [kind]
+
+
+@pytest.mark.parametrize(
+    ("state", "stays_down"),
+    [(pb.TASK_STATE_PENDING, False), (pb.TASK_STATE_STARTING, False), (pb.TASK_STATE_FAILED, True)],
+)
+def test_a_global_service_that_is_starting_on_another_node_does_not_stay_down(state, stays_down):
+    service = a_service("agent")
+    getattr(service.spec.mode, "global").SetInParent()
+    tasks = a_task(service, 0, node_id="one"), a_task(service, 0, state, node_id="two")
+    view = make_store(a_cluster(), a_node("one", id="one"), a_node("two", id="two"), service, *tasks).view
+    drained = a_node("one", id="one", availability=pb.NODE_AVAILABILITY_DRAIN)
+
+    warnings = loss_warnings(view, nodes=[drained], finds_outages=True)
+
+    assert ("service agent stays down: it runs on no other node" in warnings) == stays_down

@@ -1,0 +1,112 @@
+"""What the pages show and offer during a bad release, a drain and the loss of a node.
+
+The manager is in this process, and runs no controllers.
+"""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+
+from swarmlet.api import pb
+from swarmlet.api.labels import STACK_LABEL
+from tests.browser.visits import following
+from tests.builders import a_cluster, a_node, a_service, a_task
+from tests.unit.dashboard.pages import the_pages
+from tests.unit.monitoring.builders import ended, pending
+
+OPERATOR = {"name": "ann", "role": pb.ACCESS_ROLE_OPERATOR}
+ONE, TWO = a_node("one", id="one"), a_node("two", id="two")
+
+
+@asynccontextmanager
+async def showing(browser, path, *objects):
+    """Yields the dashboard of a swarm with the objects, and an operator's page at `path`."""
+    async with the_pages(a_cluster(), ONE, TWO, *objects) as pages:
+        secret = pages.authenticator.link(pb.AccessToken(**OPERATOR))
+        async with following(browser, f"{pages.origin}/login#{secret}") as page:
+            await page.go(pages.origin + path)
+            yield pages, page
+
+
+async def test_a_rollback_that_a_colleague_has_made_meanwhile_is_refused(browser):
+    async with showing(browser, "/services/web", a_service("web")) as (colleague, page):
+        await colleague.log_in(**OPERATOR)
+        await colleague.act("service update", id="web", image="bad:2")
+        await page.click("Roll back", within="header.page")
+        await page.sees("- Image: bad:2")
+        await colleague.act("service rollback", id="web")
+
+        await page.click("Roll back", within="dialog footer")
+
+        await page.sees("This service has changed since you saw it")
+        page.errors.clear()
+
+
+async def test_a_drain_names_its_outage_shows_its_progress_and_can_be_undone_from_the_problem(browser):
+    db = a_service("db")
+    db.spec.task_template.placement.constraints.append("node.hostname==two")
+    task = a_task(db, node_id="two")
+
+    def stop(transaction):
+        transaction.delete(pb.Task, task.id)
+        transaction.create(ended(db, TWO, pb.TASK_STATE_SHUTDOWN, error=""))
+        transaction.create(pending(db))
+
+    async with showing(browser, "/nodes/two", db, task) as (pages, page):
+        await page.click("Drain")
+        await page.click("Drain", within="dialog footer")
+        await page.sees("service db stays down")
+        await page.click("Drain anyway")
+        await page.sees("draining, 1 task left")
+
+        await pages.fixture.store.update(stop)
+
+        await page.sees("drained")
+        await page.click("Overview", within="nav")
+        await page.sees("Activate two")
+
+
+async def test_an_empty_node_offers_to_rebalance_services_of_one_replica(browser):
+    services = [a_service("a"), a_service("b")]
+    tasks = [a_task(service, node_id="one") for service in services]
+    async with showing(browser, "/nodes/two", *services, *tasks) as (pages, page):
+        await page.click("Rebalance")
+        await page.click("Rebalance", within="dialog footer")
+        await page.sees("stops for a moment if it is moved: a, b")
+        await page.click("Rebalance anyway")
+        await page.sees("Begun: swarmlet service rebalance")
+
+        assert all(service.HasField("rebalance_asked") for service in pages.fixture.store.view.services)
+
+
+async def test_a_lost_manager_counts_no_tasks_and_is_demoted_before_its_removal(browser):
+    web, lost = a_service("web"), a_node("lost", state=pb.NODE_STATE_DOWN, role=pb.NODE_ROLE_MANAGER)
+    lost.spec.labels["zone"] = "north"
+    async with showing(browser, "/nodes?filter=north", web, lost, ended(web, lost)) as (_, page):
+        assert await page.until("document.querySelector('td.n')?.innerText") == "0"
+
+        await page.click("lost", within="table")
+        await page.sees("zone=north")
+        await page.click("Remove")
+
+        await page.sees("swarmlet node demote lost")
+
+
+async def test_a_crashing_release_is_shown_with_the_log_of_its_crash_and_on_a_phone(browser):
+    web = a_service("web")
+    web.spec.labels[STACK_LABEL], web.update_status.state = "shop", pb.UPDATE_STATE_PAUSED
+    crashed = ended(web, ONE, pb.TASK_STATE_FAILED, error="exit 1")
+    waiting = a_task(web, 1, pb.TASK_STATE_READY, pb.TASK_STATE_READY, "one")
+    async with showing(browser, "/services/web", web, crashed, waiting) as (pages, page):
+        await page.sees("or more in this update")
+        await page.sees("waits to start")
+        assert crashed.id in await page.run("document.querySelector('table a[aria-label^=Logs]').href")
+        assert await page.run("document.querySelector('.advice').innerText") == "Deploy a version that works."
+
+        await page.show_as(width=390)
+        await page.go(f"{pages.origin}/stacks")
+
+        await page.until(
+            "document.querySelector('table') && document.querySelector('.badge').checkVisibility()"
+        )
+        assert await page.run("document.documentElement.scrollWidth") <= 390
