@@ -160,3 +160,11 @@ def test_a_flag_after_the_image_warns_that_it_goes_to_the_container(daemon: Fake
 
     assert "WARNING: --replicas comes after the image, so it is passed to the container" in result.stderr
     assert daemon.run("service", "create", "--detach", "nginx", "sh", "--name", "x").stderr == ""
+
+
+@pytest.mark.parametrize("command", ["open", "token create joe"])
+def test_a_shell_for_a_viewer_warns_that_it_shows_secrets(daemon: FakeDaemon, command: str) -> None:
+    words = ["dashboard", *command.split(), "--shell", "--role"]
+
+    assert "can read the secrets" in daemon.run(*words, "viewer").stderr
+    assert "can read the secrets" not in daemon.run(*words, "operator").stderr
