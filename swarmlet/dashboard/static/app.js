@@ -8,10 +8,10 @@ import { goOn, other } from "./elsewhere.js";
 import { forgetKey } from "./key.js";
 import { Overview } from "./overview.js";
 import { Service, ServiceList } from "./services.js";
-import { Node, NodeList } from "./nodes.js";
 import { Logs } from "./logs.js";
 import { EventList } from "./events.js";
 
+const [Node, NodeList] = ["Node", "NodeList"].map(lazy("./nodes.js"));
 const [FileList, Network, NetworkList, Stack, StackList] = ["FileList", "Network", "NetworkList", "Stack", "StackList"].map(lazy("./stacks.js"));
 
 const PAGES = {
