@@ -127,7 +127,8 @@ async def back_up(operator: RowOperator, service: str) -> None:
         (name, volume) for name in model.methods if service in ("", name) for volume in model.saved_by(name)
     }
     model.owed |= wanted
-    may_fail = bool(model.unreachable) or operator.repository.is_failing
+    stops_on_paused_node = model.paused and model.methods["db"] == "stop" and service != "proxy"
+    may_fail = bool(model.unreachable or stops_on_paused_node) or operator.repository.is_failing
     if await operator.run(f"backup now {service}", may_fail=may_fail):
         saved = {(backup.service, volume) for backup in operator.repository.saved for volume in backup.rows}
         operator.judge("successful backup has all volumes", wanted <= saved, wanted - saved)
@@ -212,7 +213,10 @@ def _check_node(operator: RowOperator, volume: str, node: str) -> None:
 
 
 def _other_node(operator: RowOperator, volume: str) -> str:
-    return min(set(operator.model.workers) - {operator.home(volume)})
+    """Returns the target for a move; "" if it is full, because the user declines when the command warns."""
+    node = min(set(operator.model.workers) - {operator.home(volume)})
+    is_full = "reserves" in operator.model.choices and operator.world.hosts[node].engine.running_task_ids()
+    return "" if is_full else node
 
 
 async def _remove_former_copies(operator: RowOperator, node: str) -> None:
@@ -227,7 +231,8 @@ async def _remove_former_copies(operator: RowOperator, node: str) -> None:
 
 @act(lambda model: combinations(len(model.workers) > 1, volume=model.reachable))
 async def move(operator: RowOperator, volume: str) -> None:
-    node = _other_node(operator, volume)
+    if not (node := _other_node(operator, volume)):
+        return
     await _remove_former_copies(operator, node)
     if await operator.run(f"volume move {WAIT} {volume} {node}", may_fail=operator.model.may_refuse(node)):
         _check_node(operator, volume, node)
@@ -235,7 +240,8 @@ async def move(operator: RowOperator, volume: str) -> None:
 
 @act(lambda model: combinations(len(model.workers) > 1, volume=model.reachable, after=[0.0, 0.7, 1.5]))
 async def cancel_move(operator: RowOperator, volume: str, after: float) -> None:
-    node = _other_node(operator, volume)
+    if not (node := _other_node(operator, volume)):
+        return
     await _remove_former_copies(operator, node)
     if await operator.run(f"volume move --detach {volume} {node}", may_fail=operator.model.may_refuse(node)):
         await asyncio.sleep(after)

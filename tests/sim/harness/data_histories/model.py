@@ -45,7 +45,7 @@ class Model:
     backups: list[Backup] = field(default_factory=list)
     """Those in the repository, oldest first."""
     requested: list[Backup] = field(default_factory=list)
-    """Those that the user has asked for. A retry that saves a volume a second time makes another kind."""
+    """Those that the user has asked for. What a failing retry saves once more is not among them."""
     owed: set[tuple[str, str]] = field(default_factory=set)
     """The services and volumes whose requested backups are still to be made."""
     workers: list[str] = field(default_factory=lambda: ["w0", "w1"])
@@ -91,12 +91,20 @@ class Model:
         may_be_full = "reserves" in self.choices and (self.has_rival or self.layout == "replicas")
         return bool(self.paused or (node and (node == self.lost or is_excluded or may_be_full)))
 
-    def add(self, backup: Backup) -> None:
-        self.backups.append(backup)
-        saved = {(backup.service, volume) for volume in backup.rows}
-        if saved & self.owed:
-            self.requested.append(backup)
-        self.owed -= saved
+    def add(self, backups: list[Backup]) -> None:
+        """Records the backups of one act."""
+        self.backups += backups
+        requested = set(self.requested)
+        for backup in backups:
+            saved = {(backup.service, volume) for volume in backup.rows}
+            if saved & self.owed:
+                requested.add(backup)
+            self.owed -= saved
+        # The retry that succeeds must have the newest rows of all volumes, so it is a backup of its own.
+        unfinished = {service for service, volume in self.owed if volume in self.saved_by(service)}
+        last = {backup.series: backup for backup in backups if backup.service not in unfinished}
+        requested.update(last.values())
+        self.requested = sorted(requested, key=lambda backup: backup.time)
 
     def must_keep(self, backup: Backup) -> bool:
         return (

@@ -106,7 +106,7 @@ class RowOperator(Operator):
             states = (self._rows_before, model.rows)
             is_whole = any(backup.rows.items() <= rows.items() for rows in states)
             self.judge("backup has all rows", is_whole, f"{backup}, not {model.rows}")
-            model.add(backup)
+        model.add(repository.saved)
         for backup in repository.forgotten:
             self.judge("retention keeps the requested backups", not model.must_keep(backup), backup)
             model.backups.remove(backup)

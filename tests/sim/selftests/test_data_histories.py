@@ -1,0 +1,53 @@
+"""Histories of data that must pass, and faults of the product that their checks must notice."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from swarmlet.backups import snapshots
+from swarmlet.backups.scheduled.runner import BackupRunner
+from tests.sim.harness.runs.dataruns import data_schedule
+from tests.sim.harness.runs.schedule import Step
+from tests.sim.harness.runs.search import play
+
+BACK_UP = ("back_up", {"service": "db"})
+RESTORE = ("restore", {"volume": "data", "back": 0, "node": ""})
+LOSE_FIRST_REPLICA = ("lose_node", {"volume": "data-1", "is_backup_due": True})
+
+
+def create(layout):
+    return "create", {"layout": layout, "method": "live"}
+
+
+def violations_of(*acts):
+    outcome = play(data_schedule(0).with_steps([Step(float(at), *act) for at, act in enumerate(acts)]))
+    assert outcome.violations or len(outcome.played.steps) == len(acts)
+    return "\n".join(outcome.violations)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_drawn_history_passes(seed):
+    assert play(data_schedule(seed)).violations == []
+
+
+@pytest.mark.parametrize(
+    ("fault", "acts", "check"),
+    [
+        (
+            mock.patch.object(snapshots, "newest", lambda found, _: next(iter(found), None)),
+            [create("one volume"), BACK_UP, RESTORE],
+            "newest backup is chosen",
+        ),
+        (
+            mock.patch.object(BackupRunner, "_remember_retry", lambda *_: None),
+            [create("replicas"), LOSE_FIRST_REPLICA, ("return_node", {"retries": 3})],
+            "retention keeps the requested backups",
+        ),
+    ],
+)
+def test_a_history_fails_its_check_with_a_fault_and_none_without_it(fault, acts, check):
+    with fault:
+        assert check in violations_of(*acts)
+    assert not violations_of(*acts)
