@@ -102,7 +102,8 @@ class Inventory:
         names = set(inventory.names)
         reported = [volume for volume in volumes if volume["Name"] in names]
         for number, volume in enumerate(filter(_is_folder, reported)):
-            name, folder = volume["Name"], self.folder(Path(volume["Mountpoint"]))
+            name = volume["Name"]
+            folder = self.folder(Path(volume["Mountpoint"]))
             is_compared = number < FOLDERS_MAX or name in mounted
             inventory.folders.append(folder.report(name) if is_compared else folder.brief_report(name))
         _add_origins(inventory, reported)
