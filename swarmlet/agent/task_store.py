@@ -133,6 +133,7 @@ class TableFile:
             {network.id: network for network in known.networks},
             {node.node_id: node for node in known.nodes},
             publish_ipv6=known.publish_ipv6,
+            overlay_filter=known.overlay_filter,
         )
 
     def save(self, table: EndpointTable) -> None:
@@ -142,6 +143,7 @@ class TableFile:
             networks=table.networks.values(),
             nodes=table.nodes.values(),
             publish_ipv6=table.publish_ipv6,
+            overlay_filter=table.overlay_filter,
         )
         try:
             _replace(self._path, bytes([len(self._boot_id)]) + self._boot_id + known.SerializeToString())

@@ -72,7 +72,7 @@ class Worker:
         self._networks: dict[str, pb.Network] = {}
         self._nodes: dict[str, pb.NodeAddress] = {}
         self._overlay_keys: pb.OverlayKeys | None = None
-        self._publish_ipv6 = False
+        self._publish_ipv6 = self._overlay_filter = False
         self.services_digest = self.nodes_digest = b""
         """The manager's digests of the services and nodes that it has sent here; see `Assignments`."""
         self._secrets: dict[str, pb.Secret] = {}
@@ -111,6 +111,7 @@ class Worker:
             self._networks.clear()
             self._overlay_keys = None
             self._publish_ipv6 = assignments.publish_ipv6
+            self._overlay_filter = assignments.overlay_filter
             self._secrets.clear()
             self._configs.clear()
         secrets = {secret.id: secret for secret in assignments.secrets}
@@ -146,6 +147,7 @@ class Worker:
             dict(self._nodes),
             self._overlay_keys,
             publish_ipv6=self._publish_ipv6,
+            overlay_filter=self._overlay_filter,
         )
 
     def _keep(self, assignments: pb.Assignments) -> None:

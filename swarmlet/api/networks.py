@@ -25,6 +25,8 @@ PREDEFINED = {"bridge": "bridge", "host": "host", "none": "null"}
 """Names and drivers of the networks that every engine has."""
 PREDEFINED_LABEL = "com.docker.swarm.predefined"
 VXLAN_IDS_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
+HOST_ADDRESSES_MAX = 64
+"""How many of its host's addresses a node reports."""
 VXLAN_PORT = 4789
 """The default UDP port of the data path."""
 VXLAN_PORT_OPTION = "swarmlet.vxlan-port"
@@ -149,6 +151,12 @@ def data_path_address(node: pb.Node) -> str:
     """Returns the node's address for overlay traffic; empty while its data path interface has none."""
     description = node.description
     return description.data_path.addr if description.HasField("data_path") else node.status.addr
+
+
+def other_addresses(node: pb.Node) -> list[str]:
+    """Returns the addresses, besides that of its data path, that the node's packets may come from."""
+    found = {node.status.addr, *node.source_addrs, *node.description.host_addresses[:HOST_ADDRESSES_MAX]}
+    return sorted(found - {"", data_path_address(node)})
 
 
 def data_path_text(path: pb.DataPath) -> str:

@@ -45,6 +45,7 @@ def _check_own_settings(spec: pb.ClusterSpec, current: pb.ClusterSpec) -> None:
     for name, flag_name, is_changed in (
         ("AllowedPrivileges", "--allow", spec.allowed_privileges not in ([], current.allowed_privileges)),
         ("PublishIPv6", "--publish-ipv6", spec.publish_ipv6 and not current.publish_ipv6),
+        ("OverlayFilter", "--overlay-filter", spec.overlay_filter and not current.overlay_filter),
         ("Rebalance", "--rebalance", desired.rebalance and not present.rebalance),
         ("PinVolumes", "--pin-volumes", desired.pin_volumes and not present.pin_volumes),
     ):

@@ -32,6 +32,7 @@ from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.overlay.data_path import DataPath
 from swarmlet.network.overlay.encryption import can_encrypt
+from swarmlet.network.overlay.frame_filter import Senders
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
 from swarmlet.network.path_probes import PathProbes, Source
 from swarmlet.network.plugin.address_book import AddressBook
@@ -151,6 +152,7 @@ class KernelDataplane:
         self.has_ipam = False
         """Whether the engine's networks may use the IPAM driver."""
         self._background = TaskSet()
+        self._host_addresses: Sequence[str] = ()
         self._path_probes = PathProbes()
         self._tcp_probes = TcpProbes(self._node_id)
         self.repaired = self._reconciler.repaired
@@ -176,6 +178,7 @@ class KernelDataplane:
         await self._sandboxes.read_nameservers()
         await self._ports.start(balancer)
         try:
+            await self._sync_filter()
             for plugin in self._plugins:
                 await plugin.start()
         except BaseException:
@@ -195,7 +198,10 @@ class KernelDataplane:
 
     async def apply(self, table: EndpointTable) -> None:
         """Applies the whole endpoint table; see `ServiceProxy.apply`."""
-        self._reconciler.table = table
+        before, self._reconciler.table = self._reconciler.table, table
+        if before is None or (before.nodes, before.overlay_filter) != (table.nodes, table.overlay_filter):
+            # First, so that a new node's responses pass as soon as requests are sent to it.
+            await self._overlays.admit(Senders.of(table.nodes.values(), only_nodes=table.overlay_filter))
         await asyncio.gather(
             self._save_addresses(self._addresses.update(table.networks)),
             self._reconciler.sync(),
@@ -220,6 +226,7 @@ class KernelDataplane:
     def describe(self, description: pb.NodeDescription) -> None:
         """Adds the address book's report, the port conflicts and the data path to the node's description."""
         description.nodes_without_tcp[:] = self._tcp_probes.failing
+        description.host_addresses[:] = self._host_addresses
         self._addresses.describe(description)
         description.port_conflicts[:] = self._reservation.problems
         if self.data_path is not None:
@@ -285,6 +292,7 @@ class KernelDataplane:
             ports = merge_after_repair(ports, again) if self.repaired["published_port"] > repaired else again
         report = pb.NetworkReport()
         if examination.network_ids or not examination.service_id:
+            dropped_before, _ = await self._overlays.filter_status()
             report = await diagnose(
                 examination,
                 node_id=self._node_id,
@@ -297,6 +305,8 @@ class KernelDataplane:
                 ],
                 rng=self._rng,
             )
+            dropped, report.without_filter = await self._overlays.filter_status()
+            report.filtered_frames = max(dropped - dropped_before, 0)
         report.errors.extend(self.errors() if self._reconciler.table is not None else [NO_TABLE_ERROR])
         report.MergeFrom(ports)
         return report
@@ -328,6 +338,7 @@ class KernelDataplane:
 
     async def clear(self) -> None:
         """Takes everything out of the kernel: the node has left, and its containers are gone."""
+        await self._overlays.admit(None)
         await self._reconciler.clear()
         if self._plugin_specs is not None and self.has_ipam and not self._attachments.needs_ipam:
             await asyncio.to_thread(remove_spec, self._plugin_specs)
@@ -354,6 +365,14 @@ class KernelDataplane:
             await change
         except OSError as error:
             log.error("cannot save the addresses of containers", error=str(error))
+
+    async def _sync_filter(self) -> None:
+        """Repairs the frame filter, and reports a change of the host's addresses."""
+        if repaired := await self._overlays.sync_filter():
+            self.repaired["firewall"] += repaired
+        if self._overlays.host_addresses != self._host_addresses:
+            self._host_addresses = self._overlays.host_addresses
+            self._changed()
 
     async def _watch_data_path(self, path: DataPath) -> None:
         """Polls the data path, and repairs the networks whenever it has changed."""
@@ -388,6 +407,7 @@ class KernelDataplane:
             await asyncio.sleep(max(began + REPAIR_SECONDS - clock(), REPAIR_SECONDS / 2))
             began = clock()
             try:
+                await self._sync_filter()
                 await self.driver.forget_gone()
                 for plugin in self._plugins:
                     await plugin.ensure_socket()

@@ -54,6 +54,8 @@ class EndpointTable:
     """The keys of encrypted networks; None: not known (yet). Never stored on disk."""
     publish_ipv6: bool = False
     """Whether ports that are published on all addresses are published on those of IPv6 too."""
+    overlay_filter: bool = False
+    """Whether VXLAN packets are accepted only from the addresses of `nodes`."""
     verdicts: Verdicts = Verdicts()
     """Added by the node itself. Never stored on disk."""
 

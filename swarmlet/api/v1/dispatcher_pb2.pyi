@@ -852,6 +852,7 @@ class NodeAddress(_message.Message):
     INGRESS_ADDRESS_FIELD_NUMBER: _builtins.int
     INGRESS_IPV6_FIELD_NUMBER: _builtins.int
     IS_DOWN_FIELD_NUMBER: _builtins.int
+    OTHER_ADDRESSES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     """The host that the node's VXLAN packets are sent to."""
@@ -861,6 +862,10 @@ class NodeAddress(_message.Message):
     """As in EngineDescription."""
     is_down: _builtins.bool
     """The leader has marked it as down, so nodes need not report that it does not answer."""
+    @_builtins.property
+    def other_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Further addresses that its VXLAN packets may come from."""
+
     def __init__(
         self,
         *,
@@ -869,10 +874,11 @@ class NodeAddress(_message.Message):
         ingress_address: _builtins.str = ...,
         ingress_ipv6: _builtins.bool = ...,
         is_down: _builtins.bool = ...,
+        other_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ingress_address", b"ingress_address", "ingress_ipv6", b"ingress_ipv6", "is_down", b"is_down", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ingress_address", b"ingress_address", "ingress_ipv6", b"ingress_ipv6", "is_down", b"is_down", "node_id", b"node_id", "other_addresses", b"other_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1007,6 +1013,7 @@ class Assignments(_message.Message):
     KEEPS_NODES_FIELD_NUMBER: _builtins.int
     ROUTER_FIELD_NUMBER: _builtins.int
     PUBLISH_IPV6_FIELD_NUMBER: _builtins.int
+    OVERLAY_FILTER_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     complete: _builtins.bool
     """Replaces everything; otherwise only what is named changes."""
@@ -1016,6 +1023,7 @@ class Assignments(_message.Message):
     keeps_nodes: _builtins.bool
     publish_ipv6: _builtins.bool
     """When complete: as in ClusterSpec."""
+    overlay_filter: _builtins.bool
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Task]: ...
     @_builtins.property
@@ -1083,10 +1091,11 @@ class Assignments(_message.Message):
         keeps_nodes: _builtins.bool = ...,
         router: Global___RouterAssignments | None = ...,
         publish_ipv6: _builtins.bool = ...,
+        overlay_filter: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["overlay_keys", b"overlay_keys", "router", b"router"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_services", b"changed_services", "complete", b"complete", "configs", b"configs", "keeps_nodes", b"keeps_nodes", "kept_service_ids", b"kept_service_ids", "networks", b"networks", "nodes", b"nodes", "nodes_digest", b"nodes_digest", "overlay_keys", b"overlay_keys", "publish_ipv6", b"publish_ipv6", "removed_config_ids", b"removed_config_ids", "removed_network_ids", b"removed_network_ids", "removed_node_ids", b"removed_node_ids", "removed_secret_ids", b"removed_secret_ids", "removed_service_ids", b"removed_service_ids", "removed_task_ids", b"removed_task_ids", "router", b"router", "secrets", b"secrets", "services", b"services", "services_digest", b"services_digest", "tasks", b"tasks", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_services", b"changed_services", "complete", b"complete", "configs", b"configs", "keeps_nodes", b"keeps_nodes", "kept_service_ids", b"kept_service_ids", "networks", b"networks", "nodes", b"nodes", "nodes_digest", b"nodes_digest", "overlay_filter", b"overlay_filter", "overlay_keys", b"overlay_keys", "publish_ipv6", b"publish_ipv6", "removed_config_ids", b"removed_config_ids", "removed_network_ids", b"removed_network_ids", "removed_node_ids", b"removed_node_ids", "removed_secret_ids", b"removed_secret_ids", "removed_service_ids", b"removed_service_ids", "removed_task_ids", b"removed_task_ids", "router", b"router", "secrets", b"secrets", "services", b"services", "services_digest", b"services_digest", "tasks", b"tasks", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1760,6 +1769,8 @@ class NetworkReport(_message.Message):
     ASKED_PORTS_FIELD_NUMBER: _builtins.int
     PORTS_LEFT_OUT_FIELD_NUMBER: _builtins.int
     UNDERLAY_INTERFACE_FIELD_NUMBER: _builtins.int
+    FILTERED_FRAMES_FIELD_NUMBER: _builtins.int
+    WITHOUT_FILTER_FIELD_NUMBER: _builtins.int
     examination_id: _builtins.str
     without_overlays: _builtins.str
     """As EngineDescription has them."""
@@ -1773,6 +1784,10 @@ class NetworkReport(_message.Message):
     ports_left_out: _builtins.int
     underlay_interface: _builtins.str
     """The name of the interface that underlay_mtu is of."""
+    filtered_frames: _builtins.int
+    """The VXLAN packets that it dropped during its probes, since they came from no node's address."""
+    without_filter: _builtins.str
+    """Why the host cannot filter such packets; empty if it can."""
     @_builtins.property
     def began(self) -> _timestamp_pb2.Timestamp:
         """By the node's own clock."""
@@ -1815,10 +1830,12 @@ class NetworkReport(_message.Message):
         asked_ports: _builtins.bool = ...,
         ports_left_out: _builtins.int = ...,
         underlay_interface: _builtins.str = ...,
+        filtered_frames: _builtins.int = ...,
+        without_filter: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["began", b"began", "ended", b"ended"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_ports", b"asked_ports", "balancer", b"balancer", "began", b"began", "ended", b"ended", "errors", b"errors", "examination_id", b"examination_id", "faults", b"faults", "names", b"names", "networks", b"networks", "nodes", b"nodes", "ports", b"ports", "ports_left_out", b"ports_left_out", "probes", b"probes", "probes_left_out", b"probes_left_out", "underlay_interface", b"underlay_interface", "underlay_mtu", b"underlay_mtu", "without_overlays", b"without_overlays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_ports", b"asked_ports", "balancer", b"balancer", "began", b"began", "ended", b"ended", "errors", b"errors", "examination_id", b"examination_id", "faults", b"faults", "filtered_frames", b"filtered_frames", "names", b"names", "networks", b"networks", "nodes", b"nodes", "ports", b"ports", "ports_left_out", b"ports_left_out", "probes", b"probes", "probes_left_out", b"probes_left_out", "underlay_interface", b"underlay_interface", "underlay_mtu", b"underlay_mtu", "without_filter", b"without_filter", "without_overlays", b"without_overlays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1751,6 +1751,7 @@ class NodeDescription(_message.Message):
     BROKEN_PATHS_FIELD_NUMBER: _builtins.int
     NODES_WITHOUT_TCP_FIELD_NUMBER: _builtins.int
     MEMORY_PRESSURE_FIELD_NUMBER: _builtins.int
+    HOST_ADDRESSES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     swarmlet_version: _builtins.str
     feature_level: _builtins.int
@@ -1805,6 +1806,10 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def memory_pressure(self) -> Global___MemoryPressure: ...
+    @_builtins.property
+    def host_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The host's IPv4 addresses, without those of its engine's bridges. Only on nodes with overlays."""
+
     def __init__(
         self,
         *,
@@ -1830,10 +1835,11 @@ class NodeDescription(_message.Message):
         broken_paths: _abc.Iterable[Global___BrokenPath] | None = ...,
         nodes_without_tcp: _abc.Iterable[_builtins.str] | None = ...,
         memory_pressure: Global___MemoryPressure | None = ...,
+        host_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "memory_pressure", b"memory_pressure", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broken_paths", b"broken_paths", "certificate_expires_at", b"certificate_expires_at", "certificate_starts_at", b"certificate_starts_at", "data_path", b"data_path", "departure", b"departure", "disk", b"disk", "engine", b"engine", "feature_level", b"feature_level", "guests", b"guests", "host_addresses", b"host_addresses", "hostname", b"hostname", "lease_requests", b"lease_requests", "memory_pressure", b"memory_pressure", "nodes_without_tcp", b"nodes_without_tcp", "platform", b"platform", "port_conflicts", b"port_conflicts", "pushed_images", b"pushed_images", "reboot_required", b"reboot_required", "released_addresses", b"released_addresses", "resources", b"resources", "swarmlet_version", b"swarmlet_version", "tls_info", b"tls_info", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2077,6 +2083,7 @@ class Node(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     RENEWAL_GRACE_FIELD_NUMBER: _builtins.int
     FORMER_HOSTNAMES_FIELD_NUMBER: _builtins.int
+    SOURCE_ADDRS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     certified_role: _specs_pb2.NodeRole.ValueType
     """Role of the certificate the node holds; spec.role is what it should hold."""
@@ -2120,6 +2127,10 @@ class Node(_message.Message):
     def former_hostnames(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Earlier names of its host, in lower case, by which constraints still find it."""
 
+    @_builtins.property
+    def source_addrs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The last few values of NodeCaller.source_addr. Behind NAT, each leader may see another one, or none."""
+
     def __init__(
         self,
         *,
@@ -2138,10 +2149,11 @@ class Node(_message.Message):
         copies: _abc.Iterable[Global___NodeCaller] | None = ...,
         renewal_grace: Global___RenewalGrace | None = ...,
         former_hostnames: _abc.Iterable[_builtins.str] | None = ...,
+        source_addrs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "ingress", b"ingress", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "former_hostnames", b"former_hostnames", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certified_role", b"certified_role", "copies", b"copies", "created_at", b"created_at", "description", b"description", "former_hostnames", b"former_hostnames", "id", b"id", "ingress", b"ingress", "leases", b"leases", "manager_status", b"manager_status", "renewal_grace", b"renewal_grace", "shares", b"shares", "source_addrs", b"source_addrs", "spec", b"spec", "status", b"status", "updated_at", b"updated_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -92,6 +92,14 @@ def _node_findings(response: pb.NodeNetworkReport) -> Iterator[pb.NetworkFinding
             text=f"no overlay networks on this node: {report.without_overlays}",
             advice="tasks that need one run on other nodes",
         )
+    if report.without_filter:
+        yield pb.NetworkFinding(
+            severity=pb.FINDING_SEVERITY_NOTE,
+            kind="no-filter",
+            node_id=response.node_id,
+            text=f"tasks and other hosts can send packets into this node's overlays: {report.without_filter}",
+            advice="the filter needs the package nftables, and a kernel with nf_tables",
+        )
     for error in report.errors:
         yield pb.NetworkFinding(
             kind="refused",

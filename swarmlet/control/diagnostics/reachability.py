@@ -27,7 +27,7 @@ class UnderlayProtocol(NamedTuple):
     """Another cause of dropped packets than a firewall."""
 
 
-CUT = frozenset({"esp-dropped", "tcp-dropped", "udp-dropped", "unreachable"})
+CUT = frozenset({"esp-dropped", "filtered", "tcp-dropped", "udp-dropped", "unreachable"})
 """The kinds of findings of a path that is cut."""
 _ENCRYPTED = UnderlayProtocol(
     "esp-dropped", "ESP", "IP protocol 50 (ESP)", networks.overhead_bytes(encrypted=True)
@@ -70,6 +70,9 @@ def path_findings(
         dead = {pair: path for pair, path in between.items() if path.is_dead}
         # Nodes without a report have a finding of their own: that they are not reached adds nothing.
         certain = {pair: path for pair, path in dead.items() if set(pair) <= reported.keys()}
+        if protocol != _ENCRYPTED:
+            filtering = {node for pair in certain for node in pair if reported[node].filtered_frames}
+            yield from (_filtered(after, node, reported[node], certain) for node in sorted(filtering))
         dropped = {pair for pair, path in certain.items() if all(path.host_answers.values())}
         one_way = {
             pair: certain[pair]
@@ -138,6 +141,24 @@ def _both_ends_ran(before: NetworkState, after: NetworkState, probe: pb.NetworkP
 
 def _sorted_pair(one: str, other: str) -> _Pair:
     return (one, other) if one <= other else (other, one)
+
+
+def _filtered(
+    facts: NetworkState, node_id: str, report: pb.NetworkReport, dead: Iterable[_Pair]
+) -> pb.NetworkFinding:
+    """Reports a node whose filter dropped frames while its probes got no response.
+
+    The frames may be a stranger's, so the other possible causes are reported too.
+    """
+    others = {facts.hostname(other) for pair in dead if node_id in pair for other in pair if other != node_id}
+    return pb.NetworkFinding(
+        kind="filtered",
+        node_id=node_id,
+        text=f"the overlay filter of {_node_label(facts, node_id)} dropped packets from an unknown address "
+        f"({report.filtered_frames}) while {first_few(sorted(others))} did not answer",
+        advice="if NAT gives a node's packets another address, run \"swarmlet swarm update --overlay-filter "
+        'off", and restrict the VXLAN port in your firewall',
+    )
 
 
 def _dropped(

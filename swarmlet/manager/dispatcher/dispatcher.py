@@ -244,7 +244,7 @@ class Dispatcher:
                     self._send_session_settings()
                     if change.differs(lambda cluster: cluster.spec.image_cleanup):
                         self._send_info()
-                    if change.differs(lambda cluster: cluster.spec.publish_ipv6):
+                    if change.differs(change_filters.network_settings):
                         for open_session in self.sessions:
                             open_session.everything_changed()
                     if change.differs(lambda cluster: cluster.overlay_keys):

@@ -54,6 +54,7 @@ _IDLE_SECONDS = 3600.0
 POLL_SECONDS = 0.05
 _LATE_SECONDS = 0.005
 """A timer that is later than this shows that the event loop is busy."""
+SOURCE_ADDRESSES_MAX = 4
 
 log = structlog.get_logger(__name__)
 
@@ -393,6 +394,10 @@ def _as_ready(
     changed = pb.Node()
     changed.CopyFrom(node)
     changed.status.CopyFrom(pb.NodeStatus(state=pb.NODE_STATE_READY, addr=caller.addr))
+    sources = list(node.source_addrs) if caller.addr == node.status.addr else []
+    if caller.source_addr and caller.source_addr not in sources:
+        sources.append(caller.source_addr)
+    changed.source_addrs[:] = sources[-SOURCE_ADDRESSES_MAX:]
     if hello.HasField("clock") and node.status.state != pb.NODE_STATE_DOWN:
         changed.status.clock_offset_seconds = node.status.clock_offset_seconds
     if node.status.HasField("silent_since"):

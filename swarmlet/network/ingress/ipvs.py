@@ -182,7 +182,8 @@ def _host_rules(link: str) -> dict[str, Rules]:
     published = f"-m addrtype --dst-type LOCAL -m set --match-set {CHAIN} dst,dst"
     to_namespace = [f"-j DNAT --to-destination {INNER_END.ip}"]
     return {
-        "nat PREROUTING": Rules(f"! -i {link} {published}", to_namespace),
+        # The kernel discards packets that arrive for a loopback address, unless NAT has replaced it.
+        "nat PREROUTING": Rules(f"! -i {link} ! -d 127.0.0.0/8 {published}", to_namespace),
         "nat OUTPUT": Rules(published, to_namespace),
         # Another namespace cannot send answers to 127.0.0.1.
         "nat POSTROUTING": Rules(f"-s 127.0.0.0/8 -o {link}", ["-j MASQUERADE"]),

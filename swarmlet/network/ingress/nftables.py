@@ -52,6 +52,8 @@ def host_rules(link: str, namespace: IPv4Address) -> str:
         f"add rule ip TABLE publish dnat to {namespace}",
         # Before the engine's own rules, so that ports that the cluster publishes go to the cluster.
         "add chain ip TABLE arriving { type nat hook prerouting priority -110; }",
+        # The kernel discards packets that arrive for a loopback address, unless NAT has replaced it.
+        "add rule ip TABLE arriving ip daddr 127.0.0.0/8 accept",
         f'add rule ip TABLE arriving iifname != "{link}" ip daddr . {port_of} @bound {local}',
         f'add rule ip TABLE arriving iifname != "{link}" {port_of} @anywhere {local}',
         "add chain ip TABLE leaving { type nat hook output priority -110; }",

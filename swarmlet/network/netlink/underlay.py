@@ -1,4 +1,4 @@
-"""Reads the underlay's MTU from its routes. Blocking; changes nothing."""
+"""Reads the underlay's addresses and MTU. Blocking; changes nothing."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ from functools import cache, partial
 from ipaddress import IPv4Address
 from socket import AF_INET
 
-from pyroute2.netlink.rtnl import RTM_GETROUTE, rt_type
+from pyroute2.netlink.rtnl import RTM_GETADDR, RTM_GETROUTE, rt_type
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from swarmlet.api.networks import overhead_bytes
 from swarmlet.network.netlink.fdb import list_addresses
 from swarmlet.network.netlink.links import Link, find_link
-from swarmlet.network.netlink.rtnetlink import Message, RouteSocket, decode, encode
+from swarmlet.network.netlink.rtnetlink import Message, RouteSocket, attributes, decode, encode
 from swarmlet.network.virtual_services import Address
 
 MTU_UNKNOWN = 1500
+_IPV4_ADDRESSES = bytes([AF_INET]).ljust(8, b"\0")
+"""A `struct ifaddrmsg`."""
+_IFA_LOCAL, _IFA_LABEL = 2, 3
 
 
 def path_mtus(kernel: RouteSocket, vteps: Iterable[IPv4Address]) -> dict[IPv4Address, int | None]:
@@ -50,6 +53,16 @@ def own_link(kernel: RouteSocket, address: Address) -> Link | None:
     """The interface with this address; None if there is none. Raises OSError."""
     indexes = (index for interface, index in list_addresses(kernel).items() if interface.ip == address)
     return next((find_link(kernel, index=index) for index in indexes), None)
+
+
+def own_addresses(kernel: RouteSocket) -> dict[IPv4Address, str]:
+    """Returns the IPv4 addresses, each with its interface's name. Cheap enough to poll. Raises OSError."""
+    found = {}
+    for message in kernel.dump(RTM_GETADDR, _IPV4_ADDRESSES):
+        fields = attributes(message, start=len(_IPV4_ADDRESSES))
+        label = fields.get(_IFA_LABEL, b"").rstrip(b"\0").decode(errors="replace")
+        found[IPv4Address(fields[_IFA_LOCAL])] = label.partition(":")[0]
+    return found
 
 
 def own_mtu(kernel: RouteSocket, address: Address) -> int | None:

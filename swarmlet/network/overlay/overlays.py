@@ -26,6 +26,7 @@ from swarmlet.network.netlink.links import VxlanSettings
 from swarmlet.network.netlink.rtnetlink import RouteSocket
 from swarmlet.network.overlay.compare import BRIDGE, DEVICE_MTU, VXLAN
 from swarmlet.network.overlay.encryption import Encryption, Peering
+from swarmlet.network.overlay.frame_filter import FrameFilter, Senders, source_addresses
 from swarmlet.network.overlay.network import LinkNamespace, OverlayNetwork, failing_as
 from swarmlet.network.overlay_spec import (
     Difference,
@@ -65,7 +66,14 @@ class Overlays:
         namespaces are kept.
         """
         self._owner = owner
-        self._prefix = f"swl-{hashlib.sha256(owner.encode()).hexdigest()[:8]}-"
+        digest = hashlib.sha256(owner.encode()).hexdigest()[:8]
+        self._prefix = f"swl-{digest}-"
+        self._filter = FrameFilter(f"swarmlet_overlays_{digest}")
+        self._senders: Senders | None = None
+        self._devices: frozenset[VxlanSettings] | None = None
+        """The VXLAN devices that are ours; None before the first sync. Another program may hold an id."""
+        self.host_addresses: Sequence[str] = ()
+        """The addresses that this host's frames may come from, as of the last `sync_filter`."""
         self._host_path = host
         self._host: LinkNamespace | None = None
         self._directory = directory
@@ -90,6 +98,34 @@ class Overlays:
     def use_data_path(self, source: IPv4Address | None, mtu: int) -> None:
         """Sets the source address of all packets, and their MTU unless it is 0, from the next sync on."""
         self._source, self._mtu_max = source, mtu
+
+    async def admit(self, senders: Senders | None) -> None:
+        """Sets who may send frames. After None, `sync(())` removes the filter. Raises OverlayFailed."""
+        if senders != self._senders:
+            self._senders = senders
+            await self.sync_filter()
+
+    async def sync_filter(self) -> int:
+        """Reads the host's addresses, and updates the frame filter. Returns the number of repairs.
+
+        Until the first sync, a predecessor's filter stays as it is. Raises OverlayFailed.
+        """
+        host = await self._host_namespace()
+
+        def write() -> int:
+            own, senders = underlay.own_addresses(host.kernel), self._senders
+            self.host_addresses = source_addresses(own)
+            if senders is None or self._devices is None:
+                return 0
+            return self._filter.write(senders, self._devices, own.values())
+
+        with failing_as("", "reading the host's addresses"):
+            return await host.run(write)
+
+    async def filter_status(self) -> tuple[int, str]:
+        """Returns the number of dropped frames from other hosts, and why there is no filter, if so."""
+        host = await self._host_namespace()
+        return await host.run(self._filter.dropped), self._filter.error
 
     async def sync(
         self,
@@ -122,6 +158,7 @@ class Overlays:
                 self.forget_mtus()
             encrypted = await self._encrypt(host, specs, failures, verify=verify)
             repairs += encrypted or Repairs()
+            ours = {device.vni for device in self._devices or ()}
             for spec in specs:
                 if spec.encrypted and encrypted is None:
                     continue
@@ -129,6 +166,9 @@ class Overlays:
                     network = await self._get_or_create_network(host, spec)
                     is_checked = verify and (only is None or network.watch in only)
                     repairs += await self._sync_network(network, spec, verify=is_checked)
+                    ours.add(spec.vni)
+            with _collecting(failures):
+                await self._protect(host, ours)
             if repairs.drift:
                 log.warning("repaired overlays that another program had changed", **repairs.drift)
             if failures:
@@ -241,6 +281,15 @@ class Overlays:
                 self._host = await asyncio.to_thread(LinkNamespace, self._host_path)
                 await self._host.run(_make_room_for_neighbours)
         return self._host
+
+    async def _protect(self, host: LinkNamespace, vnis: Collection[int]) -> None:
+        """Makes the frame filter cover the networks with these VXLAN ids."""
+        devices = frozenset(network.vxlan for network in self._networks.values() if network.vxlan.vni in vnis)
+        before, self._devices = self._devices, devices
+        if self._senders is None and not devices:
+            await host.run(self._filter.remove)
+        elif devices != before:
+            await self.sync_filter()
 
     async def _encrypt(
         self,

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -308,6 +309,18 @@ async def test_rules_in_the_docker_user_chain_apply_to_published_ports(built: Me
         assert built.client.send_request(built.address_of("two"), PORT)[0] == "red"
     finally:
         firewalled.run(lambda: subprocess.run([built.iptables, "-D", *rule], check=True))
+
+
+async def test_a_loopback_port_does_not_answer_a_neighbour_that_routes_there(own_mesh: Mesh) -> None:
+    node, neighbour = own_mesh.nodes["one"].host, own_mesh.client.host
+    await own_mesh.publish(own_mesh.port(PORT, "red", host_address="127.0.0.1"))
+    neighbour.run(lambda: Path("/proc/sys/net/ipv4/conf/eth0/route_localnet").write_text("1"))
+    commands = ["addr del 127.0.0.1/8 dev lo", f"route add 127.0.0.1/32 via {node.address}"]
+    ip_batch(neighbour.namespace.path.name, commands)
+
+    assert Client(node).send_request("127.0.0.1", PORT)[0] == "red"
+    with pytest.raises(TimeoutError):
+        neighbour.run(lambda: socket.create_connection(("127.0.0.1", PORT), timeout=0.3).close())
 
 
 async def test_a_loopback_port_is_unreachable_through_the_ingress_link_address(built: Mesh) -> None:

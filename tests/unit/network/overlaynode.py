@@ -18,6 +18,7 @@ from swarmlet.network import dataplane, sandboxes
 from swarmlet.network.balancer.nftables import NftablesBalancer
 from swarmlet.network.dataplane import KernelDataplane
 from swarmlet.network.diagnostics import probes
+from swarmlet.network.overlay.frame_filter import Senders
 from swarmlet.network.overlay_spec import Difference, EncryptionKeys, OverlayFailed, OverlaySpec, Repairs
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.sandbox import Sandbox
@@ -42,6 +43,17 @@ class FakeOverlays:
     plugged: set[str] = field(default_factory=set)
     data_path: tuple[IPv4Address | None, int] = (None, 1500)
     syncs: asyncio.Event = field(default_factory=asyncio.Event)
+    senders: Senders | None = None
+    host_addresses: Sequence[str] = ()
+
+    async def admit(self, senders: Senders | None) -> None:
+        self.senders = senders
+
+    async def sync_filter(self) -> int:
+        return 0
+
+    async def filter_status(self) -> tuple[int, str]:
+        return 0, ""
 
     async def sync(
         self,

@@ -347,6 +347,11 @@ def join_token(options: GlobalOptions, args: tuple[str, ...], quiet: bool, rotat
     metavar="url",
     help='Post new and resolved problems to this URL; "-" reads it from standard input, "off" ends it',
 )
+@click.option(
+    "--overlay-filter",
+    type=click.Choice(["on", "off"]),
+    help="Accept overlay traffic only from the nodes' addresses (on in new swarms)",
+)
 @BoolFlag.option(
     "--pin-volumes", default=None, help="Keep the tasks of all services with their local volumes (true|false)"
 )
@@ -412,8 +417,9 @@ def update(ctx: click.Context, /, allow: str | None, rebalance: str | None, **gi
         set_given(spec.encryption_config, given, {"autolock": "auto_lock_managers"})
         set_given(spec.orchestration, given, {"task_history_limit": "task_history_retention_limit"})
         set_given(spec.orchestration, given, {"pin_volumes": "pin_volumes"})
-        if given["publish_ipv6"] is not None:
-            spec.publish_ipv6 = given["publish_ipv6"] == "on"
+        for switch in ("overlay_filter", "publish_ipv6"):
+            if given[switch] is not None:
+                setattr(spec, switch, given[switch] == "on")
         if given["image_cleanup"] is not None:
             spec.image_cleanup.disabled = given["image_cleanup"] == "off"
         percents = {"image_cleanup_high": "high_percent", "image_cleanup_low": "low_percent"}

@@ -22,6 +22,11 @@ def measured_every(service: pb.Service) -> timedelta | None:
     return interval_of(mode.autoscale) if mode.HasField("autoscale") else None
 
 
+def network_settings(cluster: pb.Cluster) -> object:
+    """Returns the swarm's settings that agents are sent only with their complete assignments."""
+    return cluster.spec.publish_ipv6, cluster.spec.overlay_filter
+
+
 def shown_network(network: pb.Network) -> pb.Network:
     """Returns a copy of the network for agents, without fields that change with each allocation."""
     shown = pb.Network()
@@ -59,6 +64,7 @@ def address_facts(node: pb.Node) -> object:
         return None
     return (
         networks.data_path_address(node),
+        networks.other_addresses(node),
         list(node.ingress.addresses),
         node.description.engine.ingress_ipv6,
         node.status.state == pb.NODE_STATE_DOWN,

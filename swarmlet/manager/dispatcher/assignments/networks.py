@@ -97,7 +97,8 @@ class NetworkAssignments:
         self._networks.clear()
         self.on.clear()
         self._overlay_keys = b""
-        assignments.publish_ipv6 = (view.cluster() or pb.Cluster()).spec.publish_ipv6
+        settings = (view.cluster() or pb.Cluster()).spec
+        assignments.publish_ipv6, assignments.overlay_filter = settings.publish_ipv6, settings.overlay_filter
         self._send_networks(assignments, self._known_networks(view))
         self._send_overlay_keys(assignments)
         self._table_revision = self._source.table.revision

@@ -21,6 +21,7 @@ class NodeAddresses:
             address = pb.NodeAddress(
                 node_id=node_id,
                 address=networks.data_path_address(node),
+                other_addresses=networks.other_addresses(node),
                 ingress_address=next(iter(node.ingress.addresses), ""),
                 ingress_ipv6=node.description.engine.ingress_ipv6,
                 is_down=node.status.state == pb.NODE_STATE_DOWN,

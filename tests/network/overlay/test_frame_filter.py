@@ -1,0 +1,153 @@
+"""Only nodes put frames into an overlay, and the filter harms no working set-up. With real packets."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from swarmlet.api.networks import VXLAN_PORT
+from swarmlet.network.netfilter.libnftables import Nft, generation
+from swarmlet.network.overlay_spec import OverlayFailed, OverlaySpec
+from tests.network.namespace_hosts import UDP, Client, can_make_namespaces
+from tests.network.overlay.foreign_frames import Scene, scene_of
+from tests.network.overlaying import VNI, A, B, C, container, reaches
+
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.skipif(not can_make_namespaces(), reason="network namespaces need root"),
+]
+
+SECOND = "10.99.0.200"
+
+
+@pytest.fixture
+async def scene() -> AsyncIterator[Scene]:
+    async with scene_of() as made:
+        yield made
+
+
+async def test_tasks_and_programs_are_always_kept_out_and_other_hosts_by_the_setting(scene: Scene) -> None:
+    scene.ip("one", f"addr add {SECOND}/24 dev eth0")
+
+    def attempts() -> dict[str, bool]:
+        return {
+            "another host": scene.arrives("stranger"),
+            "a task of the node": scene.arrives("near"),
+            "with a node's address": scene.arrives("near", source=scene.host("two").address),
+            "a task of another node": scene.arrives("far"),
+            "to a second address": scene.arrives("far", SECOND),
+            "a program of the node": scene.arrives("one", "127.0.0.1"),
+            "a program of another node": scene.arrives("two"),
+            "by broadcast": scene.arrives("two", "10.99.0.255"),
+            "behind another id": scene.arrives("two", is_hidden=True),
+        }
+
+    assert [name for name, has_arrived in attempts().items() if not has_arrived] == []
+    await scene.admit()
+    assert [name for name, has_arrived in attempts().items() if has_arrived] == []
+    assert await scene.made.nodes["one"].overlays.filter_status() == (1, "")
+    await scene.admit(only_nodes=False)
+    assert [name for name, has_arrived in attempts().items() if has_arrived] == ["another host"]
+
+
+async def test_a_node_is_admitted_when_it_joins_and_loses_a_former_address(scene: Scene) -> None:
+    scene.ip("stranger", f"addr add {SECOND}/24 dev eth0")
+    await scene.admit()
+
+    await scene.admit(scene.host("stranger").address)
+    assert scene.arrives("stranger")
+
+    await scene.admit(SECOND)
+    assert scene.arrives("stranger", source=SECOND)
+    assert not scene.arrives("stranger")
+
+
+async def test_the_filter_and_the_overlay_work_while_the_daemon_is_stopped_or_starts(scene: Scene) -> None:
+    node = scene.made.nodes["one"]
+    await scene.admit()
+
+    await node.overlays.close()
+    assert not scene.arrives("stranger")
+    node.restart()
+    await scene.admit()
+    assert not scene.arrives("stranger")
+    await scene.made.sync("one")
+    assert not scene.arrives("stranger")
+
+
+async def test_a_node_may_send_from_any_of_its_addresses(scene: Scene) -> None:
+    route = f"route add {scene.host('one').address} dev eth0 src {SECOND}"
+    scene.ip("two", f"addr add {SECOND}/24 dev eth0", route)
+
+    await scene.admit()
+
+    assert scene.made.nodes["two"].overlays.host_addresses == [scene.host("two").address, SECOND]
+    assert reaches(scene.made, B, A)
+
+
+async def test_a_node_may_send_through_nat(scene: Scene) -> None:
+    scene.translate("two", f"udp dport {VXLAN_PORT} snat to {SECOND}")
+
+    await scene.admit(SECOND)
+
+    assert reaches(scene.made, B, A)
+
+
+async def test_a_node_may_run_in_a_container_of_another(scene: Scene) -> None:
+    await scene.admit("172.18.0.2")
+
+    assert scene.arrives("near")
+
+
+async def test_an_uplink_is_not_taken_for_a_bridge_of_the_engine(scene: Scene) -> None:
+    scene.ip("one", "link set eth0 down", "link set eth0 name br-lan", "link set br-lan up")
+    assert reaches(scene.made, B, A)
+
+    await scene.admit(only_nodes=False)
+
+    assert scene.arrives("stranger")
+
+
+async def test_another_programs_vxlan_works_even_with_the_id_of_a_wanted_network(scene: Scene) -> None:
+    for number, (name, peer) in enumerate((("one", "stranger"), ("stranger", "one")), 1):
+        device = f"type vxlan id {VNI + 1} dstport {VXLAN_PORT} remote {scene.host(peer).address}"
+        scene.ip(name, f"link add other up {device}", f"addr add 10.77.0.{number}/24 dev other")
+    scene.made.segment.serve(scene.host("stranger"), 80)
+    await scene.admit()
+
+    with pytest.raises(OverlayFailed):
+        await scene.made.nodes["one"].overlays.sync([scene.made.spec("one"), OverlaySpec("net2", VNI + 1)])
+
+    assert Client(scene.host("one")).send_request("10.77.0.2", 80)[0] == "stranger"
+
+
+async def test_tasks_may_use_the_port_on_their_network_and_outside_of_the_swarm(scene: Scene) -> None:
+    for server in (container(scene.made, A).host, scene.host("stranger")):
+        scene.made.segment.serve(server, VXLAN_PORT, UDP)
+
+    await scene.admit()
+
+    assert container(scene.made, B).send_request(A.address, VXLAN_PORT, UDP)[0] == A.address
+    assert Client(scene.host("far")).send_request(scene.host("stranger").address, VXLAN_PORT, UDP)
+
+
+async def test_the_filter_follows_networks_but_not_tasks_and_is_repaired_and_removed(scene: Scene) -> None:
+    host, overlays = scene.host("one"), scene.made.nodes["one"].overlays
+    await scene.admit()
+    before = host.run(generation)
+
+    scene.made.containers.append(C)
+    await scene.made.sync("one")
+    await overlays.sync([scene.made.spec("one"), OverlaySpec("net2", VNI + 1)])
+    assert host.run(generation) == before + 1
+    scene.nft("one", "add table ip unrelated")
+    assert await overlays.sync_filter() == 0
+
+    scene.nft("one", "flush ruleset")
+    assert await overlays.sync_filter() == 1
+    assert not scene.arrives("stranger")
+
+    await overlays.admit(None)
+    await overlays.sync(())
+    assert "swarmlet" not in str(host.run(lambda: Nft().listed("list tables")))
