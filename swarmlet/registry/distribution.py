@@ -12,6 +12,7 @@ import hashlib
 import ipaddress
 import json
 import re
+import socket
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -156,7 +157,9 @@ def _request_endpoint(
             credentials = NOBODY  # Never send Docker Hub's credentials in the clear.
     with requests.Session() as session:
         try:
-            session.mount("https://", _CaAdapter(endpoint))
+            adapter = _EndpointAdapter(endpoint)
+            session.mount("https://", adapter)
+            session.mount("http://", adapter)
             registry = _Registry(session, endpoint, name, reference, credentials, deadline)
             return Image(known, ()) if known and registry.digest() == known else registry.image()
         except requests.ConnectionError as error:
@@ -170,21 +173,52 @@ def _request_endpoint(
             raise RegistryError(f"cannot read what certifies {name}: {error}") from None
 
 
-class _CaAdapter(HTTPAdapter):
-    """Trusts the same certificate authorities as the engine, instead of the library's own."""
+class _EndpointAdapter(HTTPAdapter):
+    """Connects only to the endpoint's addresses, and trusts the engine's authorities, not the library's."""
 
     def __init__(self, endpoint: Endpoint) -> None:
+        self._endpoint = endpoint
         self._tls = endpoint.tls()
         super().__init__()
 
     def init_poolmanager(self, *args: Any, **options: Any) -> None:
         super().init_poolmanager(*args, ssl_context=self._tls, **options)
+        if self._endpoint.addresses:
+            pools = self.poolmanager.pool_classes_by_scheme
+            pinned = {scheme: _pinned_pool(pool, self._endpoint) for scheme, pool in pools.items()}
+            self.poolmanager.pool_classes_by_scheme = pinned
+
+    def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
+        """Sends the request; to loopback without a proxy, which would resolve the name by itself."""
+        is_own = urlsplit(request.url or "").hostname == urlsplit(self._endpoint.url).hostname
+        if is_own and any(address.is_loopback for address in self._endpoint.addresses):
+            options["proxies"] = {}
+        return super().send(request, *args, **options)
 
     def proxy_manager_for(self, proxy: str, **options: Any) -> Any:
         return super().proxy_manager_for(proxy, ssl_context=self._tls, **options)
 
     def cert_verify(self, conn: Any, url: Any, verify: Any, cert: Any) -> None:
         """Does nothing: the base class would add the library's own certificate authorities."""
+
+
+def _pinned_pool(pool: Any, endpoint: Endpoint) -> type:
+    """Returns a subclass of urllib3's pool that does not resolve the endpoint's name again."""
+
+    def connect(connection: Any) -> Any:
+        if connection.host != (urlsplit(endpoint.url).hostname or "").rstrip("."):
+            return pool.ConnectionCls._new_conn(connection)
+        *others, last = ((str(address), connection.port) for address in endpoint.addresses)
+        for address in others:
+            with suppress(OSError):
+                return socket.create_connection(address, connection.timeout)
+        try:
+            return socket.create_connection(last, connection.timeout)
+        except OSError as error:
+            raise urllib3.exceptions.NewConnectionError(connection, str(error)) from error
+
+    pinned = type("PinnedConnection", (pool.ConnectionCls,), {"_new_conn": connect})
+    return type("PinnedPool", (pool,), {"ConnectionCls": pinned})
 
 
 @dataclass

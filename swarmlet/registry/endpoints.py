@@ -40,6 +40,8 @@ class Endpoint:
     """Client certificates, each with its key."""
     is_mirror: bool = False
     """Whether this is a mirror of Docker Hub. After any failure there, the next endpoint is tried."""
+    addresses: tuple[Address, ...] = ()
+    """If it is insecure because of these addresses, no other may be used: DNS may change its answer."""
 
     def tls(self) -> ssl.SSLContext:
         """Builds the endpoint's TLS context. Raises OSError for a file that cannot be read."""
@@ -81,42 +83,51 @@ def endpoints(
         _without_scheme(entry) for entry in settings.values("insecure-registries", "insecure-registry")
     ]
 
-    def endpoint_at(address: str, *, is_mirror: bool = False) -> Endpoint:
-        name = _without_scheme(address)
-        if _is_insecure(name, insecure, resolve):
-            return Endpoint(address, verify=False, is_mirror=is_mirror)
+    def endpoints_at(url: str, *, is_mirror: bool = False) -> list[Endpoint]:
+        """Returns a verified endpoint, an unverified one, or both if only some addresses are insecure."""
+        name = _without_scheme(url)
+        if name in insecure:
+            return [Endpoint(url, verify=False, is_mirror=is_mirror)]
         folder = directory / "certs.d" / name
         own = ((path, path.with_suffix(".key")) for path in sorted(folder.glob("*.cert")))
-        return Endpoint(
-            address,
+        verified = Endpoint(
+            url,
             authorities=tuple(sorted(folder.glob("*.crt"))),
             certificates=tuple((path, key) for path, key in own if key.exists()),
             is_mirror=is_mirror,
         )
+        addresses = _addresses_at(name, resolve)
+        exempt = tuple(address for address in addresses if _is_insecure(address, insecure))
+        if not exempt:
+            return [verified]
+        unverified = Endpoint(url, verify=False, is_mirror=is_mirror, addresses=exempt)
+        return [unverified] if exempt == addresses else [verified, unverified]
 
     if host == HUB:
         mirrors = (mirror.rstrip("/") for mirror in settings.values("registry-mirrors", "registry-mirror"))
-        known = [endpoint_at(mirror, is_mirror=True) for mirror in dict.fromkeys(mirrors) if "://" in mirror]
+        urls = [mirror for mirror in dict.fromkeys(mirrors) if "://" in mirror]
+        known = [endpoint for url in urls for endpoint in endpoints_at(url, is_mirror=True)]
         return [*known, Endpoint(f"https://{_HUB_HOST}")]
-    endpoint = endpoint_at(f"https://{host}")
-    return [endpoint] if endpoint.verify else [endpoint, Endpoint(f"http://{host}")]
+    found = endpoints_at(f"https://{host}")
+    return found if found[-1].verify else [*found, Endpoint(f"http://{host}", addresses=found[-1].addresses)]
 
 
-def _is_insecure(host: str, insecure: list[str], resolve: Callable[[str], Iterable[Address]]) -> bool:
-    """Whether the registry is insecure, as Docker decides it: by the name as written, or by its addresses."""
-    if host in insecure:
-        return True
-    networks = []
-    for entry in (*insecure, *_LOOPBACK_NETWORKS):
-        if "/" in entry:
-            with suppress(ValueError):
-                networks.append(ipaddress.ip_network(entry, strict=False))
+def _addresses_at(host: str, resolve: Callable[[str], Iterable[Address]]) -> tuple[Address, ...]:
+    """Returns the addresses of a name or literal address, which may have a port."""
     name = host.partition("]")[0].removeprefix("[") if host.startswith("[") else host.partition(":")[0]
     try:
-        addresses: Iterable[Address] = [ipaddress.ip_address(name)]
+        return (ipaddress.ip_address(name),)
     except ValueError:
-        addresses = resolve(name)
-    return any(address in network for address in addresses for network in networks)
+        return tuple(resolve(name))
+
+
+def _is_insecure(address: Address, insecure: list[str]) -> bool:
+    """Whether the address is on loopback, or in a subnet among the insecure registries."""
+    for entry in (*insecure, *_LOOPBACK_NETWORKS):
+        with suppress(ValueError):
+            if "/" in entry and address in ipaddress.ip_network(entry, strict=False):
+                return True
+    return False
 
 
 def _without_scheme(entry: str) -> str:

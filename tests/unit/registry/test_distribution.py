@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import socket
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
@@ -91,6 +92,26 @@ def test_a_malformed_response_is_a_registry_error(body: bytes, text: str) -> Non
     with answering(lambda _path, _request: (200, {}, body)) as address:
         with pytest.raises(RegistryError, match=text):
             look_up(ImageReference.parse(f"{address}/web"))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_proxy", [False, True])
+def test_a_login_without_tls_goes_to_the_loopback_address_that_was_checked(
+    registry: str, monkeypatch: pytest.MonkeyPatch, has_proxy: bool
+) -> None:
+    address, port = registry.split(":")
+    answers, resolve = iter([address]), socket.getaddrinfo
+
+    def changing(host, *args, **options):
+        return resolve(next(answers, "127.0.0.2") if host == "r.invalid" else host, *args, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", changing)
+    for name in ("http_proxy", "https_proxy"):
+        monkeypatch.setenv(name, f"http://127.0.0.2:{port}" if has_proxy else "")
+
+    found = look_up(ImageReference.parse(f"r.invalid:{port}/team/web:1"), Credentials("web", PASSWORD))
+
+    assert found.digest == DIGEST
 
 
 def test_a_manifest_that_does_not_match_the_requested_digest_is_refused() -> None:

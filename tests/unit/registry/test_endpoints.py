@@ -49,11 +49,22 @@ def test_the_engines_mirrors_of_docker_hub_come_first(tmp_path):
 def test_plain_http_is_tried_for_local_and_insecure_registries(host, tmp_path):
     entries = ["old.example:5000", "http://written.example:5000/", "10.1.0.0/16", "not a host"]
     engine_config(tmp_path, **{"insecure-registries": entries})
-    addresses = {"localhost": ["::1"], "here.example": ["192.0.2.1", "10.1.9.9"]}
+    addresses = {"localhost": ["::1"], "here.example": ["10.1.9.9"]}
 
     found = endpoints(host, tmp_path, lambda name: map(ip_address, addresses.get(name, ())))
 
-    assert found == [Endpoint(f"https://{host}", verify=False), Endpoint(f"http://{host}")]
+    assert [endpoint.url for endpoint in found] == [f"https://{host}", f"http://{host}"]
+    assert not found[0].verify
+
+
+def test_only_the_insecure_addresses_of_a_name_go_without_verified_tls(tmp_path):
+    remote, local = ip_address("192.0.2.1"), ip_address("127.0.0.1")
+
+    assert endpoints("r.example", tmp_path, lambda _: [remote, local]) == [
+        Endpoint("https://r.example"),
+        Endpoint("https://r.example", verify=False, addresses=(local,)),
+        Endpoint("http://r.example", addresses=(local,)),
+    ]
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"insecure-registries": "r.example"}', "{"])
