@@ -40,6 +40,13 @@ _MEMORY_FILES: Final = {
     for unit, mib in {**_PROTECTED_MIB, "system.slice": sum(_PROTECTED_MIB.values())}.items()
 }
 """A reload applies them to running units. Their names sort first, so that a user's own settings win."""
+_TUNNEL_FILES: Final = {
+    _UNITS / "wg-quick@.service.d/10-swarmlet-order.conf": (
+        "# From `swarmlet system install`: at a shutdown, tasks move away before the tunnel closes.\n"
+        f"[Unit]\nBefore={_SERVICE}\n"
+    )
+}
+"""The daemon's own unit cannot name all instances of a template."""
 _SCRIPTS: Final = Path("/etc/init.d")
 _PID_FILE: Final = Path("/run/swarmlet.pid")
 
@@ -50,6 +57,7 @@ class Systemd:
         _UNITS / _SOCKET,
         _UNITS / TASK_SLICE,
         *_MEMORY_FILES,
+        *_TUNNEL_FILES,
         *_AS_DOCKER_FILES,
     )
     log: Final = "journalctl -u swarmlet"
@@ -60,7 +68,7 @@ class Systemd:
         sockets = Template(packaged(_SOCKET)).substitute(listen=listen, group=flags.group or "root")
         more = {path: packaged(name) for path, name in _AS_DOCKER_FILES.items() if as_docker}
         units = {_UNITS / name: packaged(name) for name in (_SERVICE, TASK_SLICE)}
-        return {**units, _UNITS / _SOCKET: sockets, **_MEMORY_FILES, **more}
+        return {**units, _UNITS / _SOCKET: sockets, **_MEMORY_FILES, **_TUNNEL_FILES, **more}
 
     def is_as_docker(self) -> bool:
         """Whether --as-docker was given before, even if that run did not finish."""

@@ -1,17 +1,27 @@
-"""`node reboot --all` under load through a route, on machines with systemd."""
+"""`node reboot` under load through a route, and over a tunnel, on machines with systemd."""
 
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
 from collections import Counter
 
 import pytest
 
+from tests.deploy.laptop import SHARED_KERNEL, client_of
+from tests.deploy.machines import machines_in_memory
 from tests.deploy.playbook_swarm import until
 from tests.deploy.routed_site import IMAGE, NODES, STACK, routed_site
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 
+SERVER = b"""
+import http.server, sys, time
+http.server.socket.getfqdn = str
+time.sleep(3)
+http.server.ThreadingHTTPServer((sys.argv[1], 8000), http.server.BaseHTTPRequestHandler).serve_forever()
+"""
 WITH_DATABASE = f"""{STACK}
   db:
     image: {IMAGE}
@@ -64,3 +74,44 @@ def test_all_hosts_reboot_once_despite_an_interruption_and_the_others_serve_mean
         assert "reboot" not in client.swarmlet("node ls")
         labels = client.swarmlet(f"node inspect --format '{{{{len .Spec.Labels}}}}' {' '.join(NODES)}")
         assert labels == "1\n" * 3
+
+
+@pytest.fixture
+def over_tunnel():
+    """Yields the client of two nodes that are joined over WireGuard, and run tasks as processes."""
+    if not (shutil.which("wg") and shutil.which("wireguard-go")):
+        pytest.skip("not installed: wireguard-tools and wireguard-go")
+    keys = {name: subprocess.check_output(["wg", "genkey"], text=True) for name in ("node1", "node2")}
+    with machines_in_memory() as machines, client_of(machines) as client:
+        client.boot(*keys)
+        for own, peer in (("node1", "node2"), ("node2", "node1")):
+            public = subprocess.check_output(["wg", "pubkey"], input=keys[peer], text=True)
+            config = (
+                f"[Interface]\nAddress = 10.88.0.{own[-1]}/24\nListenPort = 51820\nPrivateKey = {keys[own]}"
+                f"[Peer]\nPublicKey = {public}AllowedIPs = 10.88.0.{peer[-1]}/32\n"
+                f"Endpoint = {machines.address(peer)}:51820\n"
+            )
+            client.sh(own, "cat >/etc/wireguard/wg0.conf", config.encode())
+            client.sh(own, "cat >/srv/server.py", SERVER)
+            client.sh(own, "cat >/etc/tmpfiles.d/tun.conf", b"d /dev/net\nc /dev/net/tun 0600 - - - 10:200\n")
+            client.sh(own, "systemd-tmpfiles --create tun.conf; systemctl enable --now wg-quick@wg0")
+            client.sh(
+                own, "systemctl mask docker; echo SWARMLET_OPTIONS=--runtime=process >/etc/default/swarmlet"
+            )
+        flags = f"{SHARED_KERNEL} --advertise-addr wg0 --data-path-addr wg0"
+        client.swarmlet(f"swarm init {flags} --dispatcher-heartbeat 3s root@{machines.address('node1')}")
+        client.swarmlet(f"node add {flags} root@{machines.address('node2')}")
+        yield client
+
+
+def test_tasks_move_away_before_the_tunnel_closes(over_tunnel):
+    client = over_tunnel
+    client.swarmlet(
+        "service create -q --name web --replicas 8 --publish 8080:8000 "
+        "web /usr/bin/python3 /srv/server.py '{{.Task.Address}}'"
+    )
+    with client.machines.rebooting():
+        client.swarmlet("node reboot node2")
+    errors = client.swarmlet("service ps --no-trunc --format '{{.Error}}' web")
+    client.swarmlet("service rm web")
+    assert not errors.strip(), "tasks ended with their host instead of moving away"

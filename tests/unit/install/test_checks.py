@@ -111,3 +111,11 @@ def test_systemd_listens_only_where_the_daemons_flags_say():
 
     lines = files[Path("/etc/systemd/system/swarmlet.socket")].splitlines()
     assert [line for line in lines if line.startswith("Listen")] == ["ListenStream=/run/a.sock"]
+
+
+def test_the_daemon_stops_before_wireguard_and_tailscale():
+    files = Systemd().files(FLAGS, as_docker=False)
+
+    (drop_in,) = (path for path in Systemd.paths if path.parent.name == "wg-quick@.service.d")
+    assert "\nBefore=swarmlet.service\n" in files[drop_in]
+    assert "\nAfter=tailscaled.service\n" in files[Path("/etc/systemd/system/swarmlet.service")]
