@@ -1,7 +1,7 @@
 """Allocates a network's VXLAN id, subnets and gateways.
 
 Called by the allocator. Subnets that the user left open come from the cluster's pools,
-the lowest free one that no node uses itself; the ingress network gets a larger one, from the
+the lowest free one outside of the nodes' networks; the ingress network gets a larger one, from the
 end of the first pool, because every published task of the cluster has an address on it.
 IPv6 subnets come from a prefix of the cluster's own (RFC 4193).
 """
@@ -12,6 +12,7 @@ import hashlib
 import ipaddress
 import itertools
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 
 from swarmlet.api import networks, pb
 from swarmlet.api.networks import IPNetwork
@@ -25,6 +26,8 @@ VNI_LAST = (1 << 24) - 1
 INGRESS_PREFIX = 16
 INGRESS_BLOCK_BITS = 4
 """The ingress network takes at most 1/16 of its pool."""
+CLOUD_PREFIX = 16
+"""The usual size of a cloud network."""
 ULA_SUBNET_PREFIX = 64
 NO_IPV4_SUBNET = (
     "could not find an available, non-overlapping IPv4 address pool "
@@ -56,7 +59,7 @@ def allocated_network(
     families = {subnet.version for subnet in requested_for}
     used.extend(requested_for)
     if 4 not in families:
-        _add_subnet(changed, _free_ipv4_subnet(network, used, cluster, networks.host_subnets(nodes)), used)
+        _add_subnet(changed, _free_ipv4_subnet(network, used, cluster, _nearby_subnets(nodes, cluster)), used)
     for config in given:
         changed.ipam_options.configs.add().CopyFrom(config)
     if network.spec.ipv6_enabled and 6 not in families:
@@ -92,6 +95,21 @@ def _free_vni(others: Iterable[pb.Network]) -> int:
     if not free:
         raise AllocationError("no VXLAN id is left for the network")
     return free
+
+
+def _nearby_subnets(nodes: Iterable[pb.Node], cluster: pb.Cluster) -> set[ipaddress.IPv4Network]:
+    """Returns the nodes' own subnets and, with the default pool, the cloud networks around their addresses.
+
+    A cloud server has a route only to its own subnet, and reaches the others through its gateway.
+    """
+    with_overlays = [node for node in nodes if node.description.engine.subnets]
+    found = networks.host_subnets(with_overlays)
+    if list(cluster.default_addr_pool) in ([], [networks.DEFAULT_ADDRESS_POOL]):
+        for node in with_overlays:
+            for address in {node.status.addr, *node.description.host_addresses}:
+                with suppress(ValueError):
+                    found.add(ipaddress.IPv4Network((address, CLOUD_PREFIX), strict=False))
+    return found
 
 
 def _free_ipv4_subnet(

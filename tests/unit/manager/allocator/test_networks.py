@@ -73,6 +73,17 @@ def test_subnets_of_hosts_are_avoided_unless_no_other_subnet_is_left(of_hosts, c
     assert [config.subnet for config in found.ipam_options.configs] == [chosen]
 
 
+@pytest.mark.parametrize("advertised", ["10.0.0.5", "192.0.2.1"])
+@pytest.mark.parametrize(("pool", "chosen"), [("10.0.0.0/8", "10.1.0.0/24"), ("10.0.0.0/12", "10.0.1.0/24")])
+def test_the_default_pool_avoids_the_cloud_network_around_a_node(advertised, pool, chosen) -> None:
+    description = {"engine": {"subnets": ["10.0.0.0/24"]}, "host_addresses": ["10.0.0.5"]}
+    node = pb.Node(status={"addr": advertised}, description=description)
+
+    found = allocated_network(an_overlay(), [], pb.Cluster(default_addr_pool=[pool]), [node])
+
+    assert [config.subnet for config in found.ipam_options.configs] == [chosen]
+
+
 def test_pools_of_the_cluster_are_used_one_after_the_other() -> None:
     with Cluster() as cluster:
 
