@@ -271,6 +271,7 @@ class Daemon:
                 response = await swarm_init.founded(swarm, pb.SwarmInitResponse)
             if not await swarm.reaches_itself():
                 response.warnings.append(advertise.unreachable_warning(address))
+            response.warnings.extend(advertise.exposure_warnings(membership, self._config, choice.runtime))
             response.runtime_note = describe_choice(choice)
             return response
 
@@ -294,15 +295,12 @@ class Daemon:
                 if self.swarm is None:
                     # In the background: the next join need not wait for managers that do not answer.
                     self._changing.spawn(joining.withdraw(identity, membership.managers))
-            warnings = advertise.data_path_warnings(membership, self._config, response.feature_level)
-            if not (request.advertise_addr or self._config.advertise_addr):
-                warnings += advertise.nat_warnings(membership.advertise_addr, response.peer_address)
             return pb.SwarmJoinResponse(
                 node_id=identity.node_id,
                 role=identity.role,
                 runtime_note=describe_choice(choice),
                 former_note=response.former_note,
-                warnings=warnings,
+                warnings=advertise.join_warnings(membership, self._config, choice.runtime, request, response),
             )
 
     async def _join_as_manager(self, swarm: SwarmNode) -> None:

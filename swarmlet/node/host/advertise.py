@@ -12,7 +12,7 @@ from dataclasses import replace
 from swarmlet.api import pb
 from swarmlet.api.errors import AmbiguousAddress, InvalidArgument
 from swarmlet.api.features import NETWORK_OPTIONS_LEVEL
-from swarmlet.api.networks import DATA_PATH_IGNORED
+from swarmlet.api.networks import ATTACHED_RUNTIME, DATA_PATH_IGNORED, VXLAN_PORT
 from swarmlet.ca.identity import Identity
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.state.directory import Membership
@@ -117,10 +117,40 @@ def with_data_path(membership: Membership, requested: str, config: DaemonConfig)
     return membership
 
 
+def join_warnings(
+    membership: Membership,
+    config: DaemonConfig,
+    runtime: str,
+    request: pb.SwarmJoinRequest,
+    response: pb.IssueCertificateResponse,
+) -> list[str]:
+    """Returns the warnings about the addresses of a node that has joined."""
+    warnings = data_path_warnings(membership, config, response.feature_level)
+    if not (request.advertise_addr or config.advertise_addr):
+        warnings += nat_warnings(membership.advertise_addr, response.peer_address)
+    return warnings + exposure_warnings(membership, config, runtime)
+
+
 def data_path_warnings(membership: Membership, config: DaemonConfig, feature_level: int) -> list[str]:
     """Returns a warning if the node has a data path, which a swarm of that level ignores."""
     has_data_path = membership.data_path_addr or config.data_path_addr
     return [DATA_PATH_IGNORED] if has_data_path and feature_level < NETWORK_OPTIONS_LEVEL else []
+
+
+def exposure_warnings(membership: Membership, config: DaemonConfig, runtime: str) -> list[str]:
+    """Returns a warning if the node's overlay traffic uses a public address."""
+    path = membership.data_path_addr or config.data_path_addr or split_address(membership.advertise_addr)[0]
+    if runtime != ATTACHED_RUNTIME:
+        return []
+    address = next((ip for name, ip in _ipv4_addresses() if name == path), path)
+    with suppress(ValueError):
+        if ipaddress.IPv4Address(address).is_global:
+            return [
+                f"{address} is a public address, and overlay traffic between nodes is not encrypted. Allow "
+                f"its UDP port ({VXLAN_PORT} by default) only between the nodes. To keep it private, give "
+                "them a --data-path-addr in a private network or a tunnel"
+            ]
+    return []
 
 
 def nat_warnings(advertised: str, seen_from: str) -> list[str]:

@@ -113,6 +113,9 @@ async def test_a_viewer_sees_no_environment_values_or_config_data_and_cannot_act
         assert refusal["error"] == "joe is not allowed to do this: it requires an operator"
         assert (await pages.get("/api/inspect/config/nginx.conf"))[1]["Spec"]["Data"] == ""
 
+        await pages.log_in(**OPERATOR)
+        assert (await pages.get("/api/inspect/config/nginx.conf"))[1]["Spec"]["Data"]
+
 
 @pytest.mark.parametrize("role", [pb.ACCESS_ROLE_VIEWER, pb.ACCESS_ROLE_OPERATOR])
 async def test_only_operators_see_the_options_of_volumes_and_logs(role):

@@ -55,6 +55,16 @@ async def test_of_a_registrys_notifications_only_pushed_tags_count(pages, event,
     assert pending(pages) == calls
 
 
+async def test_the_caller_of_a_hook_cannot_choose_the_image(pages):
+    event = {"action": "push", "target": {"repository": "chosen", "tag": "chosen", "digest": "sha256:chosen"}}
+
+    await call(pages, data=json.dumps({"events": [event]}), headers=EVENTS, params={"tag": "chosen"})
+
+    view = pages.fixture.store.view
+    assert pending(pages) == 1
+    assert "chosen" not in str([*view.services, *view.followed_tags])
+
+
 async def test_a_flood_is_refused(pages):
     statuses = [await call(pages) for _ in range(CALLS_PER_MINUTE_MAX + 2)]
 

@@ -191,3 +191,20 @@ async def test_a_table_waits_for_the_clients_of_a_draining_task_but_only_once(
 
     first, second = (call.args[0] for call in wait.await_args_list)
     assert first == second >= began + DRAIN_SECONDS
+
+
+async def test_the_frame_filter_follows_the_nodes_and_the_setting_but_not_the_services(node: Node) -> None:
+    node.overlays.host_addresses = ["192.168.0.1"]
+    plane, table, description = await node.plane(), make_table(), pb.NodeDescription()
+    plane.describe(description)
+    assert description.host_addresses == ["192.168.0.1"]
+    await plane.apply(table)
+    first = node.overlays.senders
+
+    await plane.apply(replace(table, services=()))
+    assert node.overlays.senders is first and not first.only_nodes
+    await plane.apply(replace(table, overlay_filter=True))
+    assert node.overlays.senders.only_nodes
+    joined = pb.NodeAddress(node_id="new", address="192.168.0.3", other_addresses=["192.0.2.3", "fd00::3"])
+    await plane.apply(replace(table, nodes={**table.nodes, "new": joined}, overlay_filter=True))
+    assert set(map(str, node.overlays.senders.nodes - first.nodes)) == {"192.168.0.3", "192.0.2.3"}

@@ -297,6 +297,17 @@ def test_loss_of_only_overlay_packets_is_reported_as_a_blocked_udp_port(swarm: S
     assert "allow UDP port 4789 in both directions" in found.advice and "VMware" in found.advice
 
 
+def test_the_overlay_filter_is_named_only_if_it_drops_packets_while_a_path_is_cut(swarm: Swarm) -> None:
+    swarm.reports["one"].report.filtered_frames = 3
+    assert swarm.findings() == []
+
+    swarm.cut("one", "two")
+
+    found = swarm.findings()[0]
+    assert (found.kind, found.node_id) == ("filtered", "one")
+    assert "while two did not answer" in found.text and "--overlay-filter off" in found.advice
+
+
 def test_a_node_that_reaches_no_other_is_blamed_in_a_single_finding(swarm: Swarm) -> None:
     swarm.cut("one", "two")
     swarm.cut("two", "three")

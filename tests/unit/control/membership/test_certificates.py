@@ -118,6 +118,7 @@ async def test_a_rotated_token_is_refused() -> None:
 
     with pytest.raises(Unauthenticated, match="invalid join token"):
         await fixture.authority.issue(fixture.request(old), "10.0.0.2")
+    await fixture.authority.issue(fixture.request(rotated.join_tokens.worker), "10.0.0.2")
 
 
 @pytest.mark.parametrize(

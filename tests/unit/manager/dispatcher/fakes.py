@@ -35,6 +35,7 @@ class FakeAgent:
         self, dispatcher: Dispatcher, node_id: str, *, confirms: bool = True, old: bool = False
     ) -> None:
         self.node_id = node_id
+        self.source_address = "10.0.0.9"
         self.tasks: dict[str, pb.Task] = {}
         self.services: dict[str, pb.ServiceEndpoints] = {}
         self.secrets: dict[str, pb.Secret] = {}
@@ -139,7 +140,7 @@ class FakeAgent:
 
     async def _listen(self) -> None:
         try:
-            session = hold_session(self._dispatcher, self.node_id, "10.0.0.9", self._incoming())
+            session = hold_session(self._dispatcher, self.node_id, self.source_address, self._incoming())
             async with aclosing(session) as messages:
                 async for message in messages:
                     copy = pb.ManagerMessage()

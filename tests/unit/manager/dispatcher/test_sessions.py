@@ -230,9 +230,13 @@ async def test_secrets_come_with_the_first_task_that_needs_them_and_go_with_the_
     service = a_service()
     service.spec.task_template.container_spec.secrets.add(secret_id=secret.id)
     tasks = [a_task(service, slot=i, state=pb.TASK_STATE_ASSIGNED, node_id=node.id) for i in (1, 2)]
-    store = make_store(node, secret, a_secret("other"), service, *tasks)
+    idle = a_node("idle")
+    store = make_store(node, idle, secret, a_secret("other"), service, *tasks)
 
     async with leading(store) as dispatcher:
+        without_task = await FakeAgent(dispatcher, idle.id).connect()
+        assert not without_task.secrets
+        await without_task.close()
         agent = await FakeAgent(dispatcher, node.id).connect()
         assert set(agent.secrets) == {secret.id}
 
@@ -327,6 +331,12 @@ async def test_statuses_of_another_nodes_task_are_dropped() -> None:
         found = store.view.tasks.get(task.id)
         assert found is not None
         assert found.status.state == pb.TASK_STATE_STARTING
+
+        owner = await FakeAgent(dispatcher, other.id).connect()
+        owner.report(task.id, pb.TASK_STATE_FAILED)
+        await owner.until(lambda: owner.confirmations == [1])
+        assert store.view.tasks.get(task.id).status.state == pb.TASK_STATE_FAILED
+        await owner.close()
         await agent.close()
 
 

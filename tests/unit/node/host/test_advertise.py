@@ -13,6 +13,7 @@ from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host.advertise import (
     advertise_address,
     check_data_path,
+    exposure_warnings,
     nat_warnings,
     with_current_address,
     with_data_path,
@@ -125,3 +126,16 @@ def test_a_join_from_an_address_that_the_host_lacks_names_the_flag() -> None:
     assert "--advertise-addr" in warning and "203.0.113.7" in warning
     for seen_from in ("", "172.31.0.2", "127.0.0.1", "::ffff:172.31.0.2", "2001:db8::1"):
         assert nat_warnings("172.31.0.2:2377", seen_from) == []
+
+
+def test_overlay_traffic_over_a_public_address_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = [("eth0", "11.0.0.1"), ("tailscale0", "100.64.0.1")]
+    monkeypatch.setattr("swarmlet.node.host.advertise._ipv4_addresses", lambda: iter(addresses))
+    public = replace(BEFORE, advertise_addr="11.0.0.1:2377")
+
+    for exposed in (public, replace(BEFORE, data_path_addr="eth0")):
+        (warning,) = exposure_warnings(exposed, config(), "docker")
+        assert "11.0.0.1 is a public address" in warning
+    for private in (BEFORE, replace(public, data_path_addr="tailscale0")):
+        assert exposure_warnings(private, config(), "docker") == []
+    assert exposure_warnings(public, config(), "process") == []

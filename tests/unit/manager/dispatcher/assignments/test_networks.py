@@ -370,3 +370,30 @@ async def test_a_session_that_fails_while_leaving_a_network_is_removed_from_its_
 
         assert not list(dispatcher.sessions.near([front.id]))
         await agent.close()
+
+
+async def test_a_nodes_address_behind_nat_is_still_sent_by_a_leader_that_does_not_see_it() -> None:
+    node = a_node()
+    node.status.ClearField("addr")
+    store = make_store(node)
+
+    for seen_from in ("203.0.113.7", "127.0.0.1"):
+        async with leading(store) as dispatcher:
+            agent = FakeAgent(dispatcher, node.id)
+            agent.source_address = seen_from
+            await agent.connect(address="192.0.2.1", runtime="docker")
+
+            assert agent.nodes[node.id].other_addresses == ["203.0.113.7"]
+            await agent.close()
+
+
+async def test_an_address_that_a_host_gains_is_sent_to_the_nodes() -> None:
+    node = a_node()
+    store = make_store(node)
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect(address="192.0.2.1", runtime="docker")
+        await _change(store, node, lambda changed: changed.description.host_addresses.append("10.1.0.1"))
+
+        await agent.until(lambda: "10.1.0.1" in agent.nodes[node.id].other_addresses)
+        await agent.close()
