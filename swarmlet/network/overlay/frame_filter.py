@@ -14,6 +14,7 @@ The table is the same with both balancers. It changes with nodes and networks, a
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ from swarmlet.network.netlink.links import VxlanSettings
 _ENGINE_BRIDGE = re.compile(r"docker0|docker_gwbridge|br-[0-9a-f]{12}")
 _BRIDGE_PREFIXES = ("docker", "br-")
 """Rules match names by prefix, so that they also cover the bridges that the engine creates later."""
+_SET_SIZE_MIN = 1024
 _VNI = "@th,96,24"
 
 log = structlog.get_logger(__name__)
@@ -76,10 +78,16 @@ class FrameFilter:
         self.error = ""
         """Why the host has no filter at the moment. Its overlays work all the same."""
 
-    def write(self, senders: Senders, devices: frozenset[VxlanSettings], interfaces: Iterable[str]) -> int:
+    def write(
+        self,
+        senders: Senders,
+        devices: frozenset[VxlanSettings],
+        interfaces: Mapping[IPv4Address, str],
+        own: IPv4Address | None,
+    ) -> int:
         """Protects these VXLAN devices, and returns the number of repairs.
 
-        `interfaces`: the names of the host's interfaces that have an address.
+        `interfaces`: the host's, by address. `own`: the node's address for VXLAN packets.
         """
         # IPsec authenticates the senders of the others.
         plain = [device for device in devices if device.port != ENCRYPTED_DATA_PATH_PORT]
@@ -88,7 +96,7 @@ class FrameFilter:
             keys += [ElementKey("vnis", (Word(str(vni), vni.to_bytes(3)),)) for vni, *_ in plain]
             self._written, self._elements = (senders, devices), {key: key for key in keys}
         ports = sorted({device.port for device in plain}) or [VXLAN_PORT]
-        rules = _rules(ports, _own_bridges(interfaces), only_nodes=senders.only_nodes)
+        rules = _rules(senders, ports, _own_bridges(interfaces.values()), _uplink_index(interfaces, own))
         try:
             rules = rules.replace(" ip TABLE ", f" ip {self._name} ")
             repaired = self._rule_table().write(rules, self._elements, verify=True)
@@ -126,7 +134,15 @@ def _own_bridges(interfaces: Iterable[str]) -> list[str]:
     return sorted(name for name in similar if not _ENGINE_BRIDGE.fullmatch(name))
 
 
-def _rules(ports: Collection[int], own_bridges: Iterable[str], *, only_nodes: bool) -> str:
+def _uplink_index(interfaces: Mapping[IPv4Address, str], own: IPv4Address | None) -> int:
+    """Returns the index of the interface at which frames usually arrive, or 0. Only speed depends on it."""
+    sources = list(map(IPv4Address, source_addresses(interfaces)))
+    with suppress(OSError, IndexError):
+        return socket.if_nametoindex(interfaces[own if own and own in sources else sources[0]])
+    return 0
+
+
+def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str], uplink_index: int) -> str:
     """Returns the table's nft commands. Each hook's rules begin with the cheapest way out for a request."""
     to_vxlan = f"udp dport {{ {', '.join(map(str, (*ports, ENCRYPTED_DATA_PATH_PORT)))} }}"
     drop_local = 'counter name "from_this_host" drop'
@@ -142,16 +158,21 @@ def _rules(ports: Collection[int], own_bridges: Iterable[str], *, only_nodes: bo
         "program": [f"ip daddr @nodes {drop_local}", f"fib daddr type != unicast {drop_local}"],
         # The responses of published ports come over the link to the ingress namespace.
         "passing": [*from_bridges, f'iifname "swi-*" {drop_local}'],
-        "arriving": [*from_bridges, *([from_outside] if only_nodes else [])],
+        "arriving": [*from_bridges, *([from_outside] if senders.only_nodes else [])],
     }
     hooks = {
         # A packet has a user only in the namespace of its socket, so a VXLAN device's has none here.
         "output": [f"meta skuid >= 0 {to_vxlan} goto program"],
         "forward": [f"{to_vxlan} ip daddr @nodes goto passing"],
-        "input": [f"udp dport {port} goto arriving" for port in ports],
+        "input": [
+            f"iif {uplink_index} ip saddr @nodes accept",
+            *(f"udp dport {port} goto arriving" for port in ports),
+        ],
     }
+    # A set of a fixed size has the fastest lookup. While it changes, it holds old and new addresses.
+    size = max(_SET_SIZE_MIN, 2 << len(senders.nodes).bit_length())
     commands = [
-        "add set ip TABLE nodes { type ipv4_addr; }",
+        f"add set ip TABLE nodes {{ type ipv4_addr; size {size}; }}",
         f"add set ip TABLE vnis {{ typeof {_VNI}; }}",
         "add counter ip TABLE from_this_host",
         "add counter ip TABLE from_outside",

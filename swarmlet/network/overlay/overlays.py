@@ -117,7 +117,7 @@ class Overlays:
             self.host_addresses = source_addresses(own)
             if senders is None or self._devices is None:
                 return 0
-            return self._filter.write(senders, self._devices, own.values())
+            return self._filter.write(senders, self._devices, own, self._underlay)
 
         with failing_as("", "reading the host's addresses"):
             return await host.run(write)

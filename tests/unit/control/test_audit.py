@@ -376,6 +376,17 @@ def test_every_audited_operation_is_denied_to_viewers():
             operation.of(viewer)
 
 
+@pytest.mark.parametrize("name", ["get_cluster", "get_unlock_key", "list_access_tokens", "get_access_token"])
+def test_a_viewer_cannot_call_what_returns_tokens(name):
+    control = a_fixture().control
+    viewer = PermittedControl(control, pb.AccessToken(name="bob"))
+    operations = {operation.name: operation for operation in OPERATIONS}
+
+    assert operations[name].of(control) and operations["list_services"].of(viewer)
+    with pytest.raises(PermissionDenied):
+        operations[name].of(viewer)
+
+
 @pytest.mark.parametrize(
     ("request_", "name"),
     [({"reference": "web.1"}, "web"), ({"reference": "new", "service_spec": a_spec("new")}, "new")],

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
+from operator import contains
 
 import pytest
 
@@ -297,7 +299,10 @@ async def test_only_docker_nodes_get_the_node_addresses_and_the_ingress_network(
 
         await first.until(lambda: set(first.nodes) == {one.id, two.id})
         assert first.nodes[two.id] == pb.NodeAddress(
-            node_id=two.id, address="192.0.2.2", ingress_address="10.255.0.9/16"
+            node_id=two.id,
+            address="192.0.2.2",
+            ingress_address="10.255.0.9/16",
+            other_addresses=[second.source_address],
         )
         assert set(first.networks) == set(second.networks) == {ingress.id}
 
@@ -382,6 +387,7 @@ async def test_a_nodes_address_behind_nat_is_still_sent_by_a_leader_that_does_no
             agent = FakeAgent(dispatcher, node.id)
             agent.source_address = seen_from
             await agent.connect(address="192.0.2.1", runtime="docker")
+            await agent.until(partial(contains, agent.nodes, node.id))
 
             assert agent.nodes[node.id].other_addresses == ["203.0.113.7"]
             await agent.close()
@@ -393,6 +399,7 @@ async def test_an_address_that_a_host_gains_is_sent_to_the_nodes() -> None:
 
     async with leading(store) as dispatcher:
         agent = await FakeAgent(dispatcher, node.id).connect(address="192.0.2.1", runtime="docker")
+        await agent.until(lambda: node.id in agent.nodes)
         await _change(store, node, lambda changed: changed.description.host_addresses.append("10.1.0.1"))
 
         await agent.until(lambda: "10.1.0.1" in agent.nodes[node.id].other_addresses)
