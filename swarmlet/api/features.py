@@ -38,7 +38,7 @@ node's description says which level its version knows.
 8: records of work that has several steps; node certificates that begin with their root; steps of the leader's
    clock.
 9: last good revisions.
-10: updates of a node that list only the volumes that were added or removed.
+10: the overlay filter; updates of a node that list only the volumes that were added or removed.
 """
 VOLUME_CLAIMS_LEVEL = 2
 NETWORK_PLUGINS_LEVEL = 2
