@@ -18,6 +18,7 @@ from typing import Any
 
 import structlog
 
+from swarmlet.util.coalescer import Coalescer
 from swarmlet.util.files import replace_file
 from swarmlet.util.task_set import run_to_completion
 
@@ -45,8 +46,17 @@ class Endpoint:
     """Of a task on the ingress network; empty if an earlier version started the task."""
 
     @cached_property
+    def interface(self) -> IPv4Interface:
+        return IPv4Interface(self.address)
+
+    @cached_property
     def ip(self) -> IPv4Address:
-        return IPv4Interface(self.address).ip
+        return self.interface.ip
+
+    @cached_property
+    def record(self) -> dict[str, object]:
+        """Its entry in the file. That lacks the service, since earlier versions refuse an unknown key."""
+        return {key: value for key, value in asdict(self).items() if key != "service_id"}
 
     @property
     def ip6(self) -> IPv6Address | None:
@@ -65,7 +75,7 @@ class Attachments:
         self._with_ipam: set[str] = set()
         """The engine's networks that have our IPAM driver."""
         self._joined: dict[str, Endpoint] = {}
-        self._writing = asyncio.Lock()
+        self._save = Coalescer(self._write).run
 
     def load(self) -> None:
         """Loads the records.
@@ -144,13 +154,13 @@ class Attachments:
             self._joined.pop(endpoint, None)
         await self._save()
 
-    async def _save(self) -> None:
+    async def _write(self) -> None:
         """Writes the records to their file. Raises OSError."""
-        async with self._writing:
-            joined = [asdict(endpoint) for endpoint in self._joined.values()]
-            # Stored separately, because earlier versions cannot read a record with an unknown key.
-            services = {record["endpoint"]: record.pop("service_id") for record in joined}
-            content: dict[str, object] = {"networks": self._networks, "joined": joined, "services": services}
-            content["with_ipam"] = sorted(self._with_ipam)
-            text = json.dumps(content, indent=1).encode()
-            await run_to_completion(asyncio.to_thread(replace_file, self._path, [text]))
+        endpoints = self._joined.values()
+        content = {
+            "networks": self._networks,
+            "joined": [endpoint.record for endpoint in endpoints],
+            "services": {endpoint.endpoint: endpoint.service_id for endpoint in endpoints},
+            "with_ipam": sorted(self._with_ipam),
+        }
+        await run_to_completion(asyncio.to_thread(replace_file, self._path, [json.dumps(content).encode()]))

@@ -189,7 +189,7 @@ class KernelDataplane:
             self.has_ipam = await asyncio.to_thread(install_spec, self._plugin_specs)
         for joined in self._attachments.all():
             if joined.sandbox:
-                self._sandboxes.enter(joined, is_restored=True)
+                self._sandboxes.restore(joined)
         await self._ports.resume(remembered)
         self._background.spawn(self._repair_loop())
         self._background.spawn(self._probe_tcp_loop())

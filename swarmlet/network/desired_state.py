@@ -1,13 +1,19 @@
-"""Derives one node's desired state from the endpoint table: overlays, virtual IPs and names. Pure."""
+"""Derives one node's virtual IPs and names from the endpoint table. `overlay.desired` builds on it.
+
+What a change does not concern is taken from the previous state, as the same object. So it is not computed
+again, and those who compare two states skip it at once.
+"""
 
 from __future__ import annotations
 
 import ipaddress
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Interface, IPv6Address
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address, IPv6Address
 from operator import attrgetter
+from typing import Generic, TypeVar
+from weakref import WeakValueDictionary
 
 from swarmlet.api import networks, pb
 from swarmlet.api.enum_names import word_of
@@ -16,9 +22,6 @@ from swarmlet.network.dns.names import NamedNetwork, NamedService, NamedTask, Na
 from swarmlet.network.ingress.isolation import TargetPort
 from swarmlet.network.overlay_spec import (
     EncryptionKeys,
-    Interface,
-    OverlayPeer,
-    OverlaySpec,
     mac_of,
 )
 from swarmlet.network.table import KEEPS_CONNECTIONS, EndpointTable, ServiceReader
@@ -26,6 +29,8 @@ from swarmlet.network.traffic import AtAddress
 from swarmlet.network.virtual_services import Address, VirtualService
 from swarmlet.rules.routes.spec import target_in_endpoint
 from swarmlet.rules.services.port_targets import mesh_ports, targets_in_task
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -35,11 +40,24 @@ class _VirtualIp:
     virtual_ip: Address
     active: tuple[Address, ...]
     draining: tuple[Address, ...]
+    _by_caller: WeakValueDictionary[int, VirtualService] = field(default_factory=WeakValueDictionary)
+
+    def for_caller(self, caller: Address) -> VirtualService:
+        """Returns the virtual service in the container with this address.
+
+        Each container balances on its own, so each begins with another backend.
+        """
+        service = self._by_caller.get(number := int(caller))
+        if service is None:
+            offset = number % len(self.active) if self.active else 0
+            active = self.active[offset:] + self.active[:offset]
+            service = self._by_caller[number] = VirtualService(self.virtual_ip, caller, active, self.draining)
+        return service
 
 
-@dataclass(frozen=True)
-class _OnNetwork:
-    """One service on one network."""
+@dataclass(frozen=True, eq=False)
+class ServiceOnNetwork:
+    """One service on one network. Successive desired states have the same object until it changes."""
 
     network_id: str
     served: tuple[_VirtualIp, ...]
@@ -68,55 +86,50 @@ class _Task:
     aliases: Sequence[str]
 
 
+class NetworkReader(Generic[T]):
+    """Applies a function to each network with its services, and again only once one of them has changed."""
+
+    def __init__(self, read_one: Callable[[pb.Network, Sequence[ServiceOnNetwork]], T | None]) -> None:
+        self._read_one = read_one
+        self._known: dict[str, tuple[object, T | None]] = {}
+
+    def read(self, table: EndpointTable, services: Mapping[str, Sequence[ServiceOnNetwork]]) -> list[T]:
+        """Returns the results for the table's networks, except None. `services`: by network id."""
+        before, self._known = self._known, {}
+        for network_id, network in table.networks.items():
+            inputs = network, services.get(network_id, ())
+            known = before.get(network_id)
+            result = known[1] if known and known[0] == inputs else self._read_one(*inputs)
+            self._known[network_id] = inputs, result
+        return [result for _, result in self._known.values() if result is not None]
+
+
 class Reader:
     """Converts successive endpoint tables to desired states, reusing the results for unchanged services."""
 
     def __init__(self, *, without_ipv6: bool = False) -> None:
         """`without_ipv6`: services have no IPv6 virtual IPs here; their names resolve to IPv4 only."""
         self._services = ServiceReader(lambda service: list(_on_networks(service, without_ipv6=without_ipv6)))
+        self._networks = NetworkReader(_named_network)
         self._names = NameTable(())
 
     def read(self, table: EndpointTable) -> DesiredState:
-        by_network: dict[str, list[_OnNetwork]] = defaultdict(list)
+        by_network: dict[str, list[ServiceOnNetwork]] = defaultdict(list)
         for on_networks in self._services.read(table.services):
             for service in on_networks:
                 by_network[service.network_id].append(service)
-        self._names = names = NameTable(_named_networks(table, by_network), self._names)
+        self._names = names = NameTable(self._networks.read(table, by_network), self._names)
         return DesiredState(table, by_network, names)
 
 
 @dataclass(frozen=True)
 class DesiredState:
     table: EndpointTable
-    _services: Mapping[str, Sequence[_OnNetwork]]
+    services: Mapping[str, Sequence[ServiceOnNetwork]]
     """By network."""
     names: NameTable
     return_addresses: Sequence[IPv4Address] | None = None
     """As `sandbox.SandboxSpec.return_addresses`; None if no task needs to see its clients' addresses."""
-
-    def overlay_specs(
-        self, node_id: str, attached: Mapping[str, Collection[IPv4Address]]
-    ) -> list[OverlaySpec]:
-        """The overlays of one node. `attached`: network id -> its containers' addresses."""
-        vteps = {node.node_id: vtep_of(node) for node in self.table.nodes.values() if node.node_id != node_id}
-        specs = []
-        for network in self.table.networks.values():
-            vni = networks.vxlan_id(network)
-            if not vni:
-                continue
-            specs.append(
-                OverlaySpec(
-                    network_id=network.id,
-                    vni=vni,
-                    port=networks.vxlan_port(network),
-                    gateways=frozenset(_gateways(network)),
-                    peers=frozenset(self._peers(network, vteps)),
-                    mtu=_mtu(network),
-                    encrypted=networks.is_encrypted(network),
-                    attachments=frozenset(map(mac_of, attached.get(network.id, ()))),
-                )
-            )
-        return specs
 
     def encryption_keys(self) -> EncryptionKeys | None:
         reported = self.table.overlay_keys
@@ -129,12 +142,12 @@ class DesiredState:
     ) -> list[VirtualService]:
         """Returns the virtual services for one container. `callers`: its address, by network id."""
         return [
-            VirtualService(served.virtual_ip, caller, _rotated(served.active, caller), served.draining)
+            served.for_caller(caller)
             for addresses in (callers, callers6 or {})
             for network_id, caller in addresses.items()
-            for service in self._services.get(network_id, ())
+            for service in self.services.get(network_id, ())
             for served in service.served
-            if served.virtual_ip.version == caller.version
+            if type(served.virtual_ip) is type(caller)
         ]
 
     def virtual_ips(self) -> dict[tuple[str, Address], AtAddress]:
@@ -142,13 +155,13 @@ class DesiredState:
         return {
             (network.id, served.virtual_ip): AtAddress(service.named.name, network.spec.name)
             for network in self.table.networks.values()
-            for service in self._services.get(network.id, ())
+            for service in self.services.get(network.id, ())
             for served in service.served
         }
 
     def has(self, network_id: str, node_id: str, address: IPv4Address) -> bool:
         """Whether the table has a container with this address on the given network and node."""
-        services = self._services.get(network_id, ())
+        services = self.services.get(network_id, ())
         return any((node_id, address) == place[:2] for service in services for place in service.places)
 
     def target_ports(self, address: IPv4Address, service_id: str) -> frozenset[TargetPort]:
@@ -170,70 +183,41 @@ class DesiredState:
         """The addresses of the node's tasks that keep their connections and get no new ones."""
         return {
             address
-            for services in self._services.values()
+            for services in self.services.values()
             for service in services
             for node, address in service.draining
             if node == node_id
         }
 
-    def _on_ingress(self, address: IPv4Address, service_id: str) -> _OnNetwork | None:
+    def _on_ingress(self, address: IPv4Address, service_id: str) -> ServiceOnNetwork | None:
         """Finds a service on the ingress network by its id, or, without an id, by a task's address."""
-        for service in self._services.get(self.table.ingress_id, ()):
+        for service in self.services.get(self.table.ingress_id, ()):
             if service.service_id == service_id or (not service_id and address in service.named.members):
                 return service
         return None
 
-    def _peers(self, network: pb.Network, vteps: Mapping[str, IPv4Address | None]) -> Iterator[OverlayPeer]:
-        """Yields the network's remote containers and, on the ingress network, the other nodes."""
-        for service in self._services.get(network.id, ()):
-            for node_id, _, mac, addresses in service.places:
-                vtep = vteps.get(node_id)
-                if vtep is not None:
-                    yield from (OverlayPeer(ip, mac, vtep) for ip in addresses)
-        if not network.spec.ingress:
-            return
-        for node in self.table.nodes.values():
-            vtep = vteps.get(node.node_id)
-            if vtep is not None and node.ingress_address:
-                address = IPv4Interface(node.ingress_address).ip
-                yield OverlayPeer(address, mac_of(address), vtep)
+
+def _named_network(network: pb.Network, services: Sequence[ServiceOnNetwork]) -> NamedNetwork | None:
+    """Returns the network's DNS view; None for the ingress network, which has no names."""
+    if network.spec.ingress:
+        return None
+    return NamedNetwork(
+        network.id,
+        network.spec.name,
+        tuple(sorted((service.named for service in services), key=attrgetter("name"))),
+        network.spec.labels.get(STACK_LABEL, ""),
+        network.spec.internal_only,
+        tuple(network.stack_names),
+    )
 
 
-def _named_networks(table: EndpointTable, services: Mapping[str, Sequence[_OnNetwork]]) -> list[NamedNetwork]:
-    """Returns the DNS view of every network except the ingress network."""
-    found = []
-    for network in table.networks.values():
-        if not network.spec.ingress:
-            named = sorted(
-                (service.named for service in services.get(network.id, ())), key=attrgetter("name")
-            )
-            stack = network.spec.labels.get(STACK_LABEL, "")
-            found.append(
-                NamedNetwork(
-                    network.id,
-                    network.spec.name,
-                    tuple(named),
-                    stack,
-                    network.spec.internal_only,
-                    tuple(network.stack_names),
-                )
-            )
-    return found
-
-
-def _rotated(backends: tuple[Address, ...], caller: Address) -> tuple[Address, ...]:
-    """Rotates the backends by caller: each balances on its own, and all would begin with the same backend."""
-    offset = int(caller) % len(backends) if backends else 0
-    return backends[offset:] + backends[:offset]
-
-
-def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterator[_OnNetwork]:
+def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterator[ServiceOnNetwork]:
     """Yields the service's virtual IPs, tasks and DNS names on each of its networks."""
     reported = {network.network_id: network for network in service.networks}
     tasks: dict[str, list[_Task]] = defaultdict(list)
     for endpoint in service.endpoints:
         for attachment in endpoint.networks:
-            addresses = [ipaddress.ip_interface(text).ip for text in attachment.addresses]
+            addresses = list(map(_address, attachment.addresses))
             own = next((address for address in addresses if isinstance(address, IPv4Address)), None)
             if own is not None:
                 tasks[attachment.network_id].append(
@@ -254,12 +238,12 @@ def _on_networks(service: pb.ServiceEndpoints, *, without_ipv6: bool) -> Iterato
         draining = [task for task in here if task.endpoint.state in KEEPS_CONNECTIONS]
         unreachable = [task for task in here if task.endpoint.state == pb.ENDPOINT_STATE_UNREACHABLE]
         texts = (network.virtual_ip, "" if without_ipv6 else network.virtual_ip6)
-        virtual_ips = tuple(ipaddress.ip_interface(text).ip for text in texts if text)
+        virtual_ips = tuple(_address(text) for text in texts if text)
         # Tasks from before an update keep the aliases that it takes away, for as long as they serve.
         # Those of a removed service keep them while they stop: its callers may be removed a moment later.
         holders = named if reported else [*named, *draining]
         aliases = [*network.aliases, *(alias for task in holders for alias in task.aliases)]
-        yield _OnNetwork(
+        yield ServiceOnNetwork(
             network_id=network_id,
             served=tuple(
                 _VirtualIp(vip, _addresses(active, vip.version), _addresses(draining, vip.version))
@@ -319,31 +303,11 @@ def _named_task(service: pb.ServiceEndpoints, task: _Task) -> NamedTask:
     return NamedTask((name, endpoint.hostname) if endpoint.hostname else (name,), task.addresses)
 
 
+def _address(text: str) -> Address:
+    """Parses an address, and ignores its prefix length."""
+    return ipaddress.ip_address(text.partition("/")[0])
+
+
 def _addresses(tasks: Iterable[_Task], version: int) -> tuple[Address, ...]:
     """The tasks' addresses of that IP version, sorted."""
     return tuple(sorted({a for task in tasks for a in task.addresses if a.version == version}, key=int))
-
-
-def vtep_of(node: pb.NodeAddress) -> IPv4Address | None:
-    """Returns the node's VXLAN tunnel endpoint, or None if its address is not IPv4."""
-    try:
-        return IPv4Address(node.address)
-    except ValueError:
-        return None
-
-
-def _gateways(network: pb.Network) -> Iterator[Interface]:
-    for config in networks.ipam_configs(network):
-        if config.gateway and config.subnet:
-            subnet = ipaddress.ip_network(config.subnet)
-            yield ipaddress.ip_interface(f"{config.gateway.partition('/')[0]}/{subnet.prefixlen}")
-
-
-def _mtu(network: pb.Network) -> int:
-    """The containers' MTU if the network's options give the path's, else 0."""
-    text = network.spec.driver_configuration.options.get(networks.MTU_OPTION, "")
-    if not text.isdecimal() or int(text) < networks.IPV4_MTU_MIN:
-        return 0
-    # Earlier versions accepted values that leave less.
-    least = networks.IPV6_MTU_MIN if network.spec.ipv6_enabled else networks.IPV4_MTU_MIN
-    return max(int(text) - networks.overhead_bytes(encrypted=networks.is_encrypted(network)), least)

@@ -17,7 +17,7 @@ Interface = IPv4Interface | IPv6Interface
 
 def mac_of(address: IPv4Address) -> str:
     """The MAC address of the container with this address: 02:42 and its bytes. IPv6 does not change it."""
-    return ":".join(f"{byte:02x}" for byte in b"\x02\x42" + address.packed)
+    return f"02:42:{address.packed.hex(':')}"
 
 
 class OverlayFailed(FailedPrecondition):

@@ -1,8 +1,13 @@
 """Makes the node's kernel match the newest endpoint table: overlays, service addresses, published ports.
 
-Tasks stop only once all nodes have updated their load balancers, so that work has a lock of its own:
+A table passes two stages. Each skips the tables that arrive while it works, and the first never waits for
+the second, so that a published port does not wait for the node's containers.
 
-    update    peers of the overlays in use, then balancers, then names; `sync` waits for this alone
+    ports     writes the peers of the overlays in use, and then the published ports
+    callers   writes the balancers of the containers that the change concerns, and then serves the new names
+
+Tasks stop only once all nodes have passed both. So other work runs beside them:
+
     overlays  creates networks for containers that are yet to start, and removes unused ones
     repair    checks the namespaces in which something has changed, one at a time
 """
@@ -12,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -25,31 +30,41 @@ from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.connections.resets import Holder, Resets
 from swarmlet.network.desired_state import DesiredState, Reader
 from swarmlet.network.diagnostics.report import Drift
-from swarmlet.network.dns.names import NameTable
 from swarmlet.network.ingress.namespace import Names
 from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachment, return_addresses
 from swarmlet.network.ingress.routing_mesh import IngressNetwork
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import NO_ADDRESS, DataPath
+from swarmlet.network.overlay.desired import OverlayReader
 from swarmlet.network.overlay.mtu import set_mtus
 from swarmlet.network.overlay.overlays import Overlays
-from swarmlet.network.overlay_spec import OverlaySpec, mac_of
+from swarmlet.network.overlay_spec import EncryptionKeys, OverlaySpec, mac_of
 from swarmlet.network.reattach import plug_in_again
 from swarmlet.network.sandboxes import Sandboxes, Synced
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.threads import in_thread
 from swarmlet.network.watch import NamespaceWatch, poll_watches
+from swarmlet.util.coalescer import Coalescer
 from swarmlet.util.histogram import Histogram
 from swarmlet.util.task_set import TaskSet
-
-BURST_UPDATES_MIN, BURST_NAMESPACES_MIN = 3, 12
-"""So many updates and changed namespaces between two polls are a burst."""
-BURST_POLLS_MAX = 8
-"""In a lasting burst, one of this many polls checks everything that has changed."""
 
 log = structlog.get_logger(__name__)
 
 _Failures = list[SwarmletError | OSError]
+
+
+class _Stage(Coalescer):
+    """One stage of applying tables, with the outcome of its last run."""
+
+    def __init__(self, update: Callable[[], Awaitable[None]], node_id: str) -> None:
+        super().__init__(update)
+        self.resets = Resets(node_id)
+        self.table: EndpointTable | None = None
+        self.failures: _Failures = []
+
+    def has(self, table: EndpointTable | None) -> bool:
+        """Whether its part of the kernel matches the table, as far as is known."""
+        return self.table is table and not self.failures
 
 
 class Reconciler:
@@ -91,17 +106,17 @@ class Reconciler:
         self._mtus: dict[Path, dict[str, int]] = {}
         """The MTUs that interfaces were given to match the data path, by namespace and MAC address."""
         self._reader = Reader(without_ipv6=not balances_ipv6)
-        self._applied: EndpointTable | None = None
-        """The table that the kernel matches, as far as is known."""
-        self.resets = Resets(node_id)
+        self._overlay_reader = OverlayReader(node_id)
+        self._desired: DesiredState | None = None
+        """That of `in_overlays`."""
+        self._keys: EncryptionKeys | None = None
+        self._port_stage = _Stage(self._update_ports, node_id)
+        self._caller_stage = _Stage(self._update_callers, node_id)
+        self._stages = self._port_stage, self._caller_stage
         self._table_synced = asyncio.Event()
-        self._updating = asyncio.Lock()
-        self._updates_begun = self._last_ended = 0
-        self._update_failures: _Failures = []
         self._changing_overlays = asyncio.Lock()
         self._repairing = asyncio.Lock()
         self._needs_full_check = False
-        self._updates_at_poll = self._postponed_polls = 0
         self._specs: Sequence[OverlaySpec] = ()
         self.place: IngressNetwork | None = None
         """This node's own attachment to the ingress network."""
@@ -124,25 +139,20 @@ class Reconciler:
 
     async def remember(self, table: EndpointTable) -> None:
         """Serves DNS from the previous daemon's last table, until a newer one arrives."""
-        self.resets.table = table
-        self._sandboxes.answer((await in_thread(self._desired_state, table)).names)
+        for stage in self._stages:
+            stage.resets.table = table
+        self._sandboxes.answer((await in_thread(self._reader.read, table)).names)
 
     async def sync(self) -> None:
-        """Applies the newest table. Tries everything before it raises the first failure.
+        """Applies the newest table. Tries everything before it raises the first failure."""
+        await self.try_sync()
+        for failure in self._update_failures():
+            raise failure
 
-        Calls that wait share the next update, so each waits for two at most, however fast tables arrive.
-        """
-        begun_before = self._updates_begun
-        async with self._updating:
-            table = self.table
-            if table is None or table is self._applied:
-                return
-            if self._last_ended <= begun_before:
-                self._updates_begun += 1
-                self._update_failures = await self._update(table)
-                self._last_ended = self._updates_begun
-            if self._update_failures:
-                raise self._update_failures[0]
+    async def try_sync(self) -> None:
+        """Applies the newest table as far as the kernel takes it."""
+        await self._port_stage.run()
+        await self._caller_stage.run()
 
     async def repair_changed(self) -> None:
         """Repairs the namespaces in which something has changed, or all of them after a failure."""
@@ -150,7 +160,6 @@ class Reconciler:
             return
         watches = [sandbox.watch for sandbox in self._sandboxes.opened()]
         changed = await poll_watches([*watches, *self._overlays.watches(), *self._ports.watches()])
-        changed = self._due_during_burst(changed)
         self._overlays.forget_mtus()
         if self._ports.has_waiting_ports:
             changed.update(self._ports.watches())
@@ -159,21 +168,6 @@ class Reconciler:
         # Keys wear out with the packets sent, which no event announces.
         elif changed or any(spec.encrypted for spec in self._specs):
             await self.repair(only=changed)
-
-    def _due_during_burst(self, changed: set[NamespaceWatch]) -> set[NamespaceWatch]:
-        """Returns the watches to check now. In a burst of updates, containers and overlays wait for its end.
-
-        A failover writes to most of them, and checking those writes would take processors from the starts.
-        """
-        updates, self._updates_at_poll = self._updates_begun - self._updates_at_poll, self._updates_begun
-        is_burst = updates >= BURST_UPDATES_MIN and len(changed) >= BURST_NAMESPACES_MIN
-        self._postponed_polls = (self._postponed_polls + 1) % BURST_POLLS_MAX if is_burst else 0
-        if not self._postponed_polls:
-            return changed
-        due = changed.intersection(self._ports.watches())
-        for watch in changed - due:
-            watch.invalidate()
-        return due
 
     async def repair(
         self, *, only: Collection[NamespaceWatch] | None = None, faults: Drift | None = None
@@ -184,14 +178,13 @@ class Reconciler:
         """
         async with self._repairing:
             failures: _Failures = []
-            with suppress(SwarmletError, OSError):
-                await self.sync()
+            await self.try_sync()
             if self.in_overlays is None:
                 return
             began = time.perf_counter()
             self._needs_full_check &= only is not None
             with self._collecting(failures):
-                if faults is not None and self._applied is self.table:
+                if faults is not None and self._port_stage.has(self.table):
                     async with self._changing_overlays:
                         faults.overlays = await self._overlays.compare(self._current_specs())
                 await self._sync_overlays(verify=True, only=only)
@@ -202,7 +195,7 @@ class Reconciler:
             ]
             self._count([*await self._sandboxes.repair(checked), ({}, ports)], failures, faults)
             self.sync_seconds.observe(time.perf_counter() - began)
-            if self._update_failures:
+            if self._update_failures():
                 with self._collecting(failures):
                     await self.sync()
             if failures:
@@ -229,14 +222,17 @@ class Reconciler:
         """Cancels the background work, after waiting for a running change of the overlays."""
         async with self._changing_overlays:
             await self._background.cancel()
-        await self.resets.close()
+        for stage in self._stages:
+            await stage.resets.close()
 
     async def clear(self) -> None:
         """Takes everything out of the kernel."""
-        async with self._repairing, self._updating:
+        async with self._repairing, self._port_stage.lock, self._caller_stage.lock:
             await self.close()
-            self.table = self.in_overlays = self._applied = self._sandboxes.intended = None
-            self.resets.table = self.place = None
+            self.table = self.in_overlays = self._desired = self._sandboxes.intended = self.place = None
+            for stage in self._stages:
+                stage.table = stage.resets.table = None
+                stage.failures = []
             self._specs, self._created, self._are_overlays_due = (), set(), False
             for joined in self._attachments.all():
                 await self._sandboxes.exit(joined)
@@ -244,43 +240,68 @@ class Reconciler:
             await self._ports.remove()
             await self._overlays.sync(())
 
-    async def _update(self, table: EndpointTable) -> _Failures:
-        """Applies the table to overlays, published ports and containers, and returns the failures."""
-        began = time.perf_counter()
-        self._applied = None
-        failures: _Failures = []
-        ending = await self.resets.find(table, self._holders(table))
-        desired = await in_thread(self._desired_state, table)
-        specs = await in_thread(desired.overlay_specs, self._node_id, {})
-        # If this kernel cannot encrypt, trying it would only hold up the other networks.
-        self._specs = [spec for spec in specs if not (self.without_encryption and spec.encrypted)]
-        self._sandboxes.intended = desired
-        with self._collecting(failures):
-            await self._update_overlays(desired)
-        self.in_overlays = table
-        await asyncio.gather(
-            self._update_ports(table, failures), self._update_containers(desired.names, failures)
-        )
-        await self.resets.end(ending)
-        self.sync_seconds.observe(time.perf_counter() - began)
-        if failures:
-            self._set_error(str(failures[0]))
-        else:
-            self._applied = table
-            if self.error in map(str, self._update_failures):
-                self._set_error("")
-        return failures
+    async def _update_ports(self) -> None:
+        """Applies the newest table to the overlays and the published ports."""
+        stage, table = self._port_stage, self.table
+        if table is None or stage.has(table):
+            return
+        with self._applying(stage, table) as failures:
+            holders = [] if self._ports.namespace is None else [Holder(self._ports.run, [table.ingress_id])]
+            ending = await stage.resets.find(table, holders)
+            desired, self._specs = await in_thread(self._read, table)
+            self._keys = desired.encryption_keys()
+            with self._collecting(failures):
+                await self._update_overlays(table)
+            self.in_overlays, self._desired = table, desired
+            with self._collecting(failures):
+                await self._ports.sync(table, verify=False)
+            await stage.resets.end(ending)
 
-    async def _update_overlays(self, desired: DesiredState) -> None:
+    async def _update_callers(self) -> None:
+        """Applies the table that the overlays have to the containers' balancers, and then to their names."""
+        stage, desired = self._caller_stage, self._desired
+        if desired is None or stage.has(desired.table):
+            return
+        with self._applying(stage, desired.table) as failures:
+            holders = [
+                Holder(sandbox.run, list(sandbox.callers)) for sandbox in self._sandboxes.established()
+            ]
+            ending = await stage.resets.find(desired.table, holders)
+            self._sandboxes.intended = desired
+            self._count(await self._sandboxes.sync(), failures)
+            # Only now: conntrack would keep connections to an address that is not balanced yet as they are.
+            self._sandboxes.answer(desired.names)
+            # Containers that join these networks from now on find their names.
+            self._named = set(desired.table.networks)
+            self._table_synced.set()
+            await stage.resets.end(ending)
+
+    @contextmanager
+    def _applying(self, stage: _Stage, table: EndpointTable) -> Iterator[_Failures]:
+        """Yields a list for the failures of one run of the stage, and then records its outcome."""
+        began = time.perf_counter()
+        failures: _Failures = []
+        stage.table = None
+        yield failures
+        self.sync_seconds.observe(time.perf_counter() - began)
+        had_set_error = self.error in map(str, stage.failures)
+        stage.table, stage.failures = table, failures
+        if failures or had_set_error:
+            self._set_error(next(map(str, self._update_failures()), ""))
+
+    def _update_failures(self) -> _Failures:
+        return self._port_stage.failures + self._caller_stage.failures
+
+    async def _update_overlays(self, table: EndpointTable) -> None:
         """Updates the overlays that carry traffic, and leaves the others to the background."""
-        former, self.place = self.place, own_attachment(desired.table, self._node_id)
+        former, self.place = self.place, own_attachment(table, self._node_id)
         wanted = {spec.network_id for spec in self._specs}
         is_same = wanted == self._created and not self._changing_overlays.locked()
         # Containers that join a network that is removed now have to wait until it exists again.
         self._created &= wanted
         joined = {endpoint.network_id for endpoint in self._attachments.all() if endpoint.sandbox}
-        in_use = {desired.table.ingress_id, *self._created, *joined}
-        specs, keys = self._current_specs(), desired.encryption_keys()
+        in_use = {table.ingress_id, *self._created, *joined}
+        specs, keys = self._current_specs(), self._keys
         try:
             if self.in_overlays is None or not await self._overlays.update_peers(specs, in_use, keys):
                 await self._sync_overlays(verify=False)
@@ -303,17 +324,13 @@ class Reconciler:
         if failures:
             self._set_error(str(failures[0]))
 
-    async def _update_ports(self, table: EndpointTable, failures: _Failures) -> None:
-        with self._collecting(failures):
-            await self._ports.sync(table, verify=False)
-
     async def _repair_ports(self, failures: _Failures) -> int:
         """Repairs the published ports, and returns the number of repairs. Adds errors to `failures`."""
         repaired = 0
         with self._collecting(failures):
             repaired += await self._ports.repair_host()
         with self._collecting(failures):
-            async with self._updating:
+            async with self._port_stage.lock:
                 assert self.in_overlays is not None
                 repaired += await self._ports.sync(self.in_overlays, verify=True)
         return repaired
@@ -339,27 +356,14 @@ class Reconciler:
                 raise
             failures.append(error)
 
-    def _holders(self, table: EndpointTable) -> list[Holder]:
-        """Returns the namespaces that may hold connections: established containers, and ingress."""
-        holders = [Holder(sandbox.run, list(sandbox.callers)) for sandbox in self._sandboxes.established()]
-        if self._ports.namespace is not None:
-            holders.append(Holder(self._ports.run, [table.ingress_id]))
-        return holders
-
-    async def _update_containers(self, names: NameTable, failures: _Failures) -> None:
-        """Syncs the containers' balancers, and then serves the new DNS names."""
-        self._count(await self._sandboxes.sync(), failures)
-        # Only now: conntrack would keep connections to an address that is not balanced yet as they are.
-        self._sandboxes.answer(names)
-        # Containers that join these networks from now on find their names.
-        self._named = {spec.network_id for spec in self._specs}
-        self._table_synced.set()
-
-    def _desired_state(self, table: EndpointTable) -> DesiredState:
+    def _read(self, table: EndpointTable) -> tuple[DesiredState, list[OverlaySpec]]:
+        """Returns the desired state and the overlays that follow from the table. Blocking."""
         desired = self._reader.read(table)
-        return (
-            replace(desired, return_addresses=return_addresses(table)) if self._ports.uses_kernel else desired
-        )
+        if self._ports.uses_kernel:
+            desired = replace(desired, return_addresses=return_addresses(table))
+        specs = self._overlay_reader.read(desired)
+        # If this kernel cannot encrypt, trying it would only hold up the other networks.
+        return desired, [spec for spec in specs if not (self.without_encryption and spec.encrypted)]
 
     def _current_specs(self) -> list[OverlaySpec]:
         """Returns the newest table's overlays, with what is attached to them now."""
@@ -375,8 +379,7 @@ class Reconciler:
         """Makes all overlays match their specs, and restores interfaces that containers have lost."""
         async with self._changing_overlays:
             self._are_overlays_due = False
-            assert self._sandboxes.intended is not None
-            specs, keys = self._current_specs(), self._sandboxes.intended.encryption_keys()
+            specs, keys = self._current_specs(), self._keys
             if self._data_path is not None:
                 self._overlays.use_data_path(self._data_path.source, self._data_path.mtu)
             before = set(self._attachments.all())

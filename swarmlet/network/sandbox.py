@@ -99,6 +99,7 @@ class Sandbox:
             nameservers=nameservers,
             takes_names=takes_names,
         )
+        self.holding_queries = self._names.holding_queries
         self._namespace: Namespace | None = None
         self._balancer: Balancer | None = None
         self._return_paths: ReturnPaths | None = None

@@ -11,7 +11,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address
 from itertools import product
 from pathlib import Path
 
@@ -39,6 +39,8 @@ APPEAR_TIMEOUT_SECONDS = 120.0
 """How long the engine may take to make a container's namespace, before the container counts as gone."""
 _POLL_SECONDS = 0.005
 _OVERDUE_POLL_SECONDS = 0.1
+OPEN_TIMEOUT_SECONDS = 10.0
+"""How long a join waits for a sandbox that does not open. The engine gives a plugin's call 30 s."""
 OPEN_AGAIN_SECONDS = 5.0
 """How long to wait after the kernel refused to let this process into a container's namespace."""
 
@@ -75,7 +77,7 @@ class Sandboxes:
         """By sandbox and network id."""
         self._new_task_paths: set[str] = set()
         """The sandboxes whose programs did not run before this process plugged them in."""
-        self._catching_up: dict[Sandbox, asyncio.Task[None]] = {}
+        self._opening: dict[str, asyncio.Task[None]] = {}
         self._traffic = VipTraffic()
         self._drain_until: dict[IPv4Address, float] = {}
         self._background = TaskSet()
@@ -88,14 +90,41 @@ class Sandboxes:
         """Reads the node's own nameservers, which answer for names outside of the cluster."""
         self._nameservers = await asyncio.to_thread(node_nameservers)
 
-    def enter(self, joined: Endpoint, *, is_restored: bool = False) -> None:
+    def restore(self, joined: Endpoint) -> None:
+        """Takes over a container that an earlier daemon attached. It counts as gone without a namespace."""
+        self._background.spawn(self._first_sync(self._admit(joined)))
+
+    def enter(self, joined: Endpoint, until_current: Callable[[], Awaitable[object]]) -> None:
         """Makes service addresses and names work in the container as soon as its namespace exists.
 
-        `is_restored`: an earlier daemon attached the container, which counts as gone without a namespace.
+        Its DNS queries wait until the addresses work, and until `until_current` has returned.
         """
+        if joined.sandbox not in self._by_path and not joined.is_guest:
+            self._new_task_paths.add(joined.sandbox)
+        sandbox = self._admit(joined)
+        if not sandbox.is_open:
+            self._expected_until[joined.sandbox] = asyncio.get_running_loop().time() + APPEAR_TIMEOUT_SECONDS
+
+        async def plug_in() -> None:
+            with sandbox.holding_queries():
+                await asyncio.gather(self._first_sync(sandbox), until_current())
+
+        self._background.spawn(plug_in())
+
+    async def until_open(self, path: str) -> None:
+        """Waits until the container's DNS queries reach this process, if its namespace exists already.
+
+        Since version 28 the engine creates it before it joins the networks, and then starts the program.
+        """
+        opening = self._opening.get(path)
+        if opening is not None and is_sandbox(Path(path)):
+            await asyncio.wait([opening], timeout=OPEN_TIMEOUT_SECONDS)
+
+    def _admit(self, joined: Endpoint) -> Sandbox:
+        """Adds the endpoint to its container's sandbox and returns that. A new one begins to open."""
         sandbox = self._by_path.get(joined.sandbox)
         if sandbox is None:
-            sandbox = Sandbox(
+            sandbox = self._by_path[joined.sandbox] = Sandbox(
                 Path(joined.sandbox),
                 make_balancer=self._make_balancer,
                 responder=self._responder,
@@ -103,16 +132,10 @@ class Sandboxes:
                 nameservers=lambda: self._nameservers if joined.asks_others else (),
                 takes_names=joined.is_guest,
             )
-            self._by_path[joined.sandbox] = sandbox
-            self._background.spawn(self._begin(sandbox))
-            if not is_restored and not joined.is_guest:
-                self._new_task_paths.add(joined.sandbox)
+            self._opening[joined.sandbox] = self._background.spawn(self._begin(sandbox))
         self._joined[joined.sandbox, joined.network_id] = joined
         sandbox.admit(joined.network_id, joined.ip, joined.ip6)
-        if sandbox.is_open:
-            self._background.spawn(sandbox.begin(partial(self._spec_for, sandbox)))
-        elif not is_restored:
-            self._expected_until[joined.sandbox] = asyncio.get_running_loop().time() + APPEAR_TIMEOUT_SECONDS
+        return sandbox
 
     async def exit(self, joined: Endpoint) -> None:
         """Takes a container off a network, and releases its sandbox if that was the last."""
@@ -122,9 +145,9 @@ class Sandboxes:
             return
         sandbox.forget_network(joined.network_id)
         if sandbox.callers:
-            self._background.spawn(sandbox.begin(partial(self._spec_for, sandbox)))
+            self._background.spawn(self._first_sync(sandbox))
             return
-        del self._by_path[joined.sandbox]
+        del self._by_path[joined.sandbox], self._opening[joined.sandbox]
         self._new_task_paths.discard(joined.sandbox)
         self._expected_until.pop(joined.sandbox, None)
         if joined.is_guest:
@@ -146,12 +169,12 @@ class Sandboxes:
         return [sandbox for sandbox in self.opened() if not self._is_being_plugged(sandbox)]
 
     async def sync(self) -> list[Synced]:
-        """Updates the virtual IPs in all outdated containers. Waits only for the `established` ones."""
-        opened = self.opened()
+        """Updates the virtual IPs in the outdated `established` containers. The others catch up alone."""
+        opened = self.established()
         outdated = await in_thread(
             lambda: [sandbox for sandbox in opened if sandbox.written != self._spec_for(sandbox)]
         )
-        return await self._sync_all(outdated, self._update)
+        return await self._sync_all(outdated, partial(self._sync_one, verify=False))
 
     async def repair(self, sandboxes: Iterable[Sandbox]) -> list[Synced]:
         """Checks and repairs these containers one by one, so that a `sync` meets few of the checks."""
@@ -161,25 +184,6 @@ class Sandboxes:
     def _is_being_plugged(self, sandbox: Sandbox) -> bool:
         """Whether the sandbox belongs to a new task and is in the sync that follows a join or leave."""
         return sandbox.is_beginning and str(sandbox.path) in self._new_task_paths
-
-    async def _update(self, sandbox: Sandbox) -> Mapping[str, int]:
-        """Syncs the sandbox and returns its repairs. One that is being plugged syncs in the background."""
-        if not self._is_being_plugged(sandbox):
-            return await self._sync_one(sandbox, verify=False)
-        if sandbox not in self._catching_up:
-            self._catching_up[sandbox] = self._background.spawn(self._catch_up(sandbox))
-        return {}
-
-    async def _catch_up(self, sandbox: Sandbox) -> None:
-        """Syncs the sandbox until it has the newest table. A failure is left to the next repair."""
-        synced = None
-        try:
-            with suppress(SwarmletError, OSError):
-                while synced is not self.intended:
-                    synced = self.intended
-                    await self._sync_one(sandbox, verify=False)
-        finally:
-            del self._catching_up[sandbox]
 
     async def _sync_all(
         self, sandboxes: Sequence[Sandbox], sync_one: Callable[[Sandbox], Awaitable[Mapping[str, int]]]
@@ -249,7 +253,7 @@ class Sandboxes:
             await asyncio.sleep(OPEN_AGAIN_SECONDS)
 
     async def _begin(self, sandbox: Sandbox) -> None:
-        """Opens a new sandbox and runs its first sync, or releases it if its container has left."""
+        """Opens a new sandbox, or releases it if its container has left."""
         await self._open(sandbox)
         path = str(sandbox.path)
         if any(joined.is_guest and joined.sandbox == path for joined in self._attachments.all()):
@@ -263,11 +267,19 @@ class Sandboxes:
             await sandbox.close()
         else:
             await sandbox.watch_interfaces(lambda: self._background.spawn(self._first_sync(sandbox)))
-            await self._first_sync(sandbox)
 
     async def _first_sync(self, sandbox: Sandbox) -> None:
-        if self.intended is not None:
-            await sandbox.begin(partial(self._spec_for, sandbox))
+        """Syncs a sandbox whose networks or interfaces have changed, once it is open."""
+        if not sandbox.is_open and (opening := self._opening.get(str(sandbox.path))):
+            await asyncio.wait([opening])
+        desired = self.intended
+        if desired is None:
+            return
+        await sandbox.begin(partial(self._spec_for, sandbox))
+        # `sync` may have skipped it meanwhile. A failure is left to the next repair.
+        if self.intended is not desired:
+            with suppress(SwarmletError, OSError):
+                await self._sync_one(sandbox, verify=False)
 
     async def _sync_one(self, sandbox: Sandbox, *, verify: bool) -> Mapping[str, int]:
         """Syncs the sandbox and returns its repairs. Ignores failures while its first sync is running."""
@@ -289,13 +301,12 @@ class Sandboxes:
         joined = self._joined.get((str(sandbox.path), desired.table.ingress_id))
         if joined is None or joined.service_id == ENGINE_ROUTER:
             return SandboxSpec(services)
-        own = IPv4Interface(joined.address)
         return SandboxSpec(
             services,
-            own,
+            joined.interface,
             desired.return_addresses,
-            desired.target_ports(own.ip, joined.service_id),
-            desired.preserves_ipv6(self._node_id, own.ip, joined.service_id),
+            desired.target_ports(joined.ip, joined.service_id),
+            desired.preserves_ipv6(self._node_id, joined.ip, joined.service_id),
         )
 
 

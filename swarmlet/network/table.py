@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
@@ -59,7 +60,12 @@ class EndpointTable:
     verdicts: Verdicts = Verdicts()
     """Added by the node itself. Never stored on disk."""
 
-    @property
+    @cached_property
+    def publishing(self) -> Sequence[pb.ServiceEndpoints]:
+        """The services that have published ports."""
+        return [service for service in self.services if service.ports]
+
+    @cached_property
     def ingress_id(self) -> str:
         """The ingress network's id; empty without one."""
         return next((network.id for network in self.networks.values() if network.spec.ingress), "")

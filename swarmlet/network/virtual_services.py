@@ -17,13 +17,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.traffic import Traffic
 
 Address = IPv4Address | IPv6Address
+K = TypeVar("K")
 
 
 class BalancerFailed(FailedPrecondition):
@@ -45,6 +47,17 @@ class VirtualService:
     """Backends that take new connections, always in the same order."""
     draining: tuple[Address, ...] = ()
     """Backends that keep their connections and get no new ones."""
+
+    @cached_property
+    def key(self) -> int:
+        """The virtual IP as a number, which is hashed and compared much faster than an address."""
+        return int(self.address)
+
+
+def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
+    """Returns the keys that were added, removed or given another value. Quick for identical values."""
+    changed = [key for key, value in after.items() if (old := before.get(key)) is not value and old != value]
+    return [*changed, *(before.keys() - after.keys())]
 
 
 class Balancer(Protocol):
@@ -87,11 +100,11 @@ class DualStack:
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
         try:
             repaired4 = self._ipv4.sync(
-                [service for service in services if service.address.version == 4], verify=verify
+                [service for service in services if isinstance(service.address, IPv4Address)], verify=verify
             )
         finally:
             repaired6 = self._ipv6.sync(
-                [service for service in services if service.address.version == 6], verify=verify
+                [service for service in services if isinstance(service.address, IPv6Address)], verify=verify
             )
         return repaired4 + repaired6
 

@@ -23,9 +23,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from ipaddress import IPv4Address
+from socket import AF_INET
 
 import structlog
-from pyroute2 import IPRoute
+from pyroute2.netlink.rtnl import RTM_GETROUTE
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netfilter.iptables import Iptables, Rules
@@ -34,8 +36,9 @@ from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.ipset import ADDRESSES, IpSet
 from swarmlet.network.netlink.ipvs import MASQUERADE, SCHEDULER, IpvsSocket, Listed, changes_of
+from swarmlet.network.netlink.rtnetlink import RouteSocket, decode, encode
 from swarmlet.network.traffic import Traffic
-from swarmlet.network.virtual_services import Address, BalancerFailed, VirtualService
+from swarmlet.network.virtual_services import Address, BalancerFailed, VirtualService, changed_keys
 
 CHAIN = "SWARMLET"
 """Also the name of the set."""
@@ -74,10 +77,11 @@ class IpvsBalancer:
             pass
         self._marks = IpSet(CHAIN, ADDRESSES)
         self._iptables = Iptables(CHAIN)
-        self._services: dict[Address, VirtualService] | None = None
+        self._services: dict[int, VirtualService] | None = None
+        """By `VirtualService.key`, which is also the firewall mark."""
 
     def sync(self, services: Sequence[VirtualService], *, verify: bool = False) -> int:
-        desired = {service.address: service for service in services}
+        desired = {service.key: service for service in services}
         known = self._services or {}
         repaired = 0
         if verify and self._services is not None:
@@ -107,7 +111,7 @@ class IpvsBalancer:
     def close(self) -> None:
         """Does nothing, since no socket stays open between calls."""
 
-    def _write_all(self, desired: Mapping[Address, VirtualService]) -> None:
+    def _write_all(self, desired: Mapping[int, VirtualService]) -> None:
         """Writes all settings, routes, services and rules, starting from what the kernel has now."""
         marked = self._marks.present()
         ours = _own_services(desired, self._services or {}, marked or {})
@@ -122,10 +126,10 @@ class IpvsBalancer:
         self._services = dict(desired)
 
     def _write_difference(
-        self, known: Mapping[Address, VirtualService], desired: Mapping[Address, VirtualService]
+        self, known: Mapping[int, VirtualService], desired: Mapping[int, VirtualService]
     ) -> None:
         """Writes only the services that have changed, or everything if that fails."""
-        different = [vip for vip in known.keys() | desired.keys() if known.get(vip) != desired.get(vip)]
+        different = changed_keys(known, desired)
         if not different:
             return
         before = {vip: known[vip] for vip in different if vip in known}
@@ -141,7 +145,7 @@ class IpvsBalancer:
             self._services = dict(desired)
 
     def _write(
-        self, before: Kernel, marked: Mapping[Address, int], services: Mapping[Address, VirtualService]
+        self, before: Kernel, marked: Mapping[Address, int], services: Mapping[int, VirtualService]
     ) -> None:
         """Writes the services to IPVS.
 
@@ -160,12 +164,12 @@ class IpvsBalancer:
                 gone[IPv4Address(mark)] = {address for address, _ in left}
         conntrack.forget(gone)
 
-    def _drifted(self, known: Mapping[Address, VirtualService]) -> set[Address]:
+    def _drifted(self, known: Mapping[int, VirtualService]) -> set[Address]:
         """The services that are not in the kernel as they were written."""
         with IpvsSocket() as ipvs:
             settled = ipvs.has_expected_settings()
         if not settled or self._iptables.differing():
-            return set(known) or {IPv4Address(0)}
+            return set(map(IPv4Address, known)) or {IPv4Address(0)}
         named = set()
         for desired, found in (
             (_firewall_marks(known), self._marks.present() or {}),
@@ -184,33 +188,33 @@ def has_ipvs_rules() -> bool:
         return False
 
 
-def _own_services(*vips: Collection[Address]) -> Kernel:
+def _own_services(*vips: Collection[Address | int]) -> Kernel:
     """The services that the kernel has for these virtual IPs."""
     marks = {int(vip) for group in vips for vip in group}
     found = ipvs_netlink.services()
     return {mark: found[mark] for mark in marks if mark in found}
 
 
-def _expected(services: Mapping[Address, VirtualService]) -> dict[int, Listed]:
+def _expected(services: Mapping[int, VirtualService]) -> dict[int, Listed]:
     """What the kernel should have for these services, by mark."""
     return {
         int(service.address): Listed(
             SCHEDULER,
-            {(IPv4Address(backend), 0): (MASQUERADE, 0) for backend in service.draining}
-            | {(IPv4Address(backend), 0): (MASQUERADE, 1) for backend in service.active},
+            {(IPv4Address(int(backend)), 0): (MASQUERADE, 0) for backend in service.draining}
+            | {(IPv4Address(int(backend)), 0): (MASQUERADE, 1) for backend in service.active},
         )
         for service in services.values()
     }
 
 
-def _firewall_marks(services: Mapping[Address, VirtualService]) -> dict[Address, int]:
+def _firewall_marks(services: Mapping[int, VirtualService]) -> dict[Address, int]:
     """The marks for packets to these services; packets to one without a backend are to be refused."""
-    return {vip: int(vip) if service.active else 0 for vip, service in services.items()}
+    return {service.address: mark if service.active else 0 for mark, service in services.items()}
 
 
-def _local_routes(services: Mapping[Address, VirtualService]) -> dict[Address, Address]:
+def _local_routes(services: Mapping[int, VirtualService]) -> dict[Address, Address]:
     """Maps the virtual IP of each service that the caller is a backend of to the caller's address."""
-    return {vip: service.caller for vip, service in services.items() if _route_source(service) is not None}
+    return {service.address: service.caller for service in services.values() if _route_source(service)}
 
 
 def _route_source(service: VirtualService | None) -> Address | None:
@@ -222,29 +226,27 @@ def _route_source(service: VirtualService | None) -> Address | None:
 
 def present_routes() -> dict[Address, Address]:
     """Maps each virtual IP that has a route to its source address."""
-    with IPRoute() as kernel:
-        return _routes(kernel)
+    with RouteSocket() as kernel:
+        listed = kernel.dump(RTM_GETROUTE, encode(rtmsg, family=AF_INET))
+    routes = (decode(rtmsg, data) for data in listed if tuple(data[4:6]) == (_TABLE_LOCAL, _PROTOCOL))
+    return {
+        IPv4Address(route.get_attr("RTA_DST")): IPv4Address(route.get_attr("RTA_PREFSRC") or 0)
+        for route in routes
+        if route.get_attr("RTA_DST") is not None
+    }
 
 
 def _write_routes(desired: Mapping[Address, Address]) -> None:
     """Syncs the local routes of virtual IPs with `desired` (VIP -> source). Raises BalancerFailed."""
+    current = present_routes()
+    if current == desired:
+        return
     with netlink("a container's route to its own service") as kernel:
-        current = _routes(kernel)
         for vip in current.keys() - desired.keys():
             kernel.route("del", **_route(vip, current[vip]))
         for vip, source in desired.items():
             if current.get(vip) != source:
                 kernel.route("replace", **_route(vip, source))
-
-
-def _routes(kernel: IPRoute) -> dict[Address, Address]:
-    """Reads this balancer's local routes, as virtual IP -> source address."""
-    routes = kernel.get_routes(family=2, table=_TABLE_LOCAL, proto=_PROTOCOL)
-    return {
-        IPv4Address(route.get_attr("RTA_DST")): IPv4Address(route.get_attr("RTA_PREFSRC") or 0)
-        for route in routes
-        if route["proto"] == _PROTOCOL and route.get_attr("RTA_DST") is not None
-    }
 
 
 def _route(vip: Address, source: Address) -> dict[str, object]:

@@ -27,7 +27,7 @@ from swarmlet.network.netfilter.round_robin import Chain, RoundRobinChains
 from swarmlet.network.netfilter.ruletable import ElementKey, Elements, RuleTable, Word, address, goto, number
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.traffic import Traffic
-from swarmlet.network.virtual_services import Address, DualStack, VirtualService
+from swarmlet.network.virtual_services import Address, DualStack, VirtualService, changed_keys
 
 TABLE = "swarmlet"
 FORWARDED_TABLE = "swarmlet_forwarded"
@@ -79,8 +79,7 @@ class NftablesBalancer(DualStack):
 
     def __init__(self) -> None:
         """Creates a balancer for each family. Raises FailedPrecondition without the nftables library."""
-        nft = Nft()
-        super().__init__(NftablesOfFamily(IPV4, nft), NftablesOfFamily(IPV6, nft))
+        super().__init__(NftablesOfFamily(IPV4), NftablesOfFamily(IPV6))
 
 
 class NftablesOfFamily:
@@ -88,18 +87,16 @@ class NftablesOfFamily:
 
     name = "nftables"
 
-    def __init__(self, family: Family, nft: Nft | None = None, *, only_forwarded: bool = False) -> None:
+    def __init__(self, family: Family, *, only_forwarded: bool = False) -> None:
         """Prepares the table without writing it. Raises FailedPrecondition without the nftables library.
 
-        `nft`: as for `RuleTable`. `only_forwarded`: another balancer handles the container's own packets.
+        `only_forwarded`: another balancer handles the container's own packets.
         """
         name = FORWARDED_TABLE if only_forwarded else TABLE
         self._base = _base(family, name, [_FORWARDED] if only_forwarded else [_OWN, _FORWARDED])
-        self._table = RuleTable[int, tuple[VirtualService, Chain]](
-            name, _elements, family=family.table, nft=nft
-        )
+        self._table = RuleTable[int, tuple[VirtualService, Chain]](name, _elements, family=family.table)
         self._services: dict[int, VirtualService] | None = None
-        """By virtual IP as a number, since numbers are compared faster than addresses."""
+        """By `VirtualService.key`."""
         self._is_made = False
         """Whether the table exists: not before its first service."""
         self._chains = RoundRobinChains[int, VirtualService](
@@ -119,13 +116,8 @@ class NftablesOfFamily:
         if not services and not self._is_made:
             self._services = {}
             return 0
-        desired = {}
-        for service in services:
-            vip = int(service.address)
-            same = known.get(vip)
-            # Keep the same object for the same service, so that later comparisons are quick.
-            desired[vip] = same if same is not None and same == service else service
-        different = [vip for vip in known.keys() | desired.keys() if known.get(vip) is not desired.get(vip)]
+        desired = {service.key: service for service in services}
+        different = changed_keys(known, desired)
         balanced = self._chains.assign(desired)
         repaired = self._table.write(self._base + self._chains.commands, balanced, verify=verify)
         self._services, self._is_made = desired, True
@@ -157,7 +149,7 @@ class NftablesOfFamily:
 def has_nftables_rules() -> bool:
     """Whether this balancer has IPv4 services in the calling thread's namespace."""
     try:
-        return Nft().listed(f"list table {IPV4.table} {TABLE}", elements=False) is not None
+        return Nft().has_table(f"{IPV4.table} {TABLE}")
     except FailedPrecondition:
         return False
 

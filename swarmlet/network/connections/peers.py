@@ -39,10 +39,13 @@ def changed_peers(before: EndpointTable, after: EndpointTable, node_id: str) -> 
         return found
     servers, callers = new.lost_servers - old.lost_servers, new.lost_callers - old.lost_callers
     returned = {peer_id for peer_id, count in new.returns.items() if count != old.returns.get(peer_id)}
-    for owner_id, its_node_id, network_address in _members(after):
+    if not (servers or callers or returned):
+        return found
+    for owner_id, its_node_id, network_addresses in _members(after):
         is_back = its_node_id != node_id and not returned.isdisjoint((its_node_id, node_id))
-        if is_back or owner_id in servers or owner_id in callers:
-            ((network_id, address),) = _packed([network_address])
+        if not (is_back or owner_id in servers or owner_id in callers):
+            continue
+        for network_id, address in _packed(network_addresses):
             if owner_id in servers:
                 found[network_id].lost_servers.add(address)
             if owner_id in callers:
@@ -66,9 +69,9 @@ def _ended(before: EndpointTable, after: EndpointTable) -> Iterator[_NetworkAddr
     """Yields the addresses of the tasks and nodes that have left the table, even if they are reused."""
     now = {service.service_id: service for service in after.services}
     for service in before.services:
-        present = now.get(service.service_id, pb.ServiceEndpoints())
+        present = now.get(service.service_id)
         if present is not service:
-            staying = {task.task_id for task in present.endpoints}
+            staying = {task.task_id for task in present.endpoints} if present else ()
             for task in service.endpoints:
                 if task.task_id not in staying:
                     yield from _network_addresses(task)
@@ -77,20 +80,21 @@ def _ended(before: EndpointTable, after: EndpointTable) -> Iterator[_NetworkAddr
             yield before.ingress_id, node.ingress_address
 
 
-def _members(table: EndpointTable) -> Iterator[tuple[str, str, _NetworkAddress]]:
-    """Yields (id of the owning task or node, node id, address) for every address in the table."""
+def _members(table: EndpointTable) -> Iterator[tuple[str, str, Iterable[_NetworkAddress]]]:
+    """Yields the id, the node's id and the addresses of every task and node in the table."""
     for service in table.services:
         for task in service.endpoints:
-            for network_address in _network_addresses(task):
-                yield task.task_id, task.node_id, network_address
+            yield task.task_id, task.node_id, _network_addresses(task)
     ingress_id = table.ingress_id
     for node in table.nodes.values():
         if node.ingress_address:
-            yield node.node_id, node.node_id, (ingress_id, node.ingress_address)
+            yield node.node_id, node.node_id, [(ingress_id, node.ingress_address)]
 
 
 def _network_addresses(task: pb.TaskEndpoint) -> Iterator[_NetworkAddress]:
-    return ((network.network_id, text) for network in task.networks for text in network.addresses)
+    for network in task.networks:
+        for text in network.addresses:
+            yield network.network_id, text
 
 
 def _packed(addresses: Iterable[_NetworkAddress]) -> Iterator[tuple[str, bytes]]:

@@ -76,6 +76,8 @@ class Resets:
         if before is None or before is table:
             return []
         changed: Mapping[str, Peers] = await in_thread(changed_peers, before, table, self._node_id)
+        if not changed:
+            return []
         found = [Found(holder, on_networks(changed, holder.network_ids)) for holder in holders]
         await _run_in_namespaces(_find, [group for group in found if group.peers.addresses])
         again = self._take_returned(changed)

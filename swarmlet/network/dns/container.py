@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -15,7 +17,7 @@ from swarmlet.api.networks import ENGINE_RESOLVER, RESOLVER_ADDRESS
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.server import DnsServer
 from swarmlet.network.dns.upstream import Nameserver, Upstream
-from swarmlet.network.netfilter.libnftables import Nft, generation
+from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.virtual_services import Address
@@ -54,6 +56,7 @@ class ContainerNames:
         self._addresses = addresses
         self._responder = responder
         self._nameservers = nameservers
+        self._holds = 0
         self._routes = -1
         """The descriptor of the namespace's routing table, while it is open."""
         # The engine sends its queries to our address, programs send theirs to the engine's.
@@ -84,6 +87,19 @@ class ContainerNames:
         """Closes the listeners. Idempotent."""
         for listener in self._listeners:
             await listener.close()
+
+    @contextmanager
+    def holding_queries(self) -> Iterator[None]:
+        """Lets the container's queries wait until the end of the block, and of all that overlap it."""
+        self._holds += 1
+        for listener in self._listeners:
+            listener.server.may_answer.clear()
+        try:
+            yield
+        finally:
+            self._holds -= 1
+            for listener in () if self._holds else self._listeners:
+                listener.server.may_answer.set()
 
     def _external_nameservers(self) -> Sequence[Nameserver]:
         """The servers for names outside of the cluster; none for a container without external access.
@@ -141,22 +157,20 @@ class _Listener:
         if self._is_from_programs:
             upstream = upstream.elsewhere(self._query_socket, try_seconds=_ENGINE_TIMEOUT_SECONDS)
             self._nameservers = lambda: (Nameserver(ENGINE_RESOLVER),)
-        self._server = DnsServer(responder, upstream, addresses, lambda: self._nameservers())
+        self.server = DnsServer(responder, upstream, addresses, lambda: self._nameservers())
         self._namespace: Namespace | None = None
         self._port = 0
         self._nft: Nft | None = None
-        self._intact_at: int | None = None
-        """The generation of nftables at which the rules were last found as they should be."""
 
     async def open(self, namespace: Namespace) -> None:
         self._namespace = namespace
         sockets = await namespace.run(lambda: self._sockets(namespace.path))
         if sockets is not None:
-            await self._server.serve(*sockets)
+            await self.server.serve(*sockets)
 
     async def close(self) -> None:
         self._namespace = None
-        await self._server.close()
+        await self.server.close()
 
     async def _query_socket(self, kind: socket.SocketKind) -> socket.socket:
         """Opens a socket in the container's namespace, for a query to the engine's resolver."""
@@ -184,7 +198,8 @@ class _Listener:
         try:
             udp, tcp = _bind_udp_and_tcp(0)
             self._port = udp.getsockname()[1]
-            self._nft, self._intact_at = Nft(), None
+            self._nft = Nft()
+            self._nft.generations.forget(self._table)
             self.repair()
         except FailedPrecondition as error:
             self._nft = None
@@ -205,10 +220,10 @@ class _Listener:
 
     def repair(self) -> bool:
         """Rewrites the redirect rules if they are missing or changed, and returns whether it did."""
-        if self._nft is None or (seen := generation()) == self._intact_at:
+        nft, table = self._nft, self._table
+        if nft is None or nft.generations.is_intact(table):
             return False
-        table = self._table
-        listed = self._nft.listed(f"list table {table}")
+        listed = nft.generations.verify(table, partial(nft.table, table))
         rules = [entry for entry in listed or () if "rule" in entry]
         # This resolver's own queries to the engine must reach it instead of coming back here.
         others = f"ip saddr != {RESOLVER_ADDRESS} " if self._is_from_programs else ""
@@ -219,10 +234,11 @@ class _Listener:
         ]
         redirects = [rule for rule in rules if f"'port': {self._port}" in str(rule)]
         if (len(redirects), len(rules)) == (len(expected), len(expected) + 1):
-            self._intact_at = seen
             return False
-        self._nft.run(
-            f"add table {table}\ndelete table {table}\nadd table {table}\n"
+        # After a deletion, the kernel makes the library wait for a grace period of 10 ms or more.
+        deletion = "" if listed is None else f"add table {table}\ndelete table {table}\n"
+        commands = (
+            f"{deletion}add table {table}\n"
             # Before the engine's own rules: only the first NAT rule that matches takes effect.
             f"add chain {table} output {{ type nat hook output priority -110; policy accept; }}\n"
             # After a crash, nothing listens until the DNS fallback has started. Programs repeat a query that
@@ -231,6 +247,7 @@ class _Listener:
             f"add rule {table} refusals ip saddr {RESOLVER_ADDRESS} icmp type destination-unreachable drop\n"
             + "\n".join(expected)
         )
+        nft.generations.transact(table, partial(nft.run, commands))
         self._flush_conntrack()
         return True
 

@@ -46,6 +46,9 @@ class DnsServer:
         self._tcp: asyncio.Server | None = None
         self._requests = TaskSet()
         self._tcp_clients = 0
+        self.may_answer = asyncio.Event()
+        """While it is cleared, queries wait in the sockets."""
+        self.may_answer.set()
 
     async def serve(self, udp: socket.socket, tcp: socket.socket) -> None:
         """Serves on sockets that are bound already. They may belong to another network namespace."""
@@ -84,6 +87,10 @@ class DnsServer:
 
     def _on_datagram(self, udp: socket.socket) -> None:
         """Reads one UDP query, and responds at once or forwards it in the background."""
+        if not self.may_answer.is_set():
+            asyncio.get_running_loop().remove_reader(udp)
+            self._requests.spawn(self._resume_reading(udp))
+            return
         try:
             packet, address = udp.recvfrom(TCP_BYTES_MAX)
         except OSError:
@@ -93,6 +100,10 @@ class DnsServer:
             self._requests.spawn(self._forward_datagram(udp, packet, address, response))
         elif response is not None:
             _send(udp, response, address)
+
+    async def _resume_reading(self, udp: socket.socket) -> None:
+        await self.may_answer.wait()
+        asyncio.get_running_loop().add_reader(udp, self._on_datagram, udp)
 
     async def _forward_datagram(
         self, udp: socket.socket, packet: bytes, address: tuple[str, int], query: ForwardQuery
@@ -123,6 +134,7 @@ class DnsServer:
             async with asyncio.timeout(TCP_IDLE_SECONDS):
                 length = int.from_bytes(await reader.readexactly(2), "big")
                 packet = await reader.readexactly(length)
+            await self.may_answer.wait()
             response = self._respond(packet, over_tcp=True)
             if isinstance(response, ForwardQuery):
                 response = await self._forward(packet, response, over_tcp=True)

@@ -166,7 +166,7 @@ class PublishedPorts:
     async def apply(self, table: EndpointTable) -> None:
         """Updates the ports that this process publishes. Returns as `ServiceProxy.apply`."""
         kernel = {service.service_id: service for service in in_kernel(table)} if self.uses_kernel else {}
-        rest = [service for service in table.services if service.service_id not in kernel]
+        rest = [service for service in table.publishing if service.service_id not in kernel]
         # The table with which a node boots is empty, and must not end what is known of the host's programs.
         if table.services or table.nodes or self.reservation.desired:
             # First, since this process may have to listen on a port that the kernel published until now.
@@ -267,11 +267,11 @@ def own_attachment(table: EndpointTable, node_id: str) -> IngressNetwork | None:
 
 
 def in_kernel(table: EndpointTable) -> list[pb.ServiceEndpoints]:
-    """The services whose tasks are all reached over the ingress network."""
+    """The services with published ports whose tasks are all reached over the ingress network."""
     ingress_id = table.ingress_id
     return [
         service
-        for service in table.services
+        for service in table.publishing
         if all(
             _is_on(endpoint, ingress_id, table) for endpoint in service.endpoints if endpoint.state in SERVING
         )
@@ -284,7 +284,7 @@ def return_addresses(table: EndpointTable) -> list[IPv4Address] | None:
     If one service does, all tasks get return routes: this node may learn which tasks serve that service only
     when other nodes already send them clients.
     """
-    ports = (port for service in table.services for port in service.ports)
+    ports = (port for service in table.publishing for port in service.ports)
     if all(port.source != pb.PORT_SOURCE_PRESERVE for port in ports):
         return None
     return sorted(address.ip for address in _ingress_addresses(table, table.nodes.values()))

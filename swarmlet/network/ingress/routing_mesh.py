@@ -150,6 +150,8 @@ class Ingress:
         self._inner_rules: InnerRules | None = None
         self._ports: Forwards = {}
         self._network: IngressNetwork | None = None
+        self._synced: tuple[IngressNetwork | None, Forwards] | None = None
+        """The arguments of the last sync, if that has succeeded."""
         self._other_backends_removed = False
         """Whether the rules of other back ends are known to be gone."""
         self._traffic = TrafficCount()
@@ -179,6 +181,9 @@ class Ingress:
         if something that the back end needs is not installed. The next call then starts from what the kernel
         has. With `trusts_host`, the check of the host's side is left to `repair_host`.
         """
+        if not verify and self._synced == (network, ports):
+            return 0
+        self._synced = None
         began = time.monotonic()
         known = self._ports
         desired = {}
@@ -214,6 +219,7 @@ class Ingress:
             self._lingers_until = time.monotonic() + LINGER_SECONDS
         if repaired or changed or began < self._lingers_until:
             self.inner_watch.invalidate()
+        self._synced = network, dict(ports)
         return repaired
 
     async def repair_host(self) -> int:
@@ -320,7 +326,7 @@ class Ingress:
     def _leave(self) -> None:
         """Closes the handle of the ingress namespace. Blocking."""
         inside, self._inside = self._inside, None
-        self._inner_rules = self._network = None
+        self._inner_rules = self._network = self._synced = None
         if inside is not None:
             inside.close()
         self.inner_watch.close()

@@ -4,27 +4,34 @@ from __future__ import annotations
 
 import ctypes
 import ctypes.util
+import errno
 import functools
 import json
+import os
 import resource
 import select
 import socket
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from pyroute2.netlink import NETLINK_NETFILTER, NLMSG_ERROR
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES
-from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN, NFT_MSG_GETTABLE, nft_table_msg
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.netlink.raw import HEADER, query
-from swarmlet.network.netlink.rtnetlink import NetlinkRequest, attributes
+from swarmlet.network.netlink.rtnetlink import NetlinkRequest, attributes, encode
 from swarmlet.network.virtual_services import BalancerFailed
 from swarmlet.util.kernel_files import FD_SETSIZE
+
+T = TypeVar("T")
 
 _JSON_OUTPUT = 1 << 4
 _TERSE_OUTPUT = 1 << 11
@@ -42,6 +49,10 @@ of their sets, or abort the process."""
 _QUEUE_LOCK = threading.Lock()
 """Calls without priority wait here first, so that at most one of them is ahead of a call with priority."""
 _has_priority = ContextVar("has_priority", default=False)
+_OWN_NAMESPACE = Path("/proc/thread-self/ns/net")
+_generations: WeakValueDictionary[int, Generations] = WeakValueDictionary()
+"""By the inode of their namespace."""
+FAMILIES = {"inet": 1, "ip": socket.AF_INET, "ip6": socket.AF_INET6}
 
 
 @contextmanager
@@ -56,14 +67,33 @@ def priority() -> Iterator[None]:
 
 def generation() -> int:
     """A number that rises with every transaction in the calling thread's namespace. Raises BalancerFailed."""
+    response = _query(GET_GENERATION)
+    if response is None:
+        raise BalancerFailed("nftables did not return its generation")
+    return int.from_bytes(attributes(response, start=4)[_NFTA_GEN_ID])
+
+
+def _query(request: NetlinkRequest) -> bytes | None:
+    """Returns the payload of the reply; None if the object does not exist. Raises BalancerFailed."""
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as kernel:
-            response = query(kernel, GET_GENERATION)
+            response = query(kernel, request)
     except OSError as error:
-        raise BalancerFailed(f"nftables' generation cannot be read: {error}") from error
-    if HEADER.unpack_from(response)[1] == NLMSG_ERROR:
-        raise BalancerFailed("nftables did not return its generation")
-    return int.from_bytes(attributes(response, start=HEADER.size + 4)[_NFTA_GEN_ID])
+        raise BalancerFailed(f"nftables cannot be read: {error}") from error
+    payload = response[HEADER.size :]
+    if HEADER.unpack_from(response)[1] != NLMSG_ERROR:
+        return payload
+    number = -int.from_bytes(payload[:4], sys.byteorder, signed=True)
+    if number != errno.ENOENT:
+        raise BalancerFailed(f"nftables cannot be read: {os.strerror(number)}")
+    return None
+
+
+@functools.cache
+def _table_request(table: str) -> NetlinkRequest:
+    family, name = table.split()
+    payload = encode(nft_table_msg, {"NFTA_TABLE_NAME": name}, nfgen_family=FAMILIES[family])
+    return NetlinkRequest(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETTABLE, 0, payload, "reading a table")
 
 
 class Generations:
@@ -83,9 +113,16 @@ class Generations:
     def assume(self, table: str) -> None:
         """Records the table as up to date at the ruleset's current generation. Raises BalancerFailed.
 
-        Call it just before verifying the table, or before rewriting it in `transact`.
+        Call it just before rewriting the table in `transact`.
         """
         self._known[table] = generation()
+
+    def verify(self, table: str, read: Callable[[], T]) -> T:
+        """Returns the result of `read`. The table then counts as intact, until the caller finds otherwise."""
+        before = generation()
+        listed = read()
+        self._known[table] = before
+        return listed
 
     def forget(self, table: str) -> None:
         self._known.pop(table, None)
@@ -108,8 +145,20 @@ class Nft:
 
     def __init__(self) -> None:
         """Loads libnftables. Raises FailedPrecondition if it is not installed."""
-        self.generations = Generations()
         self._library = _load()
+
+    @functools.cached_property
+    def generations(self) -> Generations:
+        """Shared by all tables of the namespace, so that a write to one casts no doubt on the others."""
+        return _generations.setdefault(_OWN_NAMESPACE.stat().st_ino, Generations())
+
+    def has_table(self, table: str) -> bool:
+        """Whether a table such as "ip example" exists. Quicker than a listing. Raises BalancerFailed."""
+        return _query(_table_request(table)) is not None
+
+    def table(self, table: str) -> list[dict[str, Any]] | None:
+        """Returns the table's listing with its elements; None if it does not exist."""
+        return self.listed(f"list table {table}") if self.has_table(table) else None
 
     def run(self, commands: str) -> None:
         """Runs all commands as one transaction. When it raises BalancerFailed, none took effect."""
@@ -126,7 +175,7 @@ class Nft:
         """
         copy = _name_of_copy(table)
         # A killed process may have left the copy, whose rules would stay in force.
-        if all(self.listed(f"list table {name}", elements=False) is None for name in (table, copy)):
+        if not any(map(self.has_table, (table, copy))):
             self.run(f"add table {table}\n{commands}")
             return 1
         self.run(_in_place(copy, commands.replace(f" {table} ", f" {copy} ")))

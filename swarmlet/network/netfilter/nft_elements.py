@@ -70,7 +70,7 @@ def _batches(elements: Sequence[Element]) -> Iterable[tuple[str, tuple[Element, 
             yield name, tuple(group[start : start + _ELEMENTS_PER_MESSAGE_MAX])
 
 
-@lru_cache(16)
+@lru_cache(64)
 def _payload(family: int, table: str, name: str, elements: tuple[Element, ...]) -> bytes:
     """Encodes a change of set elements. Cached, since all containers on a network get the same change."""
     attrs = {

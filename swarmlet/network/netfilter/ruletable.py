@@ -8,7 +8,6 @@ rules at any moment.
 from __future__ import annotations
 
 import json
-import socket
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
@@ -18,13 +17,12 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import structlog
 
 from swarmlet.network.netfilter import nft_elements
-from swarmlet.network.netfilter.libnftables import Nft
-from swarmlet.network.virtual_services import Address, BalancerFailed
+from swarmlet.network.netfilter.libnftables import FAMILIES, Nft
+from swarmlet.network.virtual_services import Address, BalancerFailed, changed_keys
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
-_FAMILIES = {"ip": socket.AF_INET, "ip6": socket.AF_INET6}
 
 log = structlog.get_logger(__name__)
 
@@ -91,14 +89,13 @@ class RuleTable(Generic[K, V]):
     ) -> None:
         """Prepares the table without writing it. Raises FailedPrecondition without the nftables library.
 
-        `elements_of` converts the values of `write` to elements. Tables of one namespace may share `nft`.
+        `elements_of` converts the values of `write` to elements.
         """
         self.name = name
         self._table = f"{family} {name}"
-        self._family = _FAMILIES[family]
+        self._family = FAMILIES[family]
         self._elements_of = elements_of
         self._nft = nft if nft is not None else Nft()
-        self._generations = self._nft.generations
         self._commands = ""
         self._known: dict[K, V] | None = None
         self._retained: Elements = {}
@@ -126,9 +123,7 @@ class RuleTable(Generic[K, V]):
         known = self._known
         if known is None:
             return False
-        different = [
-            key for key in known.keys() | desired.keys() if _differ(known.get(key), desired.get(key))
-        ]
+        different = changed_keys(known, desired)
         try:
             if not self._add_rules(commands):
                 return False
@@ -146,11 +141,11 @@ class RuleTable(Generic[K, V]):
         if commands == self._commands:
             return True
         added = commands.removeprefix(f"{self._commands}\n")
-        if added == commands or not self._generations.is_intact(self._table):
+        if added == commands or not self._nft.generations.is_intact(self._table):
             return False
-        self._generations.transact(self._table, lambda: self._nft.run(added))
+        self._nft.generations.transact(self._table, lambda: self._nft.run(added))
         self._learn_rules(commands)
-        return self._generations.is_intact(self._table)
+        return self._nft.generations.is_intact(self._table)
 
     def _exchange(self, before: Elements, after: Elements) -> None:
         """Changes the kernel's elements from `before` to `after`, in one transaction."""
@@ -165,7 +160,7 @@ class RuleTable(Generic[K, V]):
         # Elements that stay are not touched: they may have counters.
         out = [_packed(e, value) for e, value in held.items() if e not in left and after.get(e) != value]
         into = [_packed(element, value) for element, value in after.items() if held.get(element) != value]
-        self._generations.transact(
+        self._nft.generations.transact(
             self._table, lambda: nft_elements.exchange(self.name, out, into, family=self._family)
         )
         self._retained = left
@@ -175,7 +170,7 @@ class RuleTable(Generic[K, V]):
 
         Raises BalancerFailed.
         """
-        objects = self._nft.listed(f"list table {self._table}")
+        objects = self._nft.table(self._table)
         return None if objects is None else list(_listed_elements(objects))
 
     def counted(self, name: str) -> dict[tuple[Any, ...], tuple[int, int]]:
@@ -190,7 +185,7 @@ class RuleTable(Generic[K, V]):
     def remove(self) -> None:
         """Removes the table. Idempotent. Raises BalancerFailed."""
         self._known = None
-        self._generations.forget(self._table)
+        self._nft.generations.forget(self._table)
         self._nft.remove(self._table)
 
     def _write_all(self, commands: str, desired: Mapping[K, V]) -> None:
@@ -202,8 +197,8 @@ class RuleTable(Generic[K, V]):
             by_name[element.name].append(_text(element.key) + (f" : {_text(value)}" if value else ""))
         for name, entries in by_name.items():
             text.append(f"add element {self._table} {name} {{ {', '.join(entries)} }}")
-        self._generations.assume(self._table)
-        self._generations.transact(self._table, lambda: self._nft.rewrite(self._table, "\n".join(text)))
+        self._nft.generations.assume(self._table)
+        self._nft.generations.transact(self._table, lambda: self._nft.rewrite(self._table, "\n".join(text)))
         self._learn_rules(commands)
         self._known, self._retained = dict(desired), {}
 
@@ -214,28 +209,23 @@ class RuleTable(Generic[K, V]):
 
     def _count_drift(self, known: Mapping[K, V]) -> int:
         """How many keys' elements in the kernel differ from what was written."""
-        if self._generations.is_intact(self._table):
+        if self._nft.generations.is_intact(self._table):
             return 0
-        self._generations.assume(self._table)
-        objects = self._nft.listed(f"list table {self._table}")
+        objects = self._nft.generations.verify(self._table, lambda: self._nft.table(self._table))
         if objects is None or _rules(objects) != self._listed:
-            self._generations.forget(self._table)
+            self._nft.generations.forget(self._table)
             return max(len(known), 1)
         expected = _as_listed(self._elements_of(known.values()))
         differing = expected ^ (set(_listed_elements(objects)) - _as_listed(self._retained))
         if not differing:
             return 0
-        self._generations.forget(self._table)
+        self._nft.generations.forget(self._table)
         owners = {
             (name, key): owner
             for owner, value in known.items()
             for name, key, _ in _as_listed(self._elements_of([value]))
         }
         return len({owners.get((name, key), (name, key)) for name, key, _ in differing})
-
-
-def _differ(before: V | None, after: V | None) -> bool:
-    return before is not after and before != after
 
 
 def _text(words: Iterable[Word]) -> str:

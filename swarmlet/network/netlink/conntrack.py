@@ -61,6 +61,8 @@ _UNFINISHED = [*_OPEN, struct.pack("HHB", 5, 1, 5)]
 """Also the state of a TCP connection in which only one end has finished sending."""
 _MARKS_MAX = 32
 _SAMPLE_MAX = 2_000
+_UNFILTERED_MAX = 200
+"""Reading so many flows costs less than another walk of the kernel's table."""
 
 log = structlog.get_logger(__name__)
 
@@ -128,7 +130,7 @@ def destinations(own: Collection[bytes]) -> set[tuple[bytes, int]]:
 def forget(inactive: Mapping[Address, Collection[Address]]) -> None:
     """Removes UDP flows and unanswered connection attempts from a virtual IP to one of these backends.
 
-    Reads the kernel's table twice for each family, however many services there are: the kernel walks the
+    Reads the kernel's table at most twice a family, however many services there are: the kernel walks the
     whole table, flows of all namespaces included (10 ms on a large machine).
     """
     for family, version in ((socket.AF_INET, 4), (socket.AF_INET6, 6)):
@@ -238,8 +240,10 @@ def _forget(
 
     `marks`: entries that contain none of these byte strings are skipped before they are parsed.
     """
-    if not marks or not int(_COUNT.read_text()):
+    if not marks or not (count := int(_COUNT.read_text())):
         return
+    if len(kinds) > 1 and count <= _UNFILTERED_MAX:
+        kinds = ({},)
     requests = [encode(nfct_msg, kind, nfgen_family=family) for kind in kinds]
     with RouteSocket(NETLINK_NETFILTER) as kernel:
         entries = (entry for request in requests for entry in kernel.dump(_GET, request))

@@ -14,7 +14,7 @@ from socket import AF_BRIDGE, AF_INET, AF_INET6, inet_ntop
 from typing import NamedTuple
 
 from pyroute2.netlink import NLM_F_CREATE, NLM_F_REPLACE
-from pyroute2.netlink.rtnl import RTM_DELNEIGH, RTM_GETADDR, RTM_GETNEIGH, RTM_NEWNEIGH
+from pyroute2.netlink.rtnl import RTM_DELNEIGH, RTM_GETADDR, RTM_GETNEIGH, RTM_NEWNEIGH, rt_scope
 from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, ifaddrmsg
 from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NTF_SELF, NUD_NOARP, NUD_PERMANENT, ndmsg
 
@@ -64,14 +64,17 @@ def list_addresses(kernel: RouteSocket, index: int = 0) -> dict[Interface, int]:
     """Maps addresses to links, for one link or all, without IPv6's link-local ones. Raises OSError."""
     found: dict[Interface, int] = {}
     for data in kernel.dump(RTM_GETADDR, encode(ifaddrmsg)):
+        # Before decoding: a host has such an address for each container.
+        family, _, _, scope = data[:4]
+        if family == AF_INET6 and scope == rt_scope["link"]:
+            continue
         message = decode(ifaddrmsg, data)
         if index not in (0, message["index"]) or message["family"] not in (AF_INET, AF_INET6):
             continue
         address = ip_interface(
             (message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS"), message["prefixlen"])
         )
-        if not (address.version == 6 and address.is_link_local):
-            found[address] = message["index"]
+        found[address] = message["index"]
     return found
 
 

@@ -18,7 +18,17 @@ from pyroute2.netlink import NETLINK_NETFILTER, NLM_F_DUMP
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.netlink.rtnetlink import Message, NetlinkRequest, RouteSocket, decode, encode, nested
+from swarmlet.network.netlink.rtnetlink import (
+    Message,
+    NetlinkRequest,
+    RouteSocket,
+    attributes,
+    decode,
+    encode,
+    encode_attribute,
+    nested,
+    number_of,
+)
 from swarmlet.network.virtual_services import Address, BalancerFailed
 
 _CREATE, _DESTROY, _LIST, _ADD, _DELETE, _TYPE = (
@@ -26,6 +36,8 @@ _CREATE, _DESTROY, _LIST, _ADD, _DELETE, _TYPE = (
     for command in ("CREATE", "DESTROY", "LIST", "ADD", "DEL", "TYPE")
 )
 _PROTOCOL_VERSION = 6
+_ENTRIES = 8
+"""IPSET_ATTR_ADT."""
 _ENTRIES_MAX = 1 << 20
 _ALL_BITS = 0xFFFFFFFF
 _CACHED_MAX = 1 << 12
@@ -113,10 +125,11 @@ class IpSet(Generic[K]):
 
     def _entries(self, part: bytes) -> Iterator[tuple[K, int]]:
         """Yields the keys and marks in one message of the set's listing."""
-        message = _decoded(_LIST, part)
-        for entries in message.get_attrs("IPSET_ATTR_ADT"):
-            for entry in entries.get_attrs("IPSET_ATTR_DATA"):
-                yield self._kind.read(entry), entry.get_attr("IPSET_ATTR_SKBMARK", (0, 0))[0]
+        entries, start = attributes(part, start=4).get(_ENTRIES, b""), 0
+        while start < len(entries):
+            length = number_of(entries[start : start + 2])
+            yield _decoded_entry(self._kind, entries[start : start + length])
+            start += length
 
     def _apply(self, changes: Sequence[NetlinkRequest]) -> None:
         if not changes:
@@ -143,6 +156,15 @@ def _message(command: int, **attrs: object) -> bytes:
 
 def _decoded(command: int, payload: bytes) -> Message:
     return decode(ipset.ipset_msg, payload, header={"type": command})
+
+
+@lru_cache(_CACHED_MAX)
+def _decoded_entry(kind: Kind[K], attribute: bytes) -> tuple[K, int]:
+    """Returns the key and the mark of one listed entry."""
+    entry = _decoded(_LIST, bytes(4) + encode_attribute(_ENTRIES, attribute)).get_nested(
+        "IPSET_ATTR_ADT", "IPSET_ATTR_DATA"
+    )
+    return kind.read(entry), entry.get_attr("IPSET_ATTR_SKBMARK", (0, 0))[0]
 
 
 @lru_cache(_CACHED_MAX)

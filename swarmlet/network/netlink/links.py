@@ -7,19 +7,35 @@ from __future__ import annotations
 
 import errno
 import socket
+import struct
+import sys
 from dataclasses import dataclass
+from functools import cache
 from operator import methodcaller
 from typing import NamedTuple
 
-from pyroute2.netlink import nlmsg
-from pyroute2.netlink.rtnl import RTM_GETLINK, RTM_GETNSID
-from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
+from pyroute2.netlink import NLM_F_CREATE, NLM_F_EXCL
+from pyroute2.netlink.rtnl import RTM_DELLINK, RTM_GETLINK, RTM_GETNSID, RTM_NEWLINK
+from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg, protinfo_bridge
+from pyroute2.netlink.rtnl.ifinfmsg.plugins.vxlan import vxlan
 from pyroute2.netlink.rtnl.nsidmsg import nsidmsg
 
-from swarmlet.network.netlink.rtnetlink import Call, Message, RouteSocket, decode, encode
+from swarmlet.network.netlink.rtnetlink import (
+    Call,
+    Message,
+    NetlinkRequest,
+    RouteSocket,
+    attributes,
+    decode,
+    encode,
+    nested,
+    number_of,
+)
 
 _SKIP_STATISTICS = 1 << 3
 _NO_NAMESPACE = 0xFFFFFFFF
+_LINK = struct.Struct("4xiI4x")
+"""The index and the flags in `struct ifinfomsg`."""
 # Without a MAC of its own, a bridge takes that of a port, and another one when that port goes.
 _BRIDGE_MAC = "02:73:77:6c:00:01"
 
@@ -65,13 +81,13 @@ class Link:
 def list_links(kernel: RouteSocket) -> dict[str, Link]:
     """All links of the socket's namespace, by name. Raises OSError."""
     request = encode(ifinfmsg, {"IFLA_EXT_MASK": _SKIP_STATISTICS})
-    links = (_parse_link(decode(ifinfmsg, data)) for data in kernel.dump(RTM_GETLINK, request))
+    links = map(_parse_link, kernel.dump(RTM_GETLINK, request))
     return {link.name: link for link in links}
 
 
 def find_link(kernel: RouteSocket, *, name: str = "", index: int = 0) -> Link | None:
     found = kernel.get(RTM_GETLINK, encode(ifinfmsg, {"IFLA_IFNAME": name} if name else {}, index=index))
-    return None if found is None else _parse_link(decode(ifinfmsg, found))
+    return None if found is None else _parse_link(found)
 
 
 def namespace_number(kernel: RouteSocket, namespace_fd: int) -> int:
@@ -110,44 +126,55 @@ def make_vxlan(name: str, settings: VxlanSettings, mtu: int, namespace_fd: int) 
 
 def make_veth(
     name: str, mtu: int, other: str, other_mac: bytes, other_mtu: int, namespace_fd: int, bridge: int
-) -> Call:
-    """Returns the call that creates a veth pair: one end in the bridge, the other in another namespace."""
-    peer = {"ifname": other, "address": other_mac.hex(":"), "mtu": other_mtu, "net_ns_fd": namespace_fd}
-    return _make(f"the pair {name}", ifname=name, kind="veth", mtu=mtu, master=bridge, peer=peer, state="up")
+) -> NetlinkRequest:
+    """Returns the request for a veth pair: one end in the bridge, the other in another namespace."""
+    peer = {
+        "IFLA_IFNAME": other,
+        "IFLA_ADDRESS": other_mac.hex(":"),
+        "IFLA_MTU": other_mtu,
+        "IFLA_NET_NS_FD": namespace_fd,
+    }
+    info = nested({"IFLA_INFO_KIND": "veth", "IFLA_INFO_DATA": nested({"VETH_INFO_PEER": nested(peer)})})
+    attrs = {"IFLA_IFNAME": name, "IFLA_MTU": mtu, "IFLA_MASTER": bridge, "IFLA_LINKINFO": info}
+    payload = encode(ifinfmsg, attrs, flags=IFF_UP, change=IFF_UP)
+    return NetlinkRequest(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, payload, f"making the pair {name}")
 
 
-def delete_link(link: Link) -> Call:
-    return Call(methodcaller("link", "del", index=link.index), f"removing {link.name}", errno.ENODEV)
+def delete_link(link: Link) -> NetlinkRequest:
+    payload = encode(ifinfmsg, index=link.index)
+    return NetlinkRequest(RTM_DELLINK, 0, payload, f"removing {link.name}", errno.ENODEV)
 
 
-def set_up(link: Link) -> Call:
-    return _set(link, f"setting {link.name} up", state="up")
+def set_up(link: Link) -> NetlinkRequest:
+    return _set(link, f"setting {link.name} up", {}, flags=IFF_UP, change=IFF_UP)
 
 
-def set_down(link: Link) -> Call:
-    return _set(link, f"setting {link.name} down", state="down")
+def set_down(link: Link) -> NetlinkRequest:
+    return _set(link, f"setting {link.name} down", {}, change=IFF_UP)
 
 
-def set_mtu(link: Link, mtu: int) -> Call:
-    return _set(link, f"setting the MTU of {link.name} to {mtu}", mtu=mtu)
+def set_mtu(link: Link, mtu: int) -> NetlinkRequest:
+    return _set(link, f"setting the MTU of {link.name} to {mtu}", {"IFLA_MTU": mtu})
 
 
-def set_alias(link: Link, alias: str) -> Call:
-    return _set(link, f"naming {link.name}", ifalias=alias)
+def set_alias(link: Link, alias: str) -> NetlinkRequest:
+    return _set(link, f"naming {link.name}", {"IFLA_IFALIAS": alias})
 
 
-def set_master(link: Link, bridge: int) -> Call:
-    return _set(link, f"putting {link.name} in the bridge", master=bridge)
+def set_master(link: Link, bridge: int) -> NetlinkRequest:
+    return _set(link, f"putting {link.name} in the bridge", {"IFLA_MASTER": bridge})
 
 
-def set_port(link: Link, *, flooding: bool) -> Call:
-    """Returns the call that turns off a bridge port's MAC learning, and sets its unicast flooding."""
-    method = methodcaller("brport", "set", index=link.index, learning=0, unicast_flood=int(flooding))
-    return Call(method, f"setting the port {link.name}")
+def set_port(link: Link, *, flooding: bool) -> NetlinkRequest:
+    """Returns the request that turns off a bridge port's MAC learning, and sets its unicast flooding."""
+    port = nested({"IFLA_BRPORT_LEARNING": 0, "IFLA_BRPORT_UNICAST_FLOOD": int(flooding)})
+    info = nested({"IFLA_INFO_SLAVE_KIND": "bridge", "IFLA_INFO_SLAVE_DATA": port})
+    return _set(link, f"setting the port {link.name}", {"IFLA_LINKINFO": info})
 
 
-def set_snooping_off(link: Link) -> Call:
-    return _set(link, f"setting the bridge {link.name}", kind="bridge", br_mcast_snooping=0)
+def set_snooping_off(link: Link) -> NetlinkRequest:
+    info = nested({"IFLA_INFO_KIND": "bridge", "IFLA_INFO_DATA": nested({"IFLA_BR_MCAST_SNOOPING": 0})})
+    return _set(link, f"setting the bridge {link.name}", {"IFLA_LINKINFO": info})
 
 
 def _make(what: str, **settings: object) -> Call:
@@ -155,45 +182,68 @@ def _make(what: str, **settings: object) -> Call:
     return Call(methodcaller("link", "add", **settings), f"making {what}")
 
 
-def _set(link: Link, what: str, **settings: object) -> Call:
-    """Returns the call that changes a link's settings. `what` describes it in errors."""
-    return Call(methodcaller("link", "set", index=link.index, **settings), what)
+def _set(link: Link, what: str, attrs: dict[str, object], **fields: int) -> NetlinkRequest:
+    """Returns the request that changes a link's settings. `what` describes it in errors."""
+    return NetlinkRequest(RTM_NEWLINK, 0, encode(ifinfmsg, attrs, index=link.index, **fields), what)
 
 
-def _parse_link(message: Message) -> Link:
-    absent = nlmsg()
-    info = message.get_attr("IFLA_LINKINFO", absent)
-    kind = info.get_attr("IFLA_INFO_KIND", "")
-    is_port = info.get_attr("IFLA_INFO_SLAVE_KIND") == "bridge"
-    own = info.get_attr("IFLA_INFO_DATA", absent) if kind in ("bridge", "vxlan") else absent
-    port = info.get_attr("IFLA_INFO_SLAVE_DATA", absent) if is_port else absent
+def _parse_link(data: bytes) -> Link:
+    """Parses a link's message. pyroute2 takes 1 ms for each, and an overlay has one per container."""
+    index, flags = _LINK.unpack_from(data)
+    link = _Attributes(ifinfmsg, data[_LINK.size :])
+    info = _Attributes(ifinfmsg.ifinfo, link.raw("IFLA_LINKINFO"))
+    kind, own = info.text("IFLA_INFO_KIND"), info.raw("IFLA_INFO_DATA")
+    is_port = info.text("IFLA_INFO_SLAVE_KIND") == "bridge"
+    port = _Attributes(protinfo_bridge, info.raw("IFLA_INFO_SLAVE_DATA") if is_port else b"")
+    bridge = _Attributes(ifinfmsg.ifinfo.bridge_data, own if kind == "bridge" else b"")
     return Link(
-        index=message["index"],
-        name=str(message.get_attr("IFLA_IFNAME")),
+        index=index,
+        name=link.text("IFLA_IFNAME"),
         kind=kind,
-        up=bool(message["flags"] & IFF_UP),
-        mtu=message.get_attr("IFLA_MTU", 0),
-        mac=bytes.fromhex(message.get_attr("IFLA_ADDRESS", "").replace(":", "")),
-        master=message.get_attr("IFLA_MASTER", 0),
-        other=message.get_attr("IFLA_LINK", 0),
-        other_namespace=message.get_attr("IFLA_LINK_NETNSID", -1),
-        learning=bool(port.get_attr("IFLA_BRPORT_LEARNING")),
-        flooding=bool(port.get_attr("IFLA_BRPORT_UNICAST_FLOOD")),
-        snooping=bool(own.get_attr("IFLA_BR_MCAST_SNOOPING")),
-        alias=str(message.get_attr("IFLA_IFALIAS", "")),
-        vxlan=_parse_vxlan(own) if kind == "vxlan" else None,
+        up=bool(flags & IFF_UP),
+        mtu=link.number("IFLA_MTU"),
+        mac=link.raw("IFLA_ADDRESS"),
+        master=link.number("IFLA_MASTER"),
+        other=link.number("IFLA_LINK"),
+        other_namespace=int.from_bytes(link.raw("IFLA_LINK_NETNSID") or b"\xff", sys.byteorder, signed=True),
+        learning=bool(port.number("IFLA_BRPORT_LEARNING")),
+        flooding=bool(port.number("IFLA_BRPORT_UNICAST_FLOOD")),
+        snooping=bool(bridge.number("IFLA_BR_MCAST_SNOOPING")),
+        alias=link.text("IFLA_IFALIAS"),
+        vxlan=_parse_vxlan(_Attributes(vxlan, own)) if kind == "vxlan" else None,
     )
 
 
-def _parse_vxlan(own: Message) -> VxlanSettings:
-    group, local = own.get_attr("IFLA_VXLAN_GROUP"), own.get_attr("IFLA_VXLAN_LOCAL")
+def _parse_vxlan(own: _Attributes) -> VxlanSettings:
     return VxlanSettings(
-        vni=own.get_attr("IFLA_VXLAN_ID", 0),
-        port=own.get_attr("IFLA_VXLAN_PORT", 0),
-        proxy=bool(own.get_attr("IFLA_VXLAN_PROXY")),
-        learning=bool(own.get_attr("IFLA_VXLAN_LEARNING")),
-        group=socket.inet_aton(group) if group else b"",
-        local=socket.inet_aton(local) if local else b"",
-        ttl=own.get_attr("IFLA_VXLAN_TTL", 0),
-        metadata=bool(own.get_attr("IFLA_VXLAN_COLLECT_METADATA")),
+        vni=own.number("IFLA_VXLAN_ID"),
+        port=int.from_bytes(own.raw("IFLA_VXLAN_PORT")),
+        proxy=bool(own.number("IFLA_VXLAN_PROXY")),
+        learning=bool(own.number("IFLA_VXLAN_LEARNING")),
+        group=own.raw("IFLA_VXLAN_GROUP"),
+        local=own.raw("IFLA_VXLAN_LOCAL"),
+        ttl=own.number("IFLA_VXLAN_TTL"),
+        metadata=bool(own.number("IFLA_VXLAN_COLLECT_METADATA")),
     )
+
+
+class _Attributes:
+    """The attributes of a message by pyroute2's names. A missing one is empty or 0."""
+
+    def __init__(self, message_class: Message, data: bytes) -> None:
+        self._numbers = _attribute_numbers(message_class)
+        self._values = attributes(data)
+
+    def raw(self, name: str) -> bytes:
+        return self._values.get(self._numbers[name], b"")
+
+    def number(self, name: str) -> int:
+        return number_of(self.raw(name))
+
+    def text(self, name: str) -> str:
+        return self.raw(name).rstrip(b"\0").decode(errors="replace")
+
+
+@cache
+def _attribute_numbers(message_class: Message) -> dict[str, int]:
+    return {entry[0]: number for number, entry in enumerate(message_class.nla_map)}

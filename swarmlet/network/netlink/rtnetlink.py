@@ -1,8 +1,8 @@
 """Netlink through pyroute2: changes as values, many of them in one datagram, and reads of whole tables.
 
-Links and addresses are changed by calls of `IPRoute`. Such a call takes 0.8 ms, also with `IPBatch`, which is
-too slow for the thousands of entries of a large network. Those are encoded by pyroute2's message classes and
-sent in batches. `benchmarks.netlink` has the figures.
+A network's devices and addresses are made by calls of `IPRoute`. Such a call takes 1 to 3 ms, also with
+`IPBatch`, which is too slow for what every container needs. Those changes are encoded by pyroute2's message
+classes, and sent in batches.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from itertools import count, groupby
 from typing import Any, NamedTuple
 
@@ -98,10 +98,8 @@ class RouteSocket:
     """
 
     def __init__(self, protocol: int = socket.NETLINK_ROUTE) -> None:
-        # pyroute2's other sockets have an event loop each, and open a new socket for every thread.
-        self._netlink = IPRSocket(ext_ack=True)
-        self._netlink.spec["family"] = protocol
-        self._netlink.socket.setblocking(False)
+        self._netlink = _socket_factory(protocol)()
+        self._netlink.setblocking(False)
         self._marshal = _Undecoded()
         self._sequence = count(1)
 
@@ -259,6 +257,14 @@ def attributes(data: bytes, start: int = 0) -> dict[int, bytes]:
 def number_of(value: bytes | None) -> int:
     """The unsigned number in one of `attributes`; 0 without one."""
     return int.from_bytes(value or b"", sys.byteorder)
+
+
+@cache
+def _socket_factory(protocol: int) -> Callable[[], socket.socket]:
+    """Returns pyroute2's function that opens a socket. Building its configuration costs 30 times as much."""
+    netlink = IPRSocket(ext_ack=True)
+    netlink.spec["family"] = protocol
+    return partial(netlink.asyncore.setup_socket)
 
 
 class _Request(nlmsg):  # type: ignore[misc]

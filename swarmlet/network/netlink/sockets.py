@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import errno
 import math
+import re
 import socket
 import struct
 import sys
 from collections.abc import Iterable
-from functools import cache
+from functools import cache, lru_cache
 from typing import NamedTuple
 
 from pyroute2.netlink import NETLINK_SOCK_DIAG, nlmsg
@@ -23,6 +24,7 @@ from pyroute2.netlink.diag import (
 
 from swarmlet.network.netlink.pingpong import SETTLE_SECONDS, inodes_outside_pingpong_mode
 from swarmlet.network.netlink.rtnetlink import NetlinkRequest, RouteSocket, attributes, encode
+from swarmlet.util.kernel_files import read_kernel_file
 
 _SOCK_DESTROY = 21
 _WAITING = (SS_SYN_SENT, SS_ESTABLISHED, SS_FIN_WAIT1, SS_FIN_WAIT2)
@@ -34,6 +36,11 @@ _MESSAGE_BYTES = 72
 _INET_DIAG_INFO = 2
 _TCP_INFO = struct.Struct("=24xI16xI4xI88xI4xII")
 """Of `struct tcp_info`: the fields of `_TcpInfo`."""
+_COUNTS: dict[int, str] = {
+    socket.AF_INET: "/proc/thread-self/net/sockstat",
+    socket.AF_INET6: "/proc/thread-self/net/sockstat6",
+}
+_NO_SOCKETS = re.compile(rb"TCP6?: inuse 0\b")
 _MAPPED = bytes(10) + b"\xff\xff"
 """How an IPv4 address begins in a socket of IPv6."""
 
@@ -148,10 +155,19 @@ def destroy(sockets: Iterable[TcpSocket]) -> bool:
 def _dump(extensions: int = 0) -> list[bytes]:
     """Returns the raw sock_diag entries of listening and waiting TCP sockets, of both families."""
     with RouteSocket(NETLINK_SOCK_DIAG) as kernel:
-        requests = (_request(family, extensions=extensions) for family in (socket.AF_INET, socket.AF_INET6))
+        requests = (_request(family, extensions=extensions) for family in filter(_has_sockets, _COUNTS))
         return [entry for request in requests for entry in kernel.dump(SOCK_DIAG_BY_FAMILY, request)]
 
 
+def _has_sockets(family: int) -> bool:
+    """Whether the namespace has a TCP socket of this family. A dump would walk those of all namespaces."""
+    try:
+        return not _NO_SOCKETS.search(read_kernel_file(_COUNTS[family]))
+    except FileNotFoundError:
+        return False
+
+
+@lru_cache(8)
 def _request(family: int, kernel_id: bytes = bytes(_ID_BYTES), extensions: int = 0) -> bytes:
     """Encodes a sock_diag request for TCP sockets."""
     return encode(

@@ -23,7 +23,7 @@ from swarmlet.api.errors import NotFound
 from swarmlet.api.networks import ENCRYPTED_DATA_PATH_PORT, VXLAN_PORT
 from swarmlet.network.netlink import links, namespaces, underlay
 from swarmlet.network.netlink.links import VxlanSettings
-from swarmlet.network.netlink.rtnetlink import RouteSocket
+from swarmlet.network.netlink.rtnetlink import Call, NetlinkRequest, RouteSocket
 from swarmlet.network.overlay.compare import BRIDGE, DEVICE_MTU, VXLAN
 from swarmlet.network.overlay.encryption import Encryption, Peering
 from swarmlet.network.overlay.frame_filter import FrameFilter, Senders, source_addresses
@@ -191,7 +191,15 @@ class Overlays:
                 await self._sync_keys(self._host, self._underlay, verify=False)
             except OverlayFailed:
                 return False
-        return all(await asyncio.gather(*map(limited(self._update_peers_of), wanted)))
+        outdated = []
+        for spec in wanted:
+            network = self._networks.get(spec.network_id)
+            if network is None or network.vxlan != self._vxlan(spec):
+                return False
+            network.spec = spec
+            if not network.is_synced_to(spec):
+                outdated.append(network)
+        return all(await asyncio.gather(*map(limited(_update_peers_of), outdated)))
 
     async def attach(self, network_id: str, mac: str) -> str:
         """Makes a veth pair with one end on the network's bridge. Returns the name of the other end, which is
@@ -239,9 +247,11 @@ class Overlays:
             if own is not None and own not in paths:
                 paths[own] = underlay.own_mtu(host.kernel, own)
 
-        with failing_as(spec.network_id, "finding out the MTU of the underlay"):
-            await host.run(read_missing_mtus)
-        limits = (paths[address] for address in (*vteps, *([own] if own is not None else [])))
+        addresses = vteps if own is None else {*vteps, own}
+        if not addresses <= paths.keys():
+            with failing_as(spec.network_id, "finding out the MTU of the underlay"):
+                await host.run(read_missing_mtus)
+        limits = (paths[address] for address in addresses)
         return underlay.inner_mtu([*limits, self._mtu_max], encrypted=spec.encrypted)
 
     def key_use(self) -> KeyUse:
@@ -329,17 +339,6 @@ class Overlays:
         )
         return await host.run(partial(self._encryption.sync, Peering(own, others, self._keys), verify=verify))
 
-    async def _update_peers_of(self, spec: OverlaySpec) -> bool:
-        """Writes one network's changed peers. Returns False if the network needs a full sync."""
-        network = self._networks.get(spec.network_id)
-        if network is None or network.vxlan != self._vxlan(spec):
-            return False
-        network.spec = spec
-        try:
-            return network.is_synced_to(spec) or await network.run(partial(network.update_peers, spec))
-        except OverlayFailed:
-            return False
-
     async def _sync_network(self, network: OverlayNetwork, spec: OverlaySpec, *, verify: bool) -> Repairs:
         network.spec = self._newest.get(spec.network_id, spec)
         if not verify and network.is_synced_to(network.spec):
@@ -425,6 +424,14 @@ class Overlays:
         return sorted(path for path in ours if path.name not in held)
 
 
+async def _update_peers_of(network: OverlayNetwork) -> bool:
+    """Writes one network's changed peers. Returns False if the network needs a full sync."""
+    try:
+        return await network.run(partial(network.update_peers, network.spec))
+    except (OverlayFailed, NotFound):
+        return False
+
+
 def _is_encrypted(network: OverlayNetwork) -> bool:
     return network.vxlan.port == ENCRYPTED_DATA_PATH_PORT
 
@@ -473,7 +480,7 @@ def _try_devices() -> None:
     """Creates each kind of device. Raises OverlayUnsupported for the first that the kernel does not have."""
     with Path("/proc/thread-self/ns/net").open() as own, RouteSocket() as kernel:
         vxlan = VxlanSettings(1, VXLAN_PORT, proxy=True)
-        tries = {
+        tries: dict[str, Call | NetlinkRequest] = {
             "bridge": links.make_bridge(BRIDGE),
             "vxlan": links.make_vxlan(VXLAN, vxlan, DEVICE_MTU, own.fileno()),
             "veth": links.make_veth("veth0", DEVICE_MTU, "veth1", b"\x02\0\0\0\0\1", 1450, own.fileno(), 0),

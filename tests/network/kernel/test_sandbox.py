@@ -18,12 +18,12 @@ from dnslib import DNSRecord
 
 from swarmlet.api.networks import ENGINE_RESOLVER
 from swarmlet.network.balancer.nftables import NftablesBalancer
-from swarmlet.network.desired_state import mac_of
 from swarmlet.network.dns.names import NamedNetwork, NamedService, NameTable
 from swarmlet.network.dns.responder import Responder
 from swarmlet.network.dns.upstream import Upstream
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.namespaces import Namespace
+from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.sandbox import Sandbox, SandboxSpec, _has_clients
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed

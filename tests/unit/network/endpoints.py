@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from swarmlet.api import networks, pb
 from swarmlet.network.desired_state import DesiredState, Reader
+from swarmlet.network.overlay.desired import OverlayReader
+from swarmlet.network.overlay_spec import OverlaySpec
 from swarmlet.network.table import EndpointTable
 
 
@@ -49,3 +51,7 @@ def make_table(*services: pb.ServiceEndpoints, ingress: bool = False) -> Endpoin
 
 def read(table: EndpointTable) -> DesiredState:
     return Reader().read(table)
+
+
+def overlays(desired: DesiredState) -> list[OverlaySpec]:
+    return OverlayReader("here").read(desired)

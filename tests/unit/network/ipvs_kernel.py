@@ -5,9 +5,13 @@
 
 from contextlib import contextmanager, nullcontext
 from copy import deepcopy
+from socket import AF_INET
+
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from swarmlet.network.netlink import conntrack, ipvs
 from swarmlet.network.netlink.ipvs import MASQUERADE, Listed
+from swarmlet.network.netlink.rtnetlink import encode
 from swarmlet.network.virtual_services import BalancerFailed
 
 _COMMANDS = ("add_service", "reset_service", "delete_service", "add_backend", "set_backend", "delete_backend")
@@ -138,16 +142,20 @@ class _Routes:
     def __init__(self, routes):
         self._routes = routes
 
-    def get_routes(self, **_):
-        return [_Route(route) for route in self._routes.values()]
+    def dump(self, *_):
+        return [
+            encode(
+                rtmsg,
+                {"RTA_DST": route["dst"].removesuffix("/32"), "RTA_PREFSRC": route["prefsrc"]},
+                family=AF_INET,
+                table=route["table"],
+                proto=route["proto"],
+            )
+            for route in self._routes.values()
+        ]
 
     def route(self, command, **route):
         if command == "del":
             del self._routes[route["dst"]]
         else:
             self._routes[route["dst"]] = route
-
-
-class _Route(dict):
-    def get_attr(self, name):
-        return {"RTA_DST": self["dst"].removesuffix("/32"), "RTA_PREFSRC": self["prefsrc"]}[name]

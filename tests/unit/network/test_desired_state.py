@@ -10,7 +10,7 @@ from swarmlet.network.dns.names import Addresses, DnsClient
 from swarmlet.network.overlay_spec import OverlayPeer
 from swarmlet.network.table import EndpointTable
 from swarmlet.network.virtual_services import VirtualService
-from tests.unit.network.endpoints import make_endpoint, make_service, make_table, read
+from tests.unit.network.endpoints import make_endpoint, make_service, make_table, overlays, read
 
 ON_N1 = DnsClient(("n1",))
 
@@ -20,12 +20,11 @@ def test_containers_of_other_nodes_are_peers_in_every_state() -> None:
     endpoints = [make_endpoint(f"t{n}", "there", f"10.0.1.{10 + n}", state) for n, state in enumerate(states)]
     table = make_table(make_service(*endpoints, make_endpoint("t9", "here", "10.0.1.9")))
 
-    (spec,) = read(table).overlay_specs("here", {"n1": {IPv4Address("10.0.1.9")}})
+    (spec,) = overlays(read(table))
 
     vtep = IPv4Address("192.168.0.2")
     addresses = [IPv4Address(f"10.0.1.{10 + n}") for n in range(3)]
     assert spec.peers == {OverlayPeer(a, mac_of(a), vtep) for a in addresses}
-    assert spec.attachments == {"02:42:0a:00:01:09"}
     assert spec.vni == 4096
     assert spec.gateways == {IPv4Interface("10.0.1.1/24")}
 
@@ -33,11 +32,11 @@ def test_containers_of_other_nodes_are_peers_in_every_state() -> None:
 def test_a_task_on_an_unknown_node_is_not_a_peer() -> None:
     table = make_table(make_service(make_endpoint("t1", "elsewhere", "10.0.1.5")))
 
-    assert read(table).overlay_specs("here", {})[0].peers == frozenset()
+    assert overlays(read(table))[0].peers == frozenset()
 
 
 def test_other_nodes_are_peers_on_the_ingress_network() -> None:
-    (spec,) = read(make_table(ingress=True)).overlay_specs("here", {})
+    (spec,) = overlays(read(make_table(ingress=True)))
 
     assert {str(peer.address) for peer in spec.peers} == {"10.0.1.202"}
 
@@ -46,7 +45,7 @@ def test_an_overlay_uses_the_configured_vxlan_port() -> None:
     table = make_table()
     table.networks["n1"].driver_state.options[networks.VXLAN_PORT_OPTION] = "7789"
 
-    (spec,) = read(table).overlay_specs("here", {})
+    (spec,) = overlays(read(table))
 
     assert spec.port == 7789
 
@@ -56,7 +55,7 @@ def test_the_mtu_option_is_that_of_the_path_if_it_is_a_number(asked: str, mtu: i
     table = make_table()
     table.networks["n1"].spec.driver_configuration.options[networks.MTU_OPTION] = asked
 
-    (spec,) = read(table).overlay_specs("here", {})
+    (spec,) = overlays(read(table))
 
     assert spec.mtu == mtu
 
@@ -68,7 +67,7 @@ def test_encryption_takes_more_of_the_mtu_but_leaves_enough_for_ipv6(asked, has_
     network.driver_configuration.options.update({networks.MTU_OPTION: asked, networks.ENCRYPTED_OPTION: ""})
     network.ipv6_enabled = has_ipv6
 
-    (spec,) = read(table).overlay_specs("here", {})
+    (spec,) = overlays(read(table))
 
     assert spec.mtu == mtu
 
@@ -78,7 +77,7 @@ def test_a_network_of_the_engine_is_no_overlay() -> None:
         id="n2", spec=pb.NetworkSpec(name="bridge", driver_configuration=pb.Driver(name="bridge"))
     )
 
-    assert read(EndpointTable((), {"n2": local}, {})).overlay_specs("here", {}) == []
+    assert overlays(read(EndpointTable((), {"n2": local}, {}))) == []
 
 
 def test_only_active_backends_take_new_connections() -> None:
@@ -125,7 +124,7 @@ def test_a_service_with_both_families_is_balanced_in_each() -> None:
 
 
 def test_both_addresses_of_a_task_are_behind_one_hardware_address() -> None:
-    (spec,) = read(make_table(make_dual_service())).overlay_specs("here", {})
+    (spec,) = overlays(read(make_table(make_dual_service())))
 
     mac = mac_of(IPv4Address("10.0.1.6"))
     assert {str(peer.address) for peer in spec.peers if peer.mac == mac} == {"10.0.1.6", "fd00:1::6"}

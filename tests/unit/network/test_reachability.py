@@ -17,7 +17,7 @@ from swarmlet.network.proxy.backends import routes_of
 from swarmlet.network.reachability import IDLE_PROBES_MAX, PROBES_MAX
 from swarmlet.network.table import EndpointTable
 from swarmlet.node.host.networks import NodeNetwork
-from tests.unit.network.endpoints import make_endpoint, make_network, make_service, make_table, read
+from tests.unit.network.endpoints import make_endpoint, make_network, make_service, make_table, overlays, read
 from tests.unit.network.reachability import HERE, THERE, Node, a_table, used
 
 
@@ -34,7 +34,7 @@ def test_router_mesh_service_address_names_and_proxy_all_leave_a_silent_node_out
     assert [b.host for route in routes_of(published.services[0]).values() for b in route.active] == ["here"]
     router = traefik_config(published, {}, "").text.decode()
     assert HERE in router and THERE not in router
-    assert desired.overlay_specs("here", {}) == read(a_table()).overlay_specs("here", {})
+    assert overlays(desired) == overlays(read(a_table()))
 
 
 def test_an_unreachable_task_keeps_its_connections_and_its_own_name():

@@ -13,7 +13,7 @@ from dnslib import DNSRecord
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network import dataplane, reconciler, sandboxes
+from swarmlet.network import dataplane, sandboxes
 from swarmlet.network.dataplane import KernelDataplane
 from swarmlet.network.overlay_spec import EncryptionKeys, OverlayFailed
 from swarmlet.network.table import EndpointTable
@@ -307,15 +307,17 @@ async def test_a_container_is_checked_only_after_a_change_in_it(node, monkeypatc
         assert plane.repaired["service"] == repaired
 
 
-@pytest.mark.parametrize("updates", [[3, 3, 0], [3] * reconciler.BURST_POLLS_MAX], ids=["ends", "lasts"])
-async def test_a_burst_of_updates_postpones_a_containers_check_only_for_a_while(node, monkeypatch, updates):
-    plane = await plane_with_drift(node, monkeypatch)
-    monkeypatch.setattr(reconciler, "BURST_NAMESPACES_MIN", 1)
+async def test_a_published_port_does_not_wait_for_the_containers(node, monkeypatch) -> None:
+    plane, published = await plane_with_drift(node, monkeypatch), asyncio.Queue()
+    monkeypatch.setattr(plane._ports, "sync", lambda table, verify: published.put(table))
+    entered, resume = block(monkeypatch, plane._sandboxes, "sync")
+    applying = []
 
-    for count in updates:
-        assert not plane.repaired["service"]
-        for _ in range(count):
-            await plane.apply(make_table())
-        await plane._reconciler.repair_changed()
+    for table in (make_table(), make_table()):
+        applying.append(asyncio.create_task(plane.apply(table)))
+        assert await asyncio.wait_for(published.get(), 10) is table
+        await entered.wait()
 
-    assert plane.repaired["service"] == 2
+    assert not any(task.done() for task in applying)
+    resume.set()
+    await asyncio.gather(*applying)

@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -37,7 +37,7 @@ def make_sandboxes():
 def test_a_late_namespace_is_opened_while_its_endpoint_is_attached(is_sandbox, seconds, is_gone):
     async def scenario():
         containers = make_sandboxes()
-        containers.enter(ENDPOINT)
+        containers.enter(ENDPOINT, AsyncMock())
         await asyncio.sleep(seconds)
         assert not containers.opened()
         assert containers.is_gone(ENDPOINT.sandbox) == is_gone
@@ -54,7 +54,7 @@ def test_a_late_namespace_is_opened_while_its_endpoint_is_attached(is_sandbox, s
 def test_polling_ends_when_the_container_leaves_its_last_network(is_sandbox):
     async def scenario():
         containers = make_sandboxes()
-        containers.enter(ENDPOINT)
+        containers.enter(ENDPOINT, AsyncMock())
         await asyncio.sleep(1)
 
         await containers.exit(ENDPOINT)

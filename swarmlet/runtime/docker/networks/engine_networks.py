@@ -496,5 +496,5 @@ def _range_of(entry: Json) -> str:
 
 def _address(attachment: pb.NetworkAttachment, version: int) -> str:
     """The address of this IP version; empty if there is none."""
-    interfaces = map(ipaddress.ip_interface, attachment.addresses)
-    return next((str(interface.ip) for interface in interfaces if interface.version == version), "")
+    found = (text for text in attachment.addresses if (":" in text) == (version == 6))
+    return next(found, "").partition("/")[0]

@@ -19,7 +19,7 @@ USERS_MARK = 7
 def kernel(monkeypatch):
     kernel = Kernel(monkeypatch, ipvs)
     monkeypatch.setattr(ipvs, "netlink", kernel.netlink)
-    monkeypatch.setattr(ipvs, "IPRoute", kernel.netlink)
+    monkeypatch.setattr(ipvs, "RouteSocket", kernel.netlink)
     return kernel
 
 
@@ -121,7 +121,7 @@ def test_after_a_failed_sync_the_next_one_writes_everything(kernel, monkeypatch)
     balancer = synced(*services)
     kernel.services.clear()
     with monkeypatch.context() as broken:
-        broken.setattr(ipvs, "netlink", refuse)
+        broken.setattr(ipvs, "_write_routes", refuse)
         with pytest.raises(BalancerFailed):
             balancer.sync(services, verify=True)
 

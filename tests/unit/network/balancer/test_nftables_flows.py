@@ -24,8 +24,9 @@ def test_udp_flows_to_a_task_that_ended_while_the_daemon_was_down_are_deleted(
     conntrack.flows = {held, direct, Flow(vip, gone, client_port=40002)}
     nft = MagicMock()
     backends = [[{"concat": [vip, turn]}, backend] for turn, backend in enumerate((there, gone))]
-    nft.listed.return_value = [{"map": {"name": "backends_2", "elem": backends}}]
-    successor = NftablesOfFamily(family, nft)
+    nft.table.return_value = [{"map": {"name": "backends_2", "elem": backends}}]
+    monkeypatch.setattr("swarmlet.network.netfilter.ruletable.Nft", lambda: nft)
+    successor = NftablesOfFamily(family)
 
     successor.sync([VirtualService(ip_address(vip), ip_address(caller), (ip_address(there),))])
 
