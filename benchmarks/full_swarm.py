@@ -3,18 +3,21 @@
 A service's gap lasts from the end of its only container to the start of the next, by the engines' records.
 Docker's routing mesh needs IPVS, so only Swarmlet's published ports get requests. `--growth` instead measures
 one idle worker with 15, 44 and 150 tasks.
+
+The outage after a node's loss is split into `STEPS`, as the first manager and its published ports see them.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import re
 import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Collection, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -22,15 +25,21 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from benchmarks.harness import Report, require_program, run
+from benchmarks.harness import Board, Report, require_program, run
 from benchmarks.weather import clusters
 from benchmarks.weather.clusters import Cluster, Node, SwarmletCluster, call
+from swarmlet.api import pb
+from swarmlet.api.taskstate import is_ready
 from swarmlet.lab import engines, example
 from tests.programs import clients
 from tests.released import sources
 
 STACKS = 30
-REQUESTS_PER_SECOND = 2
+FLAT_STACKS = 20
+REQUESTS_PER_SECOND = 4
+STEPS = ("detection", "scheduling", "start", "readiness", "report", "distribution", "kernel")
+"""They end when the node is Down, the new task has reached its agent, its container has started, the agent
+has found it ready, a manager has stored that, the endpoint table has arrived, and the port leads there."""
 SETTLE_SECONDS, IDLE_SECONDS = 45.0, 30.0
 TIMEOUT_SECONDS = 400.0
 _SERVER = "mkdir /site; echo ok >/site/index.html; httpd -f -p 80 -h /site"
@@ -42,6 +51,7 @@ class Container(NamedTuple):
     node: Node
     id: str
     service: str
+    task_id: str
 
     async def time_of(self, event: str) -> float:
         """Returns its `StartedAt` or `FinishedAt`, in seconds since the epoch."""
@@ -78,6 +88,14 @@ def stack(number: int) -> list[Spec]:
     return [web, api, db, worker]
 
 
+def flat_stack(number: int) -> list[Spec]:
+    """Returns the services of `stack`, all on the shared network alone."""
+    specs = stack(number)
+    for spec in specs:
+        spec["TaskTemplate"]["Networks"] = [{"Target": "shared"}]
+    return specs
+
+
 class FullSwarm:
     """One cluster with its services. Only the figures of this checkout have targets."""
 
@@ -101,11 +119,13 @@ class FullSwarm:
             await call(self._api, "/services/create", spec)
         await self._until_running_on(nodes)
 
-    async def measure(self) -> None:
+    async def measure(self, options: argparse.Namespace) -> None:
         nodes = self._cluster.nodes
         await self.prepare(STACKS)
-        await self.create([spec for number in range(STACKS) for spec in stack(number)], nodes)
-        await self.measure_idle("manager", nodes, percent_max=2.5)
+        stacks = map(flat_stack, range(FLAT_STACKS)) if options.flat else map(stack, range(STACKS))
+        await self.create([spec for specs in stacks for spec in specs], nodes)
+        if options.idle:
+            await self.measure_idle("manager", nodes, percent_max=2.5)
         *others, last = nodes
         moved = await self._measure_drain(last, others)
         # Docker has no rebalance, but new services go to the empty node.
@@ -184,12 +204,33 @@ class FullSwarm:
     async def _measure_loss(self, node: Node, others: Sequence[Node]) -> None:
         lost = {found.service for found in await _containers([node])}
         callers = self._start_clients(lost)
-        began = time.time()
-        await self._cluster.kill(node)
-        new = await self._until_running_on(others)
+        async with AsyncExitStack() as traced:
+            trace = await traced.enter_async_context(Trace(self._cluster, others)) if callers else None
+            began = time.time()
+            await self._cluster.kill(node)
+            new = await self._until_running_on(others)
+            await self._report_outages("lost node", callers)
         gaps = [await found.time_of("StartedAt") - began for found in self._singles(new, lost)]
         self._report.spread(f"{self._title}lost node: gap", gaps)
-        await self._report_outages("lost node", callers)
+        if trace is None:
+            return
+        moved = sum(1 for name in lost if self._replicas(name))
+        self._figure(
+            "lost node: daemons' processor time for each task", 1000 * trace.processor_seconds / moved, "ms"
+        )
+        ends = [[began, *await trace.ends_of_steps(found)] for found in self._singles(new, callers)]
+        for index, step in enumerate(STEPS):
+            self._report.spread(f"{self._title}lost node: {step}", [at[index + 1] - at[index] for at in ends])
+        lags = []
+        for found in self._singles(new, callers):
+            requests = await callers[found.service].since(0)
+            failed_at = max(sent for sent, error in requests if error) + time.time() - time.monotonic()
+            lags.append(failed_at + 1 / REQUESTS_PER_SECOND - await found.time_of("StartedAt"))
+        self._report.spread(
+            f"{self._title}lost node: from the start until the port answers",
+            lags,
+            worst=None if self._title else 2,
+        )
 
     def _replicas(self, name: str) -> int:
         """Returns 0 for a global service."""
@@ -216,9 +257,55 @@ class FullSwarm:
         self._report.figure(self._title + what, value, unit=unit, at_most=None if self._title else at_most)
 
 
+class Trace(Board):
+    """Records the steps of a failover, and the processor time of the surviving daemons."""
+
+    def __init__(self, cluster: SwarmletCluster, survivors: Sequence[Node]) -> None:
+        super().__init__(cluster.lab)
+        self._first = survivors[0]
+        self._daemons = [
+            psutil.Process(pid) for node in survivors for pid in cluster.lab.daemon_pids(node.name)
+        ]
+        self.processor_seconds = -_processor_seconds(self._daemons)
+        self._stored_at: dict[str, float] = {}
+
+    async def __aexit__(self, *error: object) -> None:
+        self.processor_seconds += _processor_seconds(self._daemons)
+        await super().__aexit__(*error)
+
+    async def _take(self, response: pb.WatchResponse) -> None:
+        for event in response.events:
+            if event.object.node.status.state == pb.NODE_STATE_DOWN:
+                self._stored_at.setdefault("down", time.time())
+            elif is_ready(event.object.task):
+                self._stored_at.setdefault(event.object.task.id, time.time())
+
+    async def ends_of_steps(self, container: Container) -> list[float]:
+        """Returns when the container's task has finished each of the `STEPS`."""
+        ends = {
+            "detection": self._stored_at["down"],
+            "start": await container.time_of("StartedAt"),
+            "report": self._stored_at[container.task_id],
+        }
+        for node in (container.node, self._first):
+            logged = re.findall(rf"trace (\w+) {container.task_id} (\S+)", node.log.read_text())
+            ends |= {step: float(at) for step, at in logged}
+        # This process may hear of a step later than the node that takes the next.
+        return [min(ends[later] for later in STEPS[index:]) for index in range(len(STEPS))]
+
+
+def _processor_seconds(processes: Sequence[psutil.Process]) -> float:
+    """Returns the processes' time so far, with that of their ended children."""
+    return sum(sum(process.cpu_times()[:4]) for process in processes)
+
+
 async def _containers(nodes: Sequence[Node]) -> list[Container]:
     return [
-        Container(node, listed["Id"], listed["Labels"]["com.docker.swarm.service.name"])
+        Container(
+            node,
+            listed["Id"],
+            *(listed["Labels"][f"com.docker.swarm.{key}"] for key in ("service.name", "task.id")),
+        )
         for node in nodes
         for listed in await call(node.engine_socket, "/containers/json")
     ]
@@ -227,9 +314,9 @@ async def _containers(nodes: Sequence[Node]) -> list[Container]:
 async def _idle_cost(pids: Sequence[int]) -> tuple[float, int, int]:
     """Returns the processes' percent of a core, with their ended children, and their MiB and threads."""
     processes = [psutil.Process(pid) for pid in pids]
-    before = sum(sum(process.cpu_times()[:4]) for process in processes)
+    before = _processor_seconds(processes)
     await asyncio.sleep(IDLE_SECONDS)
-    seconds = sum(sum(process.cpu_times()[:4]) for process in processes) - before
+    seconds = _processor_seconds(processes) - before
     memory_bytes = sum(process.memory_info().rss for process in processes)
     return 100 * seconds / IDLE_SECONDS, memory_bytes >> 20, sum(map(psutil.Process.num_threads, processes))
 
@@ -249,17 +336,24 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
     size = (1, 1) if options.growth else (3, 0)
     for subject in options.subjects:
         with tempfile.TemporaryDirectory() as directory:
-            program = [sys.executable, "-P", "-m", "swarmlet"]
+            tracing = Path(__file__).with_name("tracing")
+            program = [
+                "env",
+                f"PYTHONPATH={directory}/source:{tracing}",
+                sys.executable,
+                "-P",
+                "-m",
+                "swarmlet",
+            ]
             if subject not in ("checkout", "docker"):
                 sources.extract(subject, Path(directory, "source"), "swarmlet")
-                program = ["env", f"PYTHONPATH={directory}/source", *program]
             is_docker = subject == "docker"
             making = (
                 clusters.docker_cluster(*size) if is_docker else clusters.swarmlet_cluster(*size, program)
             )
             async with making as cluster:
                 swarm = FullSwarm(cluster, report, "" if subject == "checkout" else f"{subject}: ")
-                await (_measure_growth(cluster, swarm) if options.growth else swarm.measure())
+                await (_measure_growth(cluster, swarm) if options.growth else swarm.measure(options))
 
 
 if __name__ == "__main__":
@@ -267,5 +361,7 @@ if __name__ == "__main__":
     parser.add_argument(
         "subjects", nargs="*", default=["checkout", "docker"], help="checkout, docker, or a release's commit"
     )
+    parser.add_argument("--flat", action="store_true", help="80 services, all on one network")
+    parser.add_argument("--idle", action=argparse.BooleanOptionalAction, default=True)
     parser.add_argument("--growth", action="store_true")
     raise SystemExit(run("full_swarm", measure, parser))
