@@ -32,7 +32,6 @@ from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.leftovers import remove_former_nodes
 from swarmlet.network.overlay.data_path import DataPath
 from swarmlet.network.overlay.encryption import can_encrypt
-from swarmlet.network.overlay.frame_filter import Senders
 from swarmlet.network.overlay.overlays import Overlays, can_overlay
 from swarmlet.network.path_probes import PathProbes, Source
 from swarmlet.network.plugin.address_book import AddressBook
@@ -198,10 +197,7 @@ class KernelDataplane:
 
     async def apply(self, table: EndpointTable) -> None:
         """Applies the whole endpoint table; see `ServiceProxy.apply`."""
-        before, self._reconciler.table = self._reconciler.table, table
-        if before is None or (before.nodes, before.overlay_filter) != (table.nodes, table.overlay_filter):
-            # First, so that a new node's responses pass as soon as requests are sent to it.
-            await self._overlays.admit(Senders.of(table.nodes.values(), only_nodes=table.overlay_filter))
+        self._reconciler.table = table
         await asyncio.gather(
             self._save_addresses(self._addresses.update(table.networks)),
             self._reconciler.sync(),
@@ -338,7 +334,6 @@ class KernelDataplane:
 
     async def clear(self) -> None:
         """Takes everything out of the kernel: the node has left, and its containers are gone."""
-        await self._overlays.admit(None)
         await self._reconciler.clear()
         if self._plugin_specs is not None and self.has_ipam and not self._attachments.needs_ipam:
             await asyncio.to_thread(remove_spec, self._plugin_specs)

@@ -36,6 +36,7 @@ from swarmlet.network.ingress.routing_mesh import IngressNetwork
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import NO_ADDRESS, DataPath
 from swarmlet.network.overlay.desired import OverlayReader
+from swarmlet.network.overlay.frame_filter import Senders
 from swarmlet.network.overlay.mtu import set_mtus
 from swarmlet.network.overlay.overlays import Overlays
 from swarmlet.network.overlay_spec import EncryptionKeys, OverlaySpec, mac_of
@@ -238,6 +239,7 @@ class Reconciler:
                 await self._sandboxes.exit(joined)
             await self._attachments.remove([joined.endpoint for joined in self._attachments.all()])
             await self._ports.remove()
+            await self._overlays.admit(None)
             await self._overlays.sync(())
 
     async def _update_ports(self) -> None:
@@ -250,6 +252,9 @@ class Reconciler:
             ending = await stage.resets.find(table, holders)
             desired, self._specs = await in_thread(self._read, table)
             self._keys = desired.encryption_keys()
+            with self._collecting(failures):
+                # First, so that a new node's responses pass as soon as requests are sent to it.
+                await self._admit_nodes(table)
             with self._collecting(failures):
                 await self._update_overlays(table)
             self.in_overlays, self._desired = table, desired
@@ -291,6 +296,13 @@ class Reconciler:
 
     def _update_failures(self) -> _Failures:
         return self._port_stage.failures + self._caller_stage.failures
+
+    async def _admit_nodes(self, table: EndpointTable) -> None:
+        """Updates the frame filter if the nodes or its setting have changed."""
+        before = self.in_overlays
+        if before is None or (before.nodes, before.overlay_filter) != (table.nodes, table.overlay_filter):
+            senders = await in_thread(Senders.of, table.nodes.values(), only_nodes=table.overlay_filter)
+            await self._overlays.admit(senders)
 
     async def _update_overlays(self, table: EndpointTable) -> None:
         """Updates the overlays that carry traffic, and leaves the others to the background."""
