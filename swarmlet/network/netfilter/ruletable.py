@@ -23,6 +23,8 @@ from swarmlet.network.virtual_services import Address, BalancerFailed, changed_k
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
+_VOLATILE_FIELDS = ("handle", "elem", "count")
+"""They change while the rules stay the same. Newer versions list the count of a set that has a size."""
 
 log = structlog.get_logger(__name__)
 
@@ -254,7 +256,7 @@ def _rules(objects: Iterable[Mapping[str, Any]]) -> frozenset[str]:
     positions: dict[str, int] = defaultdict(int)
     for entry in objects:
         for kind in entry.keys() & {"chain", "rule", "map", "set"}:
-            fields = {name: value for name, value in entry[kind].items() if name not in ("handle", "elem")}
+            fields = {name: value for name, value in entry[kind].items() if name not in _VOLATILE_FIELDS}
             if kind == "rule":
                 positions[fields["chain"]] += 1
                 fields["place"] = positions[fields["chain"]]

@@ -141,6 +141,7 @@ async def test_the_filter_follows_networks_but_not_tasks_and_is_repaired_and_rem
     await scene.made.sync("one")
     await overlays.sync([scene.made.spec("one"), OverlaySpec("net2", VNI + 1)])
     assert host.run(generation) == before + 1
+    await scene.admit(SECOND)
     scene.nft("one", "add table ip unrelated")
     assert await overlays.sync_filter() == 0
 
