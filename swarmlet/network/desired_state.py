@@ -1,4 +1,4 @@
-"""Derives one node's virtual IPs and names from the endpoint table. `overlay.desired` builds on it.
+"""Derives one node's virtual IPs and names from the endpoint table. `desired_overlays` builds on it.
 
 What a change does not concern is taken from the previous state, as the same object. So it is not computed
 again, and those who compare two states skip it at once.

@@ -1,12 +1,13 @@
 """Makes the node's kernel match the newest endpoint table: overlays, service addresses, published ports.
 
-A table passes two stages. Each skips the tables that arrive while it works, and the first never waits for
-the second, so that a published port does not wait for the node's containers.
+A table passes three stages. Each skips the tables that arrive while it works. The last two run side by side,
+so that published ports and containers never wait for each other.
 
-    ports     writes the peers of the overlays in use, and then the published ports
+    peers     writes the peers of the overlays in use
+    ports     writes the published ports
     callers   writes the balancers of the containers that the change concerns, and then serves the new names
 
-Tasks stop only once all nodes have passed both. So other work runs beside them:
+Tasks stop only once all nodes have passed all three. So other work runs beside them:
 
     overlays  creates networks for containers that are yet to start, and removes unused ones
     repair    checks the namespaces in which something has changed, one at a time
@@ -18,7 +19,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -28,6 +29,7 @@ import structlog
 from swarmlet.api.errors import SwarmletError
 from swarmlet.network.attachments import Attachments, Endpoint
 from swarmlet.network.connections.resets import Holder, Resets
+from swarmlet.network.desired_overlays import OverlayReader
 from swarmlet.network.desired_state import DesiredState, Reader
 from swarmlet.network.diagnostics.report import Drift
 from swarmlet.network.ingress.namespace import Names
@@ -35,7 +37,6 @@ from swarmlet.network.ingress.published_ports import PublishedPorts, own_attachm
 from swarmlet.network.ingress.routing_mesh import IngressNetwork
 from swarmlet.network.netlink.namespaces import is_sandbox
 from swarmlet.network.overlay.data_path import NO_ADDRESS, DataPath
-from swarmlet.network.overlay.desired import OverlayReader
 from swarmlet.network.overlay.frame_filter import Senders
 from swarmlet.network.overlay.mtu import set_mtus
 from swarmlet.network.overlay.overlays import Overlays
@@ -48,6 +49,9 @@ from swarmlet.network.watch import NamespaceWatch, poll_watches
 from swarmlet.util.coalescer import Coalescer
 from swarmlet.util.histogram import Histogram
 from swarmlet.util.task_set import TaskSet
+
+NAMES_WAIT_SECONDS_MAX = 2.0
+"""Resolvers give up after 5 s."""
 
 log = structlog.get_logger(__name__)
 
@@ -111,9 +115,10 @@ class Reconciler:
         self._desired: DesiredState | None = None
         """That of `in_overlays`."""
         self._keys: EncryptionKeys | None = None
+        self._peer_stage = _Stage(self._update_peers, node_id)
         self._port_stage = _Stage(self._update_ports, node_id)
         self._caller_stage = _Stage(self._update_callers, node_id)
-        self._stages = self._port_stage, self._caller_stage
+        self._stages = self._peer_stage, self._port_stage, self._caller_stage
         self._table_synced = asyncio.Event()
         self._changing_overlays = asyncio.Lock()
         self._repairing = asyncio.Lock()
@@ -146,14 +151,19 @@ class Reconciler:
 
     async def sync(self) -> None:
         """Applies the newest table. Tries everything before it raises the first failure."""
-        await self.try_sync()
+        await self._peer_stage.run()
+        await asyncio.gather(self._port_stage.run(), self._caller_stage.run())
         for failure in self._update_failures():
             raise failure
 
-    async def try_sync(self) -> None:
-        """Applies the newest table as far as the kernel takes it."""
-        await self._port_stage.run()
-        await self._caller_stage.run()
+    async def until_names_are_current(self) -> None:
+        """Waits until containers have the newest table, but not so long that their lookups would fail."""
+
+        async def sync_callers() -> None:
+            await self._peer_stage.run()
+            await self._caller_stage.run()
+
+        await asyncio.wait([self._background.spawn(sync_callers())], timeout=NAMES_WAIT_SECONDS_MAX)
 
     async def repair_changed(self) -> None:
         """Repairs the namespaces in which something has changed, or all of them after a failure."""
@@ -179,13 +189,14 @@ class Reconciler:
         """
         async with self._repairing:
             failures: _Failures = []
-            await self.try_sync()
+            with suppress(SwarmletError, OSError):
+                await self.sync()
             if self.in_overlays is None:
                 return
             began = time.perf_counter()
             self._needs_full_check &= only is not None
             with self._collecting(failures):
-                if faults is not None and self._port_stage.has(self.table):
+                if faults is not None and self._peer_stage.has(self.table):
                     async with self._changing_overlays:
                         faults.overlays = await self._overlays.compare(self._current_specs())
                 await self._sync_overlays(verify=True, only=only)
@@ -228,7 +239,7 @@ class Reconciler:
 
     async def clear(self) -> None:
         """Takes everything out of the kernel."""
-        async with self._repairing, self._port_stage.lock, self._caller_stage.lock:
+        async with self._repairing, self._peer_stage.lock, self._port_stage.lock, self._caller_stage.lock:
             await self.close()
             self.table = self.in_overlays = self._desired = self._sandboxes.intended = self.place = None
             for stage in self._stages:
@@ -242,22 +253,32 @@ class Reconciler:
             await self._overlays.admit(None)
             await self._overlays.sync(())
 
-    async def _update_ports(self) -> None:
-        """Applies the newest table to the overlays and the published ports."""
-        stage, table = self._port_stage, self.table
+    async def _update_peers(self) -> None:
+        """Applies the newest table to the overlays."""
+        stage, table = self._peer_stage, self.table
         if table is None or stage.has(table):
             return
         with self._applying(stage, table) as failures:
-            holders = [] if self._ports.namespace is None else [Holder(self._ports.run, [table.ingress_id])]
-            ending = await stage.resets.find(table, holders)
             desired, self._specs = await in_thread(self._read, table)
             self._keys = desired.encryption_keys()
             with self._collecting(failures):
                 # First, so that a new node's responses pass as soon as requests are sent to it.
                 await self._admit_nodes(table)
-            with self._collecting(failures):
-                await self._update_overlays(table)
-            self.in_overlays, self._desired = table, desired
+            place = own_attachment(table, self._node_id)
+            # The ports of an older table would plug the node in at its former address again.
+            async with nullcontext() if place == self.place else self._port_stage.lock:
+                with self._collecting(failures):
+                    await self._update_overlays(table, place)
+                self.in_overlays, self._desired = table, desired
+
+    async def _update_ports(self) -> None:
+        """Applies the table that the overlays have to the published ports."""
+        stage, table = self._port_stage, self.in_overlays
+        if table is None or stage.has(table):
+            return
+        with self._applying(stage, table) as failures:
+            holders = [] if self._ports.namespace is None else [Holder(self._ports.run, [table.ingress_id])]
+            ending = await stage.resets.find(table, holders)
             with self._collecting(failures):
                 await self._ports.sync(table, verify=False)
             await stage.resets.end(ending)
@@ -295,7 +316,7 @@ class Reconciler:
             self._set_error(next(map(str, self._update_failures()), ""))
 
     def _update_failures(self) -> _Failures:
-        return self._port_stage.failures + self._caller_stage.failures
+        return [failure for stage in self._stages for failure in stage.failures]
 
     async def _admit_nodes(self, table: EndpointTable) -> None:
         """Updates the frame filter if the nodes or its setting have changed."""
@@ -304,9 +325,9 @@ class Reconciler:
             senders = await in_thread(Senders.of, table.nodes.values(), only_nodes=table.overlay_filter)
             await self._overlays.admit(senders)
 
-    async def _update_overlays(self, table: EndpointTable) -> None:
+    async def _update_overlays(self, table: EndpointTable, place: IngressNetwork | None) -> None:
         """Updates the overlays that carry traffic, and leaves the others to the background."""
-        former, self.place = self.place, own_attachment(table, self._node_id)
+        former, self.place = self.place, place
         wanted = {spec.network_id for spec in self._specs}
         is_same = wanted == self._created and not self._changing_overlays.locked()
         # Containers that join a network that is removed now have to wait until it exists again.
@@ -343,8 +364,10 @@ class Reconciler:
             repaired += await self._ports.repair_host()
         with self._collecting(failures):
             async with self._port_stage.lock:
-                assert self.in_overlays is not None
-                repaired += await self._ports.sync(self.in_overlays, verify=True)
+                # A newer table's lost connections must be found before its ports are written.
+                await self._update_ports()
+                assert self._port_stage.table is not None
+                repaired += await self._ports.sync(self._port_stage.table, verify=True)
         return repaired
 
     def _count(self, outcomes: Sequence[Synced], failures: _Failures, faults: Drift | None = None) -> None:

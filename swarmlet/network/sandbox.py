@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address
+from itertools import count
 from pathlib import Path
 from typing import TypeVar
 
@@ -34,6 +35,7 @@ from swarmlet.network.netlink.sockets import server_connections
 from swarmlet.network.open_requests import has_request
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
+from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.network.threads import in_thread
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, BalancerFailed, VirtualService
@@ -41,6 +43,7 @@ from swarmlet.network.watch import NamespaceWatch, Scope
 
 _BALANCER_RETRY_SECONDS = 0.05
 _BALANCER_TRIES = 40
+_TRIES_WITHOUT_INTERFACE = 600
 _QUIET_SECONDS = 0.1
 _DRAIN_POLL_SECONDS = 0.03
 IPVS_SCOPE = Scope(has_ipvs=True, ipset=CHAIN, extra=has_forwarded)
@@ -198,16 +201,20 @@ class Sandbox:
         """Runs the first sync. Retries, since the balancer may need an interface that is not up yet."""
         self._beginnings += 1
         try:
-            for attempt in range(_BALANCER_TRIES):
+            refusals = 0
+            for attempt in count(1):
                 try:
                     await self.sync(desired, verify=False)
                     return
                 except BalancerFailed as error:
-                    if attempt + 1 == _BALANCER_TRIES:
+                    with suppress(NotFound):
+                        refusals += attempt > _TRIES_WITHOUT_INTERFACE or await self.run(self._has_addresses)
+                    if refusals == _BALANCER_TRIES:
                         path = str(self.path)
                         log.warning(
                             "service addresses do not work in a container yet", sandbox=path, error=str(error)
                         )
+                        return
                 await asyncio.sleep(_BALANCER_RETRY_SECONDS)
         finally:
             self._beginnings -= 1
@@ -290,6 +297,10 @@ class Sandbox:
         services = balancer.sync(desired.services, verify=verify)
         return_paths = self._sync_return_paths(desired, verify=verify)
         return {"service": services, "return_path": return_paths, "names": names, "isolation": isolation}
+
+    def _has_addresses(self) -> bool:
+        """Whether the engine has set up all of the container's interfaces."""
+        return all(is_here(str(address)) for address in list(self.callers.values()))
 
     def _ignore_advertisements(self) -> None:
         """Turns off IPv6 router advertisements on the container's existing cluster interfaces.

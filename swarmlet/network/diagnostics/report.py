@@ -21,13 +21,13 @@ import structlog
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import SwarmletError
+from swarmlet.network.desired_overlays import vtep_of
 from swarmlet.network.diagnostics import probes
 from swarmlet.network.ingress.namespace import Names
 from swarmlet.network.ingress.published_ports import own_attachment
 from swarmlet.network.netlink import underlay
 from swarmlet.network.netlink.namespaces import Namespace, is_sandbox
 from swarmlet.network.netlink.rtnetlink import RouteSocket
-from swarmlet.network.overlay.desired import vtep_of
 from swarmlet.network.overlay_spec import Difference, mac_of
 from swarmlet.network.proxy.port_probes import listens_or_refuses
 from swarmlet.network.table import SERVING, EndpointTable

@@ -133,7 +133,8 @@ class Generations:
         `change` returns the number of its own transactions, None for one.
         """
         before = generation()
-        intact = [name for name, number in self._known.items() if number == before]
+        # A copy, since several threads work in the host's namespace.
+        intact = [name for name, number in self._known.copy().items() if number == before]
         self._known.pop(table, None)
         after = before + (change() or 1)
         if generation() == after:

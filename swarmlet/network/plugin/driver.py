@@ -147,7 +147,7 @@ class OverlayDriver:
             raise NotFound(f"endpoint {endpoint} was removed while it waited for its network")
         # In this order: with a sandbox that `_sandboxes` does not expect yet, it would count as gone.
         placed = replace(joined, sandbox=str(sandbox))
-        self._sandboxes.enter(placed, self._reconciler.try_sync)
+        self._sandboxes.enter(placed, self._reconciler.until_names_are_current)
         await self._attachments.put(placed)
         await self._sandboxes.until_open(placed.sandbox)
         return interface

@@ -85,8 +85,7 @@ class UpdatesContract:
             running = [asyncio.create_task(node.start_container(*entry)) for entry in CONTAINERS.items()]
             rng = random.Random(seed)
             for table in others:
-                node.plane._reconciler.table = table
-                running.append(asyncio.create_task(node.plane._reconciler.sync()))
+                running.append(asyncio.create_task(node.plane.apply(table)))
                 await (running[-1] if rng.random() < 0.7 else asyncio.sleep(0))
             await asyncio.gather(*running)
             await asyncio.gather(node.until_plugged(), *node.plane._reconciler._background.tasks)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from swarmlet.api import networks, pb
+from swarmlet.network.desired_overlays import OverlayReader
 from swarmlet.network.desired_state import DesiredState, Reader
-from swarmlet.network.overlay.desired import OverlayReader
 from swarmlet.network.overlay_spec import OverlaySpec
 from swarmlet.network.table import EndpointTable
 

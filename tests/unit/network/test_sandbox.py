@@ -142,3 +142,16 @@ def test_a_server_is_waited_for_until_it_has_had_no_client_for_a_moment(
         return clock() - began
 
     assert run_virtually(story) == pytest.approx(waited, abs=0.05)
+
+
+@pytest.mark.parametrize("has_interface", [False, True])
+async def test_the_first_sync_outlasts_a_late_interface_but_not_a_refusal(parts, monkeypatch, has_interface):
+    monkeypatch.setattr(sandbox, "_BALANCER_RETRY_SECONDS", 0)
+    monkeypatch.setattr(sandbox, "is_here", lambda address: has_interface)
+    parts.balancer.sync.side_effect = [*[sandbox.BalancerFailed("no route")] * 100, 0]
+    parts.sandbox.admit("n1", IPv4Address("10.0.1.9"), None)
+    await parts.sandbox.open()
+
+    await parts.sandbox.begin(SandboxSpec)
+
+    assert (parts.sandbox.written is None) == has_interface
