@@ -172,7 +172,9 @@ async def verify(operator: RowOperator, service: str) -> None:
     is_possible = all(backups and model.can_load(*backups) for backups in newest.values())
     if await operator.run(f"backup verify {service}", may_fail=not is_possible or model.may_refuse("")):
         for volume, (backup,) in newest.items():
-            operator.check_chosen(volume, backup)
+            # It may test the service's own dump as well.
+            read = operator.repository.read
+            operator.judge("newest backup is chosen", backup in read, f"{volume}: {read}, not {backup}")
 
 
 @act(_sources)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 import shlex
 from collections import Counter
 from typing import Any
@@ -48,7 +49,11 @@ class RowOperator(Operator):
 
     async def run(self, line: str, *, may_fail: bool = False) -> bool:
         """Runs a command, and returns whether it has succeeded."""
-        has_succeeded = (await self._run(*shlex.split(line))).status == 0
+        result = await self._run(*shlex.split(line))
+        # A restore or a move then waits in vain for the service's other replica, whose node is lost.
+        is_done = re.search(r"^Volume \S+ (has the restored data|is) on ", result.stdout, re.MULTILINE)
+        lacks_replica = self.model.layout == "replicas" and self.model.unreachable
+        has_succeeded = result.status == 0 or bool(is_done and lacks_replica)
         if not may_fail:
             self.judge("command without an obstacle succeeds", has_succeeded, line)
         return has_succeeded
