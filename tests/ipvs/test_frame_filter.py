@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.ipvs.encrypted_overlay import generation
+from tests.network.namespace_hosts import Client
 from tests.network.overlay.foreign_frames import scene_of
 
 pytestmark = pytest.mark.root
@@ -19,3 +20,12 @@ async def test_only_nodes_put_frames_into_an_overlay(keys, unfiltered) -> None:
         await scene.admit()
 
         assert list(filter(scene.arrives, SENDERS)) == []
+
+
+async def test_programs_on_nodes_reach_each_other_over_another_programs_vxlan() -> None:
+    async with scene_of() as scene:
+        address = scene.serve_over_other_vxlan("two")
+
+        await scene.admit()
+
+        assert Client(scene.host("one")).send_request(address, 80)[0] == "two"

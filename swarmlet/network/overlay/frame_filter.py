@@ -155,13 +155,19 @@ def _rules(senders: Senders, ports: Collection[int], own_bridges: Iterable[str],
             "ip saddr @nodes fib saddr . iif oif exists return",
             drop_local,
         ],
-        "program": [f"ip daddr @nodes {drop_local}", f"fib daddr type != unicast {drop_local}"],
+        "program": [
+            # A VXLAN device in this namespace keeps the user of the frame that it wraps, but also its
+            # link-layer header. What a program sends by itself has none yet.
+            "@ll,0,8 >= 0 return",
+            f"ip daddr @nodes {drop_local}",
+            f"fib daddr type != unicast {drop_local}",
+        ],
         # The responses of published ports come over the link to the ingress namespace.
         "passing": [*from_bridges, f'iifname "swi-*" {drop_local}'],
         "arriving": [*from_bridges, *([from_outside] if senders.only_nodes else [])],
     }
     hooks = {
-        # A packet has a user only in the namespace of its socket, so a VXLAN device's has none here.
+        # A packet has a user only in the namespace of its socket, so those of overlays have none here.
         "output": [f"meta skuid >= 0 {to_vxlan} goto program"],
         "forward": [f"{to_vxlan} ip daddr @nodes goto passing"],
         "input": [

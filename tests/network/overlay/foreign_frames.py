@@ -47,6 +47,14 @@ class Scene:
         chain = "add chain ip test out { type nat hook postrouting priority 100; }"
         self.nft(name, f"add table ip test\n{chain}\nadd rule ip test out {rule}")
 
+    def serve_over_other_vxlan(self, server: str) -> str:
+        """Joins node one and this host by VXLAN devices of their own. Returns the address of its port 80."""
+        for number, (name, peer) in enumerate((("one", server), (server, "one")), 1):
+            device = f"type vxlan id {VNI + 1} dstport {VXLAN_PORT} remote {self.host(peer).address}"
+            self.ip(name, f"link add other up {device}", f"addr add 10.77.0.{number}/24 dev other")
+        self.made.segment.serve(self.host(server), 80)
+        return "10.77.0.2"
+
     async def admit(self, *others: str, only_nodes: bool = True) -> None:
         """Gives both nodes the addresses that they report, and `others`, as the leader would."""
         entries = [pb.NodeAddress(other_addresses=others)]

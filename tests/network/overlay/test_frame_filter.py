@@ -110,16 +110,32 @@ async def test_an_uplink_is_not_taken_for_a_bridge_of_the_engine(scene: Scene) -
 
 
 async def test_another_programs_vxlan_works_even_with_the_id_of_a_wanted_network(scene: Scene) -> None:
-    for number, (name, peer) in enumerate((("one", "stranger"), ("stranger", "one")), 1):
-        device = f"type vxlan id {VNI + 1} dstport {VXLAN_PORT} remote {scene.host(peer).address}"
-        scene.ip(name, f"link add other up {device}", f"addr add 10.77.0.{number}/24 dev other")
-    scene.made.segment.serve(scene.host("stranger"), 80)
+    address = scene.serve_over_other_vxlan("stranger")
     await scene.admit()
 
     with pytest.raises(OverlayFailed):
         await scene.made.nodes["one"].overlays.sync([scene.made.spec("one"), OverlaySpec("net2", VNI + 1)])
 
-    assert Client(scene.host("one")).send_request("10.77.0.2", 80)[0] == "stranger"
+    assert Client(scene.host("one")).send_request(address, 80)[0] == "stranger"
+
+
+async def test_programs_on_nodes_reach_each_other_over_another_programs_vxlan(scene: Scene) -> None:
+    address = scene.serve_over_other_vxlan("two")
+    assert Client(scene.host("one")).send_request(address, 80)[0] == "two"
+
+    await scene.admit()
+
+    assert Client(scene.host("one")).send_request(address, 80)[0] == "two"
+    assert not scene.arrives("two", is_hidden=True)
+
+
+async def test_a_network_that_is_created_later_is_protected(scene: Scene) -> None:
+    overlays = scene.made.nodes["one"].overlays
+    await scene.admit()
+
+    await overlays.sync([scene.made.spec("one"), OverlaySpec("net2", VNI + 1)])
+
+    assert not scene.arrives("stranger", is_hidden=True)
 
 
 async def test_tasks_may_use_the_port_on_their_network_and_outside_of_the_swarm(scene: Scene) -> None:
