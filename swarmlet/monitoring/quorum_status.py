@@ -40,6 +40,7 @@ async def read_quorum_status(node: Node, before: Row) -> Row:
     return {
         "leader": info.leader_id,
         "isNoManager": not (info.control_available or info.leader_id),
+        "isLocked": info.local_node_state == pb.LOCAL_NODE_STATE_LOCKED,
         "managers": managers,
         "warnings": [info.error] if info.error else list(info.warnings),
         "lost": 0.0 if info.leader_id else before["lost"] or since,

@@ -110,3 +110,12 @@ async def test_a_crashing_release_is_shown_with_the_log_of_its_crash_and_on_a_ph
             "document.querySelector('table') && document.querySelector('.badge').checkVisibility()"
         )
         assert await page.run("document.documentElement.scrollWidth") <= 390
+
+
+async def test_the_page_of_a_locked_manager_says_how_to_unlock_it(browser):
+    async with the_pages() as pages:
+        pages.node.is_manager = False
+        pages.node.info = lambda: pb.SwarmInfoResponse(local_node_state=pb.LOCAL_NODE_STATE_LOCKED)
+        secret = pages.authenticator.link(pb.AccessToken(**OPERATOR))
+        async with following(browser, f"{pages.origin}/login#{secret}") as page:
+            assert "swarmlet swarm unlock" in await page.run("document.querySelector('#main').innerText")

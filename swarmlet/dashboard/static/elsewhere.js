@@ -25,10 +25,11 @@ const isWriting = () => Boolean(document.querySelector("dialog[open], textarea")
 
 async function search() {
   const known = me.value?.others ?? [];
-  const found = await Promise.all(known.map(answers));
+  // On a slow link, the state is late although its manager answers.
+  const [isHere, ...found] = await Promise.all([{ url: "" }, ...known].map(answers));
   if (line.value.up) return;
   other.value = known[found.indexOf(true)] ?? null;
-  if (other.value && pass.value && !isWriting()) goOn(other.value);
+  if (other.value && pass.value && !isHere && !isWriting()) goOn(other.value);
   else timer = setTimeout(search, AGAIN_MS);
 }
 

@@ -85,6 +85,8 @@ export function Overview() {
     underWay.length && !isLost && `Under way: ${firstFew(underWay, "; ")}.`,
   ].filter(Boolean).join(" ");
   const calm = "Every service has its tasks, no node is down, and the managers agree.";
+  if (standing.value?.isLocked)
+    return html`<${Page} title="This manager is locked" /><p class="empty">Run <code>swarmlet swarm unlock</code> on it, and then log in again.</p>`;
   if (!all("node").size && !found.length)
     return html`<${Page} title="Nothing to show yet" /><p class="empty">This node is not a manager of a swarm. Create a swarm with <code>swarmlet swarm init</code>, or open the dashboard of a manager.</p>`;
   return html`<${Page} title=${title}

@@ -13,6 +13,7 @@ const ASLEEP_MS = 20_000;
 const CHECK_MS = 500;
 const LOGIN_TIMEOUT_MS = 10_000;
 const MISSED_HEARTBEATS = 3;
+const BACKOFF_MAX = 16;
 
 const objects = Object.fromEntries(KINDS.map((kind) => [kind, new Map()]));
 const turns = Object.fromEntries(KINDS.map((kind) => [kind, signal(0)]));
@@ -161,6 +162,8 @@ function connect() {
   const made = (socket = new WebSocket(`${scheme}://${location.host}/api/tab?${new URLSearchParams({ mark, key: key() })}`));
   made.onopen = () => {
     failures = 0;
+    // On a slow link, a large snapshot holds the heartbeats up.
+    backoff = BACKOFF_MAX;
     if (!me.value?.heartbeatSeconds) setCurrent(true);
     for (const id of streams.keys()) begin(id);
   };
@@ -214,8 +217,7 @@ setInterval(() => {
   if (isOverdue([currentAt])) setCurrent(false);
   if (slept && me.value) connect();
   else if (socket && isOverdue([heardAt, triedAt], backoff)) {
-    // On a slow link, a large snapshot holds the heartbeats up.
-    backoff = Math.min(2 * backoff, 16);
+    backoff = Math.min(2 * backoff, BACKOFF_MAX);
     connect();
   }
 }, CHECK_MS);

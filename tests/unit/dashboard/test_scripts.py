@@ -129,3 +129,40 @@ def test_a_silent_managers_state_is_dated_to_its_last_heartbeat(tmp_path: Path) 
     """
 
     assert run_in_page(tmp_path, script) == 7000
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_a_connection_that_was_accepted_has_time_for_a_slow_snapshot(tmp_path: Path, is_accepted) -> None:
+    script = f"""
+        WebSocket.prototype.close = () => {{}};
+        globalThis.fetch = async () => Response.json({{ others: [], heartbeatSeconds: 2 }});
+        await state.logIn();
+        const [first, now] = [tab, Date.now()];
+        if ({json.dumps(is_accepted)}) tab.onopen();
+        Date.now = () => now + 8000;
+        await new Promise((done) => state.line.subscribe(({{ up }}) => up || done()));
+        console.log(tab === first);
+    """
+
+    assert run_in_page(tmp_path, script) == is_accepted
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("own_status", "leaves"), [(204, False), (503, True)])
+def test_a_page_that_is_behind_stays_with_a_manager_that_answers(tmp_path: Path, own_status, leaves) -> None:
+    script = f"""
+        const {{ other }} = await import("./static/elsewhere.js");
+        let hasLeft = false;
+        location.replace = () => (hasLeft = true);
+        globalThis.document = {{ querySelector: () => null }};
+        globalThis.fetch = async (url) => ({{ status: url.startsWith("http://two") ? 204 : {own_status} }});
+        globalThis.setTimeout = (act) => void setImmediate(act);
+        state.me.value = {{ others: [{{ name: "two", url: "http://two" }}] }};
+        state.pass.value = "a pass";
+        state.line.value = {{ up: false }};
+        await new Promise((done) => other.subscribe((found) => found && done()));
+        console.log(hasLeft);
+    """
+
+    assert run_in_page(tmp_path, script) == leaves
