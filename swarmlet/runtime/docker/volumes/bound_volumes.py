@@ -20,6 +20,7 @@ from swarmlet.runtime.docker.volumes.mount_table import mount_points
 from swarmlet.runtime.docker.volumes.node_paths import copy_directory, run_command
 from swarmlet.runtime.docker.volumes.volume_files import data_path, read_mark, remove_mark, write_mark
 from swarmlet.util.files import replace_file
+from swarmlet.util.quantities import format_size
 
 _INCOMING = ".swarmlet-restore"
 _PARENTS_OF_SERVICE_FOLDERS = {Path("/tmp"), Path("/var/log")}
@@ -29,20 +30,31 @@ _PARENTS_OF_SERVICE_FOLDERS = {Path("/tmp"), Path("/var/log")}
 def checked_folder(device: str, filled: Json, running: Iterable[Json]) -> Path:
     """Returns the bound folder. Raises FailedPrecondition if it has more than the volume's data.
 
-    `running` are the engine's running containers.
+    `running` are the engine's running containers, in whose mounts a bound volume's source is its folder.
     """
     folder = Path(device).resolve()
     is_data = is_data_path(str(folder)) or _PARENTS_OF_SERVICE_FOLDERS.intersection(folder.parents)
-    written = [mount for container in running for mount in container["Mounts"] if mount.get("RW")]
     if not is_data or data_path(filled).resolve().is_relative_to(folder):
         reason = "has files of the system or the engine"
     elif any(folder in point.parents for point in mount_points()):
         reason = "has another file system mounted inside it"
-    elif any(Path(mount["Source"]).is_relative_to(folder) for mount in written):
-        reason = "is in use by a container"
+    elif user := next((container for container in running if _uses(container, folder)), None):
+        raise FailedPrecondition(
+            f"its folder {folder} is in use by container {user['Id'][:12]}: stop that, or use --into"
+        )
     else:
         return folder
     raise FailedPrecondition(f"its folder {folder} {reason}: restore it into another volume with --into")
+
+
+def _uses(container: Json, folder: Path) -> bool:
+    """Whether the container writes to the folder, or has mounted an entry that a restore would delete."""
+    mounts = (
+        (Path(os.path.realpath(mount["Source"])), mount.get("RW"))
+        for mount in container["Mounts"]
+        if mount.get("Source")
+    )
+    return any(folder in source.parents or (source == folder and writes) for source, writes in mounts)
 
 
 def install(filled: Json, volume: Json, folder: Path, kept: Json, mark: pb.VolumeMark) -> None:
@@ -85,8 +97,8 @@ def _copy_both(source: Path, incoming: Path, kept: Path) -> None:
     shutil.rmtree(incoming, ignore_errors=True)
     incoming.parent.mkdir(parents=True, exist_ok=True)
     try:
-        copy_directory(incoming.parent, kept)
-        copy_directory(source, incoming)
+        _copy_if_room(incoming.parent, kept)
+        _copy_if_room(source, incoming)
         # A backup has such a folder if it was made after an interrupted restore.
         shutil.rmtree(incoming / _INCOMING, ignore_errors=True)
         _sync(kept)
@@ -96,6 +108,19 @@ def _copy_both(source: Path, incoming: Path, kept: Path) -> None:
         shutil.rmtree(kept, ignore_errors=True)
         kept.mkdir(exist_ok=True)
         raise
+
+
+def _copy_if_room(source: Path, destination: Path) -> None:
+    """Copies a directory. Raises OSError instead of filling a disk, which other services may write to."""
+    shutil.rmtree(destination, ignore_errors=True)
+    needed_bytes = int(run_command("du", "-sk", str(source)).split()[0]) << 10
+    free_bytes = shutil.disk_usage(destination.parent).free
+    if needed_bytes > free_bytes:
+        raise OSError(
+            f"the disk of {destination.parent} has no room for a copy of {source}: "
+            f"it needs {format_size(needed_bytes, 3)}, and {format_size(free_bytes, 3)} are free"
+        )
+    copy_directory(source, destination)
 
 
 def _empty(folder: Path) -> None:

@@ -61,8 +61,9 @@ def copy_directory(source: Path, destination: Path) -> None:
     run_command("cp", "--archive", "--reflink=auto", "--no-target-directory", str(source), str(destination))
 
 
-def run_command(*command: str) -> None:
-    """Runs a program to its end. Raises OSError with its error output if it fails."""
+def run_command(*command: str) -> str:
+    """Runs a program, and returns its output. Raises OSError with its error output if it fails."""
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise OSError(done.stderr.strip()[:600])
+    return done.stdout

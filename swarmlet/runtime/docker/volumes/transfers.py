@@ -292,8 +292,14 @@ class Transfers:
                 await self._engine.call(APIClient.remove_volume, install.kept_as)
 
     async def _running_containers(self) -> list[Json]:
+        """Returns the running containers. The source of a bound volume's mount is the folder it binds."""
         listed = await with_true_states(self._engine, await self._engine.call(APIClient.containers))
-        return [container for container in listed if container["State"] not in NOT_RUNNING]
+        running = [container for container in listed if container["State"] not in NOT_RUNNING]
+        for mount in (mount for container in running for mount in container["Mounts"]):
+            if mount.get("Driver") == "local":
+                volume = await self._engine.find(APIClient.inspect_volume, mount["Name"]) or {}
+                mount["Source"] = bound_path(volume.get("Options") or {}) or mount["Source"]
+        return running
 
     async def _has_same_data(self, name: str, other: Json) -> bool:
         """Whether the named volume exists, is not superseded, and has the same checksum as `other`."""

@@ -1,13 +1,18 @@
 """A volume that binds a folder gets the restored data, and its former data is kept whatever fails."""
 
+import shutil
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
+from docker import APIClient
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.runtime.docker.volumes import bound_volumes
+from swarmlet.runtime.docker.volumes.transfers import Transfers
 from swarmlet.runtime.docker.volumes.volume_files import data_path, read_mark
 
 OLD = {"rows": "old", "base/dropped": "old"}
@@ -67,9 +72,81 @@ def test_an_installation_can_be_repeated_after_a_failure_at_any_step(tmp_path, m
 )
 def test_a_folder_with_more_than_the_volume_s_data_is_refused(tmp_path, monkeypatch, name, reason):
     filled = a_volume(tmp_path / "engine", "filled", NEW)
-    running = [{"Mounts": [{"Source": str(tmp_path / "busy/logs"), "RW": True}]}]
+    running = [{"Id": "db", "Mounts": [{"Source": str(tmp_path / "busy/logs"), "RW": True}]}]
     monkeypatch.setattr(bound_volumes, "mount_points", lambda: [tmp_path / "outer/inner", tmp_path / "disk"])
 
     assert bound_volumes.checked_folder(str(tmp_path / "disk"), filled, running) == tmp_path / "disk"
     with pytest.raises(FailedPrecondition, match=reason):
         bound_volumes.checked_folder(str(tmp_path / name), filled, running)
+
+
+class Node:
+    """An engine whose volume "data" binds a disk, and "inner" a folder on it. One container has `mounts`."""
+
+    def __init__(self, root, *mounts):
+        self.disk = data_path(a_volume(root, "disk", OLD))
+        self.container = {"Id": "db", "Mounts": mounts}
+        self.volumes = {name: a_volume(root, name, {}) for name in ("data", "inner", "kept")}
+        self.volumes["filled"] = a_volume(root, "filled", NEW)
+        for name, device in (("data", self.disk), ("inner", self.disk / "base")):
+            self.volumes[name]["Options"] = {"type": "none", "o": "bind", "device": str(device)}
+
+    async def call(self, method, name="", *, filters=None, **_):
+        if method is APIClient.containers:
+            return [] if filters else [self.container]
+        return self.volumes[name]
+
+    find = call
+
+    async def inspect(self, _):
+        return {"State": {"Status": "running"}}
+
+    async def restore(self):
+        call = pb.VolumeCall(
+            name="data", install={"filled": "filled", "kept_as": "kept", "mark": {"id": "1"}}
+        )
+        with mock.patch.object(bound_volumes, "_sync"), mock.patch("swarmlet.runtime.archives.sync"):
+            async for _ in Transfers(self, mock.AsyncMock(), None, "node").answer(call, None):
+                pass
+
+
+@pytest.mark.parametrize(
+    ("source", "mount"),
+    [
+        ("inner/_data", {"Name": "inner", "Driver": "local", "RW": True}),
+        ("link", {"RW": True}),
+        ("disk/_data/base", {}),
+    ],
+    ids=["volume", "link", "read-only"],
+)
+async def test_a_folder_that_another_container_has_mounted_is_not_deleted(tmp_path, source, mount):
+    node = Node(tmp_path, {"Source": str(tmp_path / source), **mount})
+    (tmp_path / "link").symlink_to(node.disk / "base")
+
+    with pytest.raises(FailedPrecondition, match="in use by container db"):
+        await node.restore()
+
+    assert files_in(node.disk) == OLD
+
+
+async def test_a_reader_of_the_whole_folder_does_not_prevent_its_restore(tmp_path):
+    node = Node(tmp_path, {"Source": str(tmp_path / "disk/_data")}, {"Source": "", "RW": True})
+
+    await node.restore()
+
+    assert files_in(node.disk) == NEW
+
+
+@pytest.mark.parametrize("full", ["kept", "disk"])
+async def test_a_copy_that_would_fill_a_disk_is_not_begun(tmp_path, monkeypatch, full):
+    node = Node(tmp_path)
+    monkeypatch.setattr(
+        shutil,
+        "disk_usage",
+        lambda path: SimpleNamespace(free=1 if tmp_path / full in (path, *path.parents) else 1 << 40),
+    )
+
+    with pytest.raises(FailedPrecondition, match="has no room"):
+        await node.restore()
+
+    assert (files_in(node.disk), read_mark(node.volumes["data"])) == (OLD, None)
