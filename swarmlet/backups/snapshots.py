@@ -111,13 +111,15 @@ def keys_in_dump(
 
     A dump does not say which volumes its data came from, and loading it leaves the others empty. So of
     several volumes, it does not stand for one whose files another service backs up, such as uploads. That
-    also holds while that service's backups are turned off, except for the directory of a known database.
+    also holds while that service's backups are turned off. It always stands for a known database's directory.
     """
     keys = written_keys(service)
     if len(keys) == 1 and can_load(service.spec.backup):
         return keys
     saved_apart = saved_as_files(other for other in view.services if other.id != service.id)
     uncertain = {key.name for key in keys if len(keys) > 1 and directory_in(service.spec, key.name) is None}
+    if can_load(service.spec.backup):
+        saved_apart &= uncertain
     for name, volume in {
         (s.service, s.volume) for s in snapshots if s.kind == VOLUME and s.volume in uncertain
     }:
@@ -138,7 +140,8 @@ def other_backups(
     """Yields a warning for each restored volume whose data may be in a backup of the other kind instead."""
     for key in keys:
         files = newest((s for s in _files_of(key, snapshots) if s.service != chosen.service), None)
-        if chosen.kind == DUMP and len(keys) > 1 and files is not None:
+        is_database = any(directory_in(writer.spec, key.name) for writer in writers_of(view, key))
+        if chosen.kind == DUMP and not is_database and files is not None:
             yield (
                 f"volume {key.name} has only what the dump has put there. For the files that {files.service} "
                 f'has saved: "swarmlet volume restore --at {format_time(files)} {volume_argument(key)}"'

@@ -65,3 +65,24 @@ def test_a_service_s_name_leads_to_the_method_that_it_had_at_that_time(seconds, 
     request = pb.RestoreVolumeRequest(name="db", at={"seconds": seconds})
 
     assert choose_source(make_store().view, [DUMP, files_of("data", 30, "db")], request).id == expected
+
+
+@pytest.mark.parametrize("policy", [{"command": "dump", "restore_command": "load"}, {"database": "postgres"}])
+def test_an_unknown_program_s_dump_warns_of_the_other_files_of_its_only_volume(policy):
+    services = a_user("db", "data", **policy), a_reader("data", stop=True)
+
+    plan = planned("data", [files_of("data"), DUMP], *services)
+
+    assert ("only what the dump has put there" in "".join(plan.warnings)) == ("command" in policy)
+
+
+def test_a_dump_stands_for_a_known_database_s_directory_although_another_service_saves_its_files():
+    database = a_user("db", "data", "logs", database="postgres")
+    database.spec.task_template.container_spec.mounts[0].target = "/var/lib/postgresql/data"
+
+    data, logs = (
+        planned(name, [files_of("data"), DUMP], database, a_reader("data", stop=True))
+        for name in ("data", "logs")
+    )
+
+    assert (data.snapshot.id, logs.keys) == ("dump", [VolumeKey("logs"), VolumeKey("data")])
