@@ -33,7 +33,15 @@ from swarmlet.provision.host import Host, Refused
 from swarmlet.provision.repository import Repository
 from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.data.storage import claimable_names
-from swarmlet.rules.data.volumes import SHARED, is_moving, is_path, volume_argument, written_volumes
+from swarmlet.rules.data.volumes import (
+    SHARED,
+    bound_path,
+    is_moving,
+    is_path,
+    local_mounts,
+    volume_argument,
+    written_volumes,
+)
 
 _MOVE_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 1.0
@@ -193,6 +201,15 @@ def _restore_volumes(
             restore_volume(client, request)
         except NotFound:
             warn([f"WARNING: volume {copy.name} of {copy.hostname} has no backup, and starts empty"])
+        except CliError:
+            # No further run could restore such a volume, so all services would wait for ever.
+            if not _needs_other_name(client, copy.name):
+                raise
+            missing.append(
+                f"volume {copy.name} of {copy.hostname} starts without its backup, because its driver "
+                f'options bind no folder: "swarmlet volume restore --into NAME --node {request.node} '
+                f'--origin {copy.hostname} {volume_argument(copy)}" fills a new volume'
+            )
     # A replacement of an interrupted run may still be under way.
     wait_until(
         lambda: "a volume is still being moved" if any(map(is_moving, _lost_claims(client))) else "",
@@ -222,6 +239,15 @@ def _restore_volumes(
             else:
                 missing.append(f"volume {spec.name}: {reason}\n  Run the command again when that is fixed.")
     return missing
+
+
+def _needs_other_name(client: Client, name: str) -> bool:
+    """Whether a service mounts the volume with driver options that allow no restore in place."""
+    mounts = (
+        mount for service in client.find(pb.Service) for mount in local_mounts(service.spec.task_template)
+    )
+    drivers = (mount.volume_options.driver_config for mount in mounts if mount.source == name)
+    return any(driver.options and not bound_path(driver.options) for driver in drivers)
 
 
 def _restore_request(volume: pb.VolumeClaimSpec, at: datetime | None) -> pb.RestoreVolumeRequest:

@@ -225,3 +225,25 @@ async def test_a_stopped_database_keeps_its_room_for_as_long_as_it_may_return(sw
 
     expected = ([other], [home]) if swarm.case["act"] == "move" else ([home], [])
     assert (swarm.nodes("db"), swarm.nodes("web")) == expected
+
+
+@story(with_backups)
+async def test_a_swarm_s_restore_continues_after_a_node_s_own_volume_that_it_can_never_fill(swarm):
+    await swarm.run(
+        f"{CREATE} --name db --mode global {DATA},volume-opt=size=1G {YEARLY} ok:1", "backup now db"
+    )
+    await swarm.run(f"{UPDATE} --constraint-add node.hostname!=w0 db")
+    await asyncio.sleep(10)
+    plan = pb.Recovery(holds_tasks=True, hosts=[{"hostname": "w0", "replaces": {"lost": "w0"}}])
+    plan.copies.add(name="data", replica=1, node_id="lost", hostname="w0")
+    missing = []
+
+    @click.pass_obj
+    def restore_lost_volumes(options, **_):
+        missing.extend(recovery._restore_volumes(options.connect(), plan, None, []))
+
+    with mock.patch.object(restore_command, "callback", restore_lost_volumes):
+        await swarm.run("volume restore all")
+
+    await swarm.run(advice_in(missing[0]).replace("NAME", "copy"))
+    assert "copy" in swarm.volumes("w0")
