@@ -35,6 +35,8 @@ from swarmlet.store.watch import ObjectChange
 KEY = "drains"
 MOVES_MAX = 2
 """How many tasks leave one node at a time."""
+PREPARED_AHEAD = 2
+"""How many further successors are created meanwhile, so that their preparation takes no time of its own."""
 STEP_TIME_MAX = timedelta(seconds=7)
 """How long a step of a move counts towards the limit without a report. Nodes explain a wait after 5 s."""
 STOP_TIME_MAX = timedelta(seconds=1)
@@ -179,7 +181,9 @@ class _NodeDrain:
 
     def _give_turns(self, waiting: list[pb.Task], moves: list[_Move], limit: int, needed: set[str]) -> None:
         """Lets further replicas leave, as far as the limit and the order of dependencies allow."""
-        places = limit - sum(move.old.id in self._stopping or self._is_busy(move) for move in moves)
+        busy = [move for move in moves if move.old.id in self._stopping or self._is_busy(move)]
+        handing_over = sum(move.old.id in self._stopping or move.old.drain.may_stop for move in busy)
+        places = limit + min(handing_over, PREPARED_AHEAD) - len(busy)
         # A service has more dependencies than each of these has, so it sorts before them.
         for task in sorted(
             waiting, key=lambda task: (-len(self._needs[task.service_id]), task.slot, task.name)
