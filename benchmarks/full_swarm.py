@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import re
+import shutil
 import sys
 import tempfile
 import time
@@ -332,22 +333,25 @@ async def _measure_growth(cluster: Cluster, swarm: FullSwarm) -> None:
         await swarm.measure_idle(f"worker with {count} tasks", [worker], 1 if count == 44 else None)
 
 
+def _traced_program(subject: str, source: Path) -> list[str]:
+    """Copies this checkout or a release to `source`, with `task_trace`. Returns the command that runs it."""
+    package = source / "swarmlet"
+    if subject == "checkout":
+        shutil.copytree(sources.ROOT / "swarmlet", package)
+    else:
+        sources.extract(subject, source, "swarmlet")
+    shutil.copy(Path(__file__).with_name("task_trace.py"), package)
+    with (package / "node/daemon.py").open("a") as daemon:
+        daemon.write("from swarmlet import task_trace\ntask_trace.trace()\n")
+    return ["env", f"PYTHONPATH={source}", sys.executable, "-P", "-m", "swarmlet"]
+
+
 async def measure(options: argparse.Namespace, report: Report) -> None:
     size = (1, 1) if options.growth else (3, 0)
     for subject in options.subjects:
         with tempfile.TemporaryDirectory() as directory:
-            tracing = Path(__file__).with_name("tracing")
-            program = [
-                "env",
-                f"PYTHONPATH={directory}/source:{tracing}",
-                sys.executable,
-                "-P",
-                "-m",
-                "swarmlet",
-            ]
-            if subject not in ("checkout", "docker"):
-                sources.extract(subject, Path(directory, "source"), "swarmlet")
             is_docker = subject == "docker"
+            program = [] if is_docker else _traced_program(subject, Path(directory, "source"))
             making = (
                 clusters.docker_cluster(*size) if is_docker else clusters.swarmlet_cluster(*size, program)
             )

@@ -290,7 +290,8 @@ class Reconciler:
             return
         with self._applying(stage, desired.table) as failures:
             holders = [
-                Holder(sandbox.run, list(sandbox.callers)) for sandbox in self._sandboxes.established()
+                Holder(sandbox.run, list(sandbox.callers), sandbox.waiting_sockets)
+                for sandbox in self._sandboxes.established()
             ]
             ending = await stage.resets.find(desired.table, holders)
             self._sandboxes.intended = desired

@@ -31,7 +31,7 @@ from swarmlet.network.netfilter.libnftables import priority
 from swarmlet.network.netlink.links import list_links
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.netlink.rtnetlink import RouteSocket
-from swarmlet.network.netlink.sockets import server_connections
+from swarmlet.network.netlink.sockets import WaitingSockets, server_connections
 from swarmlet.network.open_requests import has_request
 from swarmlet.network.overlay_spec import mac_of
 from swarmlet.network.proxy.backends import DRAIN_SECONDS
@@ -94,6 +94,7 @@ class Sandbox:
         self.written: SandboxSpec | None = None
         """What the last sync has written; None during one, and after one that has failed."""
         self.watch = NamespaceWatch(path, Scope())
+        self.waiting_sockets = WaitingSockets()
         self._make_balancer = make_balancer
         self._names = ContainerNames(
             lambda: self.callers,

@@ -42,6 +42,8 @@ class Holder(NamedTuple):
 
     run: Callable[[Callable[[], Any]], Awaitable[Any]]
     network_ids: Collection[str]
+    sockets: Callable[[], list[TcpSocket]] | None = None
+    """Its cached `waiting_sockets`."""
 
 
 @dataclass
@@ -144,7 +146,7 @@ def _find(found: Found) -> None:
     # A caller sees a virtual IP. A server that sees its client's own address has the node in the mark.
     servers = {flow.at_client: flow.at_server.own for flow in connections}
     callers = {flow.at_server: flow.mark for flow in connections if flow.mark}
-    sockets = waiting_sockets()
+    sockets = (found.holder.sockets or waiting_sockets)()
     for sock in sockets:
         peer = (callers if sock.is_server else servers).get(sock.ends, sock.ends.peer)
         if peer in (peers.lost_callers if sock.is_server else peers.lost_servers):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import struct
+from functools import cache
 from ipaddress import IPv4Address, IPv6Address, ip_interface
 from operator import methodcaller
 from socket import AF_BRIDGE, AF_INET, AF_INET6, inet_ntop
@@ -158,7 +159,12 @@ def address_text(address: bytes) -> str:
 
 def _entries(kernel: RouteSocket, family: int) -> list[Entry]:
     """Dumps the neighbours of an address family, or the FDB entries for AF_BRIDGE."""
-    return [read_entry(data) for data in kernel.dump(RTM_GETNEIGH, encode(ndmsg, family=family))]
+    return [read_entry(data) for data in kernel.dump(RTM_GETNEIGH, _dump_request(family))]
+
+
+@cache
+def _dump_request(family: int) -> bytes:
+    return encode(ndmsg, family=family)
 
 
 def _encode_fdb_entry(index: int, mac: bytes, vtep: bytes) -> bytes:

@@ -40,6 +40,7 @@ _COUNTS: dict[int, str] = {
     socket.AF_INET: "/proc/thread-self/net/sockstat",
     socket.AF_INET6: "/proc/thread-self/net/sockstat6",
 }
+_COUNTERS = "/proc/thread-self/net/snmp"
 _NO_SOCKETS = re.compile(rb"TCP6?: inuse 0\b")
 _MAPPED = bytes(10) + b"\xff\xff"
 """How an IPv4 address begins in a socket of IPv6."""
@@ -111,6 +112,20 @@ def waiting_sockets() -> list[TcpSocket]:
         for entry in entries
         if entry[1] != SS_LISTEN
     ]
+
+
+class WaitingSockets:
+    """Calls `waiting_sockets` for one namespace, unless it had none and has opened no connection since."""
+
+    def __init__(self) -> None:
+        self._empty_at: list[bytes] | None = None
+
+    def __call__(self) -> list[TcpSocket]:
+        # From ActiveOpens to CurrEstab, for both families.
+        counters = read_kernel_file(_COUNTERS).rpartition(b"\nTcp: ")[2].split()[4:9]
+        found = [] if counters == self._empty_at else waiting_sockets()
+        self._empty_at = None if found else counters
+        return found
 
 
 def server_connections() -> list[ServerConnection]:

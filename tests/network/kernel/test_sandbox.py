@@ -239,3 +239,16 @@ async def test_calls_in_a_namespace_keep_their_order_and_leave_no_thread_there(c
     assert seen == [(number, inode) for number in range(50)]
     assert inode not in {thread.stat().st_ino for thread in threads}
     namespace.close()
+
+
+@pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")])
+def test_a_connection_is_found_after_a_search_that_found_none(container: Path, family, host) -> None:
+    find = a_sandbox(container).waiting_sockets
+
+    def search() -> None:
+        with socket.create_server((host, 80), family=family):
+            assert find() == find() == []
+            with socket.create_connection((host, 80)):
+                assert len(find()) == len(find()) == 2
+
+    within(container, search)

@@ -1,10 +1,9 @@
-"""Makes a daemon log when each task passes a step. Python loads it if this folder is on PYTHONPATH.
+"""Makes a daemon log when each task passes a step. `full_swarm` adds this module to a copy of the source.
 
 It wraps the daemon's functions from outside, so that a release can be traced too.
 """
 
 import os
-import sys
 import time
 
 
@@ -45,7 +44,3 @@ def trace() -> None:
         return repaired
 
     Reporter.report, Worker.apply, PublishedPorts.sync = traced_report, traced_apply, traced_sync
-
-
-if "daemon" in sys.orig_argv:
-    trace()
