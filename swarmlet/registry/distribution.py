@@ -15,8 +15,8 @@ import re
 import socket
 import time
 from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 from urllib.parse import urlsplit
 from urllib.request import getproxies_environment
@@ -155,22 +155,27 @@ def _request_endpoint(
         deadline = min(deadline, time.monotonic() + CONNECT_TIMEOUT_SECONDS)
         if endpoint.url.startswith("http://"):
             credentials = NOBODY  # Never send Docker Hub's credentials in the clear.
-    with requests.Session() as session:
-        try:
-            adapter = _EndpointAdapter(endpoint)
-            session.mount("https://", adapter)
-            session.mount("http://", adapter)
+    try:
+        with _session_with(_EndpointAdapter(endpoint)) as session:
             registry = _Registry(session, endpoint, name, reference, credentials, deadline)
             return Image(known, ()) if known and registry.digest() == known else registry.image()
-        except requests.ConnectionError as error:
-            raise RegistryUnreachable(f"cannot connect to {name}: {innermost(error)}") from error
-        except (requests.exceptions.InvalidURL, urllib3.exceptions.LocationValueError):
-            # Without the address, which may have a password.
-            raise RegistryError(f"the address of the proxy or token service for {name} is invalid") from None
-        except requests.RequestException as error:
-            raise RegistryUnreachable(f"{name} does not answer: {innermost(error)}") from None
-        except OSError as error:
-            raise RegistryError(f"cannot read what certifies {name}: {error}") from None
+    except requests.ConnectionError as error:
+        raise RegistryUnreachable(f"cannot connect to {name}: {innermost(error)}") from error
+    except (requests.exceptions.InvalidURL, urllib3.exceptions.LocationValueError):
+        # Without the address, which may have a password.
+        raise RegistryError(f"the address of the proxy or token service for {name} is invalid") from None
+    except requests.RequestException as error:
+        raise RegistryUnreachable(f"{name} does not answer: {innermost(error)}") from None
+    except OSError as error:
+        raise RegistryError(f"cannot read what certifies {name}: {error}") from None
+
+
+def _session_with(adapter: HTTPAdapter) -> requests.Session:
+    """Returns a session that sends all requests through the adapter."""
+    session = requests.Session()
+    session.mount("https://", adapter)
+    session.mount("http://", adapter)
+    return session
 
 
 class _EndpointAdapter(HTTPAdapter):
@@ -200,6 +205,35 @@ class _EndpointAdapter(HTTPAdapter):
 
     def cert_verify(self, conn: Any, url: Any, verify: Any, cert: Any) -> None:
         """Does nothing: the base class would add the library's own certificate authorities."""
+
+
+class _LoginAdapter(HTTPAdapter):
+    """Sends the login of a registry on loopback. Its exemption from TLS does not extend to other hosts."""
+
+    def __init__(self, registry: Endpoint, name: str) -> None:
+        self._registry = registry
+        self._name = name
+        super().__init__()
+
+    def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
+        """Sends the request, also a redirected one, as it would be sent to a registry at its host."""
+        url = urlsplit(request.url or "")
+        host = url.netloc.rpartition("@")[2]
+        if url.hostname == urlsplit(self._registry.url).hostname:
+            allowed = [self._registry]
+        else:
+            allowed = [found for found in endpoints(host) if found.url == f"{url.scheme}://{host}"]
+        reason = "it uses plain HTTP"
+        for endpoint in allowed:
+            try:
+                with closing(_EndpointAdapter(endpoint)) as adapter:
+                    return adapter.send(request, *args, **options | {"verify": endpoint.verify})
+            except requests.exceptions.SSLError as error:
+                reason = str(innermost(error))
+        raise RegistryError(
+            f"the token service {host} of {self._name} gets no login without verified TLS ({reason}): "
+            f'give it a trusted certificate, or add {host} to the engine\'s "insecure-registries"'
+        )
 
 
 def _pinned_pool(pool: Any, endpoint: Endpoint) -> type:
@@ -295,6 +329,15 @@ class _Registry:
                 return given.basic()
             raise RegistryError(f"{self._name} asks for credentials in a way that is not known")
         requested = {"scope": f"repository:{self._reference.path}:pull", **requested}
+        has_login = given.username or given.identity_token
+        if not (has_login and any(address.is_loopback for address in self._endpoint.addresses)):
+            return self._request_token(realm, requested)
+        with _session_with(_LoginAdapter(self._endpoint, self._name)) as session:
+            return replace(self, _session=session)._request_token(realm, requested)
+
+    def _request_token(self, realm: str, requested: Mapping[str, str]) -> str:
+        """Returns an Authorization header with a token from the token service at the URL `realm`."""
+        given = self._credentials
         if given.identity_token:
             form = {
                 "grant_type": "refresh_token",

@@ -8,13 +8,14 @@ import socket
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
+from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
 from swarmlet.registry.distribution import DOCUMENT_BYTES_MAX, NOBODY, Credentials, RegistryError, look_up
-from swarmlet.registry.endpoints import Endpoint
+from swarmlet.registry.endpoints import Endpoint, endpoints
 from swarmlet.registry.reference import ImageReference
 from swarmlet.util import enginesettings
 from tests.unit.registry.manifests import DIGEST, LIST
@@ -290,3 +291,54 @@ def test_a_registry_is_asked_through_the_proxy_of_the_engine(
         assert look_up(ImageReference.parse("registry.invalid/web")).digest == DIGEST
 
     assert requested == ["http://registry.invalid/v2/web/manifests/latest"]
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize(
+    "setup",
+    ["remote", "redirected", "trusted", "loopback", "subnet", "listed", "registry listed", "no login"],
+)
+def test_a_loopback_registrys_token_service_on_another_host_needs_verified_tls_for_a_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str, setup: str
+) -> None:
+    tls = authority(tmp_path / "ca.crt")(tmp_path) if scheme == "https" else None
+    if setup != "loopback":
+        # The token service's address then stands for another host.
+        monkeypatch.setattr("swarmlet.registry.endpoints._LOOPBACK_NETWORKS", ())
+    if setup == "trusted":
+        monkeypatch.setattr("swarmlet.registry.endpoints._SYSTEM_AUTHORITIES", (tmp_path / "ca.crt",))
+    logins: list[bytes] = []
+
+    def token(_path: str, request: BaseHTTPRequestHandler) -> Answer:
+        logins.append(request.rfile.read(int(request.headers["Content-Length"] or 0)))
+        return 200, {}, b'{"token": "abc"}'
+
+    def response(path: str, request: BaseHTTPRequestHandler) -> Answer:
+        if path == "/token":
+            request.rfile.read(int(request.headers["Content-Length"]))
+            return 307, {"Location": f"{scheme}://{service}/token"}, b""
+        if request.headers["Authorization"] == "Bearer abc":
+            return 200, {}, LIST
+        realm = f"{scheme}://{name if setup == 'redirected' else service}/token"
+        return 401, {"WWW-Authenticate": f'Bearer realm="{realm}"'}, b""
+
+    with answering(token, tls) as service, answering(response, tls) as address:
+        name = address.replace("127.0.0.1", "localhost")
+        listed = {"subnet": ["127.0.0.0/24"], "listed": [service], "registry listed": [name]}.get(setup, [])
+        (tmp_path / "daemon.json").write_text(json.dumps({"insecure-registries": listed}))
+        local = Endpoint(f"{scheme}://{name}", verify=False, addresses=(ip_address("127.0.0.1"),))
+        monkeypatch.setattr(
+            "swarmlet.registry.distribution.endpoints",
+            lambda host: [local] if host == name and name not in listed else endpoints(host, tmp_path),
+        )
+        image = ImageReference.parse(f"{name}/web")
+        credentials = NOBODY if setup == "no login" else Credentials(identity_token="kept")
+
+        if setup in ("remote", "redirected") or (setup, scheme) == ("trusted", "http"):
+            with pytest.raises(RegistryError, match=f"without verified TLS .* add {service} to"):
+                look_up(image, credentials)
+            assert logins == []
+        else:
+            assert look_up(image, credentials).digest == DIGEST
