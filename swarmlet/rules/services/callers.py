@@ -7,6 +7,7 @@ count: scrapers of metrics make them, and no user waits for their answers.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
@@ -51,7 +52,12 @@ def callers_after(
     others = [entry for entry in callers if entry.service_id != caller_id]
     earlier = [entry for entry in callers if entry.service_id == caller_id]
     own = [] if caller is None else _entries_of(caller, earlier, calls, now)
-    return sorted([*others, *own], key=lambda entry: (entry.service_id, entry.port))[:CALLS_MAX]
+    entries = sorted([*others, *own], key=lambda entry: (entry.service_id, entry.port))
+    while len(entries) > CALLS_MAX:
+        # The port with the most callers loses one, because a port without any counts as unused.
+        counts = Counter(entry.port for entry in entries)
+        entries.remove(max(reversed(entries), key=lambda entry: counts[entry.port]))
+    return entries
 
 
 def expires_at(entry: pb.ServiceCaller) -> datetime | None:

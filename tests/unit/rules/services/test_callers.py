@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.services.callers import Calls, callers_after
+from swarmlet.rules.services.callers import CALLS_MAX, Calls, callers_after
 from tests.builders import a_service
 
 FRONT = a_service("front")
@@ -63,3 +63,12 @@ def test_a_call_does_not_expire_while_a_task_of_an_earlier_revision_makes_it():
     callers = after(after([], FRONT, 80), RELEASED, outdated=[80])
 
     assert shown(after(callers, RELEASED, outdated=[80], seconds=9999)) == [(80, True, False)]
+
+
+def test_a_full_list_of_callers_keeps_every_called_port():
+    others = [pb.ServiceCaller(service_id=f"{number:030}", port=80) for number in range(CALLS_MAX)]
+
+    callers = after(others, FRONT, 80, 81)
+
+    assert [entry.port for entry in callers] == [80] * (CALLS_MAX - 1) + [81]
+    assert after(callers, FRONT, 80, 81, seconds=9) == callers
