@@ -304,8 +304,8 @@ def write_claim(
 
 
 def missing_uses(view: Tables, claim: pb.VolumeClaim, task: pb.Task) -> list[pb.VolumeUse]:
-    """Returns the task's uses of the claimed volume that the claim does not list yet; none if it is full."""
-    if view.feature_level < PATH_CLAIMS_LEVEL or len(claim.uses) >= USES_MAX:
+    """Returns the task's uses of the claimed volume that the claim does not list yet, and has room for."""
+    if view.feature_level < PATH_CLAIMS_LEVEL:
         return []
     name = claim.spec.name
     uses = [
@@ -318,15 +318,29 @@ def missing_uses(view: Tables, claim: pb.VolumeClaim, task: pb.Task) -> list[pb.
         for storage in map(Storage.of, task.spec.container_spec.mounts)
         if name_for(task, storage) == name
     ]
-    return [use for use in uses if use not in claim.uses]
+    missing = [use for use in uses if use not in claim.uses]
+    room = USES_MAX - len(claim.uses)
+    if missing and len(missing) > room and view.services.by_name(task.service_name) is not None:
+        room += len(_uses_of_removed_services(view, claim))
+    return missing[: max(room, 0)]
 
 
 def record_uses(tx: Transaction, key: VolumeKey, task: pb.Task) -> None:
-    """Adds the task's mounts of the volume to the uses that its claim lists."""
+    """Adds the task's mounts of the volume to the uses that its claim lists.
+
+    A full list drops the oldest uses of removed services, so that short-lived stacks cannot fill it for good.
+    """
     claim = tx.get(pb.VolumeClaim, key.claim_id)
     if claim is not None and (uses := missing_uses(tx.view, claim, task)):
         with tx.edit(claim) as changed:
             changed.uses.extend(uses)
+            if (excess := len(changed.uses) - USES_MAX) > 0:
+                for use in _uses_of_removed_services(tx.view, claim)[:excess]:
+                    changed.uses.remove(use)
+
+
+def _uses_of_removed_services(view: Tables, claim: pb.VolumeClaim) -> list[pb.VolumeUse]:
+    return [use for use in claim.uses if view.services.by_name(use.service) is None]
 
 
 def _pending_marks(

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.features import VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
+from swarmlet.api.features import PATH_CLAIMS_LEVEL, VOLUME_CLAIMS_LEVEL, VOLUME_SAFEGUARDS_LEVEL
 from swarmlet.rules.data.volumes import VolumeKey, expected_node_id
 from swarmlet.store.volumes import write_claim
 from tests.builders import GIB
@@ -392,3 +392,20 @@ def test_claim_for_a_host_that_is_still_to_join_keeps_an_unpinned_task_waiting(c
     cluster.run(5)
 
     assert places(cluster) == ["d"]
+
+
+def test_a_full_list_of_uses_drops_only_the_oldest_of_removed_services(cluster, monkeypatch):
+    def users():
+        return [use.service for claim in cluster.view.volume_claims for use in claim.uses]
+
+    monkeypatch.setattr("swarmlet.store.volumes.USES_MAX", 3)
+    change(cluster, cluster.view.cluster(), lambda c: setattr(c, "feature_level", PATH_CLAIMS_LEVEL))
+    start(cluster, a_user())
+    for name in ("first", "second", "third"):
+        start(cluster, a_user(name))
+        cluster.remove_service(name)
+    assert users() == ["db", "second", "third"]
+
+    for name in ("web", "api", "beyond"):
+        start(cluster, a_user(name))
+    assert users() == ["db", "web", "api"]
