@@ -159,7 +159,9 @@ def _why_once(view: Tables, task: pb.Task) -> str:
     if task.spec.restart_policy.condition == pb.RESTART_CONDITION_ANY:
         return ""
     deployments = (revision.deployment for revision in reversed(view.history.revisions_of(task.service_id)))
-    must_complete = next((deployment.must_complete for deployment in deployments if deployment.key), False)
+    # The service's own record outlasts the history, but older releases have not written it.
+    stored = (view.services.get(task.service_id) or pb.Service()).dependencies
+    must_complete = next((deployment for deployment in deployments if deployment.key), stored).must_complete
     return "others wait for it to complete" if must_complete else ""
 
 

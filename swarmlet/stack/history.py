@@ -16,7 +16,7 @@ from swarmlet.api.modes import is_job
 from swarmlet.compose.convert import Stack
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import HistoryEntry, changes_between, history_of
-from swarmlet.control.resources.revisions import last_deployed_before, number_before
+from swarmlet.control.resources.revisions import is_of_project, last_deployed_before, number_before
 from swarmlet.rules.services.dependencies import dependencies_of
 from swarmlet.stack.plan import DeploymentPlan, make_plan
 from swarmlet.stack.references import versions_of
@@ -50,8 +50,7 @@ class ServiceHistory:
     @property
     def is_of_project(self) -> bool:
         """Whether `compose up` has made the last known deployment of the service's files."""
-        records = (revision.deployment for revision in reversed(self.revisions))
-        return next((record.is_project for record in records if record.key), False)
+        return is_of_project(self.revisions)
 
     @property
     def deployments(self) -> list[pb.ServiceRevision]:

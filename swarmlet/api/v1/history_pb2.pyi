@@ -87,6 +87,7 @@ class ServiceRevision(_message.Message):
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     LAST_GOOD_NUMBER_FIELD_NUMBER: _builtins.int
     LAST_DEPLOYED_AT_FIELD_NUMBER: _builtins.int
+    FOLLOWS_PROJECT_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     number: _builtins.int
     """From 1, per service."""
@@ -97,6 +98,8 @@ class ServiceRevision(_message.Message):
     """Filled in when listed: why the service cannot go back to it; empty if it can."""
     last_good_number: _builtins.int
     """If it was made during an unfinished update: the revision from before that update. Else 0."""
+    follows_project: _builtins.bool
+    """`compose up` has made the last deployment of files before this revision. That one may have left the history."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp:
         """Either may be absent if the spec is older than the swarm's history."""
@@ -134,10 +137,11 @@ class ServiceRevision(_message.Message):
         deployment: Global___Deployment | None = ...,
         last_good_number: _builtins.int = ...,
         last_deployed_at: _timestamp_pb2.Timestamp | None = ...,
+        follows_project: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "last_deployed_at", b"last_deployed_at", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "is_rollback", b"is_rollback", "last_deployed_at", b"last_deployed_at", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "created_at", b"created_at", "deployment", b"deployment", "follows_project", b"follows_project", "is_rollback", b"is_rollback", "last_deployed_at", b"last_deployed_at", "last_good_number", b"last_good_number", "network_names", b"network_names", "number", b"number", "obstacle", b"obstacle", "restores", b"restores", "service_id", b"service_id", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -67,6 +67,7 @@ def new_revisions(
         number=earlier[-1].number + 1 if earlier else 1,
         author=author,
         network_names=_network_names(view, service.spec),
+        follows_project=is_of_project(earlier),
     )
     if earlier:
         last = earlier[-1]
@@ -94,6 +95,14 @@ def new_revisions(
             update.revision if update.revision in matching_numbers else max(matching_numbers, default=0)
         )
     return [*added, revision]
+
+
+def is_of_project(revisions: list[pb.ServiceRevision]) -> bool:
+    """Whether `compose up` has made the last deployment of the service's files, however long ago."""
+    for revision in reversed(revisions):
+        if revision.deployment.key:
+            return revision.deployment.is_project
+    return any(revision.follows_project for revision in revisions)
 
 
 def last_deployed_before(revision: pb.ServiceRevision) -> Timestamp:

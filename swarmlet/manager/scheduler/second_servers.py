@@ -127,7 +127,9 @@ class SecondServers:
         key = task.service_id, task.spec_version.index
         if key not in self._programs:
             revisions = self._view.history.revisions_of(task.service_id)
-            is_of_project = any(revision.deployment.is_project for revision in revisions)
+            is_of_project = any(
+                revision.deployment.is_project or revision.follows_project for revision in revisions
+            )
             self._programs[key] = Program(self._spec_of(task), task.spec, is_of_project=is_of_project)
         return self._programs[key]
 

@@ -182,6 +182,17 @@ def test_a_service_whose_completion_others_await_gets_no_stand_in_at_once(cluste
     assert bool(cluster.running()) is not must_complete
 
 
+def test_an_awaited_service_gets_no_stand_in_after_its_deployment_has_left_the_history(cluster):
+    service = with_policy(a_service(), pb.RESTART_CONDITION_ON_FAILURE)
+    service.dependencies.must_complete = True
+    task = start(cluster, service)
+
+    go_down(cluster, task)
+    cluster.run(29)
+
+    assert not cluster.running()
+
+
 @pytest.mark.parametrize("make", [a_job, on_a_path, member])
 def test_a_stopping_task_on_a_lost_node_also_delays_its_successor_by_half_a_minute(cluster, make):
     task = start(cluster, make())

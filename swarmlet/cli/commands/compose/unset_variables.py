@@ -115,7 +115,7 @@ def _strings_in(value: object) -> Iterator[str]:
 def _seen_in_specs(client: Client, specs: Mapping[str, pb.ServiceSpec], unset: Sequence[str]) -> set[str]:
     """Returns the `unset` variables that evidently had a value in the deployed specs or their configs.
 
-    This is for services deployed by release 0.5 or earlier, which did not record their variables.
+    This is for services whose deployment has left the history, or was made by release 0.5 or earlier.
     """
     if not specs or not unset:
         return set()

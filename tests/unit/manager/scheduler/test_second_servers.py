@@ -7,6 +7,8 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.taskstate import is_occupying
+from swarmlet.control.resources.revisions import new_revisions
+from swarmlet.store.history import REVISIONS_KEPT
 from tests.builders import a_node, a_service, a_task
 from tests.unit.manager.harness import Cluster
 
@@ -243,3 +245,19 @@ def test_servers_with_their_own_directories_run_wherever_the_password_comes_from
         start_in_turn(cluster, *(service(name, **at("/data", line + name)) for name in "ab"))
 
         assert started(cluster) == ["a", "b"]
+
+
+@pytest.mark.parametrize(("kinds", "count"), [(["project"], 2), (["project", "stack"], 1)])
+def test_a_projects_services_share_a_volume_after_their_deployment_has_left_the_history(kinds, count):
+    deployments = [{"id": kind, "key": "app", "is_project": kind == "project"} for kind in kinds]
+    with Cluster(a_node()) as cluster:
+        for name in "ab":
+            app = service(name, single=True, **APP)
+            app.spec.labels[STACK_LABEL] = "shop"
+            for deployment in deployments + [None] * 2 * REVISIONS_KEPT:
+                request = pb.UpdateServiceRequest(deployment=deployment)
+                cluster.view.history.add_revision(*new_revisions(cluster.view, app, pb.Author(), request))
+            cluster.add(app)
+        cluster.run(20)
+
+        assert len(started(cluster)) == count
