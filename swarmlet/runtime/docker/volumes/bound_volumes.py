@@ -9,16 +9,23 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.rules.data.storage import is_data_path
+from swarmlet.rules.data.volumes import bound_path
 from swarmlet.runtime.docker.api.engine import Json
 from swarmlet.runtime.docker.volumes.mount_table import mount_points
 from swarmlet.runtime.docker.volumes.node_paths import copy_directory, run_command
-from swarmlet.runtime.docker.volumes.volume_files import data_path, read_mark, remove_mark, write_mark
+from swarmlet.runtime.docker.volumes.volume_files import (
+    data_path,
+    has_entries,
+    read_mark,
+    remove_mark,
+    write_mark,
+)
 from swarmlet.util.files import replace_file
 from swarmlet.util.quantities import format_size
 
@@ -47,6 +54,18 @@ def checked_folder(device: str, filled: Json, running: Iterable[Json]) -> Path:
     raise FailedPrecondition(f"its folder {folder} {reason}: restore it into another volume with --into")
 
 
+def check_no_inner_volume(folder: Path, volumes: Iterable[Json]) -> None:
+    """Raises FailedPrecondition if one of the engine's volumes has data below the folder, in use or not."""
+    for volume in volumes:
+        if device := bound_path(volume.get("Options") or {}):
+            inner = Path(os.path.realpath(device))
+            if folder in inner.parents and has_entries(inner):
+                raise FailedPrecondition(
+                    f"its folder {folder} also has the data of volume {volume['Name']}: "
+                    f"move {inner} out of it for the restore, or use --into"
+                )
+
+
 def _uses(container: Json, folder: Path) -> bool:
     """Whether the container writes to the folder, or has mounted an entry that a restore would delete."""
     mounts = (
@@ -57,25 +76,36 @@ def _uses(container: Json, folder: Path) -> bool:
     return any(folder in source.parents or (source == folder and writes) for source, writes in mounts)
 
 
-def install(filled: Json, volume: Json, folder: Path, kept: Json, mark: pb.VolumeMark) -> None:
+def install(
+    filled: Json, volume: Json, folder: Path, kept: Json, mark: pb.VolumeMark, *, confirm: Callable[[], None]
+) -> None:
     """Gives the volume's folder the data of `filled`, and its former data to `kept`. Raises OSError.
 
-    Can be repeated after an interruption at any point. Until then `volume` is marked, so no task uses it.
+    Can be repeated after an interruption at any point. `volume` is marked during the exchange, so no task
+    uses it. `confirm` is called just before that: if it raises an error, the folder keeps its data.
     """
+    if not folder.is_dir():
+        # Creating it would put the data on the wrong disk, where a later mount hides it.
+        raise OSError(f"its folder {folder} does not exist: mount its disk, or create the folder")
     source = data_path(filled)
     incoming = folder / _INCOMING
-    copied, emptied = (source.with_name(f"swarmlet-{step}-{mark.id}") for step in ("copied", "emptied"))
+    copied, emptied = (_note(filled, mark, step) for step in ("copied", "emptied"))
     earlier_mark = read_mark(volume)
-    if earlier_mark is None:
-        write_mark(volume, mark)
     if not copied.exists():
         try:
             write_mark(kept, mark)
             _copy_both(source, incoming, data_path(kept))
-        except OSError:
+            # The mark comes first, so that no task starts after the confirmation.
+            if earlier_mark is None:
+                write_mark(volume, mark)
+            confirm()
+        except Exception:
             # The data is unchanged, so its tasks may start again.
             if (earlier_mark or mark).id == mark.id:
                 remove_mark(volume)
+            shutil.rmtree(incoming, ignore_errors=True)
+            shutil.rmtree(data_path(kept), ignore_errors=True)
+            data_path(kept).mkdir(exist_ok=True)
             raise
         replace_file(copied, [])
     if not emptied.exists():
@@ -92,22 +122,24 @@ def install(filled: Json, volume: Json, folder: Path, kept: Json, mark: pb.Volum
     remove_mark(volume)
 
 
+def has_begun(filled: Json, mark: pb.VolumeMark) -> bool:
+    """Whether an earlier call of `install` has begun to exchange the folder's entries."""
+    return _note(filled, mark, "copied").exists()
+
+
+def _note(filled: Json, mark: pb.VolumeMark, step: str) -> Path:
+    return data_path(filled).with_name(f"swarmlet-{step}-{mark.id}")
+
+
 def _copy_both(source: Path, incoming: Path, kept: Path) -> None:
-    """Copies the folder of `incoming` to `kept`, and `source` to `incoming`. A failure leaves no copy."""
+    """Copies the folder of `incoming` to `kept`, and `source` to `incoming`."""
     shutil.rmtree(incoming, ignore_errors=True)
-    incoming.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        _copy_if_room(incoming.parent, kept)
-        _copy_if_room(source, incoming)
-        # A backup has such a folder if it was made after an interrupted restore.
-        shutil.rmtree(incoming / _INCOMING, ignore_errors=True)
-        _sync(kept)
-        _sync(incoming)
-    except OSError:
-        shutil.rmtree(incoming, ignore_errors=True)
-        shutil.rmtree(kept, ignore_errors=True)
-        kept.mkdir(exist_ok=True)
-        raise
+    _copy_if_room(incoming.parent, kept)
+    _copy_if_room(source, incoming)
+    # A backup has such a folder if it was made after an interrupted restore.
+    shutil.rmtree(incoming / _INCOMING, ignore_errors=True)
+    _sync(kept)
+    _sync(incoming)
 
 
 def _copy_if_room(source: Path, destination: Path) -> None:

@@ -79,7 +79,7 @@ class Transfers:
                     if call.HasField("install"):
                         # Copying may take longer than the leader waits for a first response.
                         yield pb.VolumeAnswer()
-                    await run_to_completion(self._change_files(call))
+                    await run_to_completion(self._change_files(call, asyncio.current_task()))
                     yield pb.VolumeAnswer(is_done=True)
                 case _:
                     raise FailedPrecondition("the node's version of Swarmlet does not support this")
@@ -206,11 +206,11 @@ class Transfers:
             await archives.sync(target)
         await self._inventory.refresh()
 
-    async def _change_files(self, call: pb.VolumeCall) -> None:
+    async def _change_files(self, call: pb.VolumeCall, caller: asyncio.Task[object] | None) -> None:
         """Installs, marks or unmarks a volume under the lock, and refreshes the inventory."""
         try:
             async with self._publishing:
-                await (self._install(call) if call.HasField("install") else self._change_mark(call))
+                await (self._install(call, caller) if call.HasField("install") else self._change_mark(call))
         except OSError as error:
             raise FailedPrecondition(f"cannot change volume {call.name}: {error}") from error
         finally:
@@ -227,7 +227,7 @@ class Transfers:
         elif call.HasField("unmark") and mark is not None and mark.id == call.unmark:
             await asyncio.to_thread(volume_files.remove_mark, volume)
 
-    async def _install(self, call: pb.VolumeCall) -> None:
+    async def _install(self, call: pb.VolumeCall, caller: asyncio.Task[object] | None) -> None:
         """Gives a volume or host path the filled volume's data, and keeps the former data as `kept_as`."""
         filled = await self._require_volume(call.install.filled)
         if is_path(call.name):
@@ -247,7 +247,7 @@ class Transfers:
         await archives.sync(volume_files.data_path(filled).parent)
         volume = await self._volume_to_fill(call, filled)
         if volume["Driver"] == "local" and (device := bound_path(volume.get("Options") or {})):
-            await self._install_bound(call.install, filled, volume, device)
+            await self._install_bound(call.install, filled, volume, device, caller)
             return
         kept = None
         if not volume_files.is_installed(filled, volume):
@@ -279,14 +279,40 @@ class Transfers:
         return volume
 
     async def _install_bound(
-        self, install: pb.VolumeInstall, filled: Json, volume: Json, device: str
+        self,
+        install: pb.VolumeInstall,
+        filled: Json,
+        volume: Json,
+        device: str,
+        caller: asyncio.Task[object] | None,
     ) -> None:
-        """Gives the filled volume's data to a volume that binds the node's folder `device`."""
-        running = await self._running_containers()
-        folder = await asyncio.to_thread(bound_volumes.checked_folder, device, filled, running)
+        """Gives the filled volume's data to a volume that binds the node's folder `device`.
+
+        If `caller` is cancelled or a container begins to use the folder during the copies, nothing changes.
+        """
+        loop = asyncio.get_running_loop()
+
+        async def check() -> Path:
+            running = await self._running_containers()
+            folder = await asyncio.to_thread(bound_volumes.checked_folder, device, filled, running)
+            if caller is not None and caller.cancelling():
+                raise FailedPrecondition("the restore was cancelled")
+            return folder
+
+        def confirm() -> None:
+            asyncio.run_coroutine_threadsafe(check(), loop).result()
+
+        folder = await check()
+        # Once an exchange has begun, the entries may be the backup's own, and it has to be finished.
+        has_begun = await asyncio.to_thread(bound_volumes.has_begun, filled, install.mark)
+        if not has_begun and await asyncio.to_thread(volume_files.has_entries, folder):
+            listed = await self._engine.call_long(APIClient.volumes)
+            await asyncio.to_thread(bound_volumes.check_no_inner_volume, folder, listed.get("Volumes") or ())
         kept = await self._engine.call(APIClient.create_volume, install.kept_as)
         try:
-            await asyncio.to_thread(bound_volumes.install, filled, volume, folder, kept, install.mark)
+            await asyncio.to_thread(
+                bound_volumes.install, filled, volume, folder, kept, install.mark, confirm=confirm
+            )
         finally:
             if not await asyncio.to_thread(volume_files.has_entries, volume_files.data_path(kept)):
                 await self._engine.call(APIClient.remove_volume, install.kept_as)

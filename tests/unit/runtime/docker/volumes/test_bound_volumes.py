@@ -1,5 +1,6 @@
 """A volume that binds a folder gets the restored data, and its former data is kept whatever fails."""
 
+import asyncio
 import shutil
 from itertools import count
 from pathlib import Path
@@ -58,10 +59,10 @@ def test_an_installation_can_be_repeated_after_a_failure_at_any_step(tmp_path, m
     fail_at(monkeypatch, step)
 
     with pytest.raises(OSError, match="disk error"):
-        bound_volumes.install(*arguments)
+        bound_volumes.install(*arguments, confirm=lambda: None)
     assert (read_mark(volume) is None) == (files_in(folder) == OLD)
-    bound_volumes.install(*arguments)
-    bound_volumes.install(*arguments)
+    bound_volumes.install(*arguments, confirm=lambda: None)
+    bound_volumes.install(*arguments, confirm=lambda: None)
 
     assert (files_in(folder), files_in(data_path(kept))) == (NEW, OLD)
     assert (read_mark(volume), read_mark(kept).id, folder.stat().st_mode & 0o777) == (None, "1", 0o710)
@@ -81,14 +82,14 @@ def test_a_folder_with_more_than_the_volume_s_data_is_refused(tmp_path, monkeypa
 
 
 class Node:
-    """An engine whose volume "data" binds a disk, and "inner" a folder on it. One container has `mounts`."""
+    """An engine whose volume "data" binds a disk, and "inner" a folder. One container has `mounts`."""
 
-    def __init__(self, root, *mounts):
+    def __init__(self, root, *mounts, inner="unused"):
         self.disk = data_path(a_volume(root, "disk", OLD))
         self.container = {"Id": "db", "Mounts": mounts}
         self.volumes = {name: a_volume(root, name, {}) for name in ("data", "inner", "kept")}
         self.volumes["filled"] = a_volume(root, "filled", NEW)
-        for name, device in (("data", self.disk), ("inner", self.disk / "base")):
+        for name, device in (("data", self.disk), ("inner", self.disk / inner)):
             self.volumes[name]["Options"] = {"type": "none", "o": "bind", "device": str(device)}
 
     async def call(self, method, name="", *, filters=None, **_):
@@ -97,6 +98,9 @@ class Node:
         return self.volumes[name]
 
     find = call
+
+    async def call_long(self, _):
+        return {"Volumes": list(self.volumes.values())}
 
     async def inspect(self, _):
         return {"State": {"Status": "running"}}
@@ -120,7 +124,7 @@ class Node:
     ids=["volume", "link", "read-only"],
 )
 async def test_a_folder_that_another_container_has_mounted_is_not_deleted(tmp_path, source, mount):
-    node = Node(tmp_path, {"Source": str(tmp_path / source), **mount})
+    node = Node(tmp_path, {"Source": str(tmp_path / source), **mount}, inner="base")
     (tmp_path / "link").symlink_to(node.disk / "base")
 
     with pytest.raises(FailedPrecondition, match="in use by container db"):
@@ -150,3 +154,67 @@ async def test_a_copy_that_would_fill_a_disk_is_not_begun(tmp_path, monkeypatch,
         await node.restore()
 
     assert (files_in(node.disk), read_mark(node.volumes["data"])) == (OLD, None)
+
+
+def after_each_copy(monkeypatch, act):
+    """Calls `act` in the event loop whenever a directory has been copied."""
+    loop, copy = asyncio.get_running_loop(), bound_volumes.copy_directory
+
+    async def run():
+        act()
+
+    def copy_and_act(*paths):
+        copy(*paths)
+        asyncio.run_coroutine_threadsafe(run(), loop).result()
+
+    monkeypatch.setattr(bound_volumes, "copy_directory", copy_and_act)
+
+
+async def test_a_reboot_during_the_copies_would_find_the_volume_unmarked(tmp_path, monkeypatch):
+    node, marks = Node(tmp_path), []
+    after_each_copy(monkeypatch, lambda: marks.append(read_mark(node.volumes["data"])))
+
+    await node.restore()
+
+    assert (marks, files_in(node.disk)) == ([None, None], NEW)
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError, FailedPrecondition], ids=["cancelled", "used"])
+async def test_a_cancellation_or_a_new_user_during_the_copies_changes_nothing(tmp_path, monkeypatch, error):
+    node = Node(tmp_path)
+    restore = asyncio.create_task(node.restore())
+
+    def start_user():
+        node.container["Mounts"] = [{"Source": str(node.disk), "RW": True}]
+
+    after_each_copy(monkeypatch, start_user if error is FailedPrecondition else restore.cancel)
+
+    with pytest.raises(error):
+        await restore
+
+    assert (files_in(node.disk), read_mark(node.volumes["data"])) == (OLD, None)
+    assert not files_in(data_path(node.volumes["kept"]))
+
+
+async def test_a_stopped_service_s_volume_inside_the_folder_is_not_reverted(tmp_path):
+    node = Node(tmp_path, inner="base")
+
+    with pytest.raises(FailedPrecondition, match="data of volume inner: move"):
+        await node.restore()
+    assert files_in(node.disk) == OLD
+
+    (node.disk / "base").rename(tmp_path / "aside")
+    await node.restore()
+    assert files_in(node.disk) == NEW
+
+
+async def test_a_missing_folder_is_not_created_on_whatever_disk_is_there(tmp_path):
+    node = Node(tmp_path)
+    shutil.rmtree(node.disk)
+
+    with pytest.raises(FailedPrecondition, match="mount its disk, or create"):
+        await node.restore()
+
+    node.disk.mkdir()
+    await node.restore()
+    assert files_in(node.disk) == NEW
