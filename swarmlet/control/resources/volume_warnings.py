@@ -5,9 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmlet.api import pb
+from swarmlet.rules.data.backup_coverage import makes_dump
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import data_mounts
-from swarmlet.rules.data.volumes import VolumeKey, describe_volumes, is_local, local_mounts, written_volumes
+from swarmlet.rules.data.volumes import (
+    VolumeKey,
+    bound_path,
+    describe_volumes,
+    is_local,
+    local_mounts,
+    written_volumes,
+)
 from swarmlet.rules.data.writers import second_writer_warning
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.tables import Tables
@@ -26,6 +34,7 @@ def data_warnings(view: Tables, spec: pb.ServiceSpec, before: pb.ServiceSpec | N
         "" if unpinned or before is not None else second_writer_warning(spec, None, view.nodes),
         _idle_setting_warning(spec, before),
         _unnamed_warning(spec, before),
+        _restore_warning(spec, before),
         *sharing_warnings(view, spec, before, (service.spec for service in view.services)),
     ]
     return list(filter(None, warnings))
@@ -81,6 +90,26 @@ def _idle_setting_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -
     if not is_idle(spec.task_template) or (before is not None and is_idle(before.task_template)):
         return ""
     return f"--single-writer protects nothing: service {spec.name} writes to no named volume or path"
+
+
+def _restore_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:
+    names = _restorable_only_as_copy(spec) - _restorable_only_as_copy(before or pb.ServiceSpec())
+    if not names:
+        return ""
+    return (
+        f"the backups of {describe_volumes(names)} cannot be restored in place, because the driver options "
+        'bind no folder: only "swarmlet volume restore --into NAME VOLUME" brings the data back'
+    )
+
+
+def _restorable_only_as_copy(spec: pb.ServiceSpec) -> set[str]:
+    """Returns the volumes that the service backs up, and whose driver options allow no restore in place."""
+    return {
+        mount.source
+        for mount in local_mounts(spec.task_template)
+        if spec.HasField("backup") and not (mount.read_only and makes_dump(spec.backup))
+        if (options := mount.volume_options.driver_config.options) and not bound_path(options)
+    }
 
 
 def _unnamed_warning(spec: pb.ServiceSpec, before: pb.ServiceSpec | None) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from functools import partial
 from typing import NamedTuple
@@ -32,16 +32,10 @@ from swarmlet.provision import enroll
 from swarmlet.provision.host import Host, Refused
 from swarmlet.provision.repository import Repository
 from swarmlet.provision.waiting import wait_until
+from swarmlet.rules.data.backup_coverage import mounted_volumes
 from swarmlet.rules.data.storage import claimable_names
-from swarmlet.rules.data.volumes import (
-    SHARED,
-    bound_path,
-    is_moving,
-    is_path,
-    local_mounts,
-    volume_argument,
-    written_volumes,
-)
+from swarmlet.rules.data.volumes import SHARED, is_moving, is_path, volume_argument, written_volumes
+from swarmlet.rules.nodes.constraints import node_matches
 
 _MOVE_TIMEOUT_SECONDS = 120.0
 _POLL_SECONDS = 1.0
@@ -191,25 +185,7 @@ def _restore_volumes(
 
     Returns what could not be restored. Raises CliError if that must keep all services from starting.
     """
-    missing = []
-    successors = {node_id: host.hostname for host in recovery.hosts for node_id in host.replaces}
-    for copy in recovery.copies if recovery.holds_tasks else ():
-        request = _restore_request(copy, at)
-        request.node, request.origin = successors[copy.node_id], copy.hostname
-        # No claim would keep its tasks from starting without the data, so other errors end the command.
-        try:
-            restore_volume(client, request)
-        except NotFound:
-            warn([f"WARNING: volume {copy.name} of {copy.hostname} has no backup, and starts empty"])
-        except CliError:
-            # No further run could restore such a volume, so all services would wait for ever.
-            if not _needs_other_name(client, copy.name):
-                raise
-            missing.append(
-                f"volume {copy.name} of {copy.hostname} starts without its backup, because its driver "
-                f'options bind no folder: "swarmlet volume restore --into NAME --node {request.node} '
-                f'--origin {copy.hostname} {volume_argument(copy)}" fills a new volume'
-            )
+    missing = _restore_copies(client, recovery, at) if recovery.holds_tasks else []
     # A replacement of an interrupted run may still be under way.
     wait_until(
         lambda: "a volume is still being moved" if any(map(is_moving, _lost_claims(client))) else "",
@@ -231,7 +207,7 @@ def _restore_volumes(
             result = restore_volume(client, _restore_request(spec, at))
             skipped |= {(name, SHARED) for name in result.volumes if name != spec.name}
         except CliError as error:
-            reason = str(error).removeprefix("Error response from daemon: ").rstrip(".")
+            reason = _reason(error)
             if isinstance(error, NotFound):
                 missing.append(
                     f'{reason}. To start its services without it: "swarmlet volume release {volume}"'
@@ -241,13 +217,51 @@ def _restore_volumes(
     return missing
 
 
-def _needs_other_name(client: Client, name: str) -> bool:
-    """Whether a service mounts the volume with driver options that allow no restore in place."""
-    mounts = (
-        mount for service in client.find(pb.Service) for mount in local_mounts(service.spec.task_template)
-    )
-    drivers = (mount.volume_options.driver_config for mount in mounts if mount.source == name)
-    return any(driver.options and not bound_path(driver.options) for driver in drivers)
+def _restore_copies(client: Client, recovery: pb.Recovery, at: datetime | None) -> list[str]:
+    """Restores the volumes that each node had for itself, and returns what could not be restored.
+
+    No claim keeps their tasks from starting without the data, so this raises CliError if one would.
+    """
+    missing = []
+    commands: set[str] = set()
+    successors = {node_id: host.hostname for host in recovery.hosts for node_id in host.replaces}
+    for copy in recovery.copies:
+        request = _restore_request(copy, at)
+        request.node, request.origin = successors[copy.node_id], copy.hostname
+        try:
+            restore_volume(client, request)
+        except NotFound:
+            warn([f"WARNING: volume {copy.name} of {copy.hostname} has no backup, and starts empty"])
+        except CliError as error:
+            moment = f" --at {request.at.ToJsonString()}" if at else ""
+            missing.append(
+                f'"swarmlet volume restore --node {request.node} --origin {copy.hostname}{moment} '
+                f'{volume_argument(copy)}" has failed: {_reason(error)}'
+            )
+            commands.update(_stop_commands(client, copy.name, request.node))
+    if commands:
+        advice = (
+            "No service was started, because some would lack their data. Run this command again when that "
+            "is fixed. To start only the other services, first run:"
+        )
+        fail_with([*missing, advice, *(f'  "{command}"' for command in sorted(commands))])
+    return missing
+
+
+def _stop_commands(client: Client, name: str, hostname: str) -> Iterator[str]:
+    """Yields, for each service that could start on the node's volume, a command that prevents this."""
+    node = client.get(pb.Node, hostname)
+    for spec in (service.spec for service in client.find(pb.Service) if name in mounted_volumes(service)):
+        if spec.mode.HasField("replicated"):
+            # With a constraint, its replica would start empty on another node.
+            if spec.mode.replicated.replicas:
+                yield f"swarmlet service scale --detach {spec.name}=0"
+        elif node_matches(spec.task_template.placement.constraints, node):
+            yield f"swarmlet service update --detach --constraint-add node.hostname!={hostname} {spec.name}"
+
+
+def _reason(error: CliError) -> str:
+    return str(error).removeprefix("Error response from daemon: ").rstrip(".")
 
 
 def _restore_request(volume: pb.VolumeClaimSpec, at: datetime | None) -> pb.RestoreVolumeRequest:

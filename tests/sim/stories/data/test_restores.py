@@ -227,15 +227,17 @@ async def test_a_stopped_database_keeps_its_room_for_as_long_as_it_may_return(sw
     assert (swarm.nodes("db"), swarm.nodes("web")) == expected
 
 
-@story(with_backups)
-async def test_a_swarm_s_restore_continues_after_a_node_s_own_volume_that_it_can_never_fill(swarm):
-    await swarm.run(
-        f"{CREATE} --name db --mode global {DATA},volume-opt=size=1G {YEARLY} ok:1", "backup now db"
-    )
-    await swarm.run(f"{UPDATE} --constraint-add node.hostname!=w0 db")
-    await asyncio.sleep(10)
+@story(
+    with_backups,
+    {"mode": "global", "source": "data", "volume": "data"},
+    {"mode": "replicated", "source": "data-{{.Task.Slot}}", "volume": "data-1"},
+)
+async def test_a_swarm_s_restore_passes_a_failed_volume_only_once_nothing_would_start_on_it(swarm):
+    mode, source, name = (swarm.case[key] for key in ("mode", "source", "volume"))
+    mount = f"--mount source={source},target=/data,volume-opt=size=1G"
+    await swarm.run(f"{CREATE} --name db --mode {mode} {mount} {YEARLY} ok:1", "backup now db")
     plan = pb.Recovery(holds_tasks=True, hosts=[{"hostname": "w0", "replaces": {"lost": "w0"}}])
-    plan.copies.add(name="data", replica=1, node_id="lost", hostname="w0")
+    plan.copies.add(name=name, replica=1, node_id="lost", hostname="w0")
     missing = []
 
     @click.pass_obj
@@ -243,7 +245,22 @@ async def test_a_swarm_s_restore_continues_after_a_node_s_own_volume_that_it_can
         missing.extend(recovery._restore_volumes(options.connect(), plan, None, []))
 
     with mock.patch.object(restore_command, "callback", restore_lost_volumes):
+        refused = await swarm.operator.run("volume restore all")
+        assert refused.status
+        await swarm.run(advice_in(refused.stderr.partition("No service")[2]))
+        await asyncio.sleep(10)
         await swarm.run("volume restore all")
 
-    await swarm.run(advice_in(missing[0]).replace("NAME", "copy"))
+    assert "w0" not in swarm.nodes("db")
+    await swarm.run(advice_in(missing[0]) + " --into copy")
     assert "copy" in swarm.volumes("w0")
+
+
+@story(with_backups)
+async def test_setting_up_a_backup_says_once_which_volumes_it_cannot_restore_in_place(swarm):
+    mounts = f"{DATA},volume-opt=size=1G {UPLOADS},volume-opt=o=bind,volume-opt=device=/srv/uploads"
+    lines = f"{CREATE} --name db {mounts} ok:1", f"{UPDATE} {YEARLY} db", f"{UPDATE} --label-add a=b db"
+
+    errors = [(await swarm.run(line)).stderr for line in lines]
+
+    assert ["volume data cannot be restored in place" in text for text in errors] == [False, True, False]
