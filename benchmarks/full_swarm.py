@@ -340,6 +340,8 @@ def _traced_program(subject: str, source: Path) -> list[str]:
         shutil.copytree(sources.ROOT / "swarmlet", package)
     else:
         sources.extract(subject, source, "swarmlet")
+    # All subjects get the same dependencies.
+    shutil.copy(sources.ROOT / "pyproject.toml", source)
     shutil.copy(Path(__file__).with_name("task_trace.py"), package)
     with (package / "node/daemon.py").open("a") as daemon:
         daemon.write("from swarmlet import task_trace\ntask_trace.trace()\n")
