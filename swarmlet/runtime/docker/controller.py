@@ -497,13 +497,17 @@ class DockerController(Controller):
         with self._waiting_for(awaited):
             await self._runtime.cleanup.provide(self._task, config["Image"], pull)
         try:
-            async with self._start_permit():
-                return await self._run_shielded(self._create_on_engine(config))
+            return await self._create_in_turn(config)
         except EngineRefused as error:
             if not lacks_image(error):
                 raise
         with self._waiting_for(awaited):
             await images.replace(config["Image"], pull_auth, self._progress)
+        return await self._create_in_turn(config)
+
+    async def _create_in_turn(self, config: Json) -> Container:
+        # Before the queue, so that tasks of one image share its inspection.
+        config = await with_health_check(self._runtime.engine, config, self._task)
         async with self._start_permit():
             return await self._run_shielded(self._create_on_engine(config))
 
@@ -511,7 +515,6 @@ class DockerController(Controller):
         name = container_name(self._task)
         config = await self._runtime.log_limit.applied_to(config)
         config["HostConfig"] |= await self._runtime.memory_settings(self._task)
-        config = await with_health_check(self._runtime.engine, config, self._task)
         try:
             created = await self._runtime.engine.call_unpooled(
                 APIClient.create_container_from_config, config, name

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from docker import APIClient
-
 from swarmlet.api import docker_json, pb
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.config import Json
@@ -45,7 +43,7 @@ async def _early_settings(engine: Engine, image_name: str, task: pb.Task) -> pb.
     """Returns the task's health settings with early checks; None if it gets none."""
     if await engine.version() < _START_INTERVAL_API:
         return None
-    image = await engine.find(APIClient.inspect_image, image_name) or {}
+    image = await engine.image_content(image_name)
     check = (image.get("Config") or {}).get("Healthcheck") or {}
     inherited = pb.HealthConfig(
         test=check.get("Test"),

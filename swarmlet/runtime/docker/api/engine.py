@@ -58,6 +58,7 @@ _RECONNECT_SECONDS = 0.2
 _RECONNECT_SECONDS_MAX = 5.0
 _RETURN_TIMEOUT_SECONDS = 5.0
 _REASON_BYTES_MAX = 4096
+_IMAGES_MAX = 64
 
 Json = Mapping[str, Any]
 P = ParamSpec("P")
@@ -72,7 +73,7 @@ class _Lookup:
     calls: int = 0
     answered: int = 0
     """How many of the calls were made before the request for `result`."""
-    result: str = ""
+    result: Json = field(default_factory=dict)
 
 
 class Engine:
@@ -104,6 +105,8 @@ class Engine:
         self._clients: set[Client] = set()
         """The clients of running and queued calls."""
         self._image_lookups: WeakValueDictionary[str, _Lookup] = WeakValueDictionary()
+        self._images: dict[str, Json] = {}
+        """The last inspected images, by id."""
         self._is_closed = False
         self._reading_events: asyncio.Task[None] | None = None
         self._has_events = asyncio.Event()
@@ -218,7 +221,15 @@ class Engine:
         return stats
 
     async def image_id(self, name: str) -> str:
-        """The image's id; empty if the engine has no such image.
+        """The image's id; empty if the engine has no such image."""
+        return str((await self._inspect_image(name)).get("Id", ""))
+
+    async def image_content(self, name: str) -> Json:
+        """The image's `Config` and `RootFS`; empty without such an image. Cached for ids, which fix both."""
+        return self._images.get(name) or await self._inspect_image(name)
+
+    async def _inspect_image(self, name: str) -> Json:
+        """Inspects an image, which is slow with containerd's store. Empty if there is none.
 
         Tasks that start together share one request, but nobody gets a response that is older than the call.
         """
@@ -228,8 +239,12 @@ class Engine:
         async with lookup.lock:
             if lookup.answered < number:
                 waiting = lookup.calls
-                lookup.result = (await self.find(APIClient.inspect_image, name) or {}).get("Id", "")
+                lookup.result = await self.find(APIClient.inspect_image, name) or {}
                 lookup.answered = waiting
+                if len(self._images) >= _IMAGES_MAX:
+                    self._images.clear()
+                if "Id" in lookup.result:
+                    self._images[lookup.result["Id"]] = lookup.result
             return lookup.result
 
     async def find(self, inspect: Callable[[APIClient, str], Any], name: str) -> Json | None:

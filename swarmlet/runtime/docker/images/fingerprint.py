@@ -5,8 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 
-from docker import APIClient
-
 from swarmlet.runtime.docker.api.engine import Engine
 
 _SETTINGS = ("Cmd", "Entrypoint", "Env", "User", "WorkingDir")
@@ -17,8 +15,8 @@ async def image_fingerprint(engine: Engine, image_id: str) -> str:
 
     The id would not do: containerd's image store gives the same image another id than the classic one.
     """
-    image = await engine.find(APIClient.inspect_image, image_id) if image_id else None
-    if image is None:
+    image = await engine.image_content(image_id) if image_id else None
+    if not image:
         return ""
     config = image.get("Config") or {}
     # Newer engines leave out the settings that older ones report as empty.
