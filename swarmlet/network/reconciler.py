@@ -28,6 +28,7 @@ import structlog
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.network.attachments import Attachments, Endpoint
+from swarmlet.network.balancer.forwarded import has_forwarded_any
 from swarmlet.network.connections.resets import Holder, Resets
 from swarmlet.network.desired_overlays import OverlayReader
 from swarmlet.network.desired_state import DesiredState, Reader
@@ -290,7 +291,7 @@ class Reconciler:
             return
         with self._applying(stage, desired.table) as failures:
             holders = [
-                Holder(sandbox.run, list(sandbox.callers), sandbox.waiting_sockets)
+                Holder(sandbox.run, list(sandbox.callers), sandbox.waiting_sockets, has_forwarded_any)
                 for sandbox in self._sandboxes.established()
             ]
             ending = await stage.resets.find(desired.table, holders)

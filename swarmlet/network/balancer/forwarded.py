@@ -115,7 +115,15 @@ def _is_router() -> bool:
     return not all(_USUAL_INTERFACES.fullmatch(name) for _, name in socket.if_nameindex()) or has_forwarded()
 
 
+def has_forwarded_any() -> bool:
+    """Whether the thread's namespace has ever forwarded a packet of either family."""
+    with suppress(FileNotFoundError):
+        if re.search(rb"Ip6OutForwDatagrams\s+[1-9]", read_kernel_file(f"{_COUNTERS}6")):
+            return True
+    return has_forwarded()
+
+
 def has_forwarded() -> bool:
-    """Whether the thread's namespace has ever forwarded a packet."""
+    """Whether the thread's namespace has ever forwarded an IPv4 packet."""
     names, values = (line.split() for line in read_kernel_file(_COUNTERS).split(b"\n", 2)[:2])
     return values[names.index(b"ForwDatagrams")] != b"0"

@@ -44,6 +44,8 @@ class Holder(NamedTuple):
     network_ids: Collection[str]
     sockets: Callable[[], list[TcpSocket]] | None = None
     """Its cached `waiting_sockets`."""
+    forwards: Callable[[], bool] = lambda: True
+    """Whether connections of other namespaces may pass through it."""
 
 
 @dataclass
@@ -142,11 +144,15 @@ async def _run_in_namespaces(step: Callable[[Found], None], found: Sequence[Foun
 def _find(found: Found) -> None:
     """Fills `found` with the namespace's lost, forwarded and doubtful connections to its peers."""
     peers = found.peers
+    in_question = peers.lost_servers | peers.returned
+    sockets = (found.holder.sockets or waiting_sockets)()
+    # Reading conntrack walks the flows of all namespaces, which takes up to 10 ms.
+    if not sockets and not (in_question and found.holder.forwards()):
+        return
     connections = conntrack.connections_with(peers.addresses)
     # A caller sees a virtual IP. A server that sees its client's own address has the node in the mark.
     servers = {flow.at_client: flow.at_server.own for flow in connections}
     callers = {flow.at_server: flow.mark for flow in connections if flow.mark}
-    sockets = (found.holder.sockets or waiting_sockets)()
     for sock in sockets:
         peer = (callers if sock.is_server else servers).get(sock.ends, sock.ends.peer)
         if peer in (peers.lost_callers if sock.is_server else peers.lost_servers):
@@ -155,7 +161,7 @@ def _find(found: Found) -> None:
                 found.lost.append(sock)
         elif peer in peers.returned and not sock.is_connecting:
             found.doubtful.append(sock.ends)
-    own, in_question = {sock.ends for sock in sockets}, peers.lost_servers | peers.returned
+    own = {sock.ends for sock in sockets}
     found.forwarded = [
         flow.at_client
         for flow in connections
