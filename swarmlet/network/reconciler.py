@@ -51,7 +51,7 @@ from swarmlet.util.coalescer import Coalescer
 from swarmlet.util.histogram import Histogram
 from swarmlet.util.task_set import TaskSet
 
-NAMES_WAIT_SECONDS_MAX = 2.0
+NAMES_WAIT_SECONDS_MAX = 4.0
 """Resolvers give up after 5 s."""
 
 log = structlog.get_logger(__name__)

@@ -132,6 +132,8 @@ class _NodeDrain:
         """By service id: the ids of its direct and indirect dependencies."""
         self._tasks: list[pb.Task] = []
         self._moves: dict[SlotKey, _Move] = {}
+        self._queued: set[str] = set()
+        """The ids of the tasks that could stop, and only wait for the end of other moves."""
 
     def read(self, tasks: list[pb.Task]) -> Iterator[None]:
         """Finds the node's moves in progress. `tasks` includes those that have ended."""
@@ -173,15 +175,19 @@ class _NodeDrain:
             if new is None or not new.takes_place_of or old.drain.may_stop or not is_running(old):
                 continue
             is_prepared = new.status.state == pb.TASK_STATE_READY and not new.awaited_service
-            if self._is_urgent(old) or (is_prepared and places > 0 and not self._serves_alone(old)):
+            could_stop = is_prepared and not self._serves_alone(old)
+            if self._is_urgent(old) or (could_stop and places > 0):
                 places -= 1
                 self._stopping.add(old.id)
                 self._mark(old, pb.TaskDrain(may_stop=True))
+            elif could_stop:
+                self._queued.add(old.id)
             yield
 
     def _give_turns(self, waiting: list[pb.Task], moves: list[_Move], limit: int, needed: set[str]) -> None:
         """Lets further replicas leave, as far as the limit and the order of dependencies allow."""
-        busy = [move for move in moves if move.old.id in self._stopping or self._is_busy(move)]
+        counted = self._stopping | self._queued
+        busy = [move for move in moves if move.old.id in counted or self._is_busy(move)]
         handing_over = sum(move.old.id in self._stopping or move.old.drain.may_stop for move in busy)
         places = limit + min(handing_over, PREPARED_AHEAD) - len(busy)
         # A service has more dependencies than each of these has, so it sorts before them.

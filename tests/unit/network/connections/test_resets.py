@@ -69,7 +69,7 @@ def namespace(monkeypatch):
     return namespace
 
 
-def follow(*steps, holders, seconds=0):
+def follow(*steps, holders, seconds=0, **options):
     """Gives a node the tables among `steps`, and calls the others."""
 
     async def story():
@@ -78,7 +78,7 @@ def follow(*steps, holders, seconds=0):
             if callable(step):
                 step()
             else:
-                await node.end(await node.find(step, [Holder(run, ["n1"]) for run in holders]))
+                await node.end(await node.find(step, [Holder(run, ["n1"], **options) for run in holders]))
         await asyncio.sleep(seconds)
         await node.close()
         await asyncio.sleep(60)
@@ -164,3 +164,12 @@ def test_a_namespace_that_fails_does_not_keep_the_others_from_their_resets(names
     follow(LOST_SERVER, holders=[failing, namespace.run])
 
     assert namespace.destroyed == [lost]
+
+
+@pytest.mark.parametrize("forwards", [False, True])
+def test_a_container_without_sockets_is_searched_only_if_it_forwards(namespace, forwards):
+    client = namespace.forward(THERE)
+
+    follow(LOST_SERVER, holders=[namespace.run], forwards=lambda: forwards)
+
+    assert namespace.tickled_clients == [client] * forwards
