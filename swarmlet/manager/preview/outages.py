@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired, is_occupying
+from swarmlet.api.taskstate import is_desired, is_occupying, is_running
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.manager.scheduler.trial import Trial
 from swarmlet.rules.tasks.slot_tasks import may_follow, slot_of
@@ -61,8 +61,10 @@ class OutageTrial(Trial):
     def _why_down(self, service: pb.Service) -> str:
         """Says why no task of the service has a node after the trial; empty if one has."""
         tasks = list(filter(is_desired, self.view.tasks.find("service", service.id)))
-        if any(map(is_occupying, tasks)):
+        has_node = any(map(is_occupying, tasks))
+        if not service.spec.mode.HasField("replicated") and not any(map(is_running, tasks)):
+            # Its tasks get no successors that a drain would wait for, so one must run already.
+            return "it has not started on another node yet" if has_node else "it runs on no other node"
+        if has_node:
             return ""
-        if not service.spec.mode.HasField("replicated"):
-            return "it runs on no other node"
         return tasks[0].status.err if tasks else "its restart condition is none"

@@ -258,10 +258,14 @@ def test_a_second_database_on_a_volume_is_only_a_risk_if_it_has_its_own_director
 
 
 @pytest.mark.parametrize(
-    ("state", "stays_down"),
-    [(pb.TASK_STATE_PENDING, False), (pb.TASK_STATE_STARTING, False), (pb.TASK_STATE_FAILED, True)],
+    ("state", "reasons"),
+    [
+        (pb.TASK_STATE_RUNNING, []),
+        (pb.TASK_STATE_STARTING, ["it has not started on another node yet"]),
+        (pb.TASK_STATE_FAILED, ["it runs on no other node"]),
+    ],
 )
-def test_a_global_service_that_is_starting_on_another_node_does_not_stay_down(state, stays_down):
+def test_a_global_service_is_down_unless_it_runs_on_another_node(state, reasons):
     service = a_service("agent")
     getattr(service.spec.mode, "global").SetInParent()
     tasks = a_task(service, 0, node_id="one"), a_task(service, 0, state, node_id="two")
@@ -270,4 +274,4 @@ def test_a_global_service_that_is_starting_on_another_node_does_not_stay_down(st
 
     warnings = loss_warnings(view, nodes=[drained], finds_outages=True)
 
-    assert ("service agent stays down: it runs on no other node" in warnings) == stays_down
+    assert warnings == [f"service agent stays down: {reason}" for reason in reasons]
