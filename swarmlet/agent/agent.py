@@ -83,7 +83,6 @@ class Agent:
         describe_network: Callable[[pb.NodeDescription], None] = lambda _: None,
         probe_paths: Probe | None = None,
         measure_memory: MeasureMemory | None = None,
-        runnable_threads: Callable[[], int] = int,
         is_reboot_required: Callable[[], bool] = lambda: False,
         certificate_dates: Callable[[], tuple[datetime, datetime]] | None = None,
     ) -> None:
@@ -115,13 +114,7 @@ class Agent:
         self._is_reboot_required = is_reboot_required
         self._reporter = Reporter()
         self._worker = Worker(
-            runtime=runtime,
-            network=network,
-            journal=journal,
-            reporter=self._reporter,
-            hooks=hooks,
-            now=now,
-            runnable_threads=runnable_threads,
+            runtime=runtime, network=network, journal=journal, reporter=self._reporter, hooks=hooks, now=now
         )
         self._pipe_output = pipe_output
         self._readiness = Readiness(runtime, link, address=address, boot_id=boot_id)

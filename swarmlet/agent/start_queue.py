@@ -17,8 +17,6 @@ from typing import NamedTuple
 
 PERMITS_MIN, PERMITS_MAX = 4, 12
 """A node has one permit for each processor, within these limits."""
-SATURATED_PERMITS_MIN = 2
-"""The lower limit while threads wait for processors. Further starts only help while others wait for I/O."""
 HOLD_SECONDS_MAX = 5.0
 """A step that takes longer is overdue, and continues without its permit."""
 
@@ -36,9 +34,7 @@ class StartRank(NamedTuple):
 class StartQueue:
     """A semaphore whose waiters are served by rank. Ranks may change during the wait."""
 
-    def __init__(self, processors: int = 1, runnable_threads: Callable[[], int] = int) -> None:
-        self._processors = processors
-        self._runnable_threads = runnable_threads
+    def __init__(self, processors: int = 1) -> None:
         self._permits = min(max(processors, PERMITS_MIN), PERMITS_MAX)
         self._holders: set[asyncio.Event] = set()
         self._overdue: set[asyncio.Event] = set()
@@ -71,17 +67,9 @@ class StartQueue:
         self._overdue.discard(granted)
         asyncio.get_running_loop().call_soon(self._grant)
 
-    def _present_permits(self) -> int:
-        """Returns how many steps may run now. Like `make --load-average`, it asks the kernel each time."""
-        fewer = max(self._processors, SATURATED_PERMITS_MIN)
-        # The calling thread is among the runnable ones.
-        if fewer < self._permits and not self._overdue and self._runnable_threads() - 1 > self._processors:
-            return fewer
-        return self._permits
-
     def _grant(self) -> None:
         is_open = len(self._overdue) >= self._permits
-        free = len(self._waiters) if is_open else self._present_permits() - len(self._holders)
+        free = len(self._waiters) if is_open else self._permits - len(self._holders)
         for granted in heapq.nsmallest(free, self._waiters, key=lambda waiter: self._waiters[waiter]()):
             del self._waiters[granted]
             self._holders.add(granted)

@@ -49,9 +49,7 @@ class Worker:
         reporter: Reporter,
         hooks: TaskHooks,
         now: Callable[[], datetime],
-        runnable_threads: Callable[[], int] = int,
     ) -> None:
-        self._runnable_threads = runnable_threads
         self._runtime = runtime
         self._network = network
         self._journal = journal
@@ -94,7 +92,7 @@ class Worker:
         with the managers. Raises what the runtime raises.
         """
         self.description = description
-        self._starts = StartQueue(description.resources.nano_cpus // 10**9, self._runnable_threads)
+        self._starts = StartQueue(description.resources.nano_cpus // 10**9)
         self._leftovers = set(await self._runtime.leftovers())
         for task in self._journal.load():
             if task.status.state >= pb.TASK_STATE_STARTING:

@@ -54,7 +54,6 @@ from swarmlet.runtime.base import Runtime, Usage
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import Dialer
-from swarmlet.util.kernel_files import runnable_threads
 from swarmlet.util.plurals import counted
 from swarmlet.util.task_set import cancel, run_to_completion
 
@@ -159,7 +158,6 @@ class SwarmNode:
             describe_network=self.network.describe,
             probe_paths=self.network.probe_paths,
             measure_memory=memory_meter(runtime),
-            runnable_threads=runnable_threads,
             is_reboot_required=Path("/run/reboot-required").exists,
             now=now,
             rng=rng,

@@ -31,11 +31,3 @@ def read_kernel_file(path: str | os.PathLike[str]) -> bytes:
         return b"".join(chunks)
     finally:
         os.close(descriptor)
-
-
-def runnable_threads() -> int:
-    """Returns how many of the host's threads run or wait for a processor just now; 0 if that is unknown."""
-    try:
-        return int(read_kernel_file("/proc/loadavg").split()[3].partition(b"/")[0])
-    except (OSError, IndexError, ValueError):
-        return 0

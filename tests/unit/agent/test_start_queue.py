@@ -84,11 +84,3 @@ async def test_cancelled_holders_and_waiters_keep_no_permit():
         start.cancel()
 
     assert await asyncio.gather(*starts[8:]) == [0.5] * 4
-
-
-@pytest.mark.parametrize(("processors", "runnable", "permits"), [(2, 3, 4), (2, 4, 2), (1, 9, 2), (8, 99, 8)])
-@in_exact_time
-async def test_a_small_node_starts_fewer_tasks_while_its_processors_are_busy(processors, runnable, permits):
-    waits = await asyncio.gather(*start_all(StartQueue(processors, lambda: runnable), ranks(permits + 1)))
-
-    assert waits == [0] * permits + [1]
