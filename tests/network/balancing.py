@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 
 from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netlink import conntrack
 from swarmlet.network.virtual_services import Address, Balancer, VirtualService
 from tests.network.namespace_hosts import (
     SCTP,
@@ -27,7 +28,7 @@ from tests.network.namespace_hosts import (
 VIP = "10.99.0.100"
 OTHER_VIP = "10.99.0.101"
 PORT = 8080
-IN_IPV6 = {VIP: "fd00:99::100", OTHER_VIP: "fd00:99::101"}
+IN_IPV6 = {f"10.99.0.{number}": f"fd00:99::{number}" for number in range(100, 105)}
 _TUNNEL_IN_IPV6 = ("fd00:43::1/64 nodad", "fd00:43::2/64 nodad")
 _MASQUERADE = """
 add table FAMILY vpn
@@ -265,6 +266,37 @@ class BalancerConformance:
             bench.sync(bench.service("two"))
 
             assert again(flow)[0] == "two"
+
+    def test_changes_of_a_service_that_is_not_called_do_not_read_conntrack_again(
+        self, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        bench.serve("one")
+        called, unused = bench.service("one"), "10.99.0.102"
+        bench.sync(called, bench.service("one", "two", "three", vip=unused))
+        bench.who()
+        bench.sync(called, bench.service("one", "two", vip=unused))
+        monkeypatch.delattr(conntrack, "RouteSocket")
+
+        bench.sync(called, bench.service("one", vip=unused, draining=("two",)))
+        bench.sync(called, bench.service("one", vip=unused))
+
+        assert bench.who() == ["one"]
+
+    @pytest.mark.parametrize("is_forwarded", [False, True])
+    def test_a_udp_flow_that_began_after_an_earlier_change_leaves_its_backend_too(
+        self, bench: Bench, is_forwarded: bool
+    ) -> None:
+        bench.serve("one", "two", protocol=UDP)
+        vip = f"10.99.0.{103 + is_forwarded}"
+        with bench.tunnel() if is_forwarded else nullcontext(bench.client) as client:
+            bench.sync(bench.service("three", vip=vip))
+            bench.sync(bench.service("one", vip=vip))
+            with client.connect(bench.at(vip), PORT, UDP) as flow:
+                assert again(flow)[0] == "one"
+
+                bench.sync(bench.service("two", vip=vip))
+
+                assert again(flow)[0] == "two"
 
     @pytest.mark.parametrize("others", [(), ("two",)], ids=["last", "one of two"])
     @pytest.mark.parametrize("is_successor", [False, True])

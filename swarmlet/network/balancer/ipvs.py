@@ -30,6 +30,7 @@ from pyroute2.netlink.rtnl import RTM_GETROUTE
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.balancer.called import CalledAddresses
 from swarmlet.network.netfilter.iptables import Iptables, Rules
 from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink import ipvs as ipvs_netlink
@@ -77,6 +78,7 @@ class IpvsBalancer:
             pass
         self._marks = IpSet(CHAIN, ADDRESSES)
         self._iptables = Iptables(CHAIN)
+        self._called = CalledAddresses(AF_INET)
         self._services: dict[int, VirtualService] | None = None
         """By `VirtualService.key`, which is also the firewall mark."""
 
@@ -162,7 +164,7 @@ class IpvsBalancer:
             left = listed.backends.keys() - after.get(mark, Listed()).backends.keys()
             if left:
                 gone[IPv4Address(mark)] = {address for address, _ in left}
-        conntrack.forget(gone)
+        conntrack.forget(self._called.select(gone))
 
     def _drifted(self, known: Mapping[int, VirtualService]) -> set[Address]:
         """The services that are not in the kernel as they were written."""

@@ -21,7 +21,8 @@ from functools import partial
 from ipaddress import ip_address
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.balancer.called import CalledAddresses
+from swarmlet.network.netfilter.libnftables import FAMILIES, Nft
 from swarmlet.network.netfilter.nft_elements import is_chained_map
 from swarmlet.network.netfilter.round_robin import Chain, RoundRobinChains
 from swarmlet.network.netfilter.ruletable import ElementKey, Elements, RuleTable, Word, address, goto, number
@@ -97,6 +98,7 @@ class NftablesOfFamily:
         self._table = RuleTable[int, tuple[VirtualService, Chain]](name, _elements, family=family.table)
         self._services: dict[int, VirtualService] | None = None
         """By `VirtualService.key`."""
+        self._called = CalledAddresses(FAMILIES[family.table])
         self._is_made = False
         """Whether the table exists: not before its first service."""
         self._chains = RoundRobinChains[int, VirtualService](
@@ -123,7 +125,8 @@ class NftablesOfFamily:
         self._services, self._is_made = desired, True
         served |= {known[vip].address: set(known[vip].active) for vip in different if vip in known}
         now = {desired[vip].address: desired[vip].active for vip in different if vip in desired}
-        conntrack.forget({vip: backends.difference(now.get(vip, ())) for vip, backends in served.items()})
+        inactive = {vip: left for vip, backends in served.items() if (left := backends - {*now.get(vip, ())})}
+        conntrack.forget(self._called.select(inactive))
         # Which backends were draining under a predecessor is not in the kernel.
         shrunk = [
             desired[vip]
@@ -131,7 +134,7 @@ class NftablesOfFamily:
             if vip in desired
             and (takes_over or (vip in known and _all_backends(known[vip]) - _all_backends(desired[vip])))
         ]
-        conntrack.reset({service.address: _all_backends(service) for service in shrunk})
+        conntrack.reset(self._called.select({service.address: _all_backends(service) for service in shrunk}))
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:

@@ -114,6 +114,17 @@ def connections_with(addresses: Collection[bytes]) -> list[Connection]:
     return found
 
 
+def flow_destinations(family: int) -> set[bytes] | None:
+    """Returns the packed destinations, before NAT, of all flows; None if there are too many to read."""
+    count = int(_COUNT.read_text())
+    if not 0 < count <= _UNFILTERED_MAX:
+        return None if count else set()
+    with RouteSocket(NETLINK_NETFILTER) as kernel:
+        entries = kernel.dump(_GET, encode(nfct_msg, nfgen_family=family))
+    originals = (attributes(attributes(entry, start=4)[_ORIGINAL]) for entry in entries)
+    return {_address(original[_ADDRESSES], _TO) for original in originals}
+
+
 def destinations(own: Collection[bytes]) -> set[tuple[bytes, int]]:
     """Returns the packed destinations, before NAT, of tracked TCP connections, except those in `own`.
 

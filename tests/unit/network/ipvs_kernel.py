@@ -34,6 +34,7 @@ class Kernel:
         monkeypatch.setattr(ipvs, "services", lambda: deepcopy(self.services))
         monkeypatch.setattr(ipvs, "has_settings", lambda: True)
         monkeypatch.setattr(conntrack, "forget", self.forgotten.update)
+        monkeypatch.setattr(conntrack, "flow_destinations", lambda _: None)
         monkeypatch.setattr(module, "IpvsSocket", lambda: nullcontext(_Socket(self)))
         monkeypatch.setattr(module, "IpSet", lambda *_: _Set(self))
         monkeypatch.setattr(module, "Iptables", lambda *_: _Iptables(self))
