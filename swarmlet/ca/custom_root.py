@@ -15,7 +15,14 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from swarmlet.api.errors import InvalidArgument
-from swarmlet.ca.root import RootCA, SigningKey, join_certificates, key_to_pem, split_certificates
+from swarmlet.ca.root import (
+    NODE_PURPOSES,
+    RootCA,
+    SigningKey,
+    join_certificates,
+    key_to_pem,
+    split_certificates,
+)
 
 LIFE_LEFT_MIN = timedelta(days=365)
 """SwarmKit's limit: a root that expires sooner would soon have to be rotated."""
@@ -103,6 +110,23 @@ def _check_is_root(certificate: x509.Certificate) -> None:
                 f"the CA certificate has a critical extension ({extension.oid.dotted_string}) "
                 "that a swarm cannot honour"
             )
+    _check_restrictions(extensions)
+
+
+def _check_restrictions(extensions: x509.Extensions) -> None:
+    """Refuses restrictions that exclude nodes' certificates. TLS enforces them even if not critical."""
+    purposes = _extension(extensions, x509.ExtendedKeyUsage)
+    if purposes is not None and not set(purposes).issuperset(NODE_PURPOSES):
+        raise InvalidArgument(
+            "nodes are TLS servers and clients: the CA certificate's extended key usage must be absent, or "
+            "have both serverAuth and clientAuth"
+        )
+    constraints = _extension(extensions, x509.NameConstraints)
+    permitted = constraints.permitted_subtrees if constraints else None
+    if any(isinstance(name, x509.DNSName | x509.DirectoryName) for name in permitted or ()):
+        raise InvalidArgument(
+            "the CA certificate's name constraints do not permit the nodes' names: use a root without them"
+        )
 
 
 def _check_dates(certificate: x509.Certificate, now: datetime) -> None:

@@ -45,6 +45,7 @@ SIGNED_AT = x509.ObjectIdentifier(f"{ROLE_VERSION.dotted_string}.1")
 
 WORKER_NAME = "swarm-worker"
 MANAGER_NAME = "swarm-manager"
+NODE_PURPOSES = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH)
 
 SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
@@ -109,10 +110,13 @@ def node_lifetime(expiry_ns: int) -> timedelta:
 
 
 def is_confusable(root_pem: bytes, other_pem: bytes) -> bool:
-    """Whether both roots have the same name and key identifier, but different keys."""
+    """Whether the roots share either their key, or their name and key identifier, but not both.
+
+    Verifiers look for a certificate's issuer by name and identifier, and a rotation tracks it by its key.
+    """
     root, other = split_certificates(root_pem)[0], split_certificates(other_pem)[0]
     same_name = root.subject == other.subject and _key_identifier(root) == _key_identifier(other)
-    return same_name and root.public_key() != other.public_key()
+    return same_name != (root.public_key() == other.public_key())
 
 
 def role_version_of(leaf: x509.Certificate) -> int:
@@ -216,10 +220,7 @@ class RootCA:
             .not_valid_after(min(now + lifetime, root.not_valid_after_utc))
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
-            .add_extension(
-                x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]),
-                critical=False,
-            )
+            .add_extension(x509.ExtendedKeyUsage(NODE_PURPOSES), critical=False)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(node_id), x509.DNSName(unit)]), False)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
             .add_extension(_key_identifier_of_issuer(root), critical=False)
@@ -273,8 +274,9 @@ class RootCA:
             .issuer_name(issuer.subject)
             .public_key(other_root.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(max(issuer.not_valid_before_utc, other_root.not_valid_before_utc))
-            .not_valid_after(min(issuer.not_valid_after_utc, other_root.not_valid_after_utc))
+            # Verifiers check the issuer's dates themselves, and it may have expired.
+            .not_valid_before(other_root.not_valid_before_utc)
+            .not_valid_after(other_root.not_valid_after_utc)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(signs_certificates=True), critical=True)
             .add_extension(_key_identifier(other_root), critical=False)

@@ -203,8 +203,9 @@ def _check_distinguishable(root: RootCA, current: pb.RootCA) -> None:
     for other in (current.certificate_pem, current.rotation.certificate_pem):
         if other and is_confusable(root.certificate_pem, other):
             raise InvalidArgument(
-                "the CA certificate has the name and the subject key identifier of the root that it is to "
-                "replace, but another key: nodes could not tell them apart"
+                "the CA certificate resembles the root that it is to replace, so nodes could not tell them "
+                "apart: keep that root's key, name and subject key identifier, or use a new key and "
+                "identifier"
             )
 
 

@@ -51,6 +51,7 @@ def root_of(
     begins: datetime = NOW - timedelta(hours=1),
     ends: datetime = NOW + timedelta(days=3650),
     extra: x509.ExtensionType | None = None,
+    is_critical: bool = True,
     name: str = PROVIDED,
     identifier: bytes | None = None,
 ) -> bytes:
@@ -79,5 +80,5 @@ def root_of(
     if identifier:
         builder = builder.add_extension(x509.SubjectKeyIdentifier(identifier), critical=False)
     if extra is not None:
-        builder = builder.add_extension(extra, critical=True)
+        builder = builder.add_extension(extra, critical=is_critical)
     return builder.sign(signer or key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

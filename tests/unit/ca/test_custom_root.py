@@ -61,6 +61,14 @@ def test_roots_of_every_usual_kind_are_taken(key: Callable[[], SigningKey]) -> N
             root_of(KEY, extra=x509.NameConstraints([x509.DNSName("example.org")], None)),
             "critical extension",
         ),
+        (
+            root_of(KEY, extra=x509.NameConstraints([x509.DNSName("example.org")], None), is_critical=False),
+            "name constraints",
+        ),
+        (
+            root_of(KEY, extra=x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH]), is_critical=False),
+            "both serverAuth and clientAuth",
+        ),
     ],
 )
 def test_a_certificate_that_cannot_be_a_swarms_root_is_refused(certificate: bytes, text: str) -> None:
@@ -91,3 +99,16 @@ def test_a_key_that_cannot_sign_is_refused_without_being_shown(key: bytes, text:
     body = "".join(key.decode().splitlines()[1:-1])
     assert not body or body[:20] not in str(refused.value)
     assert body[:20] not in repr(refused.value.__cause__) or not body
+
+
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        x509.NameConstraints(None, [x509.DNSName("example.org")]),
+        x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH, x509.OID_CLIENT_AUTH, x509.OID_CODE_SIGNING]),
+    ],
+)
+def test_a_restriction_that_spares_the_nodes_is_accepted(restriction) -> None:
+    certificate = root_of(KEY, extra=restriction, is_critical=False)
+
+    assert provided_root(certificate, KEY_PEM, NOW).certificate_pem == certificate

@@ -160,6 +160,30 @@ async def test_a_root_that_reuses_the_key_identifier_of_another_is_refused() -> 
         await update(fixture, signing_ca_cert=confusing.decode(), signing_ca_key=pem_of(other).decode())
 
 
+@pytest.mark.parametrize("change", [{"name": "Root 2027"}, {"identifier": b"another identifier"}])
+async def test_a_root_that_is_issued_again_for_its_key_must_keep_its_name_and_identifier(change) -> None:
+    fixture = await a_swarm()
+    await update(fixture, signing_ca_cert=OWN, signing_ca_key=OWN_KEY)
+    again = root_of(KEY, begins=NOW, ends=NOW + timedelta(days=3000), **change)
+
+    with pytest.raises(InvalidArgument, match="keep that root's key, name and subject key identifier"):
+        await update(fixture, signing_ca_cert=again.decode(), signing_ca_key=OWN_KEY)
+
+
+async def test_a_root_that_has_expired_can_be_rotated() -> None:
+    fixture = await a_swarm()
+
+    def expire(transaction) -> None:
+        with transaction.edit(stored(fixture)) as cluster:
+            begins, ends = NOW - timedelta(days=400), NOW - timedelta(days=2)
+            cluster.root_ca.certificate_pem = root_of(KEY, begins=begins, ends=ends)
+            cluster.root_ca.private_key_pem = pem_of(KEY)
+
+    await fixture.store.update(expire)
+
+    assert (await update(fixture, force_rotate=1)).root_rotation_in_progress
+
+
 async def test_the_keep_old_snapshots_setting_is_refused() -> None:
     fixture = await a_swarm()
     shown = (await fixture.control.get_cluster(pb.GetClusterRequest())).cluster
