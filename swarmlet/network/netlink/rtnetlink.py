@@ -13,7 +13,7 @@ import socket
 import struct
 import sys
 from collections import ChainMap
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from itertools import count, groupby
@@ -42,7 +42,7 @@ _BATCH_MAX = 64
 _DATAGRAM_BYTES_MAX = 1 << 16
 _HEADER_BYTES = 16
 _SO_SNDBUFFORCE = 32
-_MISSING = (errno.ENODEV, errno.ENOENT, errno.ENETUNREACH, errno.EHOSTUNREACH)
+_MISSING = (errno.ENODEV, errno.ENOENT)
 _DUMPS_MAX = 5
 _ATTRIBUTE = struct.Struct("HH")
 
@@ -143,14 +143,14 @@ class RouteSocket:
         """Like `dump`, but stops after `limit` objects. Close the socket afterwards."""
         return self._dump(kind, payload, limit)[0]
 
-    def get(self, kind: int, payload: bytes) -> bytes | None:
-        """The payload of the one object that a request selects; None if it does not exist."""
+    def get(self, kind: int, payload: bytes, missing: Container[int] = _MISSING) -> bytes | None:
+        """The payload of the one object that a request selects; None if the error is one of `missing`."""
         sent = self._send([NetlinkRequest(kind, 0, payload, "")])
         header, data = next(self._replies(sent))
         if header["type"] != NLMSG_ERROR:
             return data
         number, text = _error(data)
-        if number in _MISSING:
+        if number in missing:
             return None
         raise OSError(number, text)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterable
 from functools import cache, partial
 from ipaddress import IPv4Address
@@ -20,6 +21,8 @@ MTU_UNKNOWN = 1500
 _IPV4_ADDRESSES = bytes([AF_INET]).ljust(8, b"\0")
 """A `struct ifaddrmsg`."""
 _IFA_LOCAL, _IFA_LABEL = 2, 3
+_NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EINVAL, errno.EACCES)
+"""The kernel's responses without a route, and for routes of the types unreachable, blackhole and prohibit."""
 
 
 def path_mtus(kernel: RouteSocket, vteps: Iterable[IPv4Address]) -> dict[IPv4Address, int | None]:
@@ -44,7 +47,9 @@ def link_towards(kernel: RouteSocket, vtep: IPv4Address) -> Link | None:
 
 
 def _route_to(kernel: RouteSocket, vtep: IPv4Address) -> Message | None:
-    found = kernel.get(RTM_GETROUTE, encode(rtmsg, {"RTA_DST": str(vtep)}, family=AF_INET, dst_len=32))
+    """Returns the route over which packets leave for the VTEP; None if they do not."""
+    request = encode(rtmsg, {"RTA_DST": str(vtep)}, family=AF_INET, dst_len=32)
+    found = kernel.get(RTM_GETROUTE, request, missing=_NO_ROUTE)
     route = None if found is None else decode(rtmsg, found)
     return None if route is None or route["type"] == rt_type["local"] else route
 

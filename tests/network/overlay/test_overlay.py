@@ -119,6 +119,14 @@ async def test_without_peers_the_mtu_follows_the_nodes_own_interface(bare: Clust
     assert _mtu(await one.start(A)) == 1350
 
 
+@pytest.mark.parametrize("kind", ["unreachable", "blackhole", "prohibit"])
+async def test_a_container_starts_while_a_peer_has_no_usable_route(bare: Cluster, kind: str) -> None:
+    one, two = bare.segment.hosts["one"], bare.segment.hosts["two"]
+    ip("-n", one.namespace.path.name, "route", "add", kind, f"{two.address}/32")
+
+    assert [_mtu(host) for host in await bare.start()] == [1450, 1450]
+
+
 async def test_a_network_can_set_its_own_mtu(bare: Cluster) -> None:
     await bare.sync("one", mtu=1280)
 
