@@ -425,7 +425,8 @@ class SwarmNode:
                 config=self._config,
                 state=self._state,
                 keystore=self.keystore,
-                just_locked=lambda: self._spawn(self._renew_locked(), "renew-locked"),
+                # The old key was readable on disk.
+                just_locked=self._renewer.renew_soon,
                 identity=lambda: self.identity,
                 advertise_addr=self.membership.advertise_addr,
                 now=self._now,
@@ -474,13 +475,6 @@ class SwarmNode:
                     log.warning("cannot put this manager's old log away yet", error=str(error))
                     await asyncio.sleep(RETRY_SECONDS)
         self._role.manager_ended()
-
-    async def _renew_locked(self) -> None:
-        """Renews the certificate after autolock was enabled, since the old key was readable on disk."""
-        try:
-            await self._renewer.renew()
-        except SwarmletError as error:
-            log.warning("certificate not renewed after locking; retrying later", error=str(error))
 
     async def rejoin(self, address: str, token: str) -> None:
         """Renews the expired certificate with a join token, at `address`. Raises SwarmletErrors."""

@@ -82,7 +82,7 @@ class CertificateRenewer:
     refusal: str = field(init=False, default="")
     """Why the leader has last refused to renew the present certificate; empty if it has not."""
     _desired_issuer: bytes = field(init=False, default=b"")
-    _ca_changed: asyncio.Event = field(init=False, default_factory=asyncio.Event)
+    _wake: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
 
     def __post_init__(self) -> None:
@@ -105,7 +105,7 @@ class CertificateRenewer:
         self._desired_roots = info.trusted_roots_pem
         self._desired_issuer = info.issuer_public_key
         if self._has_outdated_roots() or self._has_other_issuer():
-            self._ca_changed.set()
+            self._wake.set()
 
     async def run(self) -> None:
         """Updates the roots and renews the certificate when needed, until cancelled. Backs off on errors."""
@@ -129,6 +129,11 @@ class CertificateRenewer:
                 self._report_failure(error)
                 if self.is_expired and isinstance(error, Unavailable):
                     pause_max = WAITING_SECONDS_MAX
+
+    def renew_soon(self) -> None:
+        """Makes the renewal due, so that `run` retries until it succeeds."""
+        self._due = self.now()
+        self._wake.set()
 
     async def renew(self) -> None:
         """Gets a certificate, in the role that the cluster wants. Raises SwarmletErrors."""
@@ -170,10 +175,10 @@ class CertificateRenewer:
         seconds = 0.0 if self._is_due() else min(POLL_SECONDS_MAX, until_due)
         try:
             async with asyncio.timeout(seconds):
-                await self._ca_changed.wait()
+                await self._wake.wait()
         except TimeoutError:
             return
-        self._ca_changed.clear()
+        self._wake.clear()
         if self._has_other_issuer():
             await asyncio.sleep(self.rng.uniform(0, SPREAD_SECONDS))
 

@@ -88,6 +88,19 @@ def test_a_node_whose_clock_is_ahead_does_not_renew_without_pause(
     assert authority.signed >= 1
 
 
+def test_a_requested_renewal_is_retried_until_it_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    authority = Authority(cluster, lambda: cluster.now, lifetime=HOUR)
+    renewer = kept(cluster.identity("n1", MANAGER), authority, lambda: cluster.now)
+    renewer.own_authority = iter([None, None, authority, authority]).__next__
+    before = renewer.identity.key_pem
+
+    renewer.renew_soon()
+    run_for(timedelta(minutes=1), renewer.run, monkeypatch)
+
+    assert (authority.signed, renewer.identity.key_pem != before) == (1, True)
+
+
 def test_a_leader_replaces_a_certificate_that_it_signed_while_its_clock_was_ahead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
