@@ -17,6 +17,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from itertools import takewhile
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
@@ -183,7 +184,9 @@ class BlockingChannel:
         def call(requests: Iterable[Q], *, timeout: float | None = None, metadata: Metadata = ()) -> A:
             with self._connect(timeout) as connection:
                 connection.begin(path, b"", timeout, metadata, is_streaming=True)
-                connection.upload(request_serializer(request) for request in requests)
+                # A refusal may come before the last request.
+                wanted = takewhile(lambda _: connection.is_open(), requests)
+                connection.upload(map(request_serializer, wanted))
                 return response_deserializer(connection.answer())
 
         return call
@@ -278,7 +281,7 @@ class Connection:
         self._socket.close()
 
     def is_open(self) -> bool:
-        """Whether the idle connection is open: between calls nothing arrives but its end."""
+        """Whether neither a response nor the connection's end has arrived."""
         return not select.select([self._socket], [], [], 0)[0]
 
     def call(self, path: str, payload: bytes, timeout: float | None, metadata: Metadata = ()) -> bytes:

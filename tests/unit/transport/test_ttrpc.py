@@ -272,6 +272,16 @@ async def test_the_blocking_channel_supports_calls_errors_deadlines_and_streams(
         ask()
 
 
+async def test_a_blocking_upload_ends_when_it_is_refused(tmp_path: Path) -> None:
+    upload = BlockingChannel(tmp_path / "s").stream_unary("/test.Service/Missing", _same, _same)
+
+    async with serving(tmp_path / "s"):
+        with pytest.raises(CallFailed) as refusal:
+            await asyncio.to_thread(upload, iter(lambda: b"x" * 1000, None), timeout=5)
+
+    assert refusal.value.code() is StatusCode.UNIMPLEMENTED
+
+
 async def test_another_thread_can_end_a_blocking_stream(tmp_path: Path) -> None:
     count = BlockingChannel(tmp_path / "s").unary_stream("/test.Service/Count", _same, _same)
     has_begun = threading.Event()
