@@ -12,7 +12,9 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument
 DEFAULT_PORT = 2377
 """Docker's cluster management port: gRPC here. Managers have more: see `transport.bootstrap.tls_ports`."""
 
-_HOST = re.compile(r"[A-Za-z0-9._%:-]+")
+_LABEL = r"[A-Za-z0-9_%:-]{1,63}"
+_HOST = re.compile(rf"{_LABEL}(\.{_LABEL})*\.?")
+"""For an empty or longer label, `getaddrinfo` raises UnicodeError."""
 
 
 def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, int]:

@@ -129,7 +129,8 @@ class Acceptor:
                 listening.setblocking(False)
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
-                    listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                    # Alone, "::" takes both families, as at gRPC's port.
+                    listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, len(found) > 1)
                 listening.bind(address)
                 listening.listen(BACKLOG)
             on_error.pop_all()

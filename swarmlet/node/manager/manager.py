@@ -85,7 +85,7 @@ from swarmlet.registry.tags import check_tag
 from swarmlet.store.authors import NODE
 from swarmlet.store.store import Store
 from swarmlet.store.watch import ObjectChange, WatchOverflow
-from swarmlet.transport.addresses import join_address, split_address
+from swarmlet.transport.addresses import host_of, is_unspecified, join_address, split_address
 from swarmlet.transport.authorization import Peer, RoleInterceptor, peer_of
 from swarmlet.transport.bootstrap import (
     AGENT_PROTOCOL,
@@ -320,6 +320,9 @@ class Manager:
             },
         )
         self._ports.push_async_callback(bootstrap_server.stop)
+        if is_unspecified(host) and ":" in host_of(self.address):
+            # As gRPC's port does, these must answer at an advertised IPv6 address.
+            host = "::"
         own, *alternates = tls_ports(port)
         await bootstrap_server.start(host, own)
         for alternate in alternates:

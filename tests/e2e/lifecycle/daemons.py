@@ -34,9 +34,14 @@ class Daemons:
         self._addresses, self._numbers = {}, count(1)
         self._unlock_keys = []
 
-    async def start(self, name, *, is_mistyped=False, is_moved=False):
-        """Starts a daemon, at a new address or with an --advertise-addr that leads nowhere if requested."""
-        if is_moved or name not in self._addresses:
+    async def start(self, name, *, is_mistyped=False, is_moved=False, hosts=None):
+        """Starts a daemon, at a new address or with an --advertise-addr that leads nowhere if requested.
+
+        `hosts`: those of --listen-addr and --advertise-addr.
+        """
+        if hosts:
+            self._addresses[name] = f"{hosts[1]}:{self._port}"
+        elif is_moved or name not in self._addresses:
             self._addresses[name] = f"127.0.7.{next(self._numbers)}:{self._port}"
         config = DaemonConfig(
             state_dir=self._directory / name,
@@ -45,7 +50,7 @@ class Daemons:
             dashboard_addr="none",
             runtime="process",
             hostname=name,
-            listen_addr=self._addresses[name],
+            listen_addr=f"{hosts[0]}:{self._port}" if hosts else self._addresses[name],
             advertise_addr=f"{_UNUSED_HOST}:{self._port}" if is_mistyped else self._addresses[name],
             raft=_RAFT,
         )
@@ -182,12 +187,12 @@ class Daemons:
 
 
 @asynccontextmanager
-async def swarm_of(managers, workers=""):
-    """Yields a swarm with a node for each letter. The first manager leads."""
+async def swarm_of(managers, workers="", **options):
+    """Yields a swarm with a node for each letter. The first manager leads, and starts with `options`."""
     with tempfile.TemporaryDirectory() as directory:
         daemons = Daemons(Path(directory))
         try:
-            first = await daemons.start(managers[0])
+            first = await daemons.start(managers[0], **options)
             daemons.ids[managers[0]] = (await first.init(pb.SwarmInitRequest())).node_id
             for name in managers[1:] + workers:
                 await daemons.join(name, MANAGER if name in managers else WORKER)

@@ -30,6 +30,12 @@ async def test_one_manager_stays_if_all_are_demoted_at_once():
         await daemons.until_settled()
 
 
+@pytest.mark.parametrize("hosts", [("0.0.0.0", "[::1]"), ("[::]", "127.0.0.1")])
+async def test_a_manager_that_listens_on_all_addresses_is_joined_in_either_family(hosts):
+    async with swarm_of("a", "w", hosts=hosts) as daemons:
+        assert daemons.running["w"].swarm.is_connected
+
+
 @pytest.mark.parametrize("seed", range(3))
 async def test_random_changes_of_the_members_keep_the_quorum(seed):
     log = []

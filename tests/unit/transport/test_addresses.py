@@ -12,6 +12,7 @@ from swarmlet.transport.addresses import host_of, is_unspecified, join_address, 
         ("10.0.0.1:4000", ("10.0.0.1", 4000)),
         ("10.0.0.1", ("10.0.0.1", 2377)),
         (" manager-1.example:2377 ", ("manager-1.example", 2377)),
+        ("manager.example.", ("manager.example.", 2377)),
         ("[fd00::1]:2400", ("fd00::1", 2400)),
         ("[fd00::1]", ("fd00::1", 2377)),
         ("fd00::1", ("fd00::1", 2377)),
@@ -24,7 +25,21 @@ def test_an_address_is_split_into_host_and_port(text: str, expected: tuple[str, 
 
 @pytest.mark.parametrize(
     "text",
-    ["", ":2377", "host:", "host:0", "host:65536", "host:x", "host:²", "[fd00::1", "[fd00::1]x", "a b:1"],
+    [
+        "",
+        ":2377",
+        "host:",
+        "host:0",
+        "host:65536",
+        "host:x",
+        "host:²",
+        "[fd00::1",
+        "[fd00::1]x",
+        "a b:1",
+        "10.0.0..1",
+        ".host",
+        "x" * 64,
+    ],
 )
 def test_an_invalid_address_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(InvalidArgument, match=r"expected HOST:PORT .* such as 10\.0\.0\.1:2377"):
