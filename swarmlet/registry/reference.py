@@ -19,6 +19,7 @@ HUB: Final = "docker.io"
 """The registry of names that begin with no host."""
 
 _OFFICIAL = "library/"
+_HUB_ALIASES = (f"index.{HUB}", f"registry-1.{HUB}", "registry.hub.docker.com")
 _DEFAULT_TAG = "latest"
 _HOST_PART = r"[a-zA-Z0-9](?:[a-zA-Z0-9-]*[a-zA-Z0-9])?"
 _HOST = rf"(?:{_HOST_PART}(?:\.{_HOST_PART})*|\[[a-fA-F0-9:]+\])(?::[0-9]+)?"
@@ -97,8 +98,14 @@ def followed_tag(spec: pb.ServiceSpec) -> str:
 
 
 def have_same_registry(image: str, other: str) -> bool:
-    """Whether both images are in the same registry; false for invalid names."""
+    """Whether both images are in the same registry, however its host is spelled; false for invalid names."""
     try:
-        return ImageReference.parse(image).host == ImageReference.parse(other).host
+        return _registry_of(image) == _registry_of(other)
     except ValueError:
         return False
+
+
+def _registry_of(image: str) -> str:
+    """Returns the host of the image's registry in one spelling. Raises ValueError for an invalid name."""
+    host = ImageReference.parse(image).host.lower().removesuffix(":443")
+    return HUB if host in _HUB_ALIASES else host

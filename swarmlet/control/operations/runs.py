@@ -25,6 +25,7 @@ from swarmlet.api.taskstate import UNDEPLOYED_PREFIX, is_occupying, is_terminal,
 from swarmlet.control.agents import AgentCaller, TransientError
 from swarmlet.control.references import find_named, find_node, find_slot
 from swarmlet.control.resources.networks import resolve_networks
+from swarmlet.control.resources.revisions import stored_login
 from swarmlet.control.resources.services import check_references
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
@@ -241,8 +242,7 @@ def _with_spec(view: Tables, requested: pb.ServiceSpec, checks: AdmissionChecks)
     if current is None:
         return pb.Service(id=UNDEPLOYED_PREFIX + id_from("service", spec.name), spec=spec)
     container = spec.task_template.container_spec
-    # As in an update: reads hide the credentials, so a client cannot send them back.
-    container.pull_auth = container.pull_auth or current.spec.task_template.container_spec.pull_auth
+    container.pull_auth = container.pull_auth or stored_login(view, current, container.image)
     return pb.Service(id=current.id, spec=spec, spec_version=current.spec_version)
 
 

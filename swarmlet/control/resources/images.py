@@ -7,8 +7,9 @@ from typing import Final
 
 from swarmlet.api import pb
 from swarmlet.control.base import ControlBase
+from swarmlet.control.resources.revisions import stored_login
 from swarmlet.registry.pinning import PinnedImage, pin_each
-from swarmlet.registry.reference import have_same_registry, with_tag
+from swarmlet.registry.reference import with_tag
 
 TIMEOUT_SECONDS: Final = 10.0
 """Shorter than the client's timeout for one attempt."""
@@ -36,8 +37,6 @@ class Images(ControlBase):
         )
 
     def _login_for(self, service_id: str, image: str) -> bytes:
-        """Returns the service's login; empty for an image of another registry, which must not get it."""
-        if (service := self.store.view.services.get(service_id)) is None:
-            return b""
-        container = service.spec.task_template.container_spec
-        return container.pull_auth if have_same_registry(container.image, image) else b""
+        """Returns the service's login for the image's registry; empty if there is none."""
+        service = self.store.view.services.get(service_id)
+        return b"" if service is None else stored_login(self.store.view, service, image)

@@ -10,6 +10,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.control.resources.revisions import stored_login
 from swarmlet.control.resources.services import Services, check_references
 from swarmlet.control.resources.volume_warnings import sharing_warnings
 from swarmlet.control.resources.volumes import check_volumes_stay
@@ -51,7 +52,7 @@ class Previews(Services):
             current = self.store.view.services.by_name(spec.name)
             if current is not None:
                 container = spec.task_template.container_spec
-                stored = current.spec.task_template.container_spec.pull_auth
+                stored = stored_login(self.store.view, current, container.image)
                 container.pull_auth = container.pull_auth or stored
                 preview.has_new_credentials = not hmac.compare_digest(container.pull_auth, stored)
                 check_volumes_stay(self.store.view, current, spec)

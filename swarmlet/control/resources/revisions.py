@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from copy import deepcopy
 from typing import Final
 
@@ -20,7 +20,7 @@ from swarmlet.control.validation.import_guard import awaited_constraints
 from swarmlet.registry.reference import have_same_registry
 from swarmlet.rules.data.backup_coverage import saves_nothing
 from swarmlet.rules.data.writers import keep_stop_first
-from swarmlet.rules.services.updates import is_verified
+from swarmlet.rules.services.updates import is_verified, stored_templates
 from swarmlet.store.history import REVISIONS_SHOWN
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -47,6 +47,20 @@ def revisions_of(view: Tables, service: pb.Service) -> list[pb.ServiceRevision]:
     For a service without a stored history, they are built from its previous and current spec.
     """
     return view.history.revisions_of(service.id) or _initial_revisions(view, service)
+
+
+def stored_login(view: Tables, service: pb.Service, image: str) -> bytes:
+    """Returns the login that the service has, or last had, for the image's registry; empty if there is none.
+
+    Reads hide logins, so a spec that a client sends back has none. No registry may get the login of another.
+    """
+
+    def templates() -> Iterator[pb.TaskSpec]:
+        yield from stored_templates(service)
+        yield from (revision.spec.task_template for revision in view.history.revisions_of(service.id)[::-1])
+
+    containers = (template.container_spec for template in templates())
+    return next((known.pull_auth for known in containers if have_same_registry(known.image, image)), b"")
 
 
 def new_revisions(

@@ -33,6 +33,7 @@ from swarmlet.control.resources.revisions import (
     rejoin_networks,
     revisions_of,
     spec_of_revision,
+    stored_login,
     with_present_safeguards,
 )
 from swarmlet.control.resources.volume_warnings import data_warnings
@@ -213,6 +214,11 @@ class Services(ControlBase):
             )
             warnings += volume_warnings(before, after)
             warnings += shadowed_host_warnings(before, after)
+            if before.pull_auth and not after.pull_auth:
+                warnings.append(
+                    f"the stored login of service {service.spec.name} is for another registry than that of "
+                    "its new image. If that image is private, repeat the command with --with-registry-auth"
+                )
             if service.update_status.state in PAUSED and service.spec != requested_for.spec:
                 warnings.append(still_paused_warning(service))
         elif request.rollback == ROLLBACK_PREVIOUS and is_rolling_back(requested_for):
@@ -309,10 +315,9 @@ def updated_spec(
     fill_defaults(spec)
     if spec.mode.replicated.replicas:
         spec.mode.replicated.stopped_replicas = 0
-    old_container, container = current.spec.task_template.container_spec, spec.task_template.container_spec
-    # Reads hide the credentials, so a spec that was read and sent back comes without them.
-    if old_container.pull_auth and not container.pull_auth:
-        container.pull_auth = old_container.pull_auth
+    container = spec.task_template.container_spec
+    if login := container.pull_auth or stored_login(view, current, container.image):
+        container.pull_auth = login
     if spec.name != current.spec.name:
         raise FailedPrecondition("renaming services is not supported")
     if spec.mode.WhichOneof("mode") != current.spec.mode.WhichOneof("mode"):

@@ -27,6 +27,15 @@ async def go_back(fixture, service, number):
     return await updated(fixture, service, pb.ServiceSpec(), rollback="revision", revision=number)
 
 
+def with_login(spec, login):
+    spec.task_template.container_spec.pull_auth = login
+    return spec
+
+
+def login_of(fixture, service):
+    return fixture.store.view.services.get(service.id).spec.task_template.container_spec.pull_auth
+
+
 async def test_changes_make_revisions_but_scaling_and_credentials_do_not():
     fixture = a_fixture(a_network("front"))
     service = await created(fixture, a_spec())
@@ -100,6 +109,39 @@ async def test_a_rollback_uses_the_newest_credentials_for_the_registry(image, ex
     await go_back(fixture, service, 1)
 
     assert fixture.store.view.services.get(service.id).spec.task_template.container_spec.pull_auth == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "login"),
+    [
+        ("one.test/web", "two.test/web", b""),
+        ("one.test/web", "nginx", b""),
+        ("one.test/web", "one.test:5000/web", b""),
+        ("one.test/web", "One.test:443/web", b"login"),
+        ("acme/web", "registry-1.docker.io/acme/web", b"login"),
+    ],
+)
+async def test_an_update_keeps_the_login_only_for_the_same_registry_and_warns_otherwise(first, second, login):
+    fixture = a_fixture()
+    service = await created(fixture, with_login(a_spec(image=first), b"login"))
+
+    response = await fixture.control.update_service(
+        pb.UpdateServiceRequest(service_id="web", version=service.version.index, spec=a_spec(image=second))
+    )
+
+    assert login_of(fixture, service) == login
+    assert any("--with-registry-auth" in warning for warning in response.warnings) == (not login)
+
+
+async def test_an_update_back_to_a_former_registry_gets_the_login_for_that_one():
+    fixture = a_fixture()
+    service = await created(fixture, with_login(a_spec(image="one.test/web:1"), b"one"))
+    service = await updated(fixture, service, with_login(a_spec(image="two.test/web:2"), b"two"))
+    service = await updated(fixture, service, a_spec(image="two.test/web:3"))
+
+    await updated(fixture, service, a_spec(image="one.test/web:1"))
+
+    assert login_of(fixture, service) == b"one"
 
 
 @pytest.mark.parametrize("gone", [a_secret("key"), a_config("conf"), a_network("front")], ids=type)
