@@ -183,15 +183,11 @@ def spec_of_revision(view: Tables, service: pb.Service, number: int) -> pb.Servi
     spec = with_present_safeguards(revision.spec, service.spec)
     rejoin_networks(view, spec, revision.network_names)
     scale_like(spec.mode, service.spec.mode)
-    container, present = spec.task_template.container_spec, service.spec.task_template.container_spec
-    if present.pull_auth and have_same_registry(container.image, present.image):
-        # The revision's registry login may have expired.
-        container.pull_auth = present.pull_auth
     return spec
 
 
 def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) -> pb.ServiceSpec:
-    """Returns a copy of an earlier spec for a rollback, which keeps the present backups and budget.
+    """Returns a copy of an earlier spec for a rollback, which keeps the present backups, budget and login.
 
     The earlier spec keeps its own backup settings if the present ones would save nothing, because it has no
     volume. Two settings are not restored: the constraint by which an imported service waited for a host that
@@ -202,6 +198,10 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
     if earlier.mode.replicated.stopped_replicas and not is_same_revision(earlier, present):
         scale_like(earlier.mode, present.mode)
     keep_stop_first(earlier, present)
+    container, newest = earlier.task_template.container_spec, present.task_template.container_spec
+    if newest.pull_auth and have_same_registry(container.image, newest.image):
+        # The earlier login may have expired.
+        container.pull_auth = newest.pull_auth
     earlier.ClearField("disruption_budget")
     if present.HasField("disruption_budget"):
         earlier.disruption_budget.CopyFrom(present.disruption_budget)

@@ -96,19 +96,16 @@ async def test_a_rollback_to_a_revision_keeps_the_replicas_and_makes_a_revision(
     assert await go_back(fixture, service, 4) == service
 
 
+@pytest.mark.parametrize("rollback", ["previous", "revision"])
 @pytest.mark.parametrize(("image", "expected"), [("one.test/web:2", b"new"), ("two.test/web:2", b"old")])
-async def test_a_rollback_uses_the_newest_credentials_for_the_registry(image, expected):
+async def test_a_rollback_uses_the_newest_credentials_for_the_registry(image, expected, rollback):
     fixture = a_fixture()
-    spec = a_spec(image="one.test/web:1")
-    spec.task_template.container_spec.pull_auth = b"old"
-    service = await created(fixture, spec)
-    spec = with_image(service, image)
-    spec.task_template.container_spec.pull_auth = b"new"
-    await updated(fixture, service, spec)
+    service = await created(fixture, with_login(a_spec(image="one.test/web:1"), b"old"))
+    service = await updated(fixture, service, with_login(with_image(service, image), b"new"))
 
-    await go_back(fixture, service, 1)
+    await updated(fixture, service, pb.ServiceSpec(), rollback=rollback, revision=1)
 
-    assert fixture.store.view.services.get(service.id).spec.task_template.container_spec.pull_auth == expected
+    assert login_of(fixture, service) == expected
 
 
 @pytest.mark.parametrize(
