@@ -11,6 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import DEPLOYMENTS_LEVEL, require_feature
+from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.updatestate import ROLLED_BACK, UNFINISHED
 from swarmlet.control.base import ControlBase
@@ -198,6 +199,9 @@ def with_present_safeguards(earlier: pb.ServiceSpec, present: pb.ServiceSpec) ->
     if earlier.mode.replicated.stopped_replicas and not is_same_revision(earlier, present):
         scale_like(earlier.mode, present.mode)
     keep_stop_first(earlier, present)
+    if any(schedule_of(version.mode) is not None for version in (earlier, present)):
+        # A higher count would run the job at once, off its schedule.
+        earlier.task_template.force_update = present.task_template.force_update
     container, newest = earlier.task_template.container_spec, present.task_template.container_spec
     if newest.pull_auth and have_same_registry(container.image, newest.image):
         # The earlier login may have expired.

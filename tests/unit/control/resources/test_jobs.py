@@ -74,6 +74,19 @@ async def test_a_scheduled_job_waits_for_its_time_unless_forced() -> None:
     assert iteration(await updated(fixture, run, without)) == 1
 
 
+async def test_a_rollback_to_a_forced_spec_does_not_run_a_scheduled_job() -> None:
+    fixture = make_fixture()
+    job = await created(fixture, a_job_spec(schedule=NIGHTLY))
+    forced = with_image(job, "image:2")
+    forced.task_template.force_update += 1
+    job = await updated(fixture, job, forced)
+    job = await updated(fixture, job, a_job_spec(schedule=NIGHTLY))
+
+    back = await updated(fixture, job, job.spec, rollback="previous")
+
+    assert (back.spec.task_template.container_spec.image, iteration(back)) == ("image:2", 1)
+
+
 async def test_a_changed_schedule_clears_the_time_of_the_next_run() -> None:
     job = a_job(schedule=NIGHTLY)
     job.job_status.next_run.FromDatetime(NOW)
