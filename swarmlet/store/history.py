@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from itertools import chain, takewhile
 from typing import Final, NamedTuple
@@ -119,6 +119,14 @@ class History:
         self._version_counts.update(added)
         self._versions[revision.service_id] = versions[-REVISIONS_SHOWN:]
         self._release(versions[:-REVISIONS_SHOWN])
+
+    def edit_placements(self, edit: Callable[[pb.Placement], object]) -> None:
+        """Edits the placement of every revision. This is not replicated: only for a store without a group."""
+        for service_id in self.service_ids():
+            revisions = self.revisions_of(service_id)
+            for revision in revisions:
+                edit(revision.spec.task_template.placement)
+            self._revisions[service_id] = tuple(map(_encoded, revisions))
 
     def _release(self, dropped: Iterable[frozenset[str]]) -> None:
         """Decrements the reference counts of the secrets, configs and images of dropped revisions."""

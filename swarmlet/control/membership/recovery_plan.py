@@ -75,6 +75,17 @@ def recovery_transaction(
     return transaction
 
 
+def rewrite_revisions(view: Tables, request: pb.RestoreRequest) -> None:
+    """Rewrites the constraints in the services' histories, in place, so that a rollback names the new hosts.
+
+    No transaction can change a revision. Call it while the former nodes exist: before `recovery_transaction`.
+    """
+    recovery = pb.Recovery(hosts=assign_hosts(list(view.nodes), request.recovery.hostnames))
+    view.history.edit_placements(
+        lambda placement: _rewrite_constraints(placement.constraints, recovery, view)
+    )
+
+
 def assign_hosts(nodes: Sequence[pb.Node], hostnames: Sequence[str]) -> list[pb.RecoveryHost]:
     """Gives each former node a host: that of the same name, else the next free one, else each in turn."""
 

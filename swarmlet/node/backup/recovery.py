@@ -21,7 +21,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletErr
 from swarmlet.ca.keyring import KeyRing
 from swarmlet.control.interface import CallOptions
 from swarmlet.control.membership.bootstrap import single_manager_transaction
-from swarmlet.control.membership.recovery_plan import recovery_transaction
+from swarmlet.control.membership.recovery_plan import recovery_transaction, rewrite_revisions
 from swarmlet.control.serving.forwarding import ForwardingControl
 from swarmlet.node.backup.state import BACKUP_FORMAT, current_state
 from swarmlet.raft.directory import RaftFiles
@@ -116,6 +116,7 @@ def found_from_backup(
             raise refused
 
     if request.HasField("recovery"):
+        rewrite_revisions(store.view, request)
         apply(recovery_transaction(store.view, request, now=now(), rng=rng))
     apply(
         single_manager_transaction(

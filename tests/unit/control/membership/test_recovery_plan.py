@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.wire import WAITS_FOR_RESTORE
-from swarmlet.control.membership.recovery_plan import assign_hosts, recovery_transaction
+from swarmlet.control.membership.recovery_plan import assign_hosts, recovery_transaction, rewrite_revisions
 from swarmlet.rules.data.volumes import LOST, VolumeKey
 from tests.builders import (
     NOW,
@@ -69,6 +69,22 @@ def test_node_constraints_are_rewritten_to_the_new_hosts_with_a_note():
     rewritten = view.services.get(service.id).spec.task_template.placement.constraints
     assert rewritten == ["node.hostname==d", "node.hostname!=a", "node.labels.disk==ssd"]
     assert len(view.cluster().recovery.notes) == 2 and not list(view.nodes)
+
+
+def test_node_constraints_are_rewritten_in_earlier_revisions_too():
+    service = a_service()
+    store = make_store(*former_nodes(), service)
+    earlier = pb.ServiceRevision(service_id=service.id, number=1, spec=service.spec)
+    earlier.spec.task_template.placement.constraints.append("node.id==id-db")
+    unconstrained = pb.ServiceRevision(service_id=service.id, number=2, spec={"name": "web"})
+    for revision in (earlier, unconstrained):
+        store.view.history.add_revision(revision)
+
+    rewrite_revisions(store.view, pb.RestoreRequest(recovery={"hostnames": ["new"]}))
+
+    first, second = store.view.history.revisions_of(service.id)
+    assert first.spec.task_template.placement.constraints == ["node.hostname==new"]
+    assert second == unconstrained
 
 
 def test_the_repository_and_credentials_of_the_command_replace_those_in_the_backup():
