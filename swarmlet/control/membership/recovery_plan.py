@@ -192,7 +192,7 @@ def _forget_tasks(tx: Transaction) -> None:
 
 def _rewrite_constraints(expressions: MutableSequence[str], recovery: pb.Recovery, view: Tables) -> list[str]:
     """Rewrites constraints on a former node to name its replacement. Returns a description of each change."""
-    changes = []
+    changes, dropped = [], []
     for index, constraint in enumerate(parse_constraints(expressions)):
         key, value = constraint.key.lower(), constraint.value.casefold()
         if key == "node.hostname" and (renamed := view.nodes.find("former_hostname", value)):
@@ -200,9 +200,18 @@ def _rewrite_constraints(expressions: MutableSequence[str], recovery: pb.Recover
         for host in recovery.hosts:
             hostnames = {name.casefold() for name in host.replaces.values()}
             former = {"node.id": set(host.replaces), "node.hostname": hostnames - {host.hostname.casefold()}}
+            is_excluded = not constraint.is_equality and (key, value) == (
+                "node.hostname",
+                host.hostname.casefold(),
+            )
             # A host that replaces several nodes is not excluded for one of them.
             if value in former.get(key, ()) and (constraint.is_equality or len(hostnames) == 1):
                 rewritten = f"node.hostname{'==' if constraint.is_equality else '!='}{host.hostname}"
                 changes.append(f'the constraint "{expressions[index]}" is now "{rewritten}"')
                 expressions[index] = rewritten
+            elif is_excluded and len(hostnames) > 1 and len(recovery.hosts) == 1:
+                changes.append(f'the constraint "{expressions[index]}" is removed: it excludes the only host')
+                dropped.append(index)
+    for index in reversed(dropped):
+        del expressions[index]
     return changes

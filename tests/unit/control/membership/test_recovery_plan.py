@@ -87,6 +87,17 @@ def test_node_constraints_are_rewritten_in_earlier_revisions_too():
     assert second == unconstrained
 
 
+@pytest.mark.parametrize(("hostnames", "left"), [(["m1"], []), (["m1", "db"], ["node.hostname!=m1"])])
+def test_a_constraint_that_would_exclude_the_only_host_is_removed_with_a_note(hostnames, left):
+    service = a_service()
+    service.spec.task_template.placement.constraints.append("node.hostname!=m1")
+
+    view = recovered(service, hostnames=hostnames)
+
+    assert view.services.get(service.id).spec.task_template.placement.constraints == left
+    assert len(view.cluster().recovery.notes) == (not left)
+
+
 def test_the_repository_and_credentials_of_the_command_replace_those_in_the_backup():
     view = recovered()
 
