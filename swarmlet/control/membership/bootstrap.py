@@ -31,6 +31,7 @@ from swarmlet.control.resources.clusters import (
 )
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.raft.state import RaftSettings
+from swarmlet.rules.nodes.joins import is_unfinished_join
 from swarmlet.rules.nodes.renewal_grace import has_expired, set_grace
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables
@@ -142,13 +143,14 @@ def inherit_labels(transaction: Transaction, node: pb.Node) -> None:
     """Gives a joining node the labels that its host had in a restored backup.
 
     Only once, and only after a restore: labels decide where secrets go, and a node chooses its own hostname.
+    The node's first session ends the offer, so a join that fails may be repeated. Until then, the entry of
+    the unfinished join keeps other nodes of that name from getting the labels.
     """
-    namesakes = transaction.view.nodes.find("hostname", node.description.hostname)
-    former = [old for old in namesakes if old.status.is_from_backup and node.description.hostname]
-    _take_labels(node, former)
-    for old in former:
-        with transaction.edit(old) as changed:
-            changed.status.is_from_backup = False
+    hostname = node.description.hostname
+    stored = transaction.view.nodes.find("hostname", hostname) if hostname else []
+    namesakes = [old for old in stored if transaction.get(pb.Node, old.id) is not None]
+    if not any(is_unfinished_join(old) and not old.status.is_from_backup for old in namesakes):
+        _take_labels(node, [old for old in namesakes if old.status.is_from_backup])
 
 
 def _take_labels(node: pb.Node, former: Sequence[pb.Node]) -> None:

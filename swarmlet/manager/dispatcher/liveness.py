@@ -31,6 +31,7 @@ from swarmlet.rules.nodes.departure import (
     down_cause,
     restart_grace_seconds,
 )
+from swarmlet.rules.nodes.joins import is_unfinished_join
 from swarmlet.rules.nodes.renewal_grace import grace_left, has_expired
 from swarmlet.store.hostnames import note_hostname
 from swarmlet.store.store import Store, Transaction
@@ -385,6 +386,17 @@ def _make_ready(node_id: str, as_ready: Callable[[pb.Node], pb.Node], transactio
     if changed != node:
         note_hostname(transaction, node, changed)
         transaction.update(changed)
+    if is_unfinished_join(node):
+        _end_inheritance(transaction, node.description.hostname)
+
+
+def _end_inheritance(transaction: Transaction, hostname: str) -> None:
+    """Keeps later nodes of this name from inheriting the labels that a host had in a restored backup."""
+    for namesake in transaction.view.nodes.find("hostname", hostname):
+        former = transaction.get(pb.Node, namesake.id)
+        if former is not None and former.status.is_from_backup:
+            with transaction.edit(former) as changed:
+                changed.status.is_from_backup = False
 
 
 def _as_ready(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from datetime import timedelta
 
 import pytest
@@ -20,6 +21,7 @@ from swarmlet.api.errors import (
 from swarmlet.api.features import VersionTooOld
 from swarmlet.ca.identity import new_key_and_csr, subject_of
 from swarmlet.ca.root import role_version_of
+from swarmlet.control.membership.bootstrap import single_manager_transaction
 from swarmlet.transport.authorization import Peer
 from tests.builders import NOW, LocalProposer, a_node, make_store
 from tests.unit.control.fakes import drop
@@ -319,3 +321,39 @@ async def test_a_manager_may_withdraw_only_without_a_vote():
         await fixture.authority.withdraw(Peer("one", pb.NODE_ROLE_MANAGER, "c1"))
 
     assert [node.id for node in fixture.store.view.nodes] == ["one"]
+
+
+async def restore_with_labelled_host(office) -> None:
+    """Adds the host beta with a label, and changes the state as the restore of a backup does."""
+    store = office.store
+    await store.update(lambda transaction: transaction.create(a_node("beta", labels={"db": "yes"})))
+    restore = single_manager_transaction(
+        store.view, node_id="new", address="10.0.0.1:2377", hostname="alpha", now=NOW, rng=random.Random(77)
+    )
+    assert store.apply(store.applied_index + 1, restore.SerializeToString()) is None
+
+
+@pytest.mark.parametrize("first_join", ["in the backup", "unfinished", "withdrawn"])
+async def test_a_repeated_join_gets_the_labels_of_a_restored_backup(first_join: str) -> None:
+    office = await an_office()
+    if first_join == "in the backup":
+        await office.joined()
+    await restore_with_labelled_host(office)
+    if first_join == "unfinished":
+        await office.joined()
+    if first_join == "withdrawn":
+        await office.authority.withdraw(office.peer(await office.joined()))
+
+    node_id = await office.joined()
+
+    assert office.store.view.nodes.get(node_id).spec.labels == {"db": "yes"}
+
+
+async def test_only_one_of_two_joining_hosts_of_a_name_gets_the_labels_of_a_restored_backup() -> None:
+    office = await an_office()
+    await restore_with_labelled_host(office)
+    await office.joined()
+
+    second = await office.authority.issue(office.request(office.cluster.join_tokens.worker), "10.0.0.9")
+
+    assert not office.store.view.nodes.get(second.node_id).spec.labels

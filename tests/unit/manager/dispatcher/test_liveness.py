@@ -11,7 +11,7 @@ import pytest
 from swarmlet.admission import CHECKS
 from swarmlet.api import pb
 from swarmlet.api.errors import Unavailable
-from swarmlet.control.membership.bootstrap import initial_spec
+from swarmlet.control.membership.bootstrap import initial_spec, new_node
 from swarmlet.manager.dispatcher.liveness import Liveness
 from swarmlet.manager.dispatcher.transports.grpc_session import hold_session
 from swarmlet.manager.heartbeats import HEARTBEAT_JITTER, HEARTBEAT_SECONDS
@@ -49,6 +49,24 @@ async def test_a_node_that_misses_its_heartbeats_is_down() -> None:
         assert found.status.message == "heartbeat failure"
         assert isinstance(agent.error, Unavailable)
         await agent.close()
+
+
+async def test_the_first_session_of_a_node_ends_the_inheritance_of_labels_from_a_backup() -> None:
+    former = a_node("beta", state=pb.NODE_STATE_DOWN)
+    former.status.is_from_backup = True
+    heir = new_node(
+        "heir",
+        pb.NODE_ROLE_WORKER,
+        availability=pb.NODE_AVAILABILITY_ACTIVE,
+        hostname="beta",
+        address="10.0.0.2",
+    )
+    store = make_store(former, heir)
+
+    async with leading(store) as dispatcher:
+        await FakeAgent(dispatcher, heir.id).connect()
+
+        assert not any(node.status.is_from_backup for node in store.view.nodes)
 
 
 async def test_a_node_that_can_run_no_tasks_is_down_with_its_reason() -> None:
