@@ -18,6 +18,9 @@ from typing import Any, Final, Generic, Protocol, TypeVar, overload
 
 from swarmlet.api import pb
 
+SELF: Final = "self"
+"""Names the manager that receives the request from the user, also if the leader carries it out."""
+
 
 @dataclass(frozen=True)
 class CallOptions:

@@ -14,10 +14,9 @@ from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.api.taskstate import place_of
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.control.former_nodes import present_node, removal_commands
+from swarmlet.control.interface import SELF
 from swarmlet.store.tables import StoredObject, T, Table, Tables
 
-SELF = "self"
-"""Names the node that receives the request."""
 LISTED_MAX = 10
 
 

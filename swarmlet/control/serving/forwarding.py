@@ -26,6 +26,7 @@ from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable, UnknownOu
 from swarmlet.api.ids import new_id
 from swarmlet.api.wire import AUTHOR_METADATA
 from swarmlet.control.interface import (
+    SELF,
     A,
     C,
     CallOptions,
@@ -112,7 +113,7 @@ class ForwardingControl(ControlInterface):
 
     async def _write(self, operation: Unary[C, D], request: C) -> D:
         """Sends a write to the leader, and retries it with the same operation id until the deadline."""
-        requested = copy.deepcopy(request)
+        requested = copy.deepcopy(self._resolve_self(request))
         requested.operation_id = request.operation_id or new_id(self.rng)
         deadline = self._deadline()
         is_uncertain = False
@@ -130,6 +131,7 @@ class ForwardingControl(ControlInterface):
         deadline = self._deadline()
         seen = 0
         has_begun = False
+        request = self._resolve_self(request)
         while True:
             try:
                 async with aclosing(self._stream_from_leader(operation, request)) as responses:
@@ -180,7 +182,8 @@ class ForwardingControl(ControlInterface):
             if self.consensus.is_leader:
                 outputs = self._own(operation)(requests)
             else:
-                outputs = duplex(self._remote(leader, operation), requests)
+                resolved = (self._resolve_self(request) async for request in requests)
+                outputs = duplex(self._remote(leader, operation), resolved)
             async with aclosing(outputs):
                 async for output in outputs:
                     yield output
@@ -188,6 +191,14 @@ class ForwardingControl(ControlInterface):
             raise Unavailable("the swarm's leader has just changed") from error
         except ConnectionLost as error:
             raise UnknownOutcome("the manager that relayed the command was lost") from error
+
+    def _resolve_self(self, request: Q) -> Q:
+        """Returns the request with this node's id for "self", which the leader would take for itself."""
+        for name in ("node", "node_id"):
+            if getattr(request, name, None) == SELF:
+                request = copy.deepcopy(request)
+                setattr(request, name, self.consensus.node_id)
+        return request
 
     def _own(self, operation: Operation[Q, A]) -> Callable[[Q], A]:
         """Returns the operation's method on this manager's own control, audited for the caller."""

@@ -438,3 +438,34 @@ async def test_a_follower_relays_the_input_and_output_of_an_exec() -> None:
 
     assert [output.exit_code for output in outputs] == [3]
     assert leader.agents.inputs == [pb.ExecInput(stdin=b"hello")]
+
+
+async def test_self_in_a_forwarded_request_is_the_manager_that_forwards_it() -> None:
+    manager = a_forwarding_manager()
+    named = []
+
+    class Leader(NotManagerControl):
+        async def update_node(self, request):
+            named.append(request.node_id)
+            return pb.UpdateNodeResponse()
+
+        async def remove_volume(self, request):
+            named.append(request.node)
+            yield pb.VolumeAnswer()
+
+        async def import_volume(self, requests):
+            named.extend([request.node async for request in requests])
+            yield pb.VolumeAnswer()
+
+    async def imports() -> AsyncIterator[pb.ImportVolumeRequest]:
+        yield pb.ImportVolumeRequest(node="self")
+
+    async with serving(Leader("")) as two, grpc.aio.insecure_channel(two) as channel:
+        manager.others["two"] = control_pb2_grpc.ControlStub(channel)
+        await manager.forwarder.update_node(pb.UpdateNodeRequest(node_id="self"))
+        assert [
+            answer async for answer in manager.forwarder.remove_volume(pb.RemoveVolumeRequest(node="self"))
+        ]
+        assert [answer async for answer in manager.forwarder.import_volume(imports())]
+
+    assert named == ["one"] * 3
