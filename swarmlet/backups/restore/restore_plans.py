@@ -15,6 +15,7 @@ from swarmlet.backups.snapshots import is_dump_of, keys_in_dump, other_backups, 
 from swarmlet.control.operations.volume_calls import node_with
 from swarmlet.control.operations.volume_companions import with_companions
 from swarmlet.control.operations.volume_moves import (
+    active_tasks,
     driver_options,
     following_tasks,
     is_kept_name,
@@ -226,7 +227,8 @@ def check_tasks_follow(view: Tables, plan: RestorePlan) -> None:
     if home is None or home.id == plan.node.id:
         return
     is_in_use = any(is_desired(task) and task.node_id == home.id for task in users_of(view, key))
-    if is_in_use and (reason := why_no_room(view, plan.keys, plan.node)):
+    tasks = [task for restored in plan.keys for task in active_tasks(view, restored)]
+    if is_in_use and (reason := why_no_room(view, tasks, plan.node)):
         raise FailedPrecondition(f"{reason}: make room there, or choose another node with --node")
     # A service that is stopped waits for its claimed volumes, so these can be restored one by one.
     for other in _left_behind(view, plan.keys, home, plan.node):
@@ -238,16 +240,10 @@ def check_tasks_follow(view: Tables, plan: RestorePlan) -> None:
 
 
 def _tasks_to_run(view: Tables, key: VolumeKey, service: pb.Service | None) -> list[pb.Task]:
-    """The tasks that will follow the volume, and one of each of its services that has none at the moment."""
+    """Returns the tasks that will follow the volume, and one of `service` if it has none among them."""
     tasks = following_tasks(view, key)
-    followers = (
-        writer
-        for writer in writers_of(view, key)
-        if not (_is_global(writer) or ignores_claims(writer.spec.task_template.placement))
-    )
-    services = {writer.id: writer for writer in (*followers, service) if writer is not None}
-    idle = (writer for writer in services.values() if all(task.service_id != writer.id for task in tasks))
-    tasks += (model_task(writer, (1, ""), view.networks.get) for writer in idle)
+    if service is not None and all(task.service_id != service.id for task in tasks):
+        tasks.append(model_task(service, (1, ""), view.networks.get))
     # Without any service, it still has to be a node that takes tasks.
     return tasks or [pb.Task(service_name=BACKUP_SERVICE)]
 

@@ -6,13 +6,17 @@ the volume, and then those of the services that mount one of these. They are its
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from swarmlet.api import pb
+from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import is_desired
 from swarmlet.placement.fit import model_task
-from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_moving, is_path
+from swarmlet.rules.data.storage import Storage, claimable_names, name_for
+from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_moving, is_path, local_mounts
 from swarmlet.store.tables import Tables
+from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed
 from swarmlet.store.volumes import (
     awaited_claims,
     claim_of,
@@ -23,6 +27,9 @@ from swarmlet.store.volumes import (
 )
 from swarmlet.util.plurals import plural
 from swarmlet.util.quantities import format_size
+
+_PLACEHOLDER_SLOT = 987654321
+"""Shows where a template puts the slot's number."""
 
 
 def with_companions(
@@ -41,6 +48,39 @@ def with_companions(
                 if is_new and _has_to_move(view, other, task, source, target):
                     keys.append(other)
     return keys
+
+
+def idle_tasks(view: Tables, key: VolumeKey) -> list[pb.Task]:
+    """Returns the tasks that would follow the volume, of the services that have no such task now.
+
+    These are services that are stopped or scaled down, and jobs between their runs.
+    """
+    active = {task.service_id for task in users_of(view, key) if is_desired(task) and not task.one_off}
+    owner = (claim_of(view, key) or pb.VolumeClaim()).owner
+    tasks = []
+    for service in view.services:
+        if service.id in active or is_global(service.spec.mode):
+            continue
+        slots = {owner.slot} if owner.service == service.spec.name else _possible_slots(view, service, key)
+        for slot in sorted(slots):
+            task = model_task(service, (slot, ""), view.networks.get)
+            if keeps_unnamed(view, task):
+                task.unnamed_volumes.extend(inherited_by(view, task))
+            if key in claimable_keys(view, task):
+                tasks.append(task)
+    return tasks
+
+
+def slots_of_volumes(service: pb.Service, names: Collection[str]) -> set[int]:
+    """Returns the slots for which a mount with `{{.Task.Slot}}` in its source gives one of these names."""
+    slots: set[int] = set()
+    for mount in local_mounts(service.spec.task_template):
+        if ".Task.Slot" in mount.source:
+            sample = name_for(model_task(service, (_PLACEHOLDER_SLOT, "")), Storage.of(mount))
+            pattern = re.compile(re.escape(sample).replace(str(_PLACEHOLDER_SLOT), "([0-9]{1,9})"))
+            matches = filter(None, map(pattern.fullmatch, names))
+            slots.update(int(number) for match in matches for number in match.groups())
+    return slots
 
 
 def describe_move(
@@ -111,22 +151,26 @@ def _services(tasks: Iterable[pb.Task]) -> str:
 
 
 def _tasks_of(view: Tables, keys: Collection[VolumeKey]) -> list[pb.Task]:
-    """Returns the tasks that follow one of the volumes.
-
-    A service that is stopped, or a job between its runs, is represented by the task that it would get.
-    """
+    """Returns the tasks that follow one of the volumes, and those that would if their services ran."""
     tasks = [task for key in keys for task in users_of(view, key) if is_desired(task) and not task.one_off]
-    for service in view.services:
-        is_global = service.spec.mode.WhichOneof("mode") in ("global", "global_job")
-        if is_global or not service.spec.task_template.container_spec.mounts:
-            continue
-        if any(map(is_desired, view.tasks.find("service", service.id))):
-            continue
-        for key in keys:
-            model = model_task(service, (key.replica or 1, ""))
-            if key in claimable_keys(view, model):
-                tasks.append(model)
-    return tasks
+    return [*tasks, *(task for key in keys for task in idle_tasks(view, key))]
+
+
+def _possible_slots(view: Tables, service: pb.Service, key: VolumeKey) -> set[int]:
+    """Returns the slots of the service that may follow the volume.
+
+    A stopped service no longer says how many replicas it had, but the volumes of its slots do.
+    """
+    sources = [Storage.of(mount).source for mount in service.spec.task_template.container_spec.mounts]
+    if not any(source == key.name or "{{" in source for source in sources):
+        return set()
+    if slots := slots_of_volumes(service, [key.name]):
+        return slots
+    first = model_task(service, (1, ""))
+    if key.name not in claimable_names(first):
+        return set()
+    owners = (slot for name, slot in view.volume_claims.index_keys("owner") if name == service.spec.name)
+    return {1, key.replica, *owners, *slots_of_volumes(service, view.nodes.index_keys("volume"))}
 
 
 def _has_to_move(view: Tables, key: VolumeKey, task: pb.Task, source: pb.Node, target: pb.Node) -> bool:
@@ -142,4 +186,5 @@ def _has_to_move(view: Tables, key: VolumeKey, task: pb.Task, source: pb.Node, t
         # That copy is another replica's.
         return False
     holders = [node.id for node in written_copies(view, key.name)]
-    return source.id in holders and (task.node_id == source.id or len(holders) == 1)
+    # A task without a node would start on the source, beside the volume that moves.
+    return source.id in holders and (task.node_id in ("", source.id) or len(holders) == 1)

@@ -19,7 +19,12 @@ from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.api.updatestate import UPDATING
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
 from swarmlet.control.operations.volume_calls import call_node
-from swarmlet.control.operations.volume_companions import describe_move, with_companions
+from swarmlet.control.operations.volume_companions import (
+    describe_move,
+    idle_tasks,
+    slots_of_volumes,
+    with_companions,
+)
 from swarmlet.control.resources.volumes import check_not_moving, copies_of, find_host, key_of, require_claims
 from swarmlet.placement.fit import NEW_DATA_FILTERS, model_task, why_never_fit, why_unfit
 from swarmlet.rules.data.volumes import (
@@ -184,7 +189,7 @@ async def _warnings(view: Tables, agents: AgentCaller, plan: _MovePlan) -> list[
     """Returns what a user has to know before the move begins."""
     warnings = describe_move(view, plan.moves, plan.staying, plan.target)
     tasks = [task for key in plan.moves for task in following_tasks(view, key)]
-    if reason := why_no_room(view, plan.moves, plan.target):
+    if reason := why_no_room(view, tasks, plan.target):
         warnings.append(f"{reason}, so it will have nowhere to run until there is room")
     for image in sorted({task.spec.container_spec.image for task in tasks}):
         if may_be_local(image) and await _lacks_image(agents, plan.target, image):
@@ -196,11 +201,11 @@ async def _warnings(view: Tables, agents: AgentCaller, plan: _MovePlan) -> list[
     return warnings
 
 
-def why_no_room(view: Tables, keys: Iterable[VolumeKey], node: pb.Node) -> str:
-    """Says why the volumes' tasks cannot all run beside the node's other tasks; empty if they can."""
-    tasks = {slot_key(task): task for key in keys for task in following_tasks(view, key)}
-    beside = [task for task in view.tasks.find("node", node.id) if slot_key(task) not in tasks]
-    return why_unfit(node, tasks.values(), beside=beside)
+def why_no_room(view: Tables, tasks: Iterable[pb.Task], node: pb.Node) -> str:
+    """Says why these tasks cannot all run beside the node's other tasks; empty if they can."""
+    by_slot = {slot_key(task): task for task in tasks}
+    beside = [task for task in view.tasks.find("node", node.id) if slot_key(task) not in by_slot]
+    return why_unfit(node, by_slot.values(), beside=beside)
 
 
 async def _lacks_image(agents: AgentCaller, node: pb.Node, image: str) -> bool:
@@ -294,11 +299,11 @@ def present_node(view: Tables, key: VolumeKey) -> pb.Node | None:
 def driver_options(view: Tables, name: str, node_id: str) -> dict[str, str]:
     """Returns the driver options with which services mount the local volume on that node."""
     description = (view.nodes.get(node_id) or pb.Node()).description
-    slots = sorted({1, *(task.slot for task in view.tasks.find("local_volume", name))})
+    slots = {1, *(task.slot for task in view.tasks.find("local_volume", name))}
     for service in view.services:
         for mount in local_mounts(service.spec.task_template):
             options = mount.volume_options.driver_config.options
-            for slot in slots if options else ():
+            for slot in sorted(slots | slots_of_volumes(service, [name])) if options else ():
                 task = model_task(service, (slot, node_id))
                 context = context_for(task, description.hostname, description.platform)
                 # The node rejects a task whose template fails.
@@ -321,7 +326,12 @@ def check_replacement(view: Tables, key: VolumeKey, node: pb.Node) -> None:
 
 
 def following_tasks(view: Tables, key: VolumeKey) -> list[pb.Task]:
-    """Returns a task for each slot that follows the volume to another node, as its service is now."""
+    """Returns a task for each slot that follows the volume to another node, now or once it runs again."""
+    return [*active_tasks(view, key), *idle_tasks(view, key)]
+
+
+def active_tasks(view: Tables, key: VolumeKey) -> list[pb.Task]:
+    """Returns a task for each slot that is to run with the volume, as its service is now."""
     tasks = {}
     for task in filter(is_desired, users_of(view, key)):
         service = None if task.one_off else view.services.get(task.service_id)

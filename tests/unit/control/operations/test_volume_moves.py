@@ -4,9 +4,12 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
-from swarmlet.control.operations.volume_moves import move_volume
+from swarmlet.api.features import FEATURE_LEVEL
+from swarmlet.control.operations.volume_moves import driver_options, move_volume
 from tests.builders import GIB, a_node, a_service, a_task
-from tests.unit.control.volumes import a_database, fixture_with
+from tests.unit.control.volumes import a_database, a_host, fixture_with
+from tests.unit.manager.plans.placement import pinned, using
+from tests.unit.manager.plans.volumes import claim, volume
 
 
 class Nodes:
@@ -49,6 +52,7 @@ def in_use(service, state=pb.UPDATE_STATE_NONE, **fields):
         ((), Nodes(a=pb.VolumeFacts(exists=True, writers=["shell"])), "container shell writes"),
         (in_use(a_database(), pb.UPDATE_STATE_UPDATING), Nodes(), "db is being updated"),
         (in_use(a_database(constraints=["node.hostname==a"])), Nodes(), "db cannot run on b .*constraints"),
+        ([a_database(constraints=["node.hostname==a"])], Nodes(), "db cannot run on b"),
         (in_use(a_database(pin_volumes=False)), Nodes(), "db writes to it and would not move"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -180,3 +184,40 @@ async def test_a_request_of_an_older_client_moves_only_the_named_volume():
     await move(fixture, Nodes(b=pb.VolumeFacts(free_bytes=9 * GIB)))
 
     assert [claim.spec.name for claim in fixture.store.view.volume_claims] == ["data"]
+
+
+DATA, WAL = volume("data-{{.Task.Slot}}", "/data"), volume("wal-{{.Task.Slot}}", "/wal")
+ANONYMOUS = "f" * 64
+OWNED = claim(ANONYMOUS, "c", owner=pb.UnnamedVolume(name=ANONYMOUS, service="db", slot=2, target="/db"))
+SCALED_DOWN = pinned(DATA, WAL)
+
+
+@pytest.mark.parametrize(
+    ("objects", "names"),
+    [
+        ([using(volume(), volume("logs"), replicas=0), claim("data", "c")], ["data", "logs"]),
+        ([pinned(DATA, WAL, replicas=0)], ["data-2", "wal-2"]),
+        ([SCALED_DOWN, a_task(SCALED_DOWN, node_id="a")], ["data-2", "wal-2"]),
+        ([pinned(volume(), WAL, replicas=0), claim("data", "c")], ["data", "wal-2"]),
+        ([pinned(volume(), replicas=0), claim("data", "c"), OWNED], ["data", ANONYMOUS]),
+        ([pinned(DATA, replicas=0), OWNED], [ANONYMOUS, "data-2"]),
+    ],
+    ids=["two copies", "templates", "scaled down", "shared", "anonymous", "from anonymous"],
+)
+async def test_a_stopped_replica_moves_with_all_its_volumes(objects, names):
+    fixture = fixture_with(a_host("c", *names), *objects, level=FEATURE_LEVEL)
+    request = pb.MoveVolumeRequest(operation_id="all", name=names[0], node="b", takes_others=True)
+
+    response = await anext(
+        move_volume(fixture.store, Nodes(c=pb.VolumeFacts(exists=True)), request, own_id="a")
+    )
+
+    assert response.claim_ids == [claim(name, "c").id for name in names]
+
+
+def test_the_volume_of_a_stopped_replica_keeps_its_driver_options():
+    service = pinned(DATA, replicas=0)
+    (mount,) = service.spec.task_template.container_spec.mounts
+    mount.volume_options.driver_config.options["device"] = "/srv/{{.Task.Slot}}"
+
+    assert driver_options(fixture_with(service).store.view, "data-2", "b") == {"device": "/srv/2"}
