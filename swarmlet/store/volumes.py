@@ -207,14 +207,14 @@ def users_elsewhere(view: Tables, key: VolumeKey, node_id: str) -> list[pb.Task]
 
 def writers_of(view: Tables, name: str) -> list[pb.Task]:
     """The tasks that may write to the volume or path, or will once they start."""
-    return [
-        task
-        for task in filter(is_desired, view.tasks.find("local_volume", name))
-        if any(
-            not mount.read_only and name_for(task, Storage.of(mount)) == name
-            for mount in task.spec.container_spec.mounts
-        )
-    ]
+    tasks = filter(is_desired, view.tasks.find("local_volume", name))
+    return [task for task in tasks if mounts_writable(task, name)]
+
+
+def mounts_writable(task: pb.Task, name: str) -> bool:
+    """Whether the task's spec has a writable mount of the volume or path."""
+    mounts = task.spec.container_spec.mounts
+    return any(not mount.read_only and name_for(task, Storage.of(mount)) == name for mount in mounts)
 
 
 def is_serving(view: Tables, task: pb.Task) -> bool:

@@ -45,6 +45,7 @@ from swarmlet.store.volumes import (
     holders_of,
     is_superseded,
     is_unwritten,
+    mounts_writable,
     users_of,
     way_off_node,
     write_claim,
@@ -390,7 +391,7 @@ def _check(view: Tables, key: VolumeKey, source: pb.Node, target: pb.Node) -> No
         service = view.services.get(task.service_id)
         if service is None or not (is_occupying(task) or is_desired(task)):
             continue
-        if reason := _refusal_reason(service, task, source, follows_claim=task.id in users):
+        if reason := _refusal_reason(service, task, key.name, source, follows_claim=task.id in users):
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
     if reason := why_never_fit(target, following_tasks(view, key)):
         raise FailedPrecondition(f"cannot move volume {key.name}: {reason}: {_PLACEMENT_ADVICE}")
@@ -416,16 +417,16 @@ def _check_target(view: Tables, key: VolumeKey, target: pb.Node) -> None:
             raise FailedPrecondition(f"another replica has its volume {key.name} on {hostname}")
 
 
-def _refusal_reason(service: pb.Service, task: pb.Task, source: pb.Node, *, follows_claim: bool) -> str:
+def _refusal_reason(
+    service: pb.Service, task: pb.Task, name: str, source: pb.Node, *, follows_claim: bool
+) -> str:
     """Why this task prevents the move; empty if it does not.
 
     A move stops the volume's tasks, and lets them start again on the target. It is refused if a task would
     go on writing to the source, or would lose its work by the stop.
     """
     if not follows_claim:
-        writes = any(
-            m.type == pb.MOUNT_TYPE_VOLUME and not m.read_only for m in task.spec.container_spec.mounts
-        )
+        writes = mounts_writable(task, name) or any(volume.name == name for volume in task.unnamed_volumes)
         is_in_the_way = writes and task.node_id == source.id
         return "writes to it and would not move with it; stop that service first" if is_in_the_way else ""
     if task.one_off:

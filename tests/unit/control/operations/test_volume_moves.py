@@ -221,3 +221,12 @@ def test_the_volume_of_a_stopped_replica_keeps_its_driver_options():
     mount.volume_options.driver_config.options["device"] = "/srv/{{.Task.Slot}}"
 
     assert driver_options(fixture_with(service).store.view, "data-2", "b") == {"device": "/srv/2"}
+
+
+async def test_a_reader_that_stays_does_not_block_a_move_by_writing_to_another_volume():
+    reader = using(volume(read_only=True), volume("positions"), pin_volumes=False)
+    fixture = fixture_with(*in_use(reader))
+
+    await move(fixture, Nodes())
+
+    assert fixture.store.view.volume_claims.count("moving", True)
