@@ -154,6 +154,12 @@ def claim_of(view: Tables, key: VolumeKey) -> pb.VolumeClaim | None:
     return claim if claim is not None and not claim.spec.released else None
 
 
+def other_claims(view: Tables, key: VolumeKey) -> dict[str, pb.VolumeClaimSpec]:
+    """Returns the unreleased claims that other replicas have for a volume of this name, by node id."""
+    specs = (claim.spec for claim in view.volume_claims.find("name", key.name))
+    return {spec.node_id: spec for spec in specs if not spec.released and spec.replica != key.replica}
+
+
 def claim_count(view: Tables) -> int:
     """Returns the number of claims that count towards CLAIMS_MAX: those that were not released."""
     return len(view.volume_claims) - view.volume_claims.count("released", True)

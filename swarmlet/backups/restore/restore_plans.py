@@ -33,6 +33,7 @@ from swarmlet.store.volumes import (
     claim_of,
     claimed_keys,
     ignores_claims,
+    other_claims,
     users_of,
     way_off_node,
 )
@@ -184,8 +185,7 @@ def plan_return(view: Tables, key: VolumeKey, request: pb.RestoreVolumeRequest, 
 
 def candidates(view: Tables, key: VolumeKey, service: pb.Service | None = None) -> list[pb.Node]:
     """Returns the nodes that could run the volume's tasks. Raises FailedPrecondition if there is none."""
-    claims = [claim.spec for claim in view.volume_claims.find("name", key.name) if not claim.spec.released]
-    taken = {claim.node_id for claim in claims if claim.replica != key.replica}
+    taken = other_claims(view, key)
     tasks = _tasks_to_run(view, key, service)
     refusals = {node.id: why_never_fit(node, tasks) for node in view.nodes if node.id not in taken}
     nodes = [node for node in view.nodes if refusals.get(node.id) == ""]

@@ -21,6 +21,7 @@ from swarmlet.store.volumes import (
     awaited_claims,
     claim_of,
     claimable_keys,
+    other_claims,
     users_of,
     way_off_node,
     written_copies,
@@ -181,9 +182,7 @@ def _has_to_move(view: Tables, key: VolumeKey, task: pb.Task, source: pb.Node, t
         is_on_its_way = is_moving(claim) and claim.move.target_node_id == target.id
         return claim.spec.node_id == source.id and not is_on_its_way
     # Without a claim the task would not wait for the volume, but start with an empty one.
-    claims = (other.spec for other in view.volume_claims.find("name", key.name) if not other.spec.released)
-    if any(spec.node_id == source.id for spec in claims):
-        # That copy is another replica's.
+    if source.id in other_claims(view, key):
         return False
     holders = [node.id for node in written_copies(view, key.name)]
     # A task without a node would start on the source, beside the volume that moves.

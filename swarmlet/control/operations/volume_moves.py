@@ -34,6 +34,7 @@ from swarmlet.rules.data.volumes import (
     is_moving,
     is_path,
     local_mounts,
+    volume_argument,
 )
 from swarmlet.rules.services.unpinned_images import may_be_local
 from swarmlet.store.store import Store, Transaction
@@ -46,6 +47,7 @@ from swarmlet.store.volumes import (
     is_superseded,
     is_unwritten,
     mounts_writable,
+    other_claims,
     users_of,
     way_off_node,
     write_claim,
@@ -444,11 +446,18 @@ def _refusal_reason(
 
 
 def _source(view: Tables, key: VolumeKey) -> pb.Node:
-    """Returns the node with the current data: the claimed one, else the only one that has the volume."""
+    """Returns the node with the current data: the claimed one, else the only one with an unclaimed copy."""
     claim = claim_of(view, key)
     holders = holders_of(view, key.name)
     current = [node for node in holders if not is_superseded(view, key.name, node)] or holders
-    ids = [claim.spec.node_id] if claim is not None else [node.id for node in current]
+    taken = other_claims(view, key)
+    ids = [claim.spec.node_id] if claim is not None else [node.id for node in current if node.id not in taken]
+    if taken and not ids:
+        other = min(taken.values(), key=lambda spec: spec.replica)
+        raise NotFound(
+            f"volume {key.name} has no claim for replica {key.replica}; to move the copy on "
+            f'{other.hostname}: "swarmlet volume move {volume_argument(other)} NODE"'
+        )
     if len(ids) > 1:
         raise FailedPrecondition(
             f"volume {key.name} is on several nodes ({', '.join(sorted(map(view.hostname, ids)))}): choose "

@@ -230,3 +230,11 @@ async def test_a_reader_that_stays_does_not_block_a_move_by_writing_to_another_v
     await move(fixture, Nodes())
 
     assert fixture.store.view.volume_claims.count("moving", True)
+
+
+async def test_a_replica_without_a_claim_does_not_take_the_copy_of_another():
+    fixture = fixture_with(claim("data", "a"))
+    request = pb.MoveVolumeRequest(operation_id="1", name="data", replica=2, node="b")
+
+    with pytest.raises(SwarmletError, match=r'no claim for replica 2; .* "swarmlet volume move data NODE"'):
+        await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
