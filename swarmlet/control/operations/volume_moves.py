@@ -385,7 +385,7 @@ def _check(view: Tables, key: VolumeKey, source: pb.Node, target: pb.Node) -> No
     if is_superseded(view, key.name, source):
         raise FailedPrecondition(
             f"volume {key.name} on {view.hostname(source.id)} is superseded: first choose the copy to "
-            f'move with "swarmlet volume claim {key.name} NODE"'
+            f'move with "swarmlet volume claim {volume_argument(key)} NODE"'
         )
     _check_target(view, key, target)
     users = {task.id for task in users_of(view, key)}
@@ -461,7 +461,7 @@ def _source(view: Tables, key: VolumeKey) -> pb.Node:
     if len(ids) > 1:
         raise FailedPrecondition(
             f"volume {key.name} is on several nodes ({', '.join(sorted(map(view.hostname, ids)))}): choose "
-            f'the one to move with "swarmlet volume claim {key.name} NODE"'
+            f'the one to move with "swarmlet volume claim {volume_argument(key)} NODE"'
         )
     node = view.nodes.get(ids[0]) if ids else None
     if node is None:

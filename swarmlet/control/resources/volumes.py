@@ -188,7 +188,8 @@ def _release_warning(view: Tables, claim: pb.VolumeClaim) -> str:
     )
     return (
         f"{stays}. Another copy is on {shown}, so its pinned tasks wait until you choose a node with "
-        f'"swarmlet volume claim --force {name} NODE"; on a node without a copy they start without data'
+        f'"swarmlet volume claim --force {volume_argument(claim.spec)} NODE"; on a node without a copy they '
+        "start without data"
     )
 
 
@@ -242,10 +243,9 @@ def find_host(view: Tables, reference: str, *, own_id: str) -> pb.Node:
 
 def check_not_moving(view: Tables, name: str) -> None:
     """Raises FailedPrecondition while a volume of this name is being moved."""
-    if any(map(is_moving, view.volume_claims.find("name", name))):
-        raise FailedPrecondition(
-            f'volume {name} is being moved: wait for that, or "swarmlet volume move --cancel {name}"'
-        )
+    if claim := next(filter(is_moving, view.volume_claims.find("name", name)), None):
+        cancel = f"swarmlet volume move --cancel {volume_argument(claim.spec)}"
+        raise FailedPrecondition(f'volume {name} is being moved: wait for that, or "{cancel}"')
 
 
 def check_volumes_stay(view: Tables, service: pb.Service, spec: pb.ServiceSpec) -> None:

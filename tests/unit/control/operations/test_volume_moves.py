@@ -238,3 +238,15 @@ async def test_a_replica_without_a_claim_does_not_take_the_copy_of_another():
 
     with pytest.raises(SwarmletError, match=r'no claim for replica 2; .* "swarmlet volume move data NODE"'):
         await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
+
+
+async def test_the_advice_of_a_move_names_the_replica():
+    fixture = fixture_with(a_host("c", "data"))
+    request = pb.MoveVolumeRequest(operation_id="1", name="data", replica=2, node="b")
+
+    with pytest.raises(FailedPrecondition, match="volume claim --replica 2 data NODE"):
+        await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
+    await fixture.control.claim_volume(pb.ClaimVolumeRequest(name="data", replica=2, node="a"))
+    await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
+    with pytest.raises(FailedPrecondition, match="volume move --cancel --replica 2 data"):
+        await move(fixture, Nodes())

@@ -230,3 +230,12 @@ async def test_only_the_claim_of_a_path_records_that_a_user_chose_its_node():
 
     chosen = {each.spec.name: each.HasField("chosen_at") for each in fixture.store.view.volume_claims}
     assert chosen == {"data": False, "/srv/data": True}
+
+
+async def test_the_advice_after_a_release_names_the_replica():
+    fixture = fixture_with(a_host("c", "data"))
+    await claim(fixture, "a", replica=2)
+
+    response = await fixture.control.release_volume(pb.ReleaseVolumeRequest(name="data", replica=2))
+
+    assert '"swarmlet volume claim --force --replica 2 data NODE"' in response.warnings[0]
