@@ -18,7 +18,7 @@ from swarmlet.api.taskstate import is_desired, is_occupying
 from swarmlet.api.tasktemplates import context_for, expand
 from swarmlet.api.updatestate import UPDATING
 from swarmlet.control.agents import RESPONSE_TIMEOUT_SECONDS, AgentCaller, TransientError
-from swarmlet.control.operations.volume_calls import call_node
+from swarmlet.control.operations.volume_calls import inspect_volume
 from swarmlet.control.operations.volume_companions import (
     describe_move,
     idle_tasks,
@@ -473,9 +473,8 @@ async def _survey(view: Tables, agents: AgentCaller, key: VolumeKey, plan: _Move
     """Checks the move of one more volume against what the two nodes report, and returns its record."""
     source = plan.source
     target = plan.target
-    call = pb.VolumeCall(name=key.name, inspect=True)
-    (old,) = [answer.facts async for answer in call_node(view, agents, source.id, call)]
-    (new,) = [answer.facts async for answer in call_node(view, agents, target.id, call)]
+    old = await inspect_volume(view, agents, source.id, key.name)
+    new = await inspect_volume(view, agents, target.id, key.name)
     hostname = view.hostname(target.id)
     claim = claim_of(view, key)
     if not old.exists:
