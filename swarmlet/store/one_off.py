@@ -46,7 +46,7 @@ def one_off_task(
     for attachment in spec.networks:
         del attachment.aliases[:]
     # It has to fit beside the replica whose data it needs.
-    spec.resources.reservations.nano_cpus = spec.resources.reservations.memory_bytes = 0
+    spec.resources.ClearField("reservations")
     spec.placement.max_replicas = 0
     spec.placement.sticky_volumes = False
     cluster = view.cluster()

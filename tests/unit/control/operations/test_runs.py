@@ -251,3 +251,15 @@ def test_the_leader_removes_run_tasks_without_a_connected_client():
         await cancel(job)
 
     run_virtually(story)
+
+
+async def test_a_run_does_not_reserve_the_gpu_that_its_replica_has():
+    service = a_database()
+    service.spec.task_template.resources.reservations.generic_resources.add(
+        discrete={"kind": "gpu", "value": 1}
+    )
+    swarm = Swarm(service)
+
+    await swarm.run()
+
+    assert not swarm.task.spec.resources.reservations.generic_resources
