@@ -152,7 +152,8 @@ class Store:
                 )
             try:
                 await self._commit(transaction, operation_id)
-            except Conflict as error:
+            except (Conflict, AlreadyExists) as error:
+                # If the object is a true duplicate, `change` raises that in its next run.
                 conflict = error
             else:
                 return

@@ -57,6 +57,19 @@ async def test_of_concurrent_creates_of_one_name_all_but_one_raise_already_exist
     assert len(store.view.services) == 1
 
 
+async def test_writers_that_create_an_object_unless_it_exists_all_succeed() -> None:
+    store = make_store()
+    store.attach(InterleavingProposer(store, random.Random(1)))
+
+    def ensure(tx: Transaction) -> None:
+        if tx.get(pb.Service, "derived") is None:
+            tx.create(a_service(id="derived"))
+
+    await asyncio.gather(*(store.update(ensure) for _ in range(5)))
+
+    assert len(store.view.services) == 1
+
+
 class InUse(Exception):
     """What control says of a network that a service is on, or of one that is not there."""
 
