@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from swarmlet.api import pb
 from swarmlet.rules.routes.older_nodes import is_guarded
-from swarmlet.rules.routes.spec import route_name
+from swarmlet.rules.routes.spec import route_name, wildcard_of
 from swarmlet.store.routes import all_routes, route_for
 from swarmlet.store.tables import Tables
 
@@ -27,10 +27,9 @@ def opened_paths(view: Tables, change: pb.PreviewLossesRequest) -> Iterator[pb.L
     for spec in change.specs:
         for route in spec.endpoint_spec.routes:
             after[route_name(route)], new_owners[route_name(route)] = route, spec.name
-    for name, route in sorted((before | after).items()):
-        if before.get(name) == after.get(name):
-            continue
-        old, new = (route_for(route.host, route.path, routes) for routes in (before, after))
+    for host, path in _affected_paths(before, after):
+        name = host + path
+        old, new = (route_for(host, path, routes) for routes in (before, after))
         if old is None or new is None or not is_guarded(old) or is_guarded(new) or new.options.redirect_to:
             continue
         service, former = new_owners[route_name(new)], old_owners[route_name(old)]
@@ -40,6 +39,22 @@ def opened_paths(view: Tables, change: pb.PreviewLossesRequest) -> Iterator[pb.L
             through = "" if route_name(new) == name else f", through the route {route_name(new)}"
             text = f"route {name} loses its access rules, and is open to everybody{through}"
             yield pb.Loss(kind=pb.LOSS_KIND_PATH_OPENS, service=service, text=text)
+
+
+def _affected_paths(before: Mapping[str, pb.Route], after: Mapping[str, pb.Route]) -> list[tuple[str, str]]:
+    """Returns the hosts and paths whose requests may take another route, or one with other options.
+
+    A wildcard only matches names without a route, so a name's first route takes all its paths from it.
+    """
+    routes = {**before, **after}
+    changed = [route for name, route in routes.items() if before.get(name) != after.get(name)]
+    old_hosts = {route.host for route in before.values()}
+    new_hosts = {route.host for route in after.values()}
+    wildcards = [route for route in routes.values() if route.host.startswith("*.")]
+    paths = {(route.host, route.path) for route in changed}
+    for host in old_hosts ^ new_hosts:
+        paths.update((host, route.path) for route in wildcards if route.host == wildcard_of(host))
+    return sorted(paths)
 
 
 def _has_new_routes(view: Tables, spec: pb.ServiceSpec) -> bool:

@@ -10,6 +10,9 @@ from swarmlet.compose.export import describe
 from swarmlet.https.routes.options import option_texts
 from swarmlet.stack.deployment import _postponed
 from swarmlet.stack.plan import ServiceChange
+from swarmlet.store.opened_paths import opened_paths
+from swarmlet.store.tables import Tables
+from tests.builders import a_service
 from tests.unit.cli.commands.changes import change
 from tests.unit.cli.commands.routed_services import create, update
 
@@ -93,6 +96,19 @@ def test_a_dry_run_shows_a_changed_option_and_warns_of_a_route_that_opens(cluste
 
     assert "10.1.0.0/16" in deploy(cluster, guarded % ", allow: 10.1.0.0/16", "--dry-run").output
     assert "a.test loses its access rules" in deploy(cluster, guarded % "", "--dry-run").output
+
+
+def test_a_name_that_gets_its_first_route_is_warned_of_losing_the_guarded_paths_of_its_wildcard():
+    view, service = Tables(), a_service()
+    service.spec.endpoint_spec.routes.add(host="*.a.test")
+    service.spec.endpoint_spec.routes.add(host="*.a.test", path="/admin").options.allow.append("10.0.0.0/8")
+    view.services.put(service)
+    request = pb.PreviewLossesRequest(specs=[service.spec])
+    request.specs[0].endpoint_spec.routes.add(host="shop.a.test")
+
+    (loss,) = opened_paths(view, request)
+
+    assert "shop.a.test/admin loses its access rules" in loss.text
 
 
 @pytest.mark.integration
