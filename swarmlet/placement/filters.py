@@ -26,7 +26,7 @@ from swarmlet.api.pushed_images import is_pushed, stores_images
 from swarmlet.placement.generic import wanted_by
 from swarmlet.placement.node_set import NodeInfo, host_ports
 from swarmlet.rules.data.project_files import has_project_files, is_folder, saved_files
-from swarmlet.rules.data.volumes import local_mounts
+from swarmlet.rules.data.volumes import volume_names
 from swarmlet.rules.nodes.availability import runs_on_drained_nodes
 from swarmlet.rules.nodes.constraints import Constraint, parse_constraints
 from swarmlet.rules.nodes.departure import describe_departure
@@ -247,7 +247,7 @@ def _current_volumes(task: pb.Task) -> Check | None:
 
     Returns None if the task mounts no local volume.
     """
-    names = {mount.source for mount in local_mounts(task.spec)}
+    names = set(volume_names(task))
 
     def check(account: NodeInfo) -> Collection[str]:
         return [mark.name for mark in account.node.description.volumes.superseded if mark.name in names]

@@ -22,10 +22,12 @@ from swarmlet.rules.data.volumes import (
     has_mounts,
     is_moving,
     is_path,
+    local_mounts,
     reported_folder,
     reported_mark,
     volume_argument,
     volume_keys,
+    volume_names,
 )
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.store.paths import path_key
@@ -263,6 +265,22 @@ def marks_of(view: Tables, name: str, node: pb.Node) -> list[pb.VolumeMark]:
 def is_superseded(view: Tables, name: str, node: pb.Node) -> bool:
     """Whether the node's copy of the volume is outdated: it has a reported or pending mark."""
     return bool(marks_of(view, name, node))
+
+
+def split_by_superseded(view: Tables, tasks: list[pb.Task]) -> list[list[pb.Task]]:
+    """Splits tasks of one spec into those that have to avoid the same superseded copies.
+
+    They differ only if a template gives each slot its own volume.
+    """
+    if len(tasks) < 2 or not any("{{" in mount.source for mount in local_mounts(tasks[0].spec)):
+        return [tasks]
+    superseded = {mark.name for node in view.nodes for mark in node.description.volumes.superseded}
+    if not superseded:
+        return [tasks]
+    groups: dict[frozenset[str], list[pb.Task]] = {}
+    for task in tasks:
+        groups.setdefault(frozenset(volume_names(task)) & superseded, []).append(task)
+    return list(groups.values())
 
 
 def nodes_of_pending(view: Tables, pending: pb.PendingVolumeMark) -> list[pb.Node]:

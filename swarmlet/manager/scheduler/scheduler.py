@@ -43,7 +43,7 @@ from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.unnamed_volumes import inherited_by, keeps_unnamed, unadopted
-from swarmlet.store.volumes import claimed_keys, placement_of
+from swarmlet.store.volumes import claimed_keys, placement_of, split_by_superseded
 from swarmlet.store.watch import ObjectChange
 from swarmlet.util.quantities import format_duration
 
@@ -168,10 +168,10 @@ def _place_groups(context: _Pass, waiting: list[pb.Task]) -> Iterator[Edit | Non
             if not (yield from _place_with_volumes(context, task)):
                 others.append(task)
         optional = _may_wait_for_memory(context, others)
-        yield from _place(context, [task for task in others if task.id not in optional], FILTERS)
-        yield from _place(
-            context, [task for task in others if task.id in optional], (*FILTERS, context.room.filter)
-        )
+        for alike in split_by_superseded(context.view, others):
+            yield from _place(context, [task for task in alike if task.id not in optional], FILTERS)
+            may_wait = [task for task in alike if task.id in optional]
+            yield from _place(context, may_wait, (*FILTERS, context.room.filter))
         yield None
 
 

@@ -134,6 +134,14 @@ def test_each_revision_and_each_one_off_task_is_placed_by_its_own_spec(revision,
     assert outcomes(host("n1"), host("n2"), *tasks) == ["n1", "n2"]
 
 
+def test_each_slot_avoids_the_superseded_copy_of_its_own_templated_volume():
+    service = using(volume("data-{{.Task.Slot}}", "/data"), replicas=2, pin_volumes=False)
+    nodes = host("n1", superseded=["data-2"]), host("n2", superseded=["data-1"])
+    tasks = a_waiting_task(service, 1), a_waiting_task(service, 2)
+
+    assert outcomes(*nodes, service, *tasks) == ["n1", "n2"]
+
+
 def test_a_slot_waits_until_the_unnamed_volume_of_its_last_task_was_considered_for_a_claim():
     service = pinned(replicas=2)
     old = ended(service, "n1", status={"container_status": {"unnamed_volumes": UNNAMED}})
