@@ -9,6 +9,7 @@ from itertools import chain, islice
 
 from swarmlet.monitoring.problems.detection import CRITICAL, WARNING, Problem
 from swarmlet.monitoring.rows import Row
+from swarmlet.rules.data.volumes import VolumeKey, volume_argument
 
 
 def volume_problems(
@@ -30,7 +31,8 @@ def volume_problems(
     ]
     if not at_risk:
         return
-    claimed = {claim["name"] for claim in claims if not claim["released"]}
+    keys = {VolumeKey(claim["name"], claim["replica"]) for claim in claims if not claim["released"]}
+    claimed = {key.name for key in keys}
     holders: defaultdict[str, list[str]] = defaultdict(list)
     for node in nodes.values():
         for name in node["volumes"]:
@@ -48,7 +50,7 @@ def volume_problems(
         tasks = tasks_of.get(service["id"], {}).values()
         left = [volume for volume in unnamed.get(service["name"], ()) if volume["name"] not in claimed]
         found = chain(
-            _superseded_in_use(service, tasks, nodes),
+            _superseded_in_use(service, tasks, nodes, keys),
             _unshared_folders(service, holders, users),
             _unclaimed_volume_problems(service, tasks, nodes, holders, claimed),
             _left_unnamed(service, left),
@@ -67,7 +69,9 @@ def _unreported(node: Row) -> Problem:
     )
 
 
-def _superseded_in_use(service: Row, tasks: Iterable[Row], nodes: Mapping[str, Row]) -> Iterator[Problem]:
+def _superseded_in_use(
+    service: Row, tasks: Iterable[Row], nodes: Mapping[str, Row], claimed: Collection[VolumeKey]
+) -> Iterator[Problem]:
     """Yields a problem for each running task that uses a superseded copy of a volume.
 
     Up to release 0.6, a claim for another node let the tasks keep running.
@@ -79,6 +83,8 @@ def _superseded_in_use(service: Row, tasks: Iterable[Row], nodes: Mapping[str, R
         if node is None or not task["state"] == task["desired"] == "running":
             continue
         for name in sorted(node["superseded"].keys() & task.get("volumes", ())):
+            own = VolumeKey(name, task.get("slot", 0))
+            argument = volume_argument(own if own in claimed else VolumeKey(name))
             yield Problem(
                 CRITICAL,
                 "volume",
@@ -87,7 +93,7 @@ def _superseded_in_use(service: Row, tasks: Iterable[Row], nodes: Mapping[str, R
                 f"Volume {name} on {node['name']} was {node['superseded'][name]}. What the service writes "
                 "there is in no backup, and its next task will not see it.",
                 advice=(
-                    f'To keep this copy: "swarmlet volume claim --force {name} {node["name"]}". '
+                    f'To keep this copy: "swarmlet volume claim --force {argument} {node["name"]}". '
                     f'To change to the other one: "swarmlet service restart {service["name"]}".'
                 ),
                 cause_id="superseded",

@@ -10,7 +10,7 @@ from tests.builders import NOW, a_node, a_service, a_task
 CLAIM = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", node_id="a"))
 
 
-def titles(*more, holders="ab", left_on="", unnamed=(), written=None, superseded=""):
+def problems(*more, holders="ab", left_on="", unnamed=(), written=None, superseded="", slot=1):
     nodes = [a_node(name, id=name) for name in "ab"]
     for node in nodes:
         node.description.volumes.is_complete = True
@@ -24,12 +24,16 @@ def titles(*more, holders="ab", left_on="", unnamed=(), written=None, superseded
     service.spec.task_template.container_spec.mounts.add(
         type=pb.MOUNT_TYPE_VOLUME, source="data", target="/d"
     )
-    task = a_task(service, node_id="b", state=pb.TASK_STATE_RUNNING)
+    task = a_task(service, slot, node_id="b", state=pb.TASK_STATE_RUNNING)
     task.left_volumes_on = left_on
     view_model = ViewModel({**NO_STANDING, "leader": "a"})
     view_model.apply(pb.WatchEvent(object=wrap(value)) for value in (*nodes, service, task, *more))
     view_model.changes(NOW.timestamp())
-    return [problem["title"] for problem in json.loads(f"{{{view_model.snapshot()}}}")["problems"]]
+    return json.loads(f"{{{view_model.snapshot()}}}")["problems"]
+
+
+def titles(*more, **settings):
+    return [problem["title"] for problem in problems(*more, **settings)]
 
 
 def test_volume_of_one_replica_on_two_nodes_is_a_problem_until_one_is_claimed():
@@ -41,6 +45,14 @@ def test_volume_of_one_replica_on_two_nodes_is_a_problem_until_one_is_claimed():
 def test_task_that_runs_on_a_superseded_copy_is_a_problem():
     assert titles(CLAIM, superseded="a") == []
     assert titles(CLAIM, superseded="b") == ["db runs on a superseded copy of its data"]
+
+
+def test_advice_for_a_superseded_copy_names_the_replica():
+    claim = pb.VolumeClaim(id="claim", spec=pb.VolumeClaimSpec(name="data", replica=2, node_id="a"))
+
+    (problem,) = problems(claim, superseded="b", slot=2)
+
+    assert "volume claim --force --replica 2 data b" in problem["advice"]
 
 
 def test_folder_of_a_project_is_a_problem_only_if_tasks_do_not_see_its_data():
