@@ -64,14 +64,14 @@ def previous_node(view: Tables, task: pb.Task) -> str:
     has_volumes = not all(map(is_folder, local_mounts(task.spec)))
     if not task.slot or task.one_off or not (has_volumes or storages(task.spec)):
         return ""
-    if not task.spec.placement.sticky_volumes:
-        return _prepared_on(view, task) or _written_on(view, task)
-    before = [
-        other for other in view.tasks.find("slot", slot_key(task)) if other.id != task.id and other.node_id
-    ]
-    # A task that never ran has left nothing in the volumes.
-    last = max(before, key=lambda other: (other.HasField("running_since"), slot_order(other)), default=None)
-    return last.node_id if last is not None else _prepared_on(view, task)
+    if task.spec.placement.sticky_volumes and (have_run := _have_run(view, task)):
+        return max(have_run, key=slot_order).node_id
+    return _prepared_on(view, task) or _written_on(view, task)
+
+
+def _have_run(view: Tables, task: pb.Task) -> list[pb.Task]:
+    """Returns the tasks of the task's slot that have run. The others have left nothing in the volumes."""
+    return [other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since")]
 
 
 def _written_on(view: Tables, task: pb.Task) -> str:
@@ -86,7 +86,7 @@ def _written_on(view: Tables, task: pb.Task) -> str:
     if _seeks_another_node(task) and predecessor_of(view, task) is not None:
         # With start-first, the user has chosen availability over keeping the data, and was warned.
         return ""
-    have_run = (other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since"))
+    have_run = _have_run(view, task)
     with_same_data = (
         other for other in have_run if any(storage.place in places for storage in storages(other.spec))
     )

@@ -125,7 +125,7 @@ def test_only_a_replica_with_data_returns_to_the_node_of_its_slot(service, field
         (DB, [ended(DB, "n1"), ended(using(volume("logs")), "n2")], "n1"),
         (DB, [a_task(DB, node_id="n3", **FAILED)], ""),
         (STICKY, [ended(DB, "n1"), ended(DB, "n2"), a_task(DB, node_id="n3", **FAILED)], "n2"),
-        (STICKY, [a_task(DB, node_id="n3", **FAILED), a_task(DB, **FAILED)], "n3"),
+        (STICKY, [a_task(DB, node_id="n3", **FAILED), a_task(DB, **FAILED)], ""),
         (STICKY, [], ""),
     ],
 )
@@ -218,3 +218,11 @@ def test_a_single_replica_goes_to_the_node_that_may_not_have_reported_its_volume
     crowded.description.volumes.is_complete = False
 
     assert previous_node(cluster_store(host("n1", "other"), crowded, DB, task).view, task) == "n2"
+
+
+def test_a_sticky_service_without_earlier_tasks_goes_to_the_only_node_that_has_its_volume():
+    task = a_waiting_task(STICKY, 1)
+    holder = host("n2")
+    holder.description.volumes.names.append(volume().source)
+
+    assert previous_node(cluster_store(host("n1"), holder, STICKY, task).view, task) == "n2"
