@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import cache
+from itertools import takewhile
 from typing import NamedTuple
 
 from swarmlet.api import networks, pb
@@ -148,7 +149,7 @@ class Balance:
         placed.sort(key=lambda pair: (crowding(pair[0]), pair[1].slot))
         # Of the nodes that are alike in all preferences, only the fullest matters.
         sources = {_places(replicas, account)[-1][:-1]: task for account, task in placed}
-        for target in sorted(self._ready, key=crowding) if sources else ():
+        for target in _rejecting_last(replicas, sorted(self._ready, key=crowding)) if sources else ():
             moves = [Move(replicas, task, target) for task in sources.values()]
             best = max(moves, key=lambda move: self._gain(move, counts))
             deciding_gain = next(filter(None, self._gain(best, counts)), 0)
@@ -160,10 +161,9 @@ class Balance:
 
         The effect on the service's spread is not checked.
         """
-        for target in self._ready:
-            if self._loads[_node_of(task)] - self._loads[target.id] < DIFFERENCE_MIN:
-                return
-            yield Move(replicas, task, target)
+        load_max = self._loads[_node_of(task)] - DIFFERENCE_MIN
+        targets = takewhile(lambda target: self._loads[target.id] <= load_max, self._ready)
+        return (Move(replicas, task, target) for target in _rejecting_last(replicas, targets))
 
     def _keeps_spread(self, move: Move, counts: Counter[_Place]) -> bool:
         """Whether the move leaves the service spread no worse, by every placement preference and by node.
@@ -239,6 +239,11 @@ class Balance:
 def is_arriving(task: pb.Task) -> bool:
     """Whether the task was created by a rebalance, is still desired, and has not been ready yet."""
     return bool(task.moves_from) and is_desired_up(task) and is_starting(task)
+
+
+def _rejecting_last(replicas: Replicas, targets: Iterable[NodeInfo]) -> list[NodeInfo]:
+    """Returns the targets with those last that have rejected the service, and are often the emptiest."""
+    return sorted(targets, key=lambda target: target.has_rejected(replicas.service.id))
 
 
 def _node_of(task: pb.Task) -> str:

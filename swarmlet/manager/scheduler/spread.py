@@ -133,18 +133,14 @@ class Branch:
         """Whether the node has one of the task's volumes: it is then used even if it is impaired."""
         return any(name in account.node.description.volumes.names for name in volume_names(self._task))
 
-    def _handicap(self) -> tuple[float, bool]:
-        """Returns a sort key from the branch's best node: its retry position, and whether it is impaired.
-
-        The position is 0 unless the node has rejected similar tasks, and infinite if no node is left. An
-        impaired node has a nearly full disk, or is unreachable.
-        """
+    def _handicap(self) -> tuple[float, ...]:
+        """Returns how much the branch's best node is avoided, as in its rank; infinite if none is left."""
         if self._children:
             return min(child._handicap() for child in self._children)
         if not self._heap:
-            return math.inf, True
-        (_, turn, is_impaired, *_), _ = self._heap[0]
-        return turn, is_impaired
+            return (math.inf,)
+        (failures, turn, is_impaired, *_), _ = self._heap[0]
+        return failures, turn, is_impaired
 
     def _own_tasks(self, account: NodeInfo) -> int:
         """Counts the service's tasks on the node, without the tasks that are being replaced."""

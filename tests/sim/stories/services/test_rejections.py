@@ -183,3 +183,39 @@ async def test_a_rejecting_node_is_tried_again_when_a_user_asks_or_no_other_is_l
     await asyncio.sleep(30.0)
 
     assert placed(operator)["w0"] == (2 if "drain" in operator.flags else 1)
+
+
+@story(swarm)
+async def test_a_new_service_with_sticky_volumes_leaves_a_node_that_rejects_it(operator):
+    operator.lacking = {"w0"}
+    await succeeds(operator, "service create --no-resolve-image --constraint node.hostname==w1 ok:1")
+
+    await succeeds(
+        operator, f"{CREATE} --sticky-volumes --mount {FOLDER} --mount source=data,target=/data ok:1"
+    )
+
+    assert (placed(operator)["w0"], operator.rejected) == (0, ["w0"])
+
+
+@story(swarm, {"workers": 3})
+async def test_a_rebalance_prefers_a_free_node_to_one_that_has_rejected_the_service(operator):
+    operator.lacking = {"w0"}
+    await succeeds(operator, "service create --no-resolve-image --constraint node.hostname==w2 ok:1")
+    await succeeds(operator, "node update --availability pause w2")
+    await succeeds(operator, f"{CREATE} --replicas 4 --mount {FOLDER} ok:1")
+    await succeeds(operator, "node update --availability active w2")
+
+    await operator.run("service rebalance web")
+
+    nodes = Counter(task.node_id for task in operator.running() if task.service_name == "web")
+    assert nodes == {"w1": 2, "w2": 2}
+
+
+@story(swarm)
+async def test_a_spread_preference_keeps_no_replica_on_a_node_where_it_keeps_failing(operator):
+    operator.world.hosts["w0"].engine.behaviour = lambda _: Behaviour(run_seconds=1, exit_code=1)
+
+    await succeeds(operator, f"{CREATE} --detach --replicas 2 --placement-pref spread=node.id ok:1")
+    await asyncio.sleep(240)
+
+    assert placed(operator) == {"w1": 2}
