@@ -26,7 +26,8 @@ _IGNORED = re.compile(
 )
 _NAME = r"[\w./][\w./+-]*+|--[\w-]++"
 _PROGRAM = re.compile(_NAME)
-_SHOWN_START = re.compile(rf"\s*+(?:{_NAME})(?:\s++|=)")
+_SHOWN_START = re.compile(rf"\s*+(?:{_NAME})(?:\s++|=(?!=*+$))")
+"""A name before an argument or a value. Base64's padding is no value."""
 _TEMPLATE = re.compile(r"\{\{[^{}]*+\}\}")
 _PLAIN_EXIT = re.compile(r"task: non-zero exit \(\d+\)")
 _URL_PASSWORD = re.compile(r"(://[^\s:/@]*+:)[^\s/@]++(?=@)")

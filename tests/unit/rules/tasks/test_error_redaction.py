@@ -42,6 +42,13 @@ def test_a_command_that_cannot_start_is_not_quoted(program, field, quote):
     assert "zq" not in error and "********" in error and ": no such file or directory" in error
 
 
+@pytest.mark.parametrize("padding", ["", "=", "=="])
+def test_an_argument_in_base64_is_masked_whole(padding):
+    password = f"q3Zk8Vw1Lr5Tn0Xc{padding}"
+
+    assert redacted(f"refused: {password}", args=["app", "--token", password]) == "refused: ********"
+
+
 def test_the_name_of_the_program_and_the_cause_stay():
     command = "redis-server --requirepass hunter2"
 
