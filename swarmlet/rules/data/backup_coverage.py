@@ -15,7 +15,7 @@ from swarmlet.util.plurals import plural
 NO_BACKUP_LABEL = "swarmlet.no-backup"
 """A service label that lists the container paths, separated by commas, whose volumes need no backup."""
 ADVICE = (
-    'Add "backup" below x-swarmlet, or use --backup-cron. '
+    'Add "backup" below x-swarmlet, or use --backup-cron; an anonymous volume needs a name first. '
     f"The service label {NO_BACKUP_LABEL}=PATH says that the volume at that path needs none"
 )
 PATH_ADVICE = (
@@ -107,7 +107,7 @@ def unsaved_volumes(
         spec = by_name.get(volume.unnamed.service, pb.Service()).spec
         is_claimed_for_service = bool(spec.name) and volume.HasField("claim")
         is_data = is_claimed_for_service and needs_backup(spec, volume.unnamed.target)
-        if is_data and not spec.HasField("backup"):
+        if is_data and not makes_dump(spec.backup):
             unsaved[spec.name].add(volume.name)
     return {service: sorted(names) for service, names in sorted(unsaved.items()) if names}
 
