@@ -18,7 +18,7 @@ from swarmlet.api.pushed_images import is_pushed, pushed_images_of
 from swarmlet.api.taskstate import is_desired, is_starting, is_terminal
 from swarmlet.registry.reference import followed_tag
 from swarmlet.rules.data.project_files import is_folder
-from swarmlet.rules.data.storage import claimable_names, is_data_path, remote_names
+from swarmlet.rules.data.storage import claimable_names, external_names, is_data_path
 from swarmlet.rules.data.volumes import has_mounts, is_moving
 from swarmlet.rules.routes.spec import password_secrets, route_name
 from swarmlet.rules.services.budget import budget_group
@@ -292,7 +292,7 @@ class Tables:
                 "address": _addresses_of_task,
                 "volume": lambda t: [] if is_terminal(t.status.state) else data_of(t),
                 "local_volume": lambda t: [] if t.is_archived else claimable_names(t),
-                "remote_volume": remote_names,
+                "external_data": external_names,
                 "pushed_image": lambda t: [image] if is_pushed(image := t.spec.container_spec.image) else [],
                 "reference": lambda t: references(t.spec) if is_desired(t) else [],
                 "may_return": lambda t: [t.service_id] if t.may_return else [],

@@ -13,8 +13,8 @@ from pathlib import PurePosixPath
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.rules.data.data_directories import DataDirectory, data_directory
-from swarmlet.rules.data.second_server import image_keys, is_server_image, runs_image_default, starts_server
-from swarmlet.rules.data.storage import Storage, data_mounts, name_for
+from swarmlet.rules.data.second_server import image_keys, runs_image_default, runs_server, starts_server
+from swarmlet.rules.data.storage import Storage, data_mounts, data_names, name_for
 from swarmlet.rules.data.writers import allows_writers, guarded_mounts
 
 
@@ -29,12 +29,9 @@ class Program:
         self._project = spec.labels.get(STACK_LABEL, "") if is_of_project else ""
         self._is_single_writer = spec.task_template.placement.single_writer
 
-        is_default = runs_image_default(container)
-        names_server = starts_server(self._command)
-        self._runs_main = is_default or names_server
+        self._runs_main = runs_image_default(container) or starts_server(self._command)
         self._database = data_directory(task, is_database=bool(spec.backup.database))
-        is_by_image = is_default and is_server_image(container.image)
-        is_server = self._database is not None and (names_server or is_by_image or bool(spec.backup.database))
+        is_server = self._database is not None and (runs_server(container) or bool(spec.backup.database))
         # `compose up` sets `single_writer` unasked, also for services that share a volume on purpose.
         self._is_declared = self._is_single_writer and not is_of_project
         self._must_be_alone = is_server or self._is_declared
@@ -77,11 +74,13 @@ class Program:
             own == directory
             or (other._database is None and own.is_relative_to(directory))
             or (self._database is None and directory.is_relative_to(own))
-            for _, own in self.directories(task)
+            for _, _, own in self.directories(task)
         )
 
-    def directories(self, task: pb.Task) -> Iterator[tuple[pb.Mount, PurePosixPath]]:
-        """Yields each mount with the directory of the task's files, below a volume's name or a path."""
+    def directories(self, task: pb.Task) -> Iterator[tuple[pb.Mount, str, PurePosixPath]]:
+        """Yields each mount with each of its `data_names`, and the directory of the task's files below it."""
         for data in self._data:
-            storage = Storage.of(data.mount)._replace(source=str(data.location))
-            yield data.mount, PurePosixPath(name_for(task, storage))
+            for name in data_names(task, data.mount):
+                directory = PurePosixPath(name, data.mount.volume_options.subpath, data.path)
+                storage = Storage.of(data.mount)._replace(source=str(directory))
+                yield data.mount, name, PurePosixPath(name_for(task, storage))

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
 from swarmlet.manager.scheduler.exclusive_servers import Program
-from swarmlet.rules.data.storage import Storage, is_on_file_server, name_for
+from swarmlet.rules.data.storage import is_on_file_server
 from swarmlet.rules.data.volumes import describe_claimed, has_mounts
 from swarmlet.rules.data.writers import several_writers_setting
 from swarmlet.rules.nodes.constraints import node_matches
@@ -49,8 +49,7 @@ class SecondServers:
         if task.one_off or not has_mounts(task):
             return None
         program = self._program(task)
-        for mount, directory in program.directories(task):
-            name = name_for(task, Storage.of(mount))
+        for mount, name, directory in program.directories(task):
             rivals = [
                 other
                 for other in self._rivals(task, name)
@@ -116,7 +115,7 @@ class SecondServers:
         """Returns the tasks, also ended ones, that mount the volume or path, grouped by revision."""
         if name not in self._users:
             groups: dict[_Revision, list[pb.Task]] = {}
-            for index in ("local_volume", "remote_volume"):
+            for index in ("local_volume", "external_data"):
                 for task in self._view.tasks.find(index, name):
                     if not task.one_off:
                         groups.setdefault((task.service_id, task.spec_version.index), []).append(task)

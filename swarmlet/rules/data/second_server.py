@@ -22,6 +22,8 @@ _SERVER_IMAGES = re.compile(
     r"postgres(ql)?|postgis|pgvector|timescaledb(-ha)?|mysql(-server)?|mariadb|percona(-server)?|mongo(db)?"
 )
 """Images that run the same servers on the same files, so that one often replaces another."""
+_INFORMATION_FLAGS = frozenset(("--help", "-?", "--version", "-V", "--print-defaults", "--describe-config"))
+"""With one of these, the entrypoints of those images open no data."""
 _WRAPPERS = re.compile(r"(ba|da|a)?sh|exec|env|nohup|nice|sudo|tini|dumb-init|.*entrypoint.*|-.*|\w+=.*")
 _USER_SWITCHES = ("gosu", "su-exec", "su", "runuser", "setuidgid", "-u")
 """The word after one of these is a user name, which often equals the name of the server's program."""
@@ -36,7 +38,7 @@ def starts_second_server(request: pb.RunTaskRequest, spec: pb.ServiceSpec, runni
     args = list(request.spec.command if has_command else own.args)
     if starts_server([*entrypoint, *args]):
         return True
-    is_same_program = spec.name == running.name or _repository(spec) == _repository(running)
+    is_same_program = spec.name == running.name or image_keys(own.image)[0] == image_keys(other.image)[0]
     if not is_same_program or (request.entrypoint and entrypoint != list(other.command)):
         return False
     if spec.name == running.name and not has_command:
@@ -63,9 +65,12 @@ def runs_image_default(container: pb.ContainerSpec) -> bool:
     return not container.command and all(arg.startswith("-") for arg in container.args[:1])
 
 
-def is_server_image(image: str) -> bool:
-    """Whether the image's own command is known to start the server of a database."""
-    return _SERVER_IMAGES.fullmatch(posixpath.basename(image_keys(image)[0])) is not None
+def runs_server(container: pb.ContainerSpec) -> bool:
+    """Whether the container is known to start the server of a database, by its command or by its image."""
+    if starts_server([*container.command, *container.args]):
+        return True
+    is_default = runs_image_default(container) and _INFORMATION_FLAGS.isdisjoint(container.args)
+    return is_default and _is_server_image(container.image)
 
 
 def image_keys(image: str) -> list[str]:
@@ -73,6 +78,11 @@ def image_keys(image: str) -> list[str]:
     folder, _, last = image.partition("@")[0].rpartition("/")
     name, _, tag = last.partition(":")
     return [f"{folder}/{name}", *([tag] if is_pushed(image) else [])]
+
+
+def _is_server_image(image: str) -> bool:
+    """Whether the image's own command is known to start the server of a database."""
+    return _SERVER_IMAGES.fullmatch(posixpath.basename(image_keys(image)[0])) is not None
 
 
 def _commands(words: Sequence[str]) -> Iterator[list[str]]:
@@ -88,8 +98,3 @@ def _commands(words: Sequence[str]) -> Iterator[list[str]]:
             elif not (_WRAPPERS.fullmatch(name) or _WRAPPERS.fullmatch(word)):
                 yield [name, *left]
                 break
-
-
-def _repository(spec: pb.ServiceSpec) -> str:
-    """Returns the service's image name without its tag and digest."""
-    return re.sub(r"(:[^/@]*)?(@.*)?$", "", spec.task_template.container_spec.image, count=1)

@@ -12,12 +12,22 @@ from typing import NamedTuple
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.rules.data.project_files import is_folder
-from swarmlet.rules.data.volumes import expanded, has_mounts, is_path, is_remote, local_mounts, volume_names
+from swarmlet.rules.data.volumes import (
+    LOCAL_DRIVERS,
+    bound_path,
+    expanded,
+    has_mounts,
+    is_path,
+    is_remote,
+    local_mounts,
+    volume_names,
+)
 
 _OF_THE_SYSTEM = re.compile(
     r"/|/(dev|lib|proc|run|sys|tmp|var/log|var/run)(/.*)?|/var/lib/docker(/containers|/volumes)?|.*\.sock"
     r"|/etc(/(group|hostname|hosts|localtime|machine-id|os-release|passwd|resolv\.conf|timezone))?"
 )
+_SERVER_OPTION = re.compile(r"(?:^|,)addr=([^,]*)")
 
 
 class Storage(NamedTuple):
@@ -125,10 +135,31 @@ def claimable_names(task: pb.Task) -> list[str]:
     return [*volume_names(task), *path_names(task)] if has_mounts(task) else []
 
 
-def remote_names(task: pb.Task) -> list[str]:
-    """Returns the names of the task's volumes on file servers."""
+def mounted_directory(mount: pb.Mount) -> str:
+    """Returns the node's path or the file server's export that a volume's options name; empty if none.
+
+    Volumes of different names are the same data if they mount the same directory.
+    """
+    driver = mount.volume_options.driver_config
+    device = driver.options.get("device", "")
+    if not (device and driver.name in LOCAL_DRIVERS and (bound_path(driver.options) or is_remote(mount))):
+        return ""
+    server = _SERVER_OPTION.search(driver.options.get("o", "")) if device.startswith(":") else None
+    return posixpath.normpath(f"{server[1] if server else ''}{device}")
+
+
+def data_names(task: pb.Task, mount: pb.Mount) -> list[str]:
+    """Returns the mount's source, and its `mounted_directory` if it has one, with templates expanded."""
+    storage = Storage.of(mount)
+    sources = filter(None, (storage.source, mounted_directory(mount)))
+    return [name_for(task, storage._replace(source=source)) for source in sources]
+
+
+def external_names(task: pb.Task) -> list[str]:
+    """Returns the `data_names` of the task's volumes whose data is on a file server or in a bound path."""
     mounts = task.spec.container_spec.mounts if has_mounts(task) else ()
-    return [name_for(task, Storage.of(mount)) for mount in mounts if mount.source and is_remote(mount)]
+    external = (mount for mount in mounts if is_remote(mount) or mounted_directory(mount))
+    return list(dict.fromkeys(name for mount in external for name in data_names(task, mount)))
 
 
 def is_shared(node: pb.Node, path: str) -> bool:

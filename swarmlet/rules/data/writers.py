@@ -16,6 +16,7 @@ from swarmlet.api.modes import is_global
 from swarmlet.rules.data.data_directories import data_directory, database_mounts
 from swarmlet.rules.data.storage import Storage, data_mounts, is_on_file_server, storages
 from swarmlet.rules.data.volumes import (
+    bound_path,
     describe_claimed,
     describe_volumes,
     is_path,
@@ -60,7 +61,7 @@ def second_writer_refusal(
     remedy = "give each replica its own, such as data-{{.Task.Slot}}"
     if is_global(spec.mode):
         remedy = "use one replica"
-    elif any(_export(mount) for mount in _written_mounts(spec) if mount.source in names):
+    elif any(_device(mount) for mount in _written_mounts(spec) if mount.source in names):
         remedy += " in both the volume's name and its device"
     elif spec.mode.HasField("replicated") and not any(is_on_file_server(mount, nodes) for mount in mounts):
         limit = "max_replicas_per_node: 1" if STACK_LABEL in spec.labels else "--replicas-max-per-node 1"
@@ -240,7 +241,7 @@ def _shared(spec: pb.ServiceSpec, mounts: Iterable[pb.Mount], nodes: Iterable[pb
     names = set()
     for mount in mounts:
         # Volumes with different names are the same data if they mount the same directory.
-        location = _export(mount) or mount.source
+        location = _device(mount) or mount.source
         if _PER_TASK.search(location) or (has_own_slots and ".Task.Slot" in location):
             continue
         if may_share_node or (".Node" not in location and is_on_file_server(mount, nodes)):
@@ -248,9 +249,10 @@ def _shared(spec: pb.ServiceSpec, mounts: Iterable[pb.Mount], nodes: Iterable[pb
     return names
 
 
-def _export(mount: pb.Mount) -> str:
-    """Returns the file server's directory that a volume mounts; empty if its options name none."""
-    return mount.volume_options.driver_config.options.get("device", "") if is_remote(mount) else ""
+def _device(mount: pb.Mount) -> str:
+    """Returns the export, bound path or plugin's device that a volume mounts; empty if it names none."""
+    options = mount.volume_options.driver_config.options
+    return options.get("device", "") if is_remote(mount) else bound_path(options)
 
 
 def _describe_data(names: Collection[str]) -> str:

@@ -16,7 +16,7 @@ from swarmlet.manager.preview.slots import filled_at
 from swarmlet.placement.node_set import host_ports
 from swarmlet.placement.overlap import Act, exclude_each_other, why_no_overlap
 from swarmlet.rules.data.data_directories import data_directory, database_mounts
-from swarmlet.rules.data.second_server import is_server_image, runs_image_default, starts_server
+from swarmlet.rules.data.second_server import runs_server, starts_server
 from swarmlet.rules.data.storage import Storage, is_shared, storages, written_paths
 from swarmlet.rules.data.volumes import written_volumes
 from swarmlet.rules.data.writers import (
@@ -219,9 +219,10 @@ def _excludes(change: ProposedChange, spec: pb.ServiceSpec, other: pb.ServiceSpe
 
 def _is_database(spec: pb.ServiceSpec) -> bool:
     """Whether the service is known to be a database, by its image, mounts, command or backup."""
-    container = spec.task_template.container_spec
-    is_by_image = runs_image_default(container) and is_server_image(container.image)
-    return is_by_image or bool(database_mounts(spec.task_template, is_database=bool(spec.backup.database)))
+    task = spec.task_template
+    return runs_server(task.container_spec) or bool(
+        database_mounts(task, is_database=bool(spec.backup.database))
+    )
 
 
 def _is_exclusive(spec: pb.ServiceSpec, storage: Storage) -> bool:

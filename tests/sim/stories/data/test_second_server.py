@@ -7,10 +7,13 @@ import re
 from contextlib import asynccontextmanager
 
 from swarmlet.api.taskstate import is_running
-from tests.sim.harness.operators.member_operator import operating
+from tests.sim.harness.operators.member_operator import on_workers, operating
 from tests.sim.harness.story import story
 
 CREATE = "service create --no-resolve-image --pin-volumes --mount source=data,target=/var/lib/postgresql/data"
+ON_ONE_NODE = "service create --no-resolve-image --constraint node.hostname==w0"
+EXPORT = "volume-opt=type=nfs,volume-opt=o=addr=nas.invalid,volume-opt=device=:/exports/db"
+BOUND = "volume-opt=type=none,volume-opt=o=bind,volume-opt=device=/srv/db"
 
 
 @asynccontextmanager
@@ -44,3 +47,42 @@ async def test_a_second_database_on_a_volume_waits_through_a_move_until_the_firs
     assert (await operator.run(re.search(r"swarmlet (service scale \w+=0)", said)[1])).status == 0
     await asyncio.sleep(10)
     assert running(operator) == ["copy"]
+
+
+@story(
+    on_workers,
+    {"first": f"source=a,{EXPORT}", "second": f"source=b,{EXPORT}", "running": ["db"]},
+    {"first": f"source=a,{BOUND}", "second": f"source=b,{BOUND}/", "running": ["db"]},
+    {"first": f"source=a,{BOUND}", "second": "type=bind,source=/srv/db", "running": ["db"]},
+    {"first": f"source=a,{BOUND}", "second": "source=a", "running": ["db"]},
+    {"first": f"source=a,{BOUND}", "second": f"source=b,{BOUND}2", "running": ["copy", "db"]},
+    {
+        "first": f"source=a,{EXPORT}",
+        "second": f"source=b,{EXPORT.replace('nas', 'other')}",
+        "running": ["copy", "db"],
+    },
+)
+async def test_a_second_database_waits_for_a_directory_whatever_the_names_of_its_volumes(operator):
+    for name, mount in (("db", operator.case["first"]), ("copy", operator.case["second"])):
+        await operator.run(f"{ON_ONE_NODE} --name {name} --mount {mount},target=/var/lib/mysql mysql:8")
+
+    assert sorted(running(operator)) == operator.case["running"]
+
+
+@story(on_workers)
+async def test_replicas_of_a_database_on_a_bound_path_need_a_path_each(operator):
+    mount = f"source=data-{{{{.Task.Slot}}}},target=/var/lib/mysql,{BOUND}"
+    create = f"{ON_ONE_NODE} --name db --single-writer --replicas 2 --mount {mount}"
+
+    refused = await operator.run(f"{create} mysql:8")
+    assert refused.status and "in both the volume's name and its device" in refused.stderr
+
+    assert (await operator.run(f"{create}{{{{.Task.Slot}}}} mysql:8")).status == 0
+
+
+@story(swarm)
+async def test_a_one_off_task_with_only_flags_starts_no_second_server(operator):
+    refused = await operator.run("service run db -- -c shared_buffers=1G")
+    assert refused.status and "would start a second server" in refused.stderr
+
+    assert "second server" not in (await operator.run("service run --detach db -- --version")).stderr
