@@ -192,7 +192,10 @@ async def _warnings(view: Tables, agents: AgentCaller, plan: _MovePlan) -> list[
     """Returns what a user has to know before the move begins."""
     warnings = describe_move(view, plan.moves, plan.staying, plan.target)
     tasks = [task for key in plan.moves for task in following_tasks(view, key)]
-    if reason := why_no_room(view, tasks, plan.target):
+    # Only a stopped service gets here without fitting. Its settings may change before it starts.
+    if reason := why_never_fit(plan.target, tasks):
+        warnings.append(f"{reason}, so it will not start until that is changed")
+    elif reason := why_no_room(view, tasks, plan.target):
         warnings.append(f"{reason}, so it will have nowhere to run until there is room")
     for image in sorted({task.spec.container_spec.image for task in tasks}):
         if may_be_local(image) and await _lacks_image(agents, plan.target, image):
@@ -395,14 +398,14 @@ def _check(view: Tables, key: VolumeKey, source: pb.Node, target: pb.Node) -> No
             continue
         if reason := _refusal_reason(service, task, key.name, source, follows_claim=task.id in users):
             raise FailedPrecondition(f"cannot move volume {key.name}: service {service.spec.name} {reason}")
-    if reason := why_never_fit(target, following_tasks(view, key)):
+    if reason := why_never_fit(target, active_tasks(view, key)):
         raise FailedPrecondition(f"cannot move volume {key.name}: {reason}: {_PLACEMENT_ADVICE}")
 
 
 def check_still_fits(view: Tables, key: VolumeKey, target: pb.Node) -> None:
     """Raises FailedPrecondition if the volume's tasks may no longer run on the target of its move."""
     _check_target(view, key, target)
-    if reason := why_never_fit(target, following_tasks(view, key), filters=_LASTING_FILTERS):
+    if reason := why_never_fit(target, active_tasks(view, key), filters=_LASTING_FILTERS):
         raise FailedPrecondition(f"{reason}: {_PLACEMENT_ADVICE}")
 
 

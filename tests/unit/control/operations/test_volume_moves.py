@@ -52,7 +52,6 @@ def in_use(service, state=pb.UPDATE_STATE_NONE, **fields):
         ((), Nodes(a=pb.VolumeFacts(exists=True, writers=["shell"])), "container shell writes"),
         (in_use(a_database(), pb.UPDATE_STATE_UPDATING), Nodes(), "db is being updated"),
         (in_use(a_database(constraints=["node.hostname==a"])), Nodes(), "db cannot run on b .*constraints"),
-        ([a_database(constraints=["node.hostname==a"])], Nodes(), "db cannot run on b"),
         (in_use(a_database(pin_volumes=False)), Nodes(), "db writes to it and would not move"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -250,3 +249,13 @@ async def test_the_advice_of_a_move_names_the_replica():
     await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
     with pytest.raises(FailedPrecondition, match="volume move --cancel --replica 2 data"):
         await move(fixture, Nodes())
+
+
+async def test_a_stopped_service_that_cannot_run_on_the_target_gets_a_warning():
+    fixture = fixture_with(a_database(constraints=["node.hostname==a"]))
+
+    request = pb.MoveVolumeRequest(operation_id="1", name="data", node="b", takes_others=True)
+
+    response = await anext(move_volume(fixture.store, Nodes(), request, own_id="a"))
+
+    assert any("db cannot run on b" in text and "will not start" in text for text in response.warnings)
