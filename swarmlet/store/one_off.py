@@ -46,7 +46,10 @@ def one_off_task(
     for attachment in spec.networks:
         del attachment.aliases[:]
     # It has to fit beside the replica whose data it needs.
-    spec.resources.ClearField("reservations")
+    spec.resources.reservations.nano_cpus = spec.resources.reservations.memory_bytes = 0
+    if kind == pb.ONE_OFF_PRE_START:
+        # The replica would keep the only GPU until the step has ended. A user's run may need a GPU.
+        spec.resources.ClearField("reservations")
     spec.placement.max_replicas = 0
     spec.placement.sticky_volumes = False
     cluster = view.cluster()

@@ -14,6 +14,7 @@ from swarmlet.api.taskstate import UNDEPLOYED_PREFIX
 from swarmlet.control.agents import TransientError
 from swarmlet.control.operations import runs
 from swarmlet.control.operations.runs import NO_NODE_SECONDS, Runs
+from swarmlet.store.one_off import one_off_task
 from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_network, a_service, a_task
 from tests.sim.harness.world.clock import run_virtually
@@ -253,7 +254,7 @@ def test_the_leader_removes_run_tasks_without_a_connected_client():
     run_virtually(story)
 
 
-async def test_a_run_does_not_reserve_the_gpu_that_its_replica_has():
+async def test_a_run_reserves_a_gpu_but_a_step_before_an_update_does_not():
     service = a_database()
     service.spec.task_template.resources.reservations.generic_resources.add(
         discrete={"kind": "gpu", "value": 1}
@@ -262,4 +263,5 @@ async def test_a_run_does_not_reserve_the_gpu_that_its_replica_has():
 
     await swarm.run()
 
-    assert not swarm.task.spec.resources.reservations.generic_resources
+    step = one_off_task(swarm.store.view, service, pb.ONE_OFF_PRE_START, "step", NOW)
+    assert [len(task.spec.resources.reservations.generic_resources) for task in (swarm.task, step)] == [1, 0]
