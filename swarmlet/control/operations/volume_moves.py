@@ -368,10 +368,12 @@ def _store_move(transaction: Transaction, key: VolumeKey, move: pb.VolumeMove) -
 
 
 def _cancel(transaction: Transaction, key: VolumeKey) -> None:
-    """Marks the volume's move as cancelled. Raises FailedPrecondition if it is not being moved."""
+    """Marks the volume's move as cancelled. Raises FailedPrecondition without one, or if too late."""
     claim = claim_of(transaction.view, key)
     if claim is None or not is_moving(claim):
         raise FailedPrecondition(f"volume {key.name} is not being moved")
+    if claim.move.filled_volume and claim.move.state != pb.VOLUME_MOVE_STATE_STOPPING:
+        raise FailedPrecondition(f"too late: the data of volume {key.name} is being replaced")
     with transaction.edit(claim) as changed:
         changed.move.is_cancelled = True
 

@@ -90,4 +90,9 @@ async def _send(view: Tables, agents: AgentCaller, node_id: str, call: pb.Volume
     try:
         await complete_call(view, agents, node_id, call)
     except SwarmletError as error:
-        log.warning("cannot change the mark of a volume, trying again", volume=call.name, error=error.message)
+        log.warning(
+            "cannot change the mark of a volume, trying again",
+            volume=call.name,
+            error=error.message,
+            may_repeat=True,
+        )

@@ -2,7 +2,7 @@
 
 The claim names the source until the data is verified and on the target's disk, and the target from then on.
 So whatever fails, tasks run on exactly one complete volume. A new leader copies again from the start.
-The source is marked as superseded before the claim moves, so no restored state can start a task on it.
+A source that can be marked as superseded is, before the claim moves, so no restored state uses it.
 The data passes through the leader, because agents only open connections to managers.
 
 The volumes of one request are copied one after the other, in one stop of their users. Their claims move in
@@ -140,8 +140,17 @@ class _Move:
         # Any other source gets its marks later, from `marks`.
         if self._source != self._target and source is not None and can_mark(source):
             for volume in self._volumes:
-                call = pb.VolumeCall(name=volume.key.name, mark=self._mark(volume))
-                await complete_call(view, self._agents, self._source, call)
+                await self._mark_source(volume)
+
+    async def _mark_source(self, volume: _Volume) -> None:
+        """Marks the source's copy. A source that refuses, as with a full disk, gets its mark later too."""
+        call = pb.VolumeCall(name=volume.key.name, mark=self._mark(volume))
+        try:
+            await complete_call(self._store.view, self._agents, self._source, call)
+        except TransientError:
+            raise
+        except FailedPrecondition as error:
+            log.warning("cannot mark a volume as superseded yet", volume=call.name, error=error.message)
 
     def _mark(self, volume: _Volume) -> pb.VolumeMark:
         """Builds the mark that says that the target's copy supersedes this one."""
@@ -150,6 +159,9 @@ class _Move:
 
     async def _install(self, volume: _Volume) -> None:
         """Replaces the volume's data on the target with the restored data, and keeps the old data."""
+        volume.state = pb.VOLUME_MOVE_STATE_COPYING
+        # This cannot be undone. The stored state refuses later cancellations.
+        await self._store.update(self._store_progress)
         kept_as = volume.claim.move.kept_as
         options = driver_options(self._store.view, volume.key.name, self._target)
         install = pb.VolumeInstall(
@@ -221,20 +233,21 @@ class _Move:
 
     async def _report(self) -> None:
         """Stores the progress for whoever watches. Raises FailedPrecondition as `_current` does."""
-
-        def report(tx: Transaction) -> None:
-            for volume in self._volumes:
-                claim = _current(tx, volume)
-                if (claim.move.state, claim.move.copied_bytes) != (volume.state, volume.copied_bytes):
-                    with tx.edit(claim) as changed:
-                        changed.move.state = volume.state
-                        changed.move.copied_bytes = volume.copied_bytes
-
         while True:
             await asyncio.sleep(PROGRESS_SECONDS)
             # The copy may keep the managers' disks so busy that a write times out.
             with suppress(Unavailable, UnknownOutcome):
-                await self._store.update(report)
+                await self._store.update(self._store_progress)
+
+    def _store_progress(self, tx: Transaction) -> None:
+        for volume in self._volumes:
+            claim = _current(tx, volume)
+            # An earlier leader may have installed a restore's data.
+            state = max(volume.state, claim.move.state) if self._filled else volume.state
+            if (claim.move.state, claim.move.copied_bytes) != (state, volume.copied_bytes):
+                with tx.edit(claim) as changed:
+                    changed.move.state = state
+                    changed.move.copied_bytes = volume.copied_bytes
 
     def _finish(self, tx: Transaction) -> None:
         """Moves the volumes' claims to the target, and marks their moves as done."""

@@ -1,13 +1,14 @@
 """A restore brings the right data back, and services run again after backups, restores and moves."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from unittest import mock
 
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.backups.scheduled import runner
 from swarmlet.cli.commands.swarm import recovery
 from swarmlet.cli.commands.volume.restore import restore as restore_command
@@ -264,3 +265,51 @@ async def test_setting_up_a_backup_says_once_which_volumes_it_cannot_restore_in_
     errors = [(await swarm.run(line)).stderr for line in lines]
 
     assert ["volume data cannot be restored in place" in text for text in errors] == [False, True, False]
+
+
+async def changed_after_a_backup(swarm):
+    await swarm.run(f"{CREATE} --name web --pin-volumes {DATA} {YEARLY} ok:1")
+    swarm.write("web", "data", b"saved")
+    await swarm.run("backup now web")
+    swarm.write("web", "data", b"present")
+
+
+@story(with_backups, {"act": "volume move data {}"}, {"act": "volume restore --node {} data"})
+async def test_a_volume_leaves_a_node_that_cannot_write(swarm):
+    await changed_after_a_backup(swarm)
+    (source,), target = swarm.nodes("web"), other_node(swarm, "web")
+    engine = swarm.world.hosts[source].engine
+    working = engine.volume_call
+
+    def on_full_disk(call, inputs):
+        if call.HasField("mark"):
+            raise FailedPrecondition("No space left on device")
+        return working(call, inputs)
+
+    with mock.patch.object(engine, "volume_call", on_full_disk):
+        await swarm.run(swarm.case["act"].format(target))
+    await asyncio.sleep(20)
+
+    assert swarm.nodes("web") == [target]
+    assert [mark.name for mark in swarm.view.nodes.get(source).description.volumes.superseded] == ["data"]
+
+
+@story(with_backups, {"is_late": False}, {"is_late": True})
+async def test_a_restore_is_either_cancelled_or_replaces_the_data(swarm):
+    await changed_after_a_backup(swarm)
+    restoring = asyncio.create_task(swarm.operator.run("volume restore data"))
+    state = pb.VOLUME_MOVE_STATE_COPYING if swarm.case["is_late"] else pb.VOLUME_MOVE_STATE_STOPPING
+    claims, leader = swarm.view.volume_claims, swarm.world.leader()
+    assert await swarm.world.until(lambda: any(c.move.state == state for c in claims), 60, poll_seconds=0.001)
+
+    async def cancel():
+        request = pb.MoveVolumeRequest(operation_id="cancel", name="data", cancel=True)
+        with suppress(FailedPrecondition):
+            return [response async for response in leader.control.move_volume(request)]
+
+    await swarm.world.in_process(leader.address, cancel)
+    result = await restoring
+    await asyncio.sleep(20)
+
+    expected = (0, [b"saved"]) if swarm.case["is_late"] else (1, [b"present"])
+    assert (result.status, swarm.read("web", "data")) == expected
