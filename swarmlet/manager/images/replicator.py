@@ -19,6 +19,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.pushed_images import COPIES, is_pushed, platform_of, repository_of, stores_images
 from swarmlet.api.taskstate import is_desired
+from swarmlet.control.agents import TransientError
 from swarmlet.control.base import cooperatively
 from swarmlet.control.operations.pushed_images import ImageTransfers, candidates_for, holders_of
 from swarmlet.rules.nodes.disks import thresholds, used_percent
@@ -31,6 +32,7 @@ from swarmlet.util.task_set import TaskSet, first_of
 KEEP_NEWEST = timedelta(days=7)
 """How long after its push the newest image of a repository is kept although nothing uses it."""
 KEEP_OLDER = timedelta(hours=1)
+"""How long any image is kept after its push, and after this leader has last seen it needed."""
 CLEANUP_SECONDS = 60.0
 CHECK_SECONDS = 2.0
 PAUSE_SECONDS = 0.1
@@ -40,6 +42,8 @@ BACKOFF_SECONDS = 120.0
 TASK_COPIES_MAX = 8
 SPARE_COPIES_MAX = 2
 """Concurrent copies for waiting tasks, and to replace lost ones."""
+
+_NEVER = datetime.min.replace(tzinfo=UTC)
 
 log = structlog.get_logger(__name__)
 
@@ -56,6 +60,7 @@ class ImageReplicator:
         self._for_tasks: set[_Copy] = set()
         self._spare: set[_Copy] = set()
         self._retry_at: dict[_Copy, float] = {}
+        self._needed_at: dict[str, datetime] = {}
 
     async def run(self) -> None:
         """Copies pushed images to the nodes that need them, and removes unneeded ones, until cancelled."""
@@ -110,6 +115,8 @@ class ImageReplicator:
         """Copies the image to a node whose tasks wait for it, or notifies the node of the failure."""
         try:
             await self._transfers.copy(name, node_id)
+        except TransientError as error:
+            log.info("a copy of a pushed image was interrupted", image=name, reason=error.message)
         except SwarmletError as error:
             with suppress(SwarmletError):
                 await self._transfers.complete(node_id, pb.ImageCall(name=name, reject=str(error)))
@@ -131,8 +138,13 @@ class ImageReplicator:
 
     async def _clean(self) -> None:
         """Deletes expired images, and removes unknown images and surplus copies on full disks from nodes."""
-        view = self._store.view
-        await self._store.batch(partial(self._forget, image) for image in _expired(view, self._now()))
+        view, now = self._store.view, self._now()
+        names = [image.spec.name for image in view.pushed_images]
+        self._needed_at = {
+            name: now if self._is_needed(name) else self._needed_at.get(name, _NEVER) for name in names
+        }
+        unused = [i for i in _expired(view, now) if now - self._needed_at[i.spec.name] > KEEP_OLDER]
+        await self._store.batch(partial(self._forget, image) for image in unused)
         await self._store.batch(
             [partial(_forget_refusals, i.id) for i in view.pushed_images if i.refused_copies]
         )

@@ -275,3 +275,39 @@ async def test_a_node_with_a_changed_copy_cannot_keep_a_push_from_uploading(swar
     await swarm.push(1)
 
     assert ("b", b"upload") in swarm.received
+
+
+async def test_an_image_outlives_its_service_by_an_hour(swarm):
+    await swarm.push(1)
+    service = await created(swarm.fixture, a_spec(image=a_push(1).spec.name))
+    replicator = ImageReplicator(swarm.fixture.store, swarm.transfers, lambda: swarm.now)
+    swarm.now += timedelta(days=8)
+    await replicator._clean()
+    await swarm.fixture.control.remove_service(pb.RemoveServiceRequest(service_id=service.id))
+
+    kept = []
+    for minutes in (2, 60):
+        swarm.now += timedelta(minutes=minutes)
+        await replicator._clean()
+        kept.append(len(swarm.view.pushed_images))
+
+    assert kept == [1, 0]
+
+
+async def test_a_node_that_loses_its_session_once_still_gets_the_image_of_its_task(swarm):
+    await swarm.push(1)
+    call = swarm.call
+
+    async def repaired_after_one(node_id, request, inputs=None, *, seconds):
+        try:
+            async for answer in call(node_id, request, inputs, seconds=seconds):
+                yield answer
+        finally:
+            swarm.broken.clear()
+
+    swarm.call = repaired_after_one
+    swarm.broken.add(("d", "inspect"))
+    await swarm.assign(1, "d")
+    await swarm.until(lambda: "d" in swarm.holders(1))
+
+    assert not swarm.view.nodes.get("d").spec.labels, "the waiting tasks were rejected"
