@@ -19,7 +19,7 @@ from swarmlet.agent.link import ManagerLink
 from swarmlet.agent.worker import Worker
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.logposition import options_for
+from swarmlet.api.logposition import options_for, without_tail
 from swarmlet.api.tasktemplates import container_name
 from swarmlet.runtime.base import LogRecord, Runtime, TaskController
 from swarmlet.util.task_set import cancel
@@ -127,6 +127,7 @@ class LogPublisher:
                 return
             caught_up.set()
             await machine.reached(pb.TASK_STATE_STARTING)
+            options = without_tail(options)
         try:
             # An engine's stream does not show where the existing lines end.
             last = await _last_existing(machine.controller, options) if options.follow else None

@@ -79,8 +79,14 @@ def options_for(task_id: str, options: pb.LogOptions) -> pb.LogOptions:
     """Returns the log options for one task, with its own `since` if it has one."""
     if task_id not in options.since_of_task:
         return options
+    chosen = without_tail(options)
+    chosen.since.CopyFrom(options.since_of_task[task_id])
+    return chosen
+
+
+def without_tail(options: pb.LogOptions) -> pb.LogOptions:
+    """Returns a copy of the options for a task whose lines are all new, such as one that starts later."""
     chosen = pb.LogOptions()
     chosen.CopyFrom(options)
-    chosen.since.CopyFrom(options.since_of_task[task_id])
     chosen.tail = -1
     return chosen

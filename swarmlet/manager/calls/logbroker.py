@@ -22,7 +22,7 @@ import structlog
 from swarmlet.api import pb, taskstate
 from swarmlet.api.errors import InvalidArgument, NotFound
 from swarmlet.api.ids import new_id
-from swarmlet.api.logposition import LogPosition
+from swarmlet.api.logposition import LogPosition, without_tail
 from swarmlet.control.streams.logs import LogSubject
 from swarmlet.manager.dispatcher.session_registry import Sessions
 from swarmlet.manager.dispatcher.validation import check_log_batch
@@ -75,12 +75,12 @@ class LogBroker:
         reading = _Reader(self, options)
         follower: asyncio.Task[None] | None = None
         try:
-            reading.add(self._tasks(subject))
+            reading.add(self._tasks(subject), options)
             if options.follow:
                 reading.begin_history()
             if subject.has_services and options.follow:
                 reading.open_ended = True
-                follower = asyncio.create_task(self._follow(reading, subject))
+                follower = asyncio.create_task(self._follow(reading, subject, without_tail(options)))
             while (response := await reading.next()) is not None:
                 yield response
             if options.follow and reading.is_incomplete:
@@ -153,12 +153,12 @@ class LogBroker:
         tasks = filter(None, (self.store.view.tasks.get(task.id) for task in changed))
         return [task for task in tasks if _may_have_logs(self.store.view, task)]
 
-    async def _follow(self, reading: _Reader, subject: LogSubject) -> None:
+    async def _follow(self, reading: _Reader, subject: LogSubject, options: pb.LogOptions) -> None:
         """Adds the tasks that the services get while their logs are read."""
         with self.store.watching(lambda change: subject.concerns(change.current)) as watcher:
             tasks = self._tasks(subject)
             while subject.services(self.store.view):
-                reading.add(tasks)
+                reading.add(tasks, options)
                 try:
                     tasks = self._changed_tasks(subject, await watcher.next())
                 except WatchOverflow:
@@ -177,7 +177,6 @@ class _Reader:
         self.is_incomplete = False
         """Whether a node has reported an error, or was abandoned before its last line."""
         self._broker = broker
-        self._options = options
         self._position = LogPosition(options, broker.now())
         self._waits_for_nodes = options.follow
         self._known: set[str] = set()
@@ -193,7 +192,7 @@ class _Reader:
         self._is_history = False
         """Whether `next` has yet to return `_END_OF_HISTORY`."""
 
-    def add(self, tasks: Iterable[pb.Task]) -> None:
+    def add(self, tasks: Iterable[pb.Task], options: pb.LogOptions) -> None:
         """Subscribes to what is new among the tasks, one subscription per node."""
         stored = self._broker.store.view.tasks
         if len(self._known) > 2 * len(stored):
@@ -205,7 +204,7 @@ class _Reader:
                 per_node[task.node_id].append(task.id)
         for node_id, task_ids in per_node.items():
             part = _NodeSubscription(self, node_id, frozenset(task_ids))
-            self._parts[part] = asyncio.create_task(self._maintain(part))
+            self._parts[part] = asyncio.create_task(self._maintain(part, options))
 
     def begin_history(self) -> None:
         """Marks responses as history until the nodes added so far have sent their existing lines."""
@@ -275,12 +274,12 @@ class _Reader:
             self._queue.get_nowait()
             self._room.release()
 
-    async def _maintain(self, part: _NodeSubscription) -> None:
+    async def _maintain(self, part: _NodeSubscription, options: pb.LogOptions) -> None:
         """Keeps a node's subscription open, and resumes it after a disconnection.
 
         Without follow, it is abandoned unless the node reconnects at once.
         """
-        sessions, options = self._broker.sessions, self._options
+        sessions = self._broker.sessions
         self._start_response_timer(part)
         is_connected = await sessions.connected(part.node_id)
         may_resume = not options.follow

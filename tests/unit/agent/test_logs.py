@@ -43,6 +43,24 @@ async def test_the_history_ends_after_the_last_existing_line(
     assert not end.last
 
 
+async def test_the_tail_does_not_cut_the_lines_of_a_task_that_starts_later(tmp_path: Path) -> None:
+    manager, runtime = FakeManager(), SimulatedRuntime("h", behaviour=lambda _: Behaviour(log_lines=("a",)))
+    task = assigned(pb.TASK_STATE_READY)
+    options = pb.LogOptions(stdout=True, tail=0, follow=True)
+    subscription = pb.LogSubscription(id="sub", selector={"task_ids": [task.id]}, options=options)
+
+    async with an_agent(manager, runtime, tmp_path):
+        manager.assign(task, complete=True)
+        await manager.until_state(task, pb.TASK_STATE_READY)
+        manager.say(pb.ManagerMessage(log_subscription=subscription))
+        await manager.until(lambda: not all(batch.has_more_history for batch in manager.log_batches))
+        task.desired_state = pb.TASK_STATE_RUNNING
+        manager.assign(task)
+        await manager.until(lambda: any(batch.lines for batch in manager.log_batches))
+
+    assert sum(len(batch.lines) for batch in manager.log_batches) == 1
+
+
 async def test_the_end_of_the_history_is_found_by_one_line_of_the_requested_streams(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ from swarmlet.manager.calls.logbroker import LogBroker
 from swarmlet.manager.dispatcher import session_registry
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
 from swarmlet.store.store import Store
+from swarmlet.util.task_set import cancel
 from tests.builders import NOW, a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import TIMEOUT_SECONDS, FakeAgent, leading
 
@@ -193,7 +194,7 @@ async def test_following_a_crash_loop_forgets_the_tasks_that_were_deleted() -> N
         for _ in range(20):
             task = a_task(service, slot=2, node_id=node.id)
             await store.update(lambda tx, task=task: tx.create(task))
-            reading.add([steady, task])
+            reading.add([steady, task], FOLLOW)
             await store.update(lambda tx, task=task: tx.delete(pb.Task, task.id))
         subscriptions = sum(steady.id in part.task_ids for part in reading._parts)
         reading.close()
@@ -494,3 +495,18 @@ async def test_tasks_of_a_removed_node_do_not_make_the_logs_incomplete() -> None
         await reader.finished()
 
     assert reader.warnings == []
+
+
+async def test_the_tail_does_not_cut_the_lines_of_a_task_that_is_created_later() -> None:
+    node, service = a_node(), a_service()
+    store = make_store(node, service)
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        reader = Reader(_broker(store, dispatcher), service.id, pb.LogOptions(stdout=True, follow=True))
+        await asyncio.sleep(0)
+        await store.update(lambda tx: tx.create(a_task(service, node_id=node.id)))
+        await agent.until(lambda: bool(agent.subscriptions))
+        await cancel(reader.done)
+        await agent.close()
+
+    assert agent.subscriptions[0].options.tail == -1
