@@ -105,6 +105,22 @@ class ClientConnection(asyncio.Protocol):
             self._connecting.cancel()
         self._drop_backend(abort=exc is not None)
 
+    def upstream_made(self, upstream: _UpstreamConnection) -> bool:
+        """Adopts a new connection to the backend, and sends it what has waited. Returns whether it did."""
+        if self._backend is None or not self._pool.is_active(self._backend):
+            # The client or the backend left while the connection was made, and nothing was sent yet.
+            upstream.drop(abort=False)
+            return False
+        self._upstream = upstream
+        if self._waiting:
+            self._send(upstream, bytes(self._waiting))
+            self._waiting.clear()
+        if self._client_eof:
+            upstream.write_eof()
+        elif not upstream.is_full:
+            self._client.resume_reading()
+        return True
+
     def upstream_data(self, data: bytes) -> None:
         self._unanswered = None
         self._client.write(data)
@@ -173,12 +189,12 @@ class ClientConnection(asyncio.Protocol):
         _end_with_reset(self._client)
         self._client.close()
 
-    async def _open(self, backend: Backend) -> _UpstreamConnection:
+    async def _open(self, backend: Backend) -> socket.socket:
         """Connects to the backend. Raises OSError."""
         dialer = self._pool.dialer
         if dialer is None:
-            loop = asyncio.get_running_loop()
-            return (await loop.create_connection(_UpstreamConnection, backend.host, backend.port))[1]
+            family = socket.AF_INET6 if ":" in backend.host else socket.AF_INET
+            return await _connect_socket(socket.socket(family), backend.host, backend.port)
         if self._pool.preserves_source:
             await dialer.prepare()
             # Usually a refusal, by a server that listens on IPv4 only.
@@ -189,30 +205,18 @@ class ClientConnection(asyncio.Protocol):
 
     async def _try_backend(self, backend: Backend) -> bool:
         """Connects to the backend; returns whether it serves the client from now on."""
+        upstream = _UpstreamConnection(self)
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
-                upstream = await self._open(backend)
+                sock = await self._open(backend)
+            await asyncio.get_running_loop().create_connection(lambda: upstream, sock=sock)
         except OSError as error:
             if isinstance(error, TimeoutError) and self._pool.dialer is not None:
                 # No refusal: without the proxy, the client would have sent its first packet again.
                 self._wait_seconds = WAIT_SECONDS
             self._pool.penalise(backend)
             return False
-        if not self._pool.is_active(backend):
-            # It left the table while the connection was made, and nothing was sent to it yet.
-            upstream.drop(abort=False)
-            return False
-        self._upstream = upstream
-        upstream.owner = self
-        if self._waiting:
-            self._send(upstream, bytes(self._waiting))
-            self._waiting.clear()
-        if self._client_eof:
-            upstream.write_eof()
-        elif not upstream.is_full:
-            self._client.resume_reading()
-        upstream.resume()
-        return True
+        return upstream.was_adopted
 
     def _send(self, upstream: _UpstreamConnection, data: bytes) -> None:
         """Writes to the backend, and keeps a copy for as long as the request could be replayed."""
@@ -254,10 +258,11 @@ class ClientConnection(asyncio.Protocol):
 
 
 class _UpstreamConnection(asyncio.Protocol):
-    """The connection to the backend. The client connection, once it owns it, makes every decision."""
+    """The connection to the backend. The client connection that owns it makes every decision."""
 
-    def __init__(self) -> None:
-        self.owner: ClientConnection | None = None
+    def __init__(self, owner: ClientConnection) -> None:
+        self.owner: ClientConnection | None = owner
+        self.was_adopted = False
         self.is_full = False
         self._transport: asyncio.Transport
         self._eof = False
@@ -265,8 +270,8 @@ class _UpstreamConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         _set_up(self._transport)
-        # Nothing is read until the connection has an owner.
-        self._transport.pause_reading()
+        # No later: uvloop starts reading after this call, even if it has paused the transport.
+        self.was_adopted = self.owner is not None and self.owner.upstream_made(self)
 
     def data_received(self, data: bytes) -> None:
         if self.owner is not None:
@@ -333,17 +338,17 @@ class _UpstreamConnection(asyncio.Protocol):
             self._transport.close()
 
 
-async def _connect_socket(sock: socket.socket, host: str, port: int) -> _UpstreamConnection:
-    """Connects the socket to a backend, and wraps it in an upstream connection."""
-    loop = asyncio.get_running_loop()
+async def _connect_socket(sock: socket.socket, host: str, port: int) -> socket.socket:
+    """Connects the socket to a backend and returns it. Closes it on failure."""
     try:
-        await loop.sock_connect(sock, (host, port))
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, (host, port))
         # The loop sets this only on sockets that name their protocol.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     except BaseException:
         sock.close()
         raise
-    return (await loop.create_connection(_UpstreamConnection, sock=sock))[1]
+    return sock
 
 
 def _set_up(transport: asyncio.Transport) -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncGenerator
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import cast
 
 import pytest
+import uvloop
 
 from swarmlet.api import pb
 from swarmlet.lab.loadgen import fetch
@@ -552,3 +554,27 @@ async def test_a_pool_update_wakes_connections_that_wait_for_a_backend() -> None
     await asyncio.sleep(0)
 
     assert waiting.done()
+
+
+def test_a_client_gets_the_greeting_of_a_server_that_speaks_first_on_the_daemons_event_loop() -> None:
+    async def greeting() -> bytes:
+        port, proxy = free_port(), PortProxy(HOST)
+        with socket.create_server((HOST, 0)) as server, ExitStack() as accepted:
+
+            def greet() -> None:
+                accepted.enter_context(server.accept()[0]).sendall(b"220 ready")
+
+            asyncio.get_running_loop().add_reader(server, greet)
+            address = pb.EndpointAddress(target_port=80, address=HOST, port=server.getsockname()[1])
+            task = pb.TaskEndpoint(task_id="mail", state=pb.ENDPOINT_STATE_ACTIVE, addresses=[address])
+            await proxy.apply(a_table(port, task))
+            reader, writer = await asyncio.open_connection(HOST, port)
+            try:
+                return await asyncio.wait_for(reader.read(100), TIMEOUT_SECONDS)
+            finally:
+                asyncio.get_running_loop().remove_reader(server)
+                writer.close()
+                await proxy.close()
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        assert runner.run(greeting()) == b"220 ready"
