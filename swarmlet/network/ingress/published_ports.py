@@ -244,7 +244,7 @@ async def probe_published(
         # The kernel balances round robin: this reaches each task once.
         attempts = min(count or 1, PROBES_MAX)
         refused = await refusals(port.protocol, [(requested, port.published_port)] * attempts)
-        probe.answered = not refused and (count > 0 or port.protocol != pb.PORT_PROTOCOL_UDP)
+        probe.answered = not refused and (count > 0 or port.protocol == pb.PORT_PROTOCOL_TCP)
         if refused and count:
             note_refusal(probe, refused[0])
         elif not probe.answered:

@@ -19,7 +19,7 @@ from swarmlet.network.ingress.reservation import Reservation
 from swarmlet.network.ingress.routing_mesh import Attach, IngressNetwork, ingress_ports
 from swarmlet.network.proxy.server import PortProxy
 from swarmlet.network.table import EndpointTable
-from tests.unit.network.endpoints import make_network
+from tests.unit.network.endpoints import make_network, make_service, make_table
 
 ASKS = pb.PortConfig(published_port=8080, target_port=80, source=pb.PORT_SOURCE_PRESERVE)
 PLAIN = pb.PortConfig(published_port=8081, target_port=80)
@@ -187,3 +187,16 @@ def test_an_address_from_a_removed_ingress_network_is_not_used(address: str, is_
     table = EndpointTable([pb.ServiceEndpoints(ports=[ASKS])], {network.id: network}, nodes)
 
     assert bool(module.own_attachment(table, "here")) == bool(return_addresses(table)) == is_used
+
+
+async def test_an_sctp_port_without_a_task_does_not_count_as_answered() -> None:
+    service = make_service()
+    service.ports.add(protocol=pb.PORT_PROTOCOL_SCTP, published_port=3868, target_port=3868)
+    ports = Mock(uses_kernel=True, embedded=PortProxy(LOCAL), ipv6=AsyncMock(), reservation=Reservation())
+    table, examination = make_table(service, ingress=True), pb.NetworkExamination(service_id="s1")
+
+    report = await module.probe_published(
+        table, ports, examination, node_id="here", address=IPv4Address(LOCAL)
+    )
+
+    assert [(probe.answered, probe.error) for probe in report.ports] == [(False, "no task serves it")]
