@@ -257,6 +257,18 @@ class BalancerConformance:
 
         assert min(bench.caller.run(self.idle_seconds)) >= 3600
 
+    def test_a_udp_flow_reaches_a_service_that_is_created_again(self, bench: Bench) -> None:
+        bench.serve("one", "two", protocol=UDP)
+        other = bench.service("one", vip=OTHER_VIP)
+        bench.sync(other, bench.service("one"))
+        bench.sync(other)
+        with bench.client.connect(bench.at(VIP), PORT, UDP) as flow:
+            flow.send(b"lost")
+
+            bench.sync(other, bench.service("two"))
+
+            assert again(flow)[0] == "two"
+
     def test_a_udp_flow_leaves_a_backend_that_is_gone(self, bench: Bench) -> None:
         bench.serve("one", "two", protocol=UDP)
         bench.sync(bench.service("one"))

@@ -19,7 +19,6 @@ from pyroute2.netlink.rtnl import RTMGRP_LINK
 
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer.nftables import IPV4, NftablesOfFamily
-from swarmlet.network.netlink import conntrack
 from swarmlet.network.netlink.rtnetlink import attributes
 from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import Address, Balancer, VirtualService
@@ -76,8 +75,6 @@ class WithForwarded:
             log.warning("what a container forwards does not reach service addresses", reason=str(error))
             return
         self._forwarded = forwarded
-        # Clients that came before the rules would stay unbalanced.
-        conntrack.forget({service.address: [service.address] for service in services})
 
 
 class InterfaceWatch:

@@ -125,7 +125,10 @@ class NftablesOfFamily:
         self._services, self._is_made = desired, True
         served |= {known[vip].address: set(known[vip].active) for vip in different if vip in known}
         now = {desired[vip].address: desired[vip].active for vip in different if vip in desired}
-        inactive = {vip: left for vip, backends in served.items() if (left := backends - {*now.get(vip, ())})}
+        inactive = {vip: gone for vip, backends in served.items() if (gone := backends - {*now.get(vip, ())})}
+        # A flow that began while its virtual IP had no rules leads to that address itself.
+        for vip in desired if repaired else desired.keys() - known.keys():
+            inactive.setdefault(desired[vip].address, set()).add(desired[vip].address)
         conntrack.forget(self._called.select(inactive))
         # Which backends were draining under a predecessor is not in the kernel.
         shrunk = [

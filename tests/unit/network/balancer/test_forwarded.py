@@ -19,18 +19,16 @@ def parts(monkeypatch):
     parts = Mock(**{"own.sync.return_value": 1, "made.return_value.sync.return_value": 2})
     monkeypatch.setattr(forwarded, "_is_router", lambda: True)
     monkeypatch.setattr(forwarded, "NftablesOfFamily", parts.made)
-    monkeypatch.setattr(forwarded.conntrack, "forget", parts.forget)
     return parts
 
 
-def test_repair_remove_and_close_reach_both_balancers_and_earlier_flows_are_deleted(parts):
+def test_repair_remove_and_close_reach_both_balancers(parts):
     balancer = WithForwarded(parts.own)
 
     assert [balancer.sync(each, verify=True) for each in ([], SERVICES, SERVICES)] == [1, 1, 3]
     balancer.remove()
     balancer.close()
 
-    parts.forget.assert_called_once_with({VIP: [VIP]})
     for each in (parts.own, parts.made.return_value):
         assert [call[0] for call in each.method_calls[-2:]] == ["remove", "close"]
 
@@ -42,4 +40,4 @@ def test_the_balancer_for_forwarded_traffic_is_not_retried_if_the_kernel_refuses
     assert [balancer.sync(SERVICES) for _ in range(2)] == [1, 1]
     balancer.close()
 
-    assert (parts.made.call_count, parts.forget.called) == (1, False)
+    assert parts.made.call_count == 1
