@@ -24,7 +24,6 @@ from pyroute2 import IPRoute
 from swarmlet.api.networks import GATEWAY_BRIDGE
 from swarmlet.network.ingress.host_firewall import DockersAddress
 from swarmlet.network.netfilter.iptables import Iptables, Rules, has_iptables
-from swarmlet.network.netfilter.rulestate import RuleState, rule_state
 from swarmlet.network.netlink import namespaces
 from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.netlink.links import Link, find_link
@@ -38,7 +37,7 @@ ETHERNET_MTU = 1500
 _ACTION = "a change of the ingress"
 _CHAIN = "SWARMLET-INGRESS"
 _USERS_CHAIN = "DOCKER-USER"
-"""Made by the engine. Users put their own rules for forwarded packets there."""
+"""Made by the engine. Users put their own rules for forwarded packets there, also for published ports."""
 _ISOLATING_CHAINS = ("DOCKER-ISOLATION-STAGE-1", "DOCKER-FORWARD")
 """The engine puts them in front at its start and for a new bridge. They would preempt `_host_mode_rules`."""
 _ENGINE_BRIDGES = ("docker0", "br-+")
@@ -97,10 +96,8 @@ class HostSide:
         """`guard`: as for `backend.PortBackend`."""
         self._names = names
         self._guard = guard
-        self._iptables = Iptables(_CHAIN, "FORWARD", ahead_of=_ISOLATING_CHAINS)
+        self._iptables = Iptables(_CHAIN, "FORWARD", behind=_USERS_CHAIN, ahead_of=_ISOLATING_CHAINS)
         self._dockers_address = DockersAddress(names.link, INNER_END.ip)
-        self._without_users_chain: RuleState | None = None
-        """The state of all rules when DOCKER-USER was last found missing."""
         self._forwarding_was_off = False
 
     def exists(self) -> bool:
@@ -156,7 +153,6 @@ class HostSide:
         if has_iptables():
             self._iptables.remove(["filter", "filter OUTPUT"])
         self._dockers_address.remove()
-        self._without_users_chain = None
         link = _link(self._names.link)
         self._forwarding_was_off |= link is not None and link.alias == _FORWARDING_WAS_OFF
         with netlink(_ACTION) as kernel:
@@ -176,24 +172,14 @@ class HostSide:
 
         The engine makes FORWARD drop all packets that it does not know.
         """
-        # DOCKER-USER may appear later, with an engine that starts after the daemon.
-        if not has_iptables() or (
-            self._without_users_chain is not None and self._without_users_chain == rule_state()
-        ):
+        if not has_iptables():
             return 0
-        broken = self._iptables.differing()
         link = self._names.link
         accept = [f"-i {link} -j ACCEPT", f"-o {link} -j ACCEPT", *_host_mode_rules()]
         # Oracle Cloud's images reject all packets to link-local addresses in OUTPUT. The match is by address:
         # there a translated packet still has the interface that was chosen for its former destination.
         own = {"filter OUTPUT": Rules(f"-d {INNER_END.ip}/32", ["-m conntrack --ctstate DNAT -j ACCEPT"])}
-        try:
-            # Packets that users refuse in DOCKER-USER must not reach published ports either.
-            self._iptables.settle({"filter": Rules("", [*self._guard, f"-j {_USERS_CHAIN}", *accept]), **own})
-            self._without_users_chain = None
-        except BalancerFailed:
-            self._iptables.write({"filter": Rules("", [*self._guard, *accept]), **own})
-            self._without_users_chain = rule_state()
+        broken = self._iptables.settle({"filter": Rules("", [*self._guard, *accept]), **own})
         return int(broken > 0)
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -45,13 +46,19 @@ class Iptables:
 
     _variant: ClassVar[str | None] = None
 
-    def __init__(self, chain: str, hook: str = "OUTPUT", ahead_of: Sequence[str] = ()) -> None:
+    def __init__(
+        self, chain: str, hook: str = "OUTPUT", *, behind: str = "", ahead_of: Sequence[str] = ()
+    ) -> None:
         """`hook`: the built-in chain that jumps to ours, before everything else in it.
 
+        `behind`: another program's chain. If `hook` jumps to it, our jump comes directly after that one.
         `ahead_of`: other programs' chains. If a jump to one gets in front of ours, `settle` moves ours up.
         """
+        self._earlier_jump = f"-A {hook} -j {behind}" if behind else None
         self._later_jumps = {f"-A {hook} -j {other}" for other in ahead_of}
-        self._is_behind = False
+        self._rules_ahead: dict[str, dict[str, int]] = {}
+        """By variant and table: how many rules of `hook` stay in front of our jump, if any."""
+        self._is_misplaced = False
         self._chain = chain
         self._hook = hook
         own = rf"{chain}(?:-(?:{_HOOKS}))?"
@@ -70,7 +77,7 @@ class Iptables:
         """
         seen = rule_state()
         if self._present is None or seen != self._seen:
-            self._present = self._listed() if seen.may_have(self._chain) else {}
+            self._present = self._listed() if self._earlier_jump or seen.may_have(self._chain) else {}
             self._seen = seen
         return frozenset().union(*self._present.values())
 
@@ -84,7 +91,7 @@ class Iptables:
         Returns how many rules other programs had changed. Raises as `write`.
         """
         broken = self.differing() if verify else 0
-        if broken or self._is_behind or tables != self._tables:
+        if broken or self._is_misplaced or tables != self._tables:
             self.write(tables)
         return broken
 
@@ -98,9 +105,11 @@ class Iptables:
             self.read()
         current, self._present, self._tables = self._present or {}, None, None
         refusal: FailedPrecondition | None = None
-        for variant in _VARIANTS if self._variant is None else (self._variant,):
+        # A variant that has the chain to stay behind is the one that filters.
+        preferred = sorted(_VARIANTS, key=lambda variant: not self._rules_ahead.get(variant))
+        for variant in preferred if self._variant is None else (self._variant,):
             try:
-                self._restore(variant, self._replacement(tables, current.get(variant, ())))
+                self._restore(variant, self._replacement(variant, tables, current.get(variant, ())))
             except FailedPrecondition as error:
                 # A kernel without nf_tables for IPv4 reads as empty and refuses the first write.
                 refusal = refusal or error
@@ -137,7 +146,7 @@ class Iptables:
                 current[variant] = self._saved(variant)
         return current
 
-    def _replacement(self, tables: Mapping[str, Rules], current: Iterable[str]) -> str:
+    def _replacement(self, variant: str, tables: Mapping[str, Rules], current: Iterable[str]) -> str:
         """Returns the input for iptables-restore that replaces our `current` rules with `tables`."""
         lines = []
         for name, desired in tables.items():
@@ -145,7 +154,8 @@ class Iptables:
             # This line creates our chain, or empties an existing one.
             lines += [f"*{table}", f":{chain} - [0:0]", *self._jump_deletions(name, current)]
             lines += [f"-A {chain} {rule}" for rule in desired.rules]
-            lines += [f"-I {hook} {desired.condition} -j {chain}", "COMMIT"]
+            ahead = self._rules_ahead.get(variant, {}).get(table, 0) if hook == self._hook else 0
+            lines += [f"-I {hook} {ahead + 1} {desired.condition} -j {chain}", "COMMIT"]
         return "\n".join(lines) + "\n"
 
     def _locate_chain(self, name: str) -> tuple[str, str, str]:
@@ -160,17 +170,25 @@ class Iptables:
         return [f"-D {hook} {rule[len(before) :]}" for rule in current if rule.startswith(before)]
 
     def _saved(self, variant: str) -> frozenset[str]:
-        """Returns our rules from iptables-save, and notes whether our jump has fallen behind another."""
+        """Returns our rules from iptables-save, and notes where our jump belongs and whether it is there."""
         found = set()
-        table, has_later_jump, self._is_behind = "", False, False
+        hooked: dict[str, list[str]] = defaultdict(list)
+        table = ""
         for line in _run([f"{variant}-save"], "").splitlines():
             if line.startswith("*"):
-                table, has_later_jump = line[1:], False
-            elif line in self._later_jumps:
-                has_later_jump = True
+                table = line[1:]
             elif self._ours.match(line):
                 found.add(f"{table} {line}")
-                self._is_behind |= has_later_jump and line.startswith(f"-A {self._hook} ")
+            if line.startswith(f"-A {self._hook} "):
+                hooked[table].append(line)
+        self._rules_ahead[variant], self._is_misplaced = {}, False
+        for table, rules in hooked.items():
+            others = [rule for rule in rules if not self._ours.match(rule)]
+            ahead = others.index(self._earlier_jump) + 1 if self._earlier_jump in others else 0
+            if ahead:
+                self._rules_ahead[variant][table] = ahead
+            for index in (index for index, rule in enumerate(rules) if self._ours.match(rule)):
+                self._is_misplaced |= index < ahead or not self._later_jumps.isdisjoint(rules[ahead:index])
         return frozenset(found)
 
     def _restore(self, variant: str, text: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import subprocess
 import time
@@ -309,6 +310,19 @@ async def test_rules_in_the_docker_user_chain_apply_to_published_ports(built: Me
         assert built.client.send_request(built.address_of("two"), PORT)[0] == "red"
     finally:
         firewalled.run(lambda: subprocess.run([built.iptables, "-D", *rule], check=True))
+
+
+async def test_a_containers_packet_passes_the_docker_user_chain_once(own_mesh: Mesh) -> None:
+    node, container = own_mesh.nodes["one"].host, own_mesh.add_container("blue", "one")
+    own_mesh.segment.serve(own_mesh.client.host, PORT)
+    await own_mesh.publish()
+    counting = [own_mesh.iptables, "-I", "DOCKER-USER", "-p", "tcp", "--syn"]
+    node.run(lambda: subprocess.run(counting, check=True))
+
+    container.send_request(own_mesh.client.host.address, PORT)
+
+    saved = node.run(lambda: subprocess.check_output([f"{own_mesh.iptables}-save", "-c"], text=True))
+    assert re.findall(r"\[(\d+):\d+\] -A DOCKER-USER -p tcp", saved) == ["1"]
 
 
 async def test_a_loopback_port_does_not_answer_a_neighbour_that_routes_there(own_mesh: Mesh) -> None:

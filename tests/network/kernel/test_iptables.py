@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 import pytest
 
 from swarmlet.network.netfilter.iptables import Iptables, Rules
+from swarmlet.network.netfilter.rulestate import rule_state
 from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.namespace_hosts import UDP, Client, Host, can_make_namespaces, segment
 
@@ -146,3 +147,31 @@ def test_a_table_has_chains_for_other_hooks_too(caller: Host) -> None:
     assert "-A OURS-POSTROUTING -j MASQUERADE" in saved(caller)
     caller.run(lambda: Iptables("OURS").remove(tables))
     assert "OURS" not in saved(caller)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ("-I OUTPUT -j USER\n-I OUTPUT -j OTHER", "OTHER USER OURS"),
+        ("-A OUTPUT -j USER\n-A OUTPUT -j OTHER", "USER OURS OTHER"),
+        ("-I OUTPUT -j LATE\n-I OUTPUT -j USER", "USER OURS LATE"),
+        ("-I OUTPUT -j USER\n-I OUTPUT -j LATE", "LATE USER OURS"),
+        ("-I OUTPUT -j LATE", "OURS LATE"),
+    ],
+)
+def test_a_jump_keeps_its_place_among_those_of_a_program_that_starts_later(
+    change: str, expected: str
+) -> None:
+    iptables, tables = Iptables("OURS", behind="USER", ahead_of=["LATE"]), {"nat": Rules("", [])}
+    theirs = f"*nat\n-N USER\n-N LATE\n-N OTHER\n{change}\nCOMMIT\n"
+    with segment("node") as made:
+        node = made.hosts["node"]
+        node.run(lambda: iptables.settle(tables))
+        node.run(lambda: subprocess.run(["iptables-restore", "-n"], input=theirs, text=True, check=True))
+
+        node.run(lambda: iptables.settle(tables))
+
+        assert re.findall(r"-A OUTPUT -j (\w+)", saved(node)) == expected.split()
+        settled = node.run(rule_state)
+        node.run(lambda: iptables.settle(tables))
+        assert node.run(rule_state) == settled
