@@ -16,6 +16,7 @@ from swarmlet.network.ingress.ipvs import CHAIN, IPVS
 from swarmlet.network.ingress.namespace import INNER_END, Names
 from swarmlet.network.ingress.nftables import NFTABLES
 from swarmlet.network.ingress.routing_mesh import Ingress
+from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink import ipvs as ipvs_netlink
 from swarmlet.network.netlink.ipvs import IpvsSocket, PortService, idle_tcp_seconds
 from swarmlet.network.netlink.namespaces import Namespace
@@ -55,7 +56,9 @@ from tests.network.ingress.ingress_contract import (
 )
 from tests.network.ingress.upkeep_contract import (
     refuse,
+    test_a_host_without_nftables_publishes_ports_by_iptables,
     test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one,
+    test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced,
     test_syncing_the_same_state_again_changes_nothing,
 )
 from tests.network.mesh import Mesh
@@ -72,6 +75,7 @@ __all__ = [
     "test_a_flow_of_datagrams_from_before_the_port_was_published_reaches_it",
     "test_a_flow_of_datagrams_leaves_a_task_that_drains",
     "test_a_flow_of_datagrams_that_was_refused_reaches_the_first_task",
+    "test_a_host_without_nftables_publishes_ports_by_iptables",
     "test_a_loopback_port_is_unreachable_through_the_ingress_link_address",
     "test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one",
     "test_a_node_reaches_its_ports_though_it_rejects_link_local_addresses",
@@ -79,6 +83,7 @@ __all__ = [
     "test_a_port_is_reached_on_every_node_and_the_server_sees_that_node",
     "test_a_port_on_one_address_is_published_there_alone",
     "test_a_ports_traffic_is_counted_whichever_task_serves_it",
+    "test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced",
     "test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones",
     "test_an_abandoned_connection_is_reset_even_if_its_task_has_returned",
     "test_an_unpublished_port_is_released_to_the_host",
@@ -159,12 +164,12 @@ async def test_connections_survive_changes_of_other_ports(built: Mesh) -> None:
 @pytest.mark.parametrize(
     ("damage", "is_inside"),
     [
-        (lambda: run("iptables -t nat -F OUTPUT"), False),
+        (lambda: Nft().run("flush chain ip swarmlet_ingress leaving"), False),
         (lambda: tell(ipvs_netlink.delete_service(SERVICE)), True),
         (lambda: run("iptables -t nat -F POSTROUTING"), True),
         (lambda: run("sysctl -qw net.ipv4.vs.conntrack=0"), True),
     ],
-    ids=["jump", "service", "source", "sysctl"],
+    ids=["host", "service", "source", "sysctl"],
 )
 async def test_external_damage_is_repaired(built: Mesh, damage: Callable[[], None], is_inside: bool) -> None:
     port = built.port(PORT, "red")
@@ -192,13 +197,10 @@ async def test_leaving_the_ipvs_backend_removes_its_services_and_rules(built: Me
     await built.publish(built.port(PORT, "red"))
     names = built.names("one")
     with closing(Namespace(names.namespace)) as inside:
-        inside.call(lambda: IPVS.leave(names.link, inside=True))
-        built.nodes["one"].host.run(lambda: IPVS.leave(names.link, inside=False))
+        inside.call(IPVS.leave)
 
         assert inside.call(ipvs_netlink.services) == {}
-        for place in (inside.call, built.nodes["one"].host.run):
-            rules = place(lambda: subprocess.check_output(["iptables-save"], text=True))
-            assert CHAIN not in rules
+        assert CHAIN not in inside.call(lambda: subprocess.check_output(["iptables-save"], text=True))
     built.replace_daemon("one")
     await built.publish(built.port(PORT, "red"))
     assert built.client.send_request(built.address_of("one"), PORT)[0] == "red"

@@ -1,8 +1,8 @@
 """The interface of the two back ends for published ports, nftables and IPVS, that `routing_mesh` uses.
 
-Rules are in two places: on the host, which sends packets for published ports over the link to the ingress
-namespace, and in that namespace, which balances them. Everything blocks, and runs in a thread of the
-namespace concerned. Raises BalancerFailed when something cannot be done.
+The host sends packets for published ports over the link to the ingress namespace (`host_rules`), where a back
+end balances them. Everything blocks, and runs in a thread of that namespace. Raises BalancerFailed when
+something cannot be done.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ipaddress import IPv4Address
 from typing import Protocol
 
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.network.ingress.namespace import ETHERNET_MTU, INNER_END, LINK_INSIDE
+from swarmlet.network.ingress.namespace import ETHERNET_MTU, INNER_END
 from swarmlet.network.netlink.errors import netlink
 from swarmlet.network.traffic import Traffic
 
@@ -53,19 +53,11 @@ class Forward:
 Forwards = Mapping[str, Forward]
 """By port, such as "8080/tcp"."""
 
-
-class HostRules(Protocol):
-    """The rules on one host."""
-
-    def write(self, ports: Forwards, *, verify: bool = False) -> int:
-        """Sends these ports to the ingress namespace, and no others.
-
-        With `verify`, also repairs what other programs have changed in the kernel, and returns how much that
-        was, at least 1 if anything.
-        """
-
-    def remove(self) -> None:
-        """Removes everything from the kernel. Idempotent."""
+SAMPLE_PORTS: Forwards = {
+    "80/tcp": Forward("tcp", 80, ((INNER_END.ip, 80),), host_address=INNER_END.ip),
+    "53/udp": Forward("udp", 53, ((INNER_END.ip, 53),), preserves_source=True),
+}
+"""For trying whether the kernel accepts every kind of rule."""
 
 
 class InnerRules(Protocol):
@@ -74,7 +66,7 @@ class InnerRules(Protocol):
     def write(
         self, own: IPv4Address | None, segment_bytes_max: int, ports: Forwards, *, verify: bool = False
     ) -> int:
-        """Balances exactly these ports. Returns the number of repairs, like `HostRules.write`.
+        """Balances exactly these ports. With `verify`, also repairs them, and returns the repair count.
 
         `own`: the node's address on the ingress network, if it has one. `segment_bytes_max`: the limit for
         TCP segments on the ingress network. Without it, only ICMP, which many networks drop, could tell a
@@ -92,14 +84,10 @@ class InnerRules(Protocol):
 class PortBackend:
     name: str
     """"nftables" or "ipvs"."""
-    on_host: Callable[[str], HostRules]
-    """Takes the link's name. Raises FailedPrecondition when something that it needs is not installed."""
     inside: Callable[[], InnerRules]
-    """Raises as `on_host`."""
+    """Raises FailedPrecondition when something that it needs is not installed."""
     try_returns: Callable[[], None]
     """Tries `policy_routing` once in the calling thread's namespace. Raises FailedPrecondition."""
-    guard: Callable[[str], Sequence[str]] = lambda _link: ()
-    """iptables rules against packets that are forwarded over the link but were not for a published port."""
     may_have_been_used: Callable[[], bool] = lambda: True
     """Whether a predecessor may have used this back end on this host."""
 
@@ -108,18 +96,12 @@ class PortBackend:
         with netlink("an interface to be up") as kernel:
             # IPVS refuses a backend without a route, so some interface has to be up.
             kernel.link("set", index=1, state="up")
-        forwards = [
-            Forward("tcp", 80, ((INNER_END.ip, 80),), host_address=INNER_END.ip),
-            Forward("udp", 53, ((INNER_END.ip, 53),), preserves_source=True),
-        ]
-        ports = {str(forward): forward for forward in forwards}
-        self.on_host(LINK_INSIDE).write(ports)
-        self.inside().write(INNER_END.ip, ETHERNET_MTU, ports)
+        self.inside().write(INNER_END.ip, ETHERNET_MTU, SAMPLE_PORTS)
         self.try_returns()
 
-    def leave(self, link: str, *, inside: bool) -> None:
-        """Removes this back end's leftover rules from the host or, with `inside`, the ingress namespace."""
+    def leave(self) -> None:
+        """Removes this back end's leftover rules from the ingress namespace."""
         # A back end that is not installed has left nothing.
         with suppress(FailedPrecondition):
             if self.may_have_been_used():
-                (self.inside() if inside else self.on_host(link)).remove()
+                self.inside().remove()

@@ -1,8 +1,5 @@
-"""Published ports by IPVS and iptables.
+"""The ingress namespace's rules for published ports by IPVS and iptables.
 
-    host, set         published ports, each of all addresses or of one
-    host, nat         PREROUTING, OUTPUT   packets for one of them -> the ingress namespace
-                      POSTROUTING          replaces the source 127.0.0.1 by the link's address
     ingress, IPVS     published port of the namespace's own address -> tasks and target ports,
                       round robin, masquerading; weight 0 while a task drains
     ingress, set      ports that preserve the source, with a mark
@@ -22,7 +19,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -45,8 +42,7 @@ from swarmlet.network.traffic import Traffic
 from swarmlet.network.virtual_services import BalancerFailed
 
 CHAIN = "SWARMLET-PORTS"
-"""Also the name of the sets."""
-_HOST_TABLES = ("nat PREROUTING", "nat OUTPUT", "nat POSTROUTING")
+"""Also the name of the set."""
 _INNER_TABLES = (
     "nat POSTROUTING",
     "filter INPUT",
@@ -54,7 +50,6 @@ _INNER_TABLES = (
     "mangle PREROUTING",
     "mangle POSTROUTING",
 )
-_ANYWHERE = (IPv4Network("0.0.0.0/1"), IPv4Network("128.0.0.0/1"))
 _PRESERVED = 1
 LINGER_SECONDS = 60.0
 """How long connections last after their port was unpublished: the tasks of a removed service finish them."""
@@ -64,7 +59,7 @@ Services = Mapping[PortService, Listed]
 
 
 class _Rules:
-    """One namespace's rules, and the set that they use."""
+    """The iptables rules, and the set that they use."""
 
     def __init__(self) -> None:
         self._iptables = Iptables(CHAIN)
@@ -91,19 +86,6 @@ class _Rules:
         self._ports = None
         self._iptables.remove(tables)
         self._set.remove()
-
-
-class _HostRules:
-    def __init__(self, link: str) -> None:
-        self._link = link
-        self._rules = _Rules()
-
-    def write(self, ports: Forwards, *, verify: bool = False) -> int:
-        """Sends exactly these ports to the ingress namespace. Returns the number of repairs."""
-        return self._rules.write(_host_rules(self._link), _published(ports.values()), verify=verify)
-
-    def remove(self) -> None:
-        self._rules.remove(_HOST_TABLES)
 
 
 class _InnerRules:
@@ -163,31 +145,12 @@ class _InnerRules:
             ipvs.run(ipvs_netlink.delete_service(service) for service in _present())
 
 
-def _guard(link: str) -> Sequence[str]:
-    """Returns the iptables rule that rejects packets to the link unless they were for a published port."""
-    return (f"-o {link} -m conntrack ! --ctstate DNAT -j REJECT --reject-with icmp-port-unreachable",)
-
-
 IPVS = PortBackend(
     "ipvs",
-    _HostRules,
     _InnerRules,
     try_returns=partial(self_test, IptablesReturns),
-    guard=_guard,
     may_have_been_used=Path("/proc/net/ip_vs").exists,
 )
-
-
-def _host_rules(link: str) -> dict[str, Rules]:
-    published = f"-m addrtype --dst-type LOCAL -m set --match-set {CHAIN} dst,dst"
-    to_namespace = [f"-j DNAT --to-destination {INNER_END.ip}"]
-    return {
-        # The kernel discards packets that arrive for a loopback address, unless NAT has replaced it.
-        "nat PREROUTING": Rules(f"! -i {link} ! -d 127.0.0.0/8 {published}", to_namespace),
-        "nat OUTPUT": Rules(published, to_namespace),
-        # Another namespace cannot send answers to 127.0.0.1.
-        "nat POSTROUTING": Rules(f"-s 127.0.0.0/8 -o {link}", ["-j MASQUERADE"]),
-    }
 
 
 def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, Rules]:
@@ -219,15 +182,6 @@ def _inner_rules(own: IPv4Address | None, segment_bytes_max: int) -> dict[str, R
             ],
         ),
         "mangle POSTROUTING": Rules(syn, [f"{syn} -j TCPMSS --set-mss {segment_bytes_max}"]),
-    }
-
-
-def _published(ports: Iterable[Forward]) -> dict[Port, int]:
-    """The ports that a host passes on to the ingress namespace."""
-    return {
-        Port(network, port.protocol_number, port.number): 0
-        for port in ports
-        for network in (_ANYWHERE if port.host_address is None else (IPv4Network(port.host_address),))
     }
 
 

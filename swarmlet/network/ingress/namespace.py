@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from ipaddress import IPv4Interface
@@ -92,10 +92,8 @@ def owners_here() -> list[str]:
 class HostSide:
     """The host's end of the link to the ingress namespace, with its sysctls and firewall rules."""
 
-    def __init__(self, names: Names, guard: Sequence[str] = ()) -> None:
-        """`guard`: as for `backend.PortBackend`."""
+    def __init__(self, names: Names) -> None:
         self._names = names
-        self._guard = guard
         self._iptables = Iptables(_CHAIN, "FORWARD", behind=_USERS_CHAIN, ahead_of=_ISOLATING_CHAINS)
         self._dockers_address = DockersAddress(names.link, INNER_END.ip)
         self._forwarding_was_off = False
@@ -179,7 +177,7 @@ class HostSide:
         # Oracle Cloud's images reject all packets to link-local addresses in OUTPUT. The match is by address:
         # there a translated packet still has the interface that was chosen for its former destination.
         own = {"filter OUTPUT": Rules(f"-d {INNER_END.ip}/32", ["-m conntrack --ctstate DNAT -j ACCEPT"])}
-        broken = self._iptables.settle({"filter": Rules("", [*self._guard, *accept]), **own})
+        broken = self._iptables.settle({"filter": Rules("", accept), **own})
         return int(broken > 0)
 
 

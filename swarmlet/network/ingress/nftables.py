@@ -1,6 +1,5 @@
-"""Published ports by nftables, for hosts without IPVS.
+"""The ingress namespace's rules for published ports by nftables, for hosts without IPVS.
 
-    host table     anywhere, bound   published ports (and addresses) -> the ingress namespace
     ingress table  ports             published port -> its chain, which counts round-robin over its N backends
                    backends_N        published port and index (0..N-1) -> task and target port
                    preserved         ports whose server sees the client's own address
@@ -17,7 +16,7 @@ from functools import partial
 from ipaddress import IPv4Address
 
 from swarmlet.network.ingress.backend import Forward, Forwards, PortBackend
-from swarmlet.network.ingress.namespace import INGRESS_INSIDE, INNER_END, LINK_INSIDE
+from swarmlet.network.ingress.namespace import INGRESS_INSIDE, LINK_INSIDE
 from swarmlet.network.ingress.policy_routing import NftablesReturns, self_test
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.round_robin import Chain, RoundRobinChains
@@ -39,45 +38,6 @@ _PRESERVED = "0x1"
 PROTOCOLS = "{ tcp, udp, sctp }"
 COUNTED = ("connections", "received", "sent")
 """Sets with a counting element for each port."""
-
-
-def host_rules(link: str, namespace: IPv4Address) -> str:
-    """Returns the nft commands that send packets for published ports to the ingress namespace."""
-    port_of = "meta l4proto . th dport"
-    local = "fib daddr type local goto publish"
-    return _in_table(
-        "add set ip TABLE anywhere { type inet_proto . inet_service; }",
-        "add set ip TABLE bound { type ipv4_addr . inet_proto . inet_service; }",
-        "add chain ip TABLE publish",
-        f"add rule ip TABLE publish dnat to {namespace}",
-        # Before the engine's own rules, so that ports that the cluster publishes go to the cluster.
-        "add chain ip TABLE arriving { type nat hook prerouting priority -110; }",
-        # The kernel discards packets that arrive for a loopback address, unless NAT has replaced it.
-        "add rule ip TABLE arriving ip daddr 127.0.0.0/8 accept",
-        f'add rule ip TABLE arriving iifname != "{link}" ip daddr . {port_of} @bound {local}',
-        f'add rule ip TABLE arriving iifname != "{link}" {port_of} @anywhere {local}',
-        "add chain ip TABLE leaving { type nat hook output priority -110; }",
-        f"add rule ip TABLE leaving ip daddr . {port_of} @bound {local}",
-        f"add rule ip TABLE leaving {port_of} @anywhere {local}",
-        "add chain ip TABLE own { type nat hook postrouting priority 90; }",
-        # Another namespace cannot send answers to 127.0.0.1.
-        f'add rule ip TABLE own oifname "{link}" ip saddr 127.0.0.0/8 masquerade',
-        # Otherwise anyone with a route to the link could reach ports that are published elsewhere.
-        "add chain ip TABLE guard { type filter hook forward priority -10; }",
-        f'add rule ip TABLE guard oifname "{link}" ct status dnat accept',
-        f'add rule ip TABLE guard oifname "{link}" reject',
-    )
-
-
-def host_elements(forwards: Iterable[Forward]) -> Elements:
-    elements: dict[ElementKey, tuple[Word, ...]] = {}
-    for forward in forwards:
-        key = _port_key(forward)
-        if forward.host_address is None:
-            elements[ElementKey("anywhere", key)] = ()
-        else:
-            elements[ElementKey("bound", (address(forward.host_address), *key))] = ()
-    return elements
 
 
 def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_bytes_max: int) -> str:
@@ -122,7 +82,7 @@ def ingress_rules(link: str, interface: str, own: IPv4Address | None, segment_by
             "add chain ip TABLE own { type nat hook postrouting priority 100; }",
             f'add rule ip TABLE own oifname "{interface}" ct mark != {_PRESERVED} snat to {own}',
         ]
-    return _in_table(*commands)
+    return in_table(*commands)
 
 
 def ingress_chains() -> RoundRobinChains[str, Forward]:
@@ -133,7 +93,7 @@ def ingress_chains() -> RoundRobinChains[str, Forward]:
 def ingress_elements(forwards: Iterable[tuple[Forward, Chain]]) -> Elements:
     elements: dict[ElementKey, tuple[Word, ...]] = {}
     for forward, chain in forwards:
-        key = _port_key(forward)
+        key = port_key(forward)
         elements |= {ElementKey(name, key): () for name in COUNTED}
         if forward.preserves_source:
             elements[ElementKey("preserved", key)] = ()
@@ -148,14 +108,14 @@ def ingress_elements(forwards: Iterable[tuple[Forward, Chain]]) -> Elements:
 
 def _map_command(size: int) -> str:
     """Returns the nft command that adds the map for ports with `size` backends."""
-    return _in_table(
+    return in_table(
         f"add map ip TABLE backends_{size} {{ typeof {_backend_key(size)} : ip daddr . th dport; }}"
     )
 
 
 def _chain_commands(chain: Chain) -> str:
     """Returns the nft commands that add a round-robin DNAT chain."""
-    return _in_table(
+    return in_table(
         f"add chain ip TABLE {chain.name}",
         f"add rule ip TABLE {chain.name} dnat ip to {_backend_key(chain.size)} map @backends_{chain.size}",
     )
@@ -165,26 +125,14 @@ def _backend_key(size: int) -> str:
     return f"meta l4proto . th dport . numgen inc mod {size}"
 
 
-def _port_key(forward: Forward) -> tuple[Word, Word]:
+def port_key(forward: Forward) -> tuple[Word, Word]:
+    """Returns the protocol and number of a port as the key of a set or map."""
     return protocol(forward.protocol, forward.protocol_number), port(forward.number)
 
 
-def _in_table(*commands: str) -> str:
+def in_table(*commands: str) -> str:
     """Joins nft commands into a script, and replaces the placeholder TABLE with the table's name."""
     return "\n".join(commands).replace(" ip TABLE ", f" ip {TABLE} ")
-
-
-class _HostRules:
-    def __init__(self, link: str) -> None:
-        self._rules = host_rules(link, INNER_END.ip)
-        self._table = RuleTable[str, Forward](TABLE, host_elements)
-
-    def write(self, ports: Forwards, *, verify: bool = False) -> int:
-        """Sends exactly these ports to the ingress namespace. Returns the number of repairs."""
-        return self._table.write(self._rules, ports, verify=verify)
-
-    def remove(self) -> None:
-        self._table.remove()
 
 
 class _InnerRules:
@@ -213,11 +161,8 @@ class _InnerRules:
     def remove(self) -> None:
         # The kernel unhooks a deleted table's chains one by one, and each works until then. So `refuse` would
         # get the connections that `arriving` no longer balances, before IPVS does.
-        Nft().run(
-            _in_table("add table ip TABLE ", "add chain ip TABLE refuse", "flush chain ip TABLE refuse")
-        )
+        Nft().run(in_table("add table ip TABLE ", "add chain ip TABLE refuse", "flush chain ip TABLE refuse"))
         self._table.remove()
 
 
-# It needs no `guard`: its own rules on the host do the same.
-NFTABLES = PortBackend("nftables", _HostRules, _InnerRules, try_returns=partial(self_test, NftablesReturns))
+NFTABLES = PortBackend("nftables", _InnerRules, try_returns=partial(self_test, NftablesReturns))

@@ -3,7 +3,7 @@
     client -> host: published port -> link -> the node's ingress namespace:
     published port -> a task and its target port -> the ingress network -> the task
 
-One of two back ends, IPVS and nftables, makes the rules (`network.ingress.backend`). Where a predecessor used
+One of two back ends, IPVS and nftables, balances (`network.ingress.backend`). Where a predecessor used
 the other one, its rules are removed only when ours exist, so that no new connection is lost. Open ones
 survive a change to IPVS, because conntrack has them; a change to nftables resets them.
 
@@ -30,9 +30,17 @@ from swarmlet.api import pb
 from swarmlet.api.enum_names import word_of
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.network.balancer.factory import AUTO
-from swarmlet.network.ingress.backend import Forward, Forwards, HostRules, InnerRules, PortBackend
+from swarmlet.network.ingress.backend import SAMPLE_PORTS, Forward, Forwards, InnerRules, PortBackend
+from swarmlet.network.ingress.host_rules import HostRules
 from swarmlet.network.ingress.ipvs import CHAIN, IPVS, LINGER_SECONDS
-from swarmlet.network.ingress.namespace import INNER_END, INNER_SETTINGS, HostSide, Names, NamespaceSide
+from swarmlet.network.ingress.namespace import (
+    INNER_END,
+    INNER_SETTINGS,
+    LINK_INSIDE,
+    HostSide,
+    Names,
+    NamespaceSide,
+)
 from swarmlet.network.ingress.nftables import NFTABLES
 from swarmlet.network.netfilter.libnftables import priority
 from swarmlet.network.netlink import conntrack
@@ -111,7 +119,7 @@ async def choose_backend(wanted: str = AUTO) -> tuple[PortBackend | None, str]:
     reasons = []
     for backend in (candidate for candidate in BACKENDS if wanted in (AUTO, candidate.name)):
         try:
-            await asyncio.to_thread(scratch, backend.self_test)
+            await asyncio.to_thread(scratch, partial(_self_test, backend))
         except (FailedPrecondition, OSError) as error:
             reasons.append(str(error))
         else:
@@ -141,12 +149,9 @@ class Ingress:
         self._link = names.link
         self._host = Namespace(host)
         self._backend = backend
-        self._host_side, self._namespace_side = (
-            HostSide(names, backend.guard(names.link)),
-            NamespaceSide(names),
-        )
+        self._host_side, self._namespace_side = HostSide(names), NamespaceSide(names)
         self._inside: Namespace | None = None
-        self._host_rules: HostRules | None = None
+        self._host_rules = HostRules(names.link)
         self._inner_rules: InnerRules | None = None
         self._ports: Forwards = {}
         self._network: IngressNetwork | None = None
@@ -161,7 +166,7 @@ class Ingress:
         """All that those rules depend on; None unless they were written without a failure."""
         self._lingers_until = 0.0
         ipset = CHAIN if backend is IPVS else ""
-        self.host_watch = NamespaceWatch(host, Scope(ipset=ipset, settings=names.host_settings))
+        self.host_watch = NamespaceWatch(host, Scope(settings=names.host_settings))
         self._inner_scope = Scope(has_ipvs=backend is IPVS, ipset=ipset, settings=INNER_SETTINGS)
         self.inner_watch = NamespaceWatch(self._path, self._inner_scope)
 
@@ -206,8 +211,7 @@ class Ingress:
             self._host_addresses = addresses
             self.host_watch.invalidate()
         if not self._other_backends_removed:
-            await self._namespace().run(partial(self._remove_other_backends, inside=True))
-            await self._host.run(partial(self._remove_other_backends, inside=False))
+            await self._namespace().run(self._remove_other_backends)
             self._other_backends_removed = True
         changed = [(known.get(key), desired.get(key)) for key in known.keys() | desired.keys()]
         changed = [(before, now) for before, now in changed if before is not now]
@@ -289,11 +293,11 @@ class Ingress:
             log.warning("repaired the rules for published ports", link=self._link, repairs=missing)
         return missing + (0 if self._on_host is None else self._write_host(self._on_host, verify=True))
 
-    def _remove_other_backends(self, *, inside: bool) -> None:
+    def _remove_other_backends(self) -> None:
         """Removes the rules of other back ends. A predecessor may have used one."""
         for other in BACKENDS:
             if other is not self._backend:
-                other.leave(self._link, inside=inside)
+                other.leave()
 
     async def _plug(self, network: IngressNetwork | None, *, was_there: bool) -> int:
         """Connects the namespace to the ingress network. Returns how much was missing if `was_there`."""
@@ -343,17 +347,13 @@ class Ingress:
 
     def _write_host(self, ports: Forwards, *, verify: bool) -> int:
         """Writes the ports' rules on the host. Returns the number of repairs."""
-        if self._host_rules is None:
-            self._host_rules = self._backend.on_host(self._link)
         self._on_host = ports
         with priority():
             return self._host_rules.write(ports, verify=verify)
 
     def _remove_host(self) -> None:
-        host_rules, self._host_rules = self._host_rules, None
         self._on_host = None
-        (host_rules or self._backend.on_host(self._link)).remove()
-        self._remove_other_backends(inside=False)
+        self._host_rules.remove()
         self._host_side.remove()
 
     async def _forget_flows(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
@@ -399,6 +399,12 @@ class Ingress:
         }
         if stay:
             await self._namespace().run(lambda: conntrack.reset_ports(stay, INNER_END.ip))
+
+
+def _self_test(backend: PortBackend) -> None:
+    """Writes sample rules of the host and of the back end in the thread's namespace."""
+    HostRules(LINK_INSIDE).write(SAMPLE_PORTS)
+    backend.self_test()
 
 
 def _is_published(port: Forward | None, requested: IPv4Address) -> bool:

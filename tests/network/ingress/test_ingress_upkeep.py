@@ -24,7 +24,9 @@ from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.ingress.upkeep_contract import (
     PORT,
     refuse,
+    test_a_host_without_nftables_publishes_ports_by_iptables,
     test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one,
+    test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced,
     test_syncing_the_same_state_again_changes_nothing,
 )
 from tests.network.mesh import NETWORK_ID, NODES, Mesh, serving_mesh
@@ -32,7 +34,9 @@ from tests.network.namespace_hosts import UDP, Client, again, can_make_namespace
 from tests.network.watching import noticed
 
 __all__ = [
+    "test_a_host_without_nftables_publishes_ports_by_iptables",
     "test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one",
+    "test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced",
     "test_syncing_the_same_state_again_changes_nothing",
 ]
 

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import subprocess
+from ipaddress import IPv4Network
+from socket import IPPROTO_TCP, create_connection
+from unittest.mock import Mock
+
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
+from swarmlet.network.ingress import host_rules
+from swarmlet.network.ingress.ipvs import CHAIN
+from swarmlet.network.ingress.namespace import INNER_END
+from swarmlet.network.netfilter.iptables import Iptables, Rules
+from swarmlet.network.netfilter.libnftables import Nft
+from swarmlet.network.netlink.ipset import PORTS, IpSet, Port
 from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.mesh import Mesh
-from tests.network.namespace_hosts import again
+from tests.network.namespace_hosts import Client, again, ip_batch, segment
 
 PORT = 8080
 
@@ -40,6 +52,64 @@ async def test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one(built: Mesh)
     assert repaired["one"] == 0
     with pytest.raises(ConnectionRefusedError):
         built.client.connect(built.address_of("one"), PORT + 1)
+
+
+async def test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced(
+    built: Mesh,
+) -> None:
+    def write_earlier_rules() -> None:
+        IpSet(CHAIN, PORTS).make()
+        IpSet(CHAIN, PORTS).change([], {Port(IPv4Network("0.0.0.0/1"), IPPROTO_TCP, PORT): 0})
+        published = f"-m set --match-set {CHAIN} dst,dst"
+        Iptables(CHAIN).write(
+            {"nat PREROUTING": Rules(published, [f"-j DNAT --to-destination {INNER_END.ip}"])}
+        )
+
+    node = built.nodes["one"].host
+    built.replace_daemon("one")
+    node.run(write_earlier_rules)
+
+    await built.publish(built.port(PORT, "red"))
+
+    assert built.client.send_request(node.address, PORT)[0] == "red"
+    assert node.run(IpSet(CHAIN, PORTS).present) is None
+    assert_saved_firewall_loads(built)
+
+
+async def test_a_host_without_nftables_publishes_ports_by_iptables(
+    built: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, client = built.nodes["one"].host, built.client.host.namespace.path.name
+    await built.nodes["one"].ingress.remove()
+    with monkeypatch.context() as patched:
+        patched.setattr(host_rules.RuleTable, "write", Mock(side_effect=FailedPrecondition("no nftables")))
+        rules = host_rules.HostRules(built.names("one").link)
+        node.run(lambda: rules.write({}))
+    monkeypatch.setattr(built.nodes["one"].ingress, "_host_rules", rules)
+    ports = built.port(PORT, "red"), built.port(PORT + 1, "red", host_address="127.0.0.1")
+
+    await built.publish(*ports)
+
+    assert not node.run(lambda: Nft().has_table("ip swarmlet_ingress"))
+    assert built.client.send_request(node.address, PORT)[0] == "red"
+    assert Client(node).send_request("127.0.0.1", PORT + 1)[0] == "red"
+    with pytest.raises(ConnectionRefusedError):
+        built.client.connect(node.address, PORT + 1)
+    ip_batch(client, [f"route add {INNER_END.ip} via {node.address}"])
+    with pytest.raises(TimeoutError):
+        built.client.host.run(lambda: create_connection((str(INNER_END.ip), PORT + 1), timeout=0.3).close())
+    ip_batch(client, [f"route del {INNER_END.ip}"])
+    assert (await built.publish(*ports, verify=True))["one"] == 0
+    assert_saved_firewall_loads(built)
+    await built.nodes["one"].ingress.remove()
+    assert not node.run(Iptables(CHAIN).read)
+
+
+def assert_saved_firewall_loads(built: Mesh) -> None:
+    saved = built.nodes["one"].host.run(lambda: subprocess.check_output([f"{built.iptables}-save"]))
+    with segment("rebooted") as made:
+        restore = [f"{built.iptables}-restore"]
+        made.hosts["rebooted"].run(lambda: subprocess.run(restore, input=saved, check=True))
 
 
 async def refuse(network_id: str, mac: str) -> str:

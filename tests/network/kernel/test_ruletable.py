@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from swarmlet.network.ingress import nftables, policy_routing
+from swarmlet.network.ingress import host_rules, nftables, policy_routing
 from swarmlet.network.ingress.backend import Forward
 from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netfilter.ruletable import RuleTable
@@ -39,7 +39,7 @@ FORWARDS = st.builds(
 )
 STEPS = st.lists(st.lists(FORWARDS, max_size=8), min_size=2, max_size=4)
 INNER = nftables.ingress_rules("host0", "ingress0", IPv4Address("10.0.0.2"), 1410)
-OUTER = nftables.host_rules("link0", IPv4Address("169.254.74.2"))
+OUTER = host_rules.nft_commands("link0", IPv4Address("169.254.74.2"))
 RETURNS = policy_routing.return_rules(
     policy_routing.TaskEnd("eth0", IPv4Interface("10.98.0.2/24"), IPv4Address("172.18.0.2"))
 )
@@ -72,7 +72,7 @@ def differences(host: Host, table: RuleTable[K, V], rules: str, desired: Mapping
 @given(steps=STEPS)
 def test_incremental_port_changes_match_a_full_rewrite(host: Host, steps: list[list[Forward]]) -> None:
     inner = host.run(lambda: RuleTable[Key, Forward]("inner", nftables.ingress_elements))
-    outer = host.run(lambda: RuleTable[Key, Forward]("outer", nftables.host_elements))
+    outer = host.run(lambda: RuleTable[Key, Forward]("outer", host_rules.nft_elements))
     chains = nftables.ingress_chains()
     for step in steps:
         balanced = chains.assign(by_port(*step))
@@ -118,7 +118,7 @@ def test_incremental_node_changes_match_a_full_rewrite(host: Host) -> None:
 
 
 def test_a_table_that_somebody_removed_is_written_anew_at_the_next_change(host: Host) -> None:
-    table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.host_elements))
+    table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, host_rules.nft_elements))
     host.run(lambda: table.write(OUTER, by_port(Forward("tcp", 80))))
     host.run(lambda: Nft().run(f"delete table ip {nftables.TABLE}"))
 
@@ -134,7 +134,7 @@ def test_a_table_that_somebody_removed_is_written_anew_at_the_next_change(host: 
 
 
 def test_rules_that_are_refused_change_nothing(host: Host) -> None:
-    table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, nftables.host_elements))
+    table = host.run(lambda: RuleTable[Key, Forward](nftables.TABLE, host_rules.nft_elements))
     one = by_port(Forward("tcp", 80))
     host.run(lambda: table.write(OUTER, one))
 

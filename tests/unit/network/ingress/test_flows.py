@@ -44,8 +44,8 @@ class Node:
         monkeypatch.setattr(routing_mesh, "HostSide", lambda *_: place)
         monkeypatch.setattr(routing_mesh, "NamespaceSide", lambda *_: place)
         backend = MagicMock()
-        for rules in (backend.on_host.return_value, backend.inside.return_value):
-            rules.write.return_value = 0
+        backend.inside.return_value.write.return_value = place.write.return_value = 0
+        monkeypatch.setattr(routing_mesh, "HostRules", lambda *_: place)
         self._ingress = Ingress("node", MagicMock(), backend=backend)
 
     async def publish(self, *ports: Forward) -> None:

@@ -15,7 +15,7 @@ from swarmlet.network.netlink.ipvs import PortService
 from swarmlet.network.virtual_services import BalancerFailed
 from tests.unit.network.ipvs_kernel import Kernel
 
-OWN, PUBLIC = IPv4Address("10.0.0.2"), IPv4Address("192.0.2.1")
+OWN = IPv4Address("10.0.0.2")
 A, B = (IPv4Address("10.0.0.11"), 8000), (IPv4Address("10.0.0.12"), 8000)
 WEB, DNS = PortService(IPPROTO_TCP, INNER_END.ip, 80), PortService(IPPROTO_UDP, INNER_END.ip, 53)
 
@@ -35,20 +35,6 @@ def ports(*forwards):
 
 def write(rules, *forwards, verify=False):
     return rules.write(OWN, 1410, ports(*forwards), verify=verify)
-
-
-def test_a_host_passes_on_the_published_ports_of_all_its_addresses_or_of_one(kernel):
-    rules = IPVS.on_host("link0")
-    rules.write(ports(Forward("tcp", 22)))
-
-    assert rules.write(ports(Forward("tcp", 80), Forward("udp", 53, host_address=PUBLIC))) == 0
-
-    assert kernel.entries == {
-        Port(IPv4Network("0.0.0.0/1"), IPPROTO_TCP, 80): 0,
-        Port(IPv4Network("128.0.0.0/1"), IPPROTO_TCP, 80): 0,
-        Port(IPv4Network(PUBLIC), IPPROTO_UDP, 53): 0,
-    }
-    assert kernel.rules["nat PREROUTING"].condition.startswith("! -i link0 ")
 
 
 def test_a_draining_task_keeps_its_connections_but_gets_no_datagrams(kernel):
@@ -141,10 +127,9 @@ def test_a_setting_that_cannot_be_written_is_named(kernel):
         write(IPVS.inside())
 
 
-@pytest.mark.parametrize("is_inside", [False, True])
-def test_removal_leaves_nothing_and_a_write_brings_it_all_back(kernel, is_inside):
-    rules = IPVS.inside() if is_inside else IPVS.on_host("link0")
-    arguments = (*((OWN, 1410) if is_inside else ()), ports(Forward("tcp", 80, [A], preserves_source=True)))
+def test_removal_leaves_nothing_and_a_write_brings_it_all_back(kernel):
+    rules = IPVS.inside()
+    arguments = (OWN, 1410, ports(Forward("tcp", 80, [A], preserves_source=True)))
     rules.write(*arguments)
     intact = kernel.state()
 
