@@ -59,6 +59,8 @@ from tests.network.ingress.upkeep_contract import (
     test_a_host_without_nftables_publishes_ports_by_iptables,
     test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one,
     test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced,
+    test_a_udp_flow_reaches_the_hosts_program_after_a_new_daemon_has_released_its_port,
+    test_a_udp_flow_that_began_while_the_hosts_rules_were_missing_is_served,
     test_syncing_the_same_state_again_changes_nothing,
 )
 from tests.network.mesh import Mesh
@@ -85,6 +87,8 @@ __all__ = [
     "test_a_ports_traffic_is_counted_whichever_task_serves_it",
     "test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced",
     "test_a_task_that_drains_keeps_its_connections_and_gets_no_new_ones",
+    "test_a_udp_flow_reaches_the_hosts_program_after_a_new_daemon_has_released_its_port",
+    "test_a_udp_flow_that_began_while_the_hosts_rules_were_missing_is_served",
     "test_an_abandoned_connection_is_reset_even_if_its_task_has_returned",
     "test_an_unpublished_port_is_released_to_the_host",
     "test_connections_go_to_every_task_in_turn",

@@ -204,7 +204,7 @@ class Mesh:
             network = IngressNetwork(NETWORK_ID, node.address)
             repaired[name] = await node.ingress.repair_host() if verify else 0
             repaired[name] += await node.ingress.sync(
-                network, {str(port): port for port in ports}, verify=verify, trusts_host=True
+                network, {str(port): port for port in ports}, verify=verify
             )
         preserving = {
             address

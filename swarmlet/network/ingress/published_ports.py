@@ -140,9 +140,7 @@ class PublishedPorts:
             key: port for by_port in forwards for key, port in by_port.items() if self._may_publish(port)
         }
         try:
-            return await self._ingress.sync(
-                own_attachment(table, self._node_id), ports, verify=verify, trusts_host=True
-            )
+            return await self._ingress.sync(own_attachment(table, self._node_id), ports, verify=verify)
         finally:
             await self._sync_ipv6(table, services, verify=verify)
 

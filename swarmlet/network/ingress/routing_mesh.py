@@ -19,6 +19,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
@@ -164,27 +165,22 @@ class Ingress:
         """The ports that the host's rules were last given."""
         self._host_addresses: Mapping[str, IPv4Address | None] | None = None
         """All that those rules depend on; None unless they were written without a failure."""
+        self._are_host_flows_current = False
+        """Whether the host's UDP flows were compared with its rules after the last write."""
         self._lingers_until = 0.0
         ipset = CHAIN if backend is IPVS else ""
         self.host_watch = NamespaceWatch(host, Scope(settings=names.host_settings))
         self._inner_scope = Scope(has_ipvs=backend is IPVS, ipset=ipset, settings=INNER_SETTINGS)
         self.inner_watch = NamespaceWatch(self._path, self._inner_scope)
 
-    async def sync(
-        self,
-        network: IngressNetwork | None,
-        ports: Forwards,
-        *,
-        verify: bool = False,
-        trusts_host: bool = False,
-    ) -> int:
+    async def sync(self, network: IngressNetwork | None, ports: Forwards, *, verify: bool = False) -> int:
         """Publishes these ports, and no others.
 
         Touches only what differs from the last call; `verify` also compares with what the kernel really has,
         and repairs that. Without a network every client is refused. Returns how much other programs had
         changed, at least 1 if anything. Raises BalancerFailed if the kernel refuses, and FailedPrecondition
         if something that the back end needs is not installed. The next call then starts from what the kernel
-        has. With `trusts_host`, the check of the host's side is left to `repair_host`.
+        has. The check of the host's side is left to `repair_host`.
         """
         if not verify and self._synced == (network, ports):
             return 0
@@ -198,24 +194,23 @@ class Ingress:
             desired[key] = known[key] if known.get(key) == now else now
         repaired = 0
         if verify or self._inside is None:
-            repaired += await self._settle(trusts_host=trusts_host)
+            repaired += await self._settle()
         if verify or network != self._network:
             repaired += await self._plug(network, was_there=network == self._network)
         repaired += await self._namespace().run(partial(self._write_inner, network, desired, verify=verify))
-        checks_host = verify and not trusts_host
         # A change of tasks does not concern the host, whose thread may be waiting for the engine's iptables.
         addresses = {key: port.host_address for key, port in desired.items()}
-        if checks_host or addresses != self._host_addresses:
+        if addresses != self._host_addresses:
             self._host_addresses = None
-            repaired += await self._host.run(partial(self._write_host, desired, verify=checks_host))
+            repaired += await self._host.run(partial(self._write_host, desired, verify=False))
             self._host_addresses = addresses
             self.host_watch.invalidate()
         if not self._other_backends_removed:
             await self._namespace().run(self._remove_other_backends)
             self._other_backends_removed = True
-        changed = [(known.get(key), desired.get(key)) for key in known.keys() | desired.keys()]
-        changed = [(before, now) for before, now in changed if before is not now]
-        await self._forget_flows(changed)
+        compared = [(known.get(key), desired.get(key)) for key in known.keys() | desired.keys()]
+        changed = [(before, now) for before, now in compared if before is not now]
+        await self._forget_flows(compared if repaired else changed)
         await self._forget_attempts(changed)
         await self._reset_connections(changed)
         self._ports = desired
@@ -265,7 +260,7 @@ class Ingress:
         self.host_watch.close()
         self._host.close()
 
-    async def _settle(self, *, trusts_host: bool) -> int:
+    async def _settle(self) -> int:
         """Makes the namespace and the link if missing. Returns how much was missing, 0 the first time."""
         first = self._inside is None
         missing = 0
@@ -279,7 +274,7 @@ class Ingress:
             await asyncio.to_thread(self._leave)
             await self._host.run(self._host_side.make)
             self._inside = await asyncio.to_thread(Namespace, self._path)
-        if first or missing or not trusts_host:
+        if first or missing:
             missing += await self._host.run(self._host_side.settle)
         missing += await self._namespace().run(self._namespace_side.settle)
         if missing and not first:
@@ -348,27 +343,33 @@ class Ingress:
     def _write_host(self, ports: Forwards, *, verify: bool) -> int:
         """Writes the ports' rules on the host. Returns the number of repairs."""
         self._on_host = ports
+        were_current, self._are_host_flows_current = self._are_host_flows_current, False
         with priority():
-            return self._host_rules.write(ports, verify=verify)
+            repaired = self._host_rules.write(ports, verify=verify)
+        if repaired or not verify or not were_current:
+            _forget_host_flows(ports)
+        self._are_host_flows_current = True
+        return repaired
 
     def _remove_host(self) -> None:
         self._on_host = None
         self._host_rules.remove()
         self._host_side.remove()
+        # A host that has never published a port may not have loaded conntrack.
+        with suppress(FileNotFoundError):
+            _forget_host_flows({})
 
     async def _forget_flows(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
         """Ends UDP flows that the rules would now send elsewhere, since those in use never end by themselves.
 
         `changed`: ports before and now; None if not published.
         """
-        by_link, to_tasks = {}, {}
+        to_tasks = {}
         for before, now in changed:
             port = now or before
             if port is not None and port.protocol == "udp":
-                by_link[port.number] = partial(_is_published, now)
                 to_tasks[port.number] = _staying(before, now)
-        if by_link:
-            await self._host.run(lambda: conntrack.forget_published(by_link, INNER_END.ip))
+        if to_tasks:
             await self._namespace().run(lambda: conntrack.forget_ports(to_tasks, INNER_END.ip))
 
     async def _forget_attempts(self, changed: Iterable[tuple[Forward | None, Forward | None]]) -> None:
@@ -407,9 +408,17 @@ def _self_test(backend: PortBackend) -> None:
     backend.self_test()
 
 
-def _is_published(port: Forward | None, requested: IPv4Address) -> bool:
+def _forget_host_flows(ports: Forwards) -> None:
+    """Deletes the host's UDP flows that disagree with these ports, since those in use never end."""
+    by_number = {
+        port.number: partial(_is_published, port) for port in ports.values() if port.protocol == "udp"
+    }
+    conntrack.forget_published(by_number, INNER_END.ip)
+
+
+def _is_published(port: Forward, requested: IPv4Address) -> bool:
     """Whether clients who send to this address reach the port. Call it in the host's namespace."""
-    return port is not None and port.host_address in (None, requested) and is_here(str(requested))
+    return port.host_address in (None, requested) and is_here(str(requested))
 
 
 def _staying(before: Forward | None, now: Forward | None) -> Collection[tuple[IPv4Address, int]]:

@@ -214,18 +214,19 @@ def forget_published(
 ) -> None:
     """Removes UDP flows that should lead to `ingress_ip` but do not, or that do but no longer should.
 
-    `is_published`: for each port, whether datagrams to a given address should lead there. Flows to the same
-    port of other addresses, such as containers' DNS queries, must stay, or they would lose their answers.
+    `is_published`: for every published port, whether datagrams to a given address should lead there. Flows to
+    that port of other addresses, such as containers' DNS queries, must stay, or their answers would be lost.
     """
 
     def is_stale(flow: _Flow) -> bool:
-        if flow.protocol != socket.IPPROTO_UDP or flow.port not in is_published:
-            return False
         requested, answering = flow.ends
-        return is_published[flow.port](IPv4Address(requested)) != (answering == ingress_ip.packed)
+        if flow.protocol != socket.IPPROTO_UDP or requested == ingress_ip.packed:
+            return False
+        should_lead_there = flow.port in is_published and is_published[flow.port](IPv4Address(requested))
+        return should_lead_there != (answering == ingress_ip.packed)
 
     numbers = {port.to_bytes(2, "big") for port in is_published}
-    _forget(is_stale, numbers, socket.AF_INET, _OF_UDP)
+    _forget(is_stale, {*numbers, ingress_ip.packed}, socket.AF_INET, _OF_UDP)
 
 
 def forget_sockets(requested: IPv4Address, answering: IPv4Address, port: int) -> None:

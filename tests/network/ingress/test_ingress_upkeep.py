@@ -27,6 +27,8 @@ from tests.network.ingress.upkeep_contract import (
     test_a_host_without_nftables_publishes_ports_by_iptables,
     test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one,
     test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced,
+    test_a_udp_flow_reaches_the_hosts_program_after_a_new_daemon_has_released_its_port,
+    test_a_udp_flow_that_began_while_the_hosts_rules_were_missing_is_served,
     test_syncing_the_same_state_again_changes_nothing,
 )
 from tests.network.mesh import NETWORK_ID, NODES, Mesh, serving_mesh
@@ -37,6 +39,8 @@ __all__ = [
     "test_a_host_without_nftables_publishes_ports_by_iptables",
     "test_a_new_daemon_adopts_the_kernel_state_of_a_killed_one",
     "test_a_saved_firewall_loads_at_boot_once_an_earlier_releases_rules_are_replaced",
+    "test_a_udp_flow_reaches_the_hosts_program_after_a_new_daemon_has_released_its_port",
+    "test_a_udp_flow_that_began_while_the_hosts_rules_were_missing_is_served",
     "test_syncing_the_same_state_again_changes_nothing",
 ]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 from ipaddress import IPv4Network
-from socket import IPPROTO_TCP, create_connection
+from socket import IPPROTO_TCP, SOCK_DGRAM, create_connection, socket
 from unittest.mock import Mock
 
 import pytest
@@ -19,7 +19,7 @@ from swarmlet.network.netfilter.libnftables import Nft
 from swarmlet.network.netlink.ipset import PORTS, IpSet, Port
 from swarmlet.network.virtual_services import BalancerFailed
 from tests.network.mesh import Mesh
-from tests.network.namespace_hosts import Client, again, ip_batch, segment
+from tests.network.namespace_hosts import RESPONSE_TIMEOUT_SECONDS, UDP, Client, again, ip_batch, segment
 
 PORT = 8080
 
@@ -103,6 +103,38 @@ async def test_a_host_without_nftables_publishes_ports_by_iptables(
     assert_saved_firewall_loads(built)
     await built.nodes["one"].ingress.remove()
     assert not node.run(Iptables(CHAIN).read)
+
+
+async def test_a_udp_flow_that_began_while_the_hosts_rules_were_missing_is_served(built: Mesh) -> None:
+    port, node = built.port(PORT, "red", protocol=pb.PORT_PROTOCOL_UDP), built.nodes["one"].host
+    await built.publish(port)
+    node.run(lambda: Nft().run("delete table ip swarmlet_ingress"))
+    with built.client.connect(node.address, PORT, UDP) as flow:
+        with pytest.raises((ConnectionRefusedError, TimeoutError)):
+            again(flow)
+
+        await built.publish(port, verify=True)
+
+        assert again(flow)[0] == "red"
+
+
+@pytest.mark.parametrize("node_leaves", [False, True])
+async def test_a_udp_flow_reaches_the_hosts_program_after_a_new_daemon_has_released_its_port(
+    built: Mesh, node_leaves: bool
+) -> None:
+    node = built.nodes["one"]
+    await built.publish(built.port(PORT, "red", protocol=pb.PORT_PROTOCOL_UDP))
+    with built.client.connect(node.host.address, PORT, UDP) as flow:
+        assert again(flow)[0] == "red"
+        built.replace_daemon("one")
+
+        await (node.ingress.remove() if node_leaves else built.publish())
+
+        with node.host.run(lambda: socket(type=SOCK_DGRAM)) as program:
+            program.settimeout(RESPONSE_TIMEOUT_SECONDS)
+            program.bind((node.host.address, PORT))
+            flow.send(b"hello")
+            assert program.recv(100) == b"hello"
 
 
 def assert_saved_firewall_loads(built: Mesh) -> None:
