@@ -87,7 +87,6 @@ class RuleTable(Generic[K, V]):
         elements_of: Callable[[Iterable[V]], Elements],
         *,
         family: str = "ip",
-        nft: Nft | None = None,
     ) -> None:
         """Prepares the table without writing it. Raises FailedPrecondition without the nftables library.
 
@@ -97,7 +96,7 @@ class RuleTable(Generic[K, V]):
         self._table = f"{family} {name}"
         self._family = FAMILIES[family]
         self._elements_of = elements_of
-        self._nft = nft if nft is not None else Nft()
+        self._nft = Nft()
         self._commands = ""
         self._known: dict[K, V] | None = None
         self._retained: Elements = {}
