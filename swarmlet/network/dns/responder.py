@@ -30,6 +30,8 @@ VARIANTS_MAX = 16
 _HEADER_BYTES = 12
 _REVERSE_V4 = ".in-addr.arpa"
 _REVERSE_V6 = ".ip6.arpa"
+_LOCAL_KINDS = (QTYPE.A, QTYPE.AAAA, QTYPE.ANY, QTYPE.MX, QTYPE.HTTPS)
+"""The kinds of records that could lead a client to another address than the alias stands for."""
 _NIBBLES_V6 = 32
 
 
@@ -101,7 +103,11 @@ class Responder:
         if self._table is None:
             return _error_response(query, RCODE.SERVFAIL)
         size = TCP_BYTES_MAX if over_tcp else _udp_bytes(query)
-        found = _local_records(query, self._table, dns_client)
+        try:
+            found = _local_records(query, self._table, dns_client)
+        except UnicodeError:
+            # A standalone container's name may be longer than DNS allows.
+            return _error_response(query, RCODE.SERVFAIL)
         if found is None:
             return ForwardQuery(query, size)
         records, rotates = found
@@ -170,7 +176,8 @@ def _local_records(query: Any, table: NameTable, dns_client: DnsClient) -> tuple
         address = _address_in(text.lower())
         target = None if address is None else table.reverse(dns_client, address)
         return None if target is None else ([RR(name, kind, rdata=PTR(target), ttl=TTL_SECONDS)], False)
-    found = table.lookup(dns_client, text)
+    # An alias may be a public domain, whose zone has further records. Docker forwards those queries too.
+    found = table.lookup(dns_client, text) if kind in _LOCAL_KINDS or "." not in text else None
     if found is None:
         return None
     versions = {QTYPE.A: (4,), QTYPE.AAAA: (6,), QTYPE.ANY: (4, 6)}.get(kind, ())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from ipaddress import ip_address
 
+import pytest
 from dnslib import EDNS0, QTYPE, RCODE, DNSHeader, DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
@@ -179,3 +180,24 @@ def test_a_corrupted_query_raises_no_exception(position: int, value: int, name: 
     packet[position % len(packet)] = value
 
     responder().respond(bytes(packet), SCOPE, over_tcp=False)
+
+
+@pytest.mark.parametrize("kind", ["A", "AAAA", "MX", "HTTPS", "SOA", "NS", "TXT", "CAA"])
+def test_an_alias_hides_only_the_addresses_of_a_public_domain(kind: str) -> None:
+    proxy = NamedService("proxy", aliases=("example.com",), virtual_ips=(ip_address("10.0.1.2"),))
+    resolver = responder(NameTable([NamedNetwork("n1", "front", (proxy,))]))
+    query = bytes(DNSRecord.question("example.com", kind).pack())
+
+    response = resolver.respond(query, {"n1": ip_address("10.0.1.9")}, over_tcp=False)
+
+    assert isinstance(response, ForwardQuery) == (kind in ("SOA", "NS", "TXT", "CAA"))
+
+
+def test_the_reverse_lookup_of_a_name_that_is_too_long_fails_at_once() -> None:
+    container = NamedService("c" * 64, tasks=(NamedTask(("c" * 64,), (ip_address("10.0.1.3"),)),))
+    resolver = responder(NameTable([NamedNetwork("n1", "front", (container,))]))
+    query = bytes(DNSRecord.question("3.1.0.10.in-addr.arpa", "PTR").pack())
+
+    response = resolver.respond(query, {"n1": ip_address("10.0.1.9")}, over_tcp=False)
+
+    assert DNSRecord.parse(response).header.rcode == RCODE.SERVFAIL
