@@ -28,6 +28,7 @@ class RoleFollower:
     changing: asyncio.Lock = field(init=False, default_factory=asyncio.Lock)
     """Hold it while the manager's half is being stopped: the next one needs its ports and files."""
     _needs_check: asyncio.Event = field(init=False, default_factory=asyncio.Event)
+    _is_renewed: bool = field(init=False, default=False)
 
     def __post_init__(self) -> None:
         self.wanted = self.certified()
@@ -39,6 +40,7 @@ class RoleFollower:
 
     def manager_ended(self) -> None:
         """Makes the follower check the role again, after the raft group has removed this manager."""
+        self._is_renewed = False
         self._needs_check.set()
 
     async def run(self) -> None:
@@ -58,7 +60,10 @@ class RoleFollower:
         if self.has_manager() or pb.NODE_ROLE_MANAGER not in (self.wanted, self.certified()):
             return True
         try:
-            await self.renew()
+            # If only the manager's start has failed, the certificate is still the right one.
+            if not (self._is_renewed and self.certified() == self.wanted):
+                await self.renew()
+                self._is_renewed = True
             if self.certified() == pb.NODE_ROLE_MANAGER:
                 await self.begin_manager()
         except (SwarmletError, OSError) as error:

@@ -22,6 +22,7 @@ class Node:
         self.certified = self.wanted = certified
         self.has_manager = certified == MANAGER
         self.starts: list[str] = []
+        self.renewals = 0
         self.failures: list[Exception] = []
         self.follower = RoleFollower(
             certified=lambda: self.certified,
@@ -33,6 +34,7 @@ class Node:
     async def _renew(self) -> None:
         await asyncio.sleep(0)
         self.certified = self.wanted
+        self.renewals += 1
 
     async def _begin_manager(self) -> None:
         assert not self.has_manager
@@ -119,3 +121,14 @@ async def test_a_manager_that_could_not_begin_is_tried_again(
     await settled()
 
     assert worker.starts == ["manager"]
+
+
+async def test_a_manager_that_cannot_start_gets_one_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(role, "RETRY_SECONDS", 0)
+    async with following(WORKER) as node:
+        node.failures = [FailedPrecondition("cannot listen")] * 3
+
+        node.tell(MANAGER)
+        await settled()
+
+        assert (node.starts, node.renewals) == (["manager"], 1)
