@@ -567,7 +567,7 @@ class SwarmNode:
             self._is_unsaved.clear()
             try:
                 # Awaited even if cancelled: a node that leaves removes this file right after.
-                await run_to_completion(asyncio.to_thread(self._state.save_membership, self.membership))
+                await run_to_completion(asyncio.to_thread(self._state.update_membership, self.membership))
             except OSError as error:
                 log.error("cannot save the list of managers", path=str(self._state.path), error=str(error))
                 await asyncio.sleep(SAVE_AGAIN_SECONDS)

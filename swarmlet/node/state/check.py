@@ -68,6 +68,8 @@ def _check(state: StateDir, now: datetime, unlock_key: Callable[[], str]) -> Ite
     """Yields the findings on the membership, the keys, the identity and the Raft files."""
     try:
         membership = state.membership()
+        if membership is not None:
+            state.runtime()
     except FailedPrecondition as error:
         yield Finding("error", error.message)
         return

@@ -142,6 +142,11 @@ class StateDir:
         with self._saving:
             replace_file(self.path / "node.json", [json.dumps(asdict(membership), indent=1).encode()])
 
+    def update_membership(self, membership: Membership) -> None:
+        """Saves the membership if there is one. Its first file says that the node has entered the swarm."""
+        if (self.path / "node.json").exists():
+            self.save_membership(membership)
+
     def runtime(self) -> RuntimeChoice | None:
         """The runtime of the node's tasks; None if it was not saved."""
         path = self.path / "runtime.json"

@@ -25,7 +25,6 @@ from swarmlet.ca.keyring import KeyRing, SealBroken, SealingKey
 from swarmlet.control.serving.not_manager import LOCKED
 from swarmlet.util.files import replace_file
 
-FILE_NAME = "keys"
 _MAGIC = "swarmlet-keys-1"
 _OLD_KEY_ADVICE = "A manager that was away while the key was rotated needs the old key once more"
 

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import cast
 
@@ -26,6 +26,7 @@ class Node:
         self._state = state
         self._is_unsaved = asyncio.Event()
         self.membership = _with_managers(0)
+        StateDir.save_membership(state, self.membership)
 
     def note(self, membership: Membership) -> None:
         self.membership = membership
@@ -145,3 +146,10 @@ async def test_cancellation_waits_for_a_membership_save_in_progress(
 
     assert not ended
     assert state.membership() is not None
+
+
+def test_a_node_that_is_still_entering_its_swarm_saves_no_membership(tmp_path: Path) -> None:
+    with closing(StateDir(tmp_path)) as state:
+        state.update_membership(_with_managers(1))
+
+        assert state.membership() is None

@@ -126,6 +126,10 @@ def _of_another_cluster(manager_dir: ManagerDir) -> None:
     path.write_text(json.dumps({**values, "cluster_id": "other"}))
 
 
+def _empty_runtime_json(manager_dir: ManagerDir) -> None:
+    (manager_dir.path / "runtime.json").write_text("")
+
+
 def _no_identity(manager_dir: ManagerDir) -> None:
     (manager_dir.path / "certificates" / FILE_NAME).unlink()
 
@@ -186,6 +190,7 @@ def _entry_cannot_be_applied(manager_dir: ManagerDir) -> None:
     ("damage", "said"),
     [
         (_cut_node_json, "node.json is damaged"),
+        (_empty_runtime_json, "runtime.json is damaged"),
         (_of_another_cluster, "node.json names another node or swarm"),
         (_no_identity, "missing, although this node is in a swarm"),
         (_another_key, "does not belong to the certificate"),
