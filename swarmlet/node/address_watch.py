@@ -17,7 +17,7 @@ import structlog
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.network.proxy.port_probes import is_here
 from swarmlet.node.config import DaemonConfig
-from swarmlet.node.host.advertise import listen_address, with_current_address
+from swarmlet.node.host.advertise import listen_address, with_current_address, with_data_path
 from swarmlet.node.state.directory import Membership, StateDir
 from swarmlet.node.swarm import SwarmNode
 from swarmlet.transport.addresses import host_of, is_unspecified, join_address, split_address
@@ -44,6 +44,22 @@ def save_if_moved(state: StateDir, before: Membership, now: Membership) -> Membe
     if now != before:
         state.save_membership(now)
     return now
+
+
+async def with_start_address(membership: Membership, config: DaemonConfig) -> Membership:
+    """Returns the membership with the address at which the node starts. Raises as `with_current_address`.
+
+    Without flags, that is the host's only address. But at a boot, a tunnel may come later than the daemon. So
+    a node that loses an address of its host must reach another manager from the new one.
+    """
+    current = with_current_address(membership, config)
+    host = host_of(current.advertise_addr)
+    has_flag = config.advertise_addr or not is_unspecified(host_of(listen_address(membership, config)))
+    others = [manager for manager in membership.managers if manager != membership.advertise_addr]
+    is_guess = not has_flag and membership.was_local and host != host_of(membership.advertise_addr)
+    if is_guess and others and await _source_towards(others) != host:
+        return with_data_path(membership, "", config)
+    return current
 
 
 async def watch_address(

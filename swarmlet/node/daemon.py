@@ -32,7 +32,7 @@ from swarmlet.control.serving.not_manager import (
     NotManagerControl,
 )
 from swarmlet.node import joining, manager_loader
-from swarmlet.node.address_watch import save_if_moved, watch_address
+from swarmlet.node.address_watch import save_if_moved, watch_address, with_start_address
 from swarmlet.node.clients.engine_api import serve_docker_clients
 from swarmlet.node.clients.lazydashboard import LazyDashboard
 from swarmlet.node.clients.localswarm import serve_socket
@@ -379,9 +379,9 @@ class Daemon:
             warnings = quorum_warnings.lone_manager_warnings(manager.raft)
             # Saved first: after a crash, the old log with a new address only means a manager that has moved.
             # The others' addresses would only delay this node's agent on its way to its leader.
-            membership = replace(before, advertise_addr=address, managers=(address,))
+            membership = replace(before, managers=(address,))
             if advertise_addr:
-                membership = replace(membership, chosen_beside=self._config.advertise_addr, was_local=False)
+                membership = advertise.moved_to(membership, address, self._config.advertise_addr)
             membership = advertise.with_data_path(membership, request.data_path_addr, self._config)
             self._state.save_membership(membership)
             await self._stop_swarm_node()
@@ -420,17 +420,10 @@ class Daemon:
 
     def backup(self, author: pb.Author) -> AsyncGenerator[pb.BackupResponse, None]:
         """Yields a backup of the cluster's state; on managers only."""
-        swarm, manager = self._require_manager()
+        _, manager = self._require_manager()
         from swarmlet.node.backup.recovery import backup
 
-        return backup(
-            manager.control,
-            manager.store,
-            manager.raft,
-            cluster_id=swarm.identity.cluster_id,
-            author=author,
-            now=self._now,
-        )
+        return backup(manager.control, manager.store, manager.raft, author=author, now=self._now)
 
     async def restore(self, requests: AsyncIterator[pb.RestoreRequest]) -> pb.RestoreResponse:
         """Creates a swarm from a backup, with this node as its only manager."""
@@ -507,7 +500,7 @@ class Daemon:
 
             check_has_log(self._state, membership)
         membership = save_if_moved(
-            self._state, membership, advertise.with_current_address(membership, self._config)
+            self._state, membership, await with_start_address(membership, self._config)
         )
         await self._enter_swarm(identity, membership, keystore)
 

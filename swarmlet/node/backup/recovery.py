@@ -142,7 +142,6 @@ async def backup(
     store: Store,
     raft: RaftNode,
     *,
-    cluster_id: str,
     author: pb.Author,
     now: Callable[[], datetime],
 ) -> AsyncGenerator[pb.BackupResponse, None]:
@@ -167,7 +166,6 @@ async def backup(
         except SwarmletError as error:
             warnings.append(f"this backup is not in the audit log: {error.message}")
     header, state = await current_state(store, raft, now())
-    header.cluster_id = cluster_id
     yield pb.BackupResponse(header=header, warnings=warnings)
     for start in range(0, len(state), CHUNK_BYTES):
         yield pb.BackupResponse(state=state[start : start + CHUNK_BYTES])

@@ -7,6 +7,7 @@ from datetime import datetime
 
 from swarmlet import __version__
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DATABASE_BACKUPS_LEVEL
 from swarmlet.node.backup import file_format
 from swarmlet.raft.node import RaftNode
@@ -36,11 +37,13 @@ async def sealed_state(store: Store, raft: RaftNode, now: datetime, passphrase: 
 
 async def _current_parts(store: Store, raft: RaftNode, now: datetime) -> tuple[pb.BackupHeader, list[bytes]]:
     """Returns a backup header and the parts of a store snapshot, as of one Raft index."""
-    core = raft.core
+    core, cluster = raft.core, store.view.cluster()
+    if cluster is None:
+        raise FailedPrecondition("this manager has none of the swarm's state yet: back up another manager")
     # There is no await between the index and the copy.
     header = pb.BackupHeader(
         format=BACKUP_FORMAT,
-        cluster_id=(store.view.cluster() or pb.Cluster()).id,
+        cluster_id=cluster.id,
         node_id=core.node_id,
         raft_index=core.applied_index,
         raft_term=core.term,

@@ -16,7 +16,7 @@ from swarmlet.api.networks import ATTACHED_RUNTIME, DATA_PATH_IGNORED, VXLAN_POR
 from swarmlet.ca.identity import Identity
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.state.directory import Membership
-from swarmlet.transport.addresses import is_unspecified, join_address, split_address
+from swarmlet.transport.addresses import host_of, is_unspecified, join_address, split_address
 
 _INTERFACE = re.compile(r"(?![0-9.]+$)[A-Za-z0-9_.@-]{1,15}")
 
@@ -218,11 +218,16 @@ def with_current_address(membership: Membership, config: DaemonConfig) -> Member
     return membership if address == membership.advertise_addr else moved_to(membership, address)
 
 
-def moved_to(membership: Membership, address: str) -> Membership:
-    """Returns the membership with a new advertise address, also in its list of managers."""
+def moved_to(membership: Membership, address: str, chosen_beside: str | None = None) -> Membership:
+    """Returns the membership with a new advertise address, also in its list of managers and its listener."""
     before = membership.advertise_addr
     managers = tuple(address if manager == before else manager for manager in membership.managers)
-    return replace(membership, advertise_addr=address, managers=managers, chosen_beside=None, was_local=False)
+    if host_of(membership.listen_addr) == host_of(before):
+        _, port = split_address(membership.listen_addr)
+        membership = replace(membership, listen_addr=join_address(host_of(address), port))
+    return replace(
+        membership, advertise_addr=address, managers=managers, chosen_beside=chosen_beside, was_local=False
+    )
 
 
 def _address_of_interface(requested: str, port: int, kind: str = "advertise") -> str:

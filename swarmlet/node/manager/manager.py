@@ -306,8 +306,9 @@ class Manager:
             # A server whose start was cancelled may keep its port, and cannot be stopped.
             await run_to_completion(server.start())
         except RuntimeError as error:
+            advice = "choose another with --listen-addr, and give --advertise-addr the same port"
             raise FailedPrecondition(
-                f"cannot listen on {join_address(host, port)}: {error}; choose another with --listen-addr"
+                f"cannot listen on {join_address(host, port)}: {error}; {advice}"
             ) from error
         bootstrap_server = BootstrapServer(
             self._identity,

@@ -26,9 +26,7 @@ async def back_up(world: ClusterWorld, manager: SimManager) -> Backup:
 
     async def read() -> list[pb.BackupResponse]:
         now, author = world.hosts[manager.address].now, pb.Author(kind=USER, name="operator")
-        parts = recovery.backup(
-            manager.control, manager.store, manager.raft, cluster_id="simulated", author=author, now=now
-        )
+        parts = recovery.backup(manager.control, manager.store, manager.raft, author=author, now=now)
         return [part async for part in parts]
 
     first, *parts = await world.in_process(manager.address, read)

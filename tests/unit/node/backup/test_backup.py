@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.api.errors import InvalidArgument, Unavailable
+from swarmlet.api.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmlet.control.interface import CallOptions
 from swarmlet.node.backup import recovery as backups
 from swarmlet.store.store import Store
@@ -63,7 +63,6 @@ async def saved(manager: FakeManager) -> list[pb.BackupResponse]:
         manager.control,
         manager.store,
         manager.raft,
-        cluster_id="cluster",
         author=pb.Author(name="ann"),
         now=lambda: NOW,
     )
@@ -123,3 +122,11 @@ async def test_a_restore_stream_reassembles_the_saved_header_and_state(manager: 
 async def test_what_is_not_a_whole_backup_is_refused(requests: list[pb.RestoreRequest]) -> None:
     with pytest.raises(InvalidArgument):
         await backups.received(sent(*requests))
+
+
+async def test_a_manager_without_state_makes_no_backup() -> None:
+    empty = FakeManager(make_store())
+    empty.control.has_leader = False
+
+    with pytest.raises(FailedPrecondition, match="none of the swarm's state"):
+        await saved(empty)

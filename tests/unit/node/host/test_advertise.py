@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.node import address_watch
 from swarmlet.node.config import DaemonConfig
 from swarmlet.node.host.advertise import (
     advertise_address,
@@ -139,3 +141,21 @@ def test_overlay_traffic_over_a_public_address_gets_a_warning(monkeypatch: pytes
     for private in (BEFORE, replace(public, data_path_addr="tailscale0")):
         assert exposure_warnings(private, config(), "docker") == []
     assert exposure_warnings(public, config(), "process") == []
+
+
+def test_a_listener_at_the_advertised_address_moves_with_it() -> None:
+    listening = replace(BEFORE, listen_addr="10.0.0.1:2400", listen_beside="0.0.0.0:2377")
+
+    assert with_current_address(listening, config(advertise="10.0.0.8")).listen_addr == "10.0.0.8:2400"
+
+
+@pytest.mark.parametrize(("source", "expected"), [("", "10.0.0.1:2377"), ("10.0.0.3", "10.0.0.3:2377")])
+async def test_a_node_starts_at_its_hosts_only_address_if_that_reaches_a_manager(
+    monkeypatch: pytest.MonkeyPatch, source: str, expected: str
+) -> None:
+    monkeypatch.setattr("swarmlet.node.host.advertise._host_addresses", lambda: [("eth0", "10.0.0.3")])
+    monkeypatch.setattr(address_watch, "_source_towards", AsyncMock(return_value=source))
+
+    started = await address_watch.with_start_address(replace(BEFORE, was_local=True), config())
+
+    assert started.advertise_addr == expected
