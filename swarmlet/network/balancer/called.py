@@ -30,14 +30,15 @@ class CalledAddresses:
 
     def __init__(self, family: int) -> None:
         self._family = family
-        self._counters: list[bytes] = []
+        self._counters: object = None
         self._destinations: set[bytes] | None = None
 
     def select(self, by_address: Mapping[Address, T]) -> Mapping[Address, T]:
         """Returns the items to whose addresses there may be flows. Raises OSError."""
         if not by_address:
             return by_address
-        counters = _flow_counters()
+        # A tunnel's or a raw socket's first packet has no counter, but it adds a flow.
+        counters = conntrack.flow_count(), _flow_counters()
         if self._destinations is None or counters != self._counters:
             self._counters, self._destinations = counters, conntrack.flow_destinations(self._family)
         if self._destinations is None:

@@ -122,7 +122,7 @@ class NftablesOfFamily:
         different = changed_keys(known, desired)
         balanced = self._chains.assign(desired)
         repaired = self._table.write(self._base + self._chains.commands, balanced, verify=verify)
-        self._services, self._is_made = desired, True
+        self._is_made = True
         served |= {known[vip].address: set(known[vip].active) for vip in different if vip in known}
         now = {desired[vip].address: desired[vip].active for vip in different if vip in desired}
         inactive = {vip: gone for vip, backends in served.items() if (gone := backends - {*now.get(vip, ())})}
@@ -138,6 +138,8 @@ class NftablesOfFamily:
             and (takes_over or (vip in known and _all_backends(known[vip]) - _all_backends(desired[vip])))
         ]
         conntrack.reset(self._called.select({service.address: _all_backends(service) for service in shrunk}))
+        # Last, so that a sync after a failure deletes the same flows.
+        self._services = desired
         return repaired
 
     def traffic(self) -> Mapping[Address, Traffic]:

@@ -188,6 +188,8 @@ class _Listener:
         """Deletes the nftables table with the redirect rules."""
         if self._nft is not None:
             self._nft.run(f"add table {self._table}\ndelete table {self._table}")
+            self._port = 0
+            self._flush_conntrack()
 
     def _sockets(self, sandbox: Path) -> tuple[socket.socket, socket.socket] | None:
         """Binds UDP and TCP sockets to a free port, and redirects port 53 to them.
@@ -252,10 +254,10 @@ class _Listener:
         return True
 
     def _flush_conntrack(self) -> None:
-        """Makes conntrack forget earlier sockets, to which it would send clients that reuse a port."""
-        requested, answering = IPv4Address(self._requested), IPv4Address(RESOLVER_ADDRESS)
+        """Makes conntrack forget other resolvers, to which it would send clients that keep their port."""
+        requested, server = (IPv4Address(self._requested), _PORT), (IPv4Address(RESOLVER_ADDRESS), self._port)
         try:
-            conntrack.forget_sockets(requested, answering, self._port)
+            conntrack.forget_other_servers(requested, server)
         except OSError as error:
             log.warning("some DNS queries may fail for two minutes", error=str(error))
 

@@ -97,7 +97,7 @@ class Connection(NamedTuple):
 
 def connections_with(addresses: Collection[bytes]) -> list[Connection]:
     """Returns the TCP connections that have one of these packed addresses at an end, or as their mark."""
-    if not int(_COUNT.read_text()):
+    if not flow_count():
         return []
     with RouteSocket(NETLINK_NETFILTER) as kernel:
         entries = kernel.dump(_GET, encode(nfct_msg, _ASSURED, nfgen_family=socket.AF_UNSPEC))
@@ -114,9 +114,14 @@ def connections_with(addresses: Collection[bytes]) -> list[Connection]:
     return found
 
 
+def flow_count() -> int:
+    """Returns how many flows of any kind the namespace has."""
+    return int(_COUNT.read_text())
+
+
 def flow_destinations(family: int) -> set[bytes] | None:
     """Returns the packed destinations, before NAT, of all flows; None if there are too many to read."""
-    count = int(_COUNT.read_text())
+    count = flow_count()
     if not 0 < count <= _UNFILTERED_MAX:
         return None if count else set()
     with RouteSocket(NETLINK_NETFILTER) as kernel:
@@ -130,7 +135,7 @@ def destinations(own: Collection[bytes]) -> set[tuple[bytes, int]]:
 
     Unlike the socket table, conntrack remembers closed connections. Of a large table, a sample is read.
     """
-    if not int(_COUNT.read_text()):
+    if not flow_count():
         return set()
     with RouteSocket(NETLINK_NETFILTER) as kernel:
         entries = kernel.sample(_GET, encode(nfct_msg, _ASSURED, nfgen_family=socket.AF_UNSPEC), _SAMPLE_MAX)
@@ -229,15 +234,15 @@ def forget_published(
     _forget(is_stale, {*numbers, ingress_ip.packed}, socket.AF_INET, _OF_UDP)
 
 
-def forget_sockets(requested: IPv4Address, answering: IPv4Address, port: int) -> None:
-    """Removes UDP flows to `requested` that lead to another socket of `answering` than the one at `port`."""
+def forget_other_servers(requested: tuple[IPv4Address, int], server: tuple[IPv4Address, int]) -> None:
+    """Removes the UDP flows to the `requested` address and port, except those that lead to `server`."""
+    wanted, kept = ((address.packed, port) for address, port in (requested, server))
 
     def is_stale(flow: _Flow) -> bool:
-        is_of_udp = flow.protocol == socket.IPPROTO_UDP
-        leads_there = flow.ends == (requested.packed, answering.packed)
-        return is_of_udp and leads_there and flow.answering_port != port
+        is_requested = flow.protocol == socket.IPPROTO_UDP and (flow.ends[0], flow.port) == wanted
+        return is_requested and (flow.ends[1], flow.answering_port) != kept
 
-    _forget(is_stale, {answering.packed}, socket.AF_INET, _OF_UDP)
+    _forget(is_stale, {requested[0].packed}, socket.AF_INET, _OF_UDP)
 
 
 def _matches_flow(ends: Collection[tuple[bytes, bytes]], flow: _Flow) -> bool:
@@ -252,7 +257,7 @@ def _forget(
 
     `marks`: entries that contain none of these byte strings are skipped before they are parsed.
     """
-    if not marks or not (count := int(_COUNT.read_text())):
+    if not marks or not (count := flow_count()):
         return
     if len(kinds) > 1 and count <= _UNFILTERED_MAX:
         kinds = ({},)

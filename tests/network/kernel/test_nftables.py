@@ -19,7 +19,13 @@ from swarmlet.network.netfilter.ruletable import RuleTable
 from swarmlet.network.virtual_services import Balancer, BalancerFailed, VirtualService
 from swarmlet.node.process.openfiles import allow_open_files
 from tests.network.balancing import IN_IPV6, OTHER_VIP, PORT, VIP, BalancerConformance, Bench
-from tests.network.namespace_hosts import RESPONSE_TIMEOUT_SECONDS, again, can_make_namespaces, segment
+from tests.network.namespace_hosts import (
+    RESPONSE_TIMEOUT_SECONDS,
+    again,
+    can_make_namespaces,
+    ip_batch,
+    segment,
+)
 
 pytestmark = [
     pytest.mark.root,
@@ -235,3 +241,29 @@ class TestNftables(BalancerConformance):
         assert len(listings) == 1
         bench.sync(bench.service("one", "two"), verify=True)
         assert len(listings) == 1
+
+
+def test_a_kernel_tunnel_to_a_service_leaves_a_backend_that_is_gone() -> None:
+    with segment("caller", "one", "two") as made, ExitStack() as sockets:
+        bench = Bench(made, NftablesBalancer)
+        bench.sync(bench.service("one", "two"))
+        bench.sync(bench.service("one"))
+        device = f"link add tunnel type vxlan id 7 remote {VIP} dstport {PORT} srcport 40000 40001"
+        lines = [device, "link set tunnel addrgenmode none", "link set tunnel up"]
+        ip_batch(bench.caller.namespace.path.name, lines)
+        sender = sockets.enter_context(
+            bench.caller.run(lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
+        )
+
+        for name in ("one", "two"):
+            server = sockets.enter_context(
+                made.hosts[name].run(lambda: socket.socket(type=socket.SOCK_DGRAM))
+            )
+            server.bind(("", PORT))
+            server.settimeout(10)
+            bench.sync(bench.service(name))
+            bench.caller.run(
+                lambda: sender.sendto(b"\xff" * 6 + b"\x02" * 6 + b"\x88\xb5" + bytes(46), ("tunnel", 0))
+            )
+
+            assert server.recv(2048)

@@ -9,6 +9,7 @@ from socket import AF_INET
 
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
+from swarmlet.network.balancer.called import CalledAddresses
 from swarmlet.network.netlink import conntrack, ipvs
 from swarmlet.network.netlink.ipvs import MASQUERADE, Listed
 from swarmlet.network.netlink.rtnetlink import encode
@@ -34,7 +35,7 @@ class Kernel:
         monkeypatch.setattr(ipvs, "services", lambda: deepcopy(self.services))
         monkeypatch.setattr(ipvs, "has_settings", lambda: True)
         monkeypatch.setattr(conntrack, "forget", self.forgotten.update)
-        monkeypatch.setattr(conntrack, "flow_destinations", lambda _: None)
+        monkeypatch.setattr(CalledAddresses, "select", lambda _, by_address: by_address)
         monkeypatch.setattr(module, "IpvsSocket", lambda: nullcontext(_Socket(self)))
         monkeypatch.setattr(module, "IpSet", lambda *_: _Set(self))
         monkeypatch.setattr(module, "Iptables", lambda *_: _Iptables(self))
