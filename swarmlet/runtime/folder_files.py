@@ -181,10 +181,12 @@ class Folder:
         return is_whole
 
     def give_to(self, uid: int, gid: int) -> None:
-        """Changes the owner of the folder, and of all in it."""
+        """Changes the owner of the folder, and of all in it that no task has given to another user."""
+        owners = {0, self._directory.stat().st_uid}
         for _, folders, files, parent in os.fwalk(self._directory):
             for name in (".", *folders, *files):
-                os.chown(name, uid, gid, dir_fd=parent, follow_symlinks=False)
+                if os.stat(name, dir_fd=parent, follow_symlinks=False).st_uid in owners:
+                    os.chown(name, uid, gid, dir_fd=parent, follow_symlinks=False)
 
     @contextmanager
     def _staged(self, name: str = "") -> Iterator[Path]:

@@ -7,6 +7,7 @@ start-first update fails, the old one gets its files back.
 from __future__ import annotations
 
 import asyncio
+import json
 import posixpath
 import stat
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -38,11 +39,13 @@ from swarmlet.runtime.docker.volumes.data_folders import DataFolders, inner_moun
 from swarmlet.runtime.docker.volumes.inventory import Inventory, pause_after
 from swarmlet.runtime.docker.volumes.volume_files import has_entries
 from swarmlet.runtime.task_files import TaskFiles, origin_of
+from swarmlet.util.files import replace_file
 from swarmlet.util.task_set import run_to_completion
 
 _REPORT_SECONDS = 10.0
 _CLOCK_SLACK_NS = 60 * 10**9
-_DEPLOYED_MAX = 10_000
+_DEPLOYMENTS = "swarmlet-deployments.json"
+"""Beside a folder, by service: its latest configs, and when the first task with them was created."""
 _FILE_VOLUMES = PurePosixPath("/.swarmlet")
 """Where a container has the volumes of its single files."""
 
@@ -82,8 +85,6 @@ class ProjectFolders:
         self._users: dict[str, dict[str, _User]] = {}
         """By volume and task id."""
         self._mounted = inventory.mounted
-        self._deployed: dict[tuple[str, str], tuple[tuple[str, ...], int]] = {}
-        """By volume and service: its latest configs, and when the first task with them was created."""
 
     async def with_saved_files(self, task: pb.Task, mounts: list[Json]) -> list[Json]:
         """A new container's mounts, with a bind mount for each single file of a volume.
@@ -126,17 +127,10 @@ class ProjectFolders:
         is_written = any(not mount.read_only for mount in folders)
         owner = await self.data.owner_of(container) if is_written else None
         async with self._lock:
-            if len(self._deployed) > _DEPLOYED_MAX:
-                self._deployed = {key: at for key, at in self._deployed.items() if key[0] in self._users}
             for mount in folders:
                 configs = _configs(task, mount)
-                key = (mount.source, task.service_name)
-                # Only other files make a new deployment. A task that merely restarts must not count as the
-                # newest, or its files would replace those that another service has deployed since.
-                if key not in self._deployed or self._deployed[key][0] != configs:
-                    self._deployed[key] = configs, task.created_at.ToNanoseconds()
                 self._users.setdefault(mount.source, {})[task.id] = _User(
-                    self._deployed[key][1],
+                    await asyncio.to_thread(_record_deployment, directories[mount.source], task, configs),
                     task.id,
                     configs,
                     self._files.copy_of(task, mount.target),
@@ -272,6 +266,27 @@ class ProjectFolders:
     def _kept_directory(self, task: pb.Task) -> Path | None:
         """Returns the directory that keeps the files of the service's ended tasks; None without `on_disk`."""
         return self._files.on_disk and self._files.on_disk.with_name("kept") / task.service_name
+
+
+def _record_deployment(directory: Path, task: pb.Task, configs: tuple[str, ...]) -> int:
+    """Returns when the task's service was deployed with these configs, and records a new deployment.
+
+    A task that merely restarts must not count as the newest, or its files would replace those that another
+    service has deployed since. A one-off task's files are no deployment.
+    """
+    path = directory.with_name(_DEPLOYMENTS)
+    deployments = {}
+    with suppress(FileNotFoundError, ValueError):
+        deployments = json.loads(path.read_bytes())
+    known, deployed_ns = deployments.get(task.service_name, (None, 0))
+    if known == list(configs):
+        return int(deployed_ns)
+    if not task.one_off:
+        deployments[task.service_name] = configs, task.created_at.ToNanoseconds()
+        # A task that has run before the daemon must be adopted on a full disk too.
+        with suppress(OSError):
+            replace_file(path, [json.dumps(deployments).encode()])
+    return task.created_at.ToNanoseconds()
 
 
 def _configs(task: pb.Task, mount: pb.Mount) -> tuple[str, ...]:
