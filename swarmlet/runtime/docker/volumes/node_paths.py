@@ -7,6 +7,7 @@ a copy.
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import subprocess
 from collections.abc import Iterable
@@ -36,7 +37,8 @@ async def install(source: Path, path: Path, kept_as: str, running: Iterable[Json
     if has_files and not kept_as:
         raise FailedPrecondition(f"path {path} has other files already: --replace moves them aside")
     for container in running:
-        if any(Path(mount["Source"]) in (path, real) for mount in container["Mounts"]):
+        sources = (os.path.realpath(mount["Source"]) for mount in container["Mounts"] if mount.get("Source"))
+        if await asyncio.to_thread(any, (Path(source).is_relative_to(real) for source in sources)):
             raise FailedPrecondition(f"path {path} is in use by container {container['Id'][:12]}")
     if await asyncio.to_thread(real.is_mount):
         raise FailedPrecondition(f"path {path} is a mount point: give the service a folder inside it")
@@ -47,11 +49,19 @@ async def install(source: Path, path: Path, kept_as: str, running: Iterable[Json
             raise FailedPrecondition(f"the file system of {path} cannot store the files as they are")
         await archives.sync(incoming)
         if has_files:
-            await asyncio.to_thread(real.rename, kept_as)
+            await asyncio.to_thread(_move_aside, real, Path(kept_as))
         await asyncio.to_thread(incoming.rename, real)
     finally:
         await asyncio.to_thread(shutil.rmtree, incoming, ignore_errors=True)
     await archives.sync(real)
+
+
+def _move_aside(folder: Path, kept_as: Path) -> None:
+    """Renames the folder to `kept_as`. If that is on another disk, makes it a link to the renamed folder."""
+    if folder.stat().st_dev == kept_as.parent.stat().st_dev:
+        folder.rename(kept_as)
+    else:
+        kept_as.symlink_to(folder.rename(folder.with_name(kept_as.name)))
 
 
 def copy_directory(source: Path, destination: Path) -> None:

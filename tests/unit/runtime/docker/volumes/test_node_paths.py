@@ -1,5 +1,8 @@
 """A path of the node gets imported data, and loses none of its own."""
 
+import tempfile
+from pathlib import Path
+
 import pytest
 
 from swarmlet.api.errors import FailedPrecondition
@@ -40,3 +43,22 @@ async def test_existing_files_are_moved_aside_only_on_request_and_if_unused(sour
     await node_paths.install(source, path, str(kept), [])
 
     assert ((path / "rows").read_text(), (kept / "rows").read_text()) == ("imported", "present")
+
+
+async def test_a_path_stays_while_a_container_has_mounted_a_folder_in_it(source, tmp_path):
+    write(tmp_path, {"app/uploads/1": "present"})
+    running = [{"Id": "1", "Mounts": [{"Source": str(tmp_path / "app/uploads")}]}]
+
+    with pytest.raises(FailedPrecondition, match="in use by container"):
+        await node_paths.install(source, tmp_path / "app", str(tmp_path / "kept"), running)
+
+
+async def test_a_link_to_another_disk_gets_the_data_there(source, tmp_path, monkeypatch):
+    monkeypatch.setattr(node_paths, "is_data_path", bool)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as disk:
+        write(Path(disk), {"db/rows": "present"})
+        (tmp_path / "db").symlink_to(f"{disk}/db")
+
+        await node_paths.install(source, tmp_path / "db", str(tmp_path / "kept"), [])
+
+        assert [(tmp_path / name / "rows").read_text() for name in ("db", "kept")] == ["imported", "present"]
