@@ -284,7 +284,10 @@ class _Registry:
         if "manifests" in manifest:
             platforms = [entry.get("platform") for entry in manifest["manifests"]]
         elif "config" in manifest:
-            platforms = [_parse_json_object(self._read(f"blobs/{manifest['config'].get('digest')}"))]
+            platforms = []
+            # As in Docker, the digest suffices. Blobs often come from another server, which may be blocked.
+            with suppress(RegistryError, requests.RequestException):
+                platforms = [_parse_json_object(self._read(f"blobs/{manifest['config'].get('digest')}"))]
         else:
             raise RegistryError(f"{self._reference} has a manifest of an old kind that engines do not run")
         found = (_platform(entry) for entry in platforms if isinstance(entry, dict))

@@ -1,9 +1,13 @@
 from __future__ import annotations
 
+import json
 import threading
 
+import pytest
+
 from swarmlet.registry.distribution import Image, RegistryUnreachable
-from swarmlet.registry.pinning import CONCURRENT_LOOKUPS_MAX, PinnedImage, pin_all
+from swarmlet.registry.pinning import CONCURRENT_LOOKUPS_MAX, PinnedImage, pin, pin_all
+from tests.unit.registry.memory_registry import answering
 
 FOUND = Image(f"sha256:{'a' * 64}", (("linux", "arm"), ("linux", "amd64")))
 
@@ -55,3 +59,15 @@ def test_no_registry_is_asked_for_an_image_that_is_given_by_its_id(monkeypatch):
 
     assert requested == []
     assert pinned == PinnedImage(image, reason="no registry knows an image by its id")
+
+
+@pytest.mark.integration
+def test_a_tag_is_pinned_although_its_configuration_cannot_be_fetched():
+    manifest = json.dumps({"schemaVersion": 2, "config": {"digest": f"sha256:{'1' * 64}"}}).encode()
+
+    with answering(
+        lambda path, _: (200, {}, manifest) if "/manifests/" in path else (403, {}, b"")
+    ) as address:
+        pinned = pin(f"{address}/web:1", b"")
+
+    assert "@sha256:" in pinned.name
