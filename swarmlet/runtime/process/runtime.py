@@ -64,7 +64,7 @@ from swarmlet.runtime.process.config import (
 )
 from swarmlet.runtime.process.execution import FOLLOW_NEW_LINES, Attachment, ProgramConnection, execute
 from swarmlet.runtime.process.health import HealthCheck, early_check_of, monitor_health
-from swarmlet.runtime.process.logs import LogClock, read_logs
+from swarmlet.runtime.process.logs import LOG_FILES, LogClock, read_logs
 from swarmlet.runtime.process.supervisor import Program, Redirection, SupervisedProgram, run_briefly
 from swarmlet.runtime.process.usage import machine_memory_bytes, size_of, usage_of
 from swarmlet.runtime.procfs import OWN_NAMESPACE
@@ -230,7 +230,12 @@ class ProcessRuntime:
         scratch = directory / "work"
         scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         if owner_ids is not None:
-            os.chown(scratch, *owner_ids)
+            # To open /dev/stdout, the program needs the permission for its log.
+            logs = [directory / name for name in LOG_FILES.values()]
+            for path in logs:
+                path.touch()
+            for path in (scratch, *logs):
+                os.chown(path, *owner_ids)
         record = TaskRecord(
             boot_id=self.boot_id,
             address=claimed_address(self._addresses, self.owner, task.id),

@@ -64,7 +64,7 @@ exit $code
 # Run as root between the shell and the program, so that the program's user can neither
 # forge the files of its supervisor nor signal it.
 _DROP_ROOT = """\
-import os, resource, sys
+import os, resource, signal, sys
 uid, gid, groups, limits, *command = sys.argv[1:]
 for limit in filter(None, limits.split(",")):
     number, soft, hard = map(int, limit.split(":"))
@@ -73,6 +73,8 @@ if uid:
     os.setgroups([int(group) for group in groups.split(",") if group])
     os.setgid(int(gid))
     os.setuid(int(uid))
+for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):
+    signal.signal(ignored_by_python, signal.SIG_DFL)
 os.execvp(command[0], command)
 """
 

@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from swarmlet.api import pb
 from swarmlet.runtime.base import LogRecord
 from swarmlet.runtime.process.logs import LINE_BYTES_MAX, LogClock, LogFile, read_logs
-from tests.unit.runtime.builders import eventually
+from tests.unit.runtime.builders import eventually, make_task
+from tests.unit.runtime.processes import output_of, started
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 
@@ -191,3 +192,17 @@ def test_lines_come_out_as_they_were_written_however_they_are_read(bursts: list[
             seen.extend(record.data for record in file.lines())
 
     assert seen == [line for burst in bursts for line in burst]
+
+
+@pytest.mark.root
+@pytest.mark.integration
+@pytest.mark.skipif(os.geteuid() != 0, reason="another user needs root")
+@pytest.mark.parametrize(
+    "script", ["echo y >>/dev/stdout", "(while :; do echo y; done) 2>/dev/null | head -n 1"]
+)
+async def test_a_program_of_another_user_opens_its_log_and_ends_its_pipelines(daemon, script):
+    controller = await started(daemon(), make_task("t1", "sh", "-c", script, user="nobody"))
+
+    await controller.wait()
+
+    assert await output_of(controller) == "y"
