@@ -125,7 +125,7 @@ class FakeEngine:
             case "GET", "events":
                 return self._events(filters, is_past="until" in request.query)
             case "GET", "containers", "json":
-                entries = map(_list_entry, self.containers.values())
+                entries = map(_list_entry, reversed(self.containers.values()))
                 return [entry for entry in entries if _passes(entry, filters)]
             case "POST", "containers", "create":
                 return self._create(request.query["name"], request.body)
@@ -255,6 +255,7 @@ class FakeEngine:
         return queue
 
     def _emit(self, container, action, **attributes):
+        attributes["name"] = container["Name"][1:]
         actor = {"ID": container["Id"], "Attributes": container["Config"]["Labels"] | attributes}
         self._history.append(event := {"Action": action, "Actor": actor})
         for queue, filters in self.streams.items():
@@ -271,7 +272,8 @@ def _stop_seconds(container):
 
 def _list_entry(container):
     state, labels = container["State"]["Status"], container["Config"]["Labels"]
-    return {"Id": container["Id"], "ImageID": IMAGE_ID, "State": state, "Labels": labels}
+    names = {"Names": [container["Name"]], "Image": container["Config"].get("Image")}
+    return {"Id": container["Id"], "ImageID": IMAGE_ID, "State": state, "Labels": labels} | names
 
 
 def _is_wanted(event, filters):

@@ -129,6 +129,7 @@ class Node:
             "secrets": self.memory.iterdir(),
             "records": (self.directory / "tasks").iterdir(),
             "machines": self.agent._worker.machines(),
+            "known tasks": self.runtime.tasks,
             "known containers": self.runtime._containers,
             "ended containers": self.runtime.ended.task_ids,
             "users of networks": [task.id for task in self.runtime.networks.tasks()],

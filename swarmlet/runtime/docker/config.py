@@ -93,6 +93,16 @@ def system_labels(task: pb.Task, owner: str) -> dict[str, str]:
     }
 
 
+def task_id_of(container: Mapping[str, Any]) -> str:
+    """Returns the id of the task that a listed container was created for; empty if there is none.
+
+    Labels alone do not tell: `docker commit` passes them on to all containers of the new image.
+    """
+    labels = container.get("Labels") or {}
+    has_task_name = f"/{labels.get(TASK_NAME_LABEL)}" in (container.get("Names") or ())
+    return str(labels.get(TASK_ID_LABEL, "")) if has_task_name else ""
+
+
 def endpoint_addresses(
     task: pb.Task, inspected: Mapping[str, Any], host_address: str | None = None
 ) -> list[pb.EndpointAddress]:

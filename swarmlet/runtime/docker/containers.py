@@ -23,7 +23,7 @@ from swarmlet.runtime.container_state import ContainerState
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.api.retries import until_answered
-from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL, Json
+from swarmlet.runtime.docker.config import OWNER_LABEL, TASK_ID_LABEL, Json, task_id_of
 from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.images.cleanup import ImageCleanup
 from swarmlet.runtime.docker.images.disk import EngineDisk
@@ -138,7 +138,11 @@ class Containers:
         self.log_limit = LogLimit(self.engine, owner)
         self.task_slice = TaskSlice()
         self.oom_adjuster = OomAdjuster()
+        self.tasks: dict[str, pb.Task] = {}
+        """The node's tasks, with or without a container, until they are removed."""
         self._containers: dict[str, Container] = {}
+        self._misnamed: set[str] = set()
+        """The ids of containers with a task's labels but another name: copies, or renamed ones."""
         self._info: Mapping[str, Any] | None = None
         """The engine's last description."""
         # Tasks whose container the engine may still create, because its answer was lost; True: to be removed.
@@ -159,10 +163,24 @@ class Containers:
             if self._listed:
                 return
             for entry in await self.engine.containers():
-                task_id = entry["Labels"].get(TASK_ID_LABEL)
-                if task_id:
-                    self._containers.setdefault(task_id, Container(entry["Id"]))
+                if task_id := task_id_of(entry):
+                    self.keep(task_id, entry["Id"])
+                else:
+                    self._misnamed.add(entry["Id"])
+            for task in self.tasks.values():
+                self._adopt_renamed(task)
             self._listed = True
+
+    def add_task(self, task: pb.Task) -> None:
+        self.tasks[task.id] = task
+        self._adopt_renamed(task)
+
+    def _adopt_renamed(self, task: pb.Task) -> None:
+        """Tracks the container that the task's status names, if a user has renamed it."""
+        container_id = task.status.container_status.container_id
+        if container_id in self._misnamed:
+            self._misnamed.remove(container_id)
+            self.keep(task.id, container_id)
 
     async def confinement(self) -> Confinement:
         """The restrictions from the engine's last description. Raises EngineUnavailable."""
@@ -302,7 +320,7 @@ class Containers:
         """Adds containers that were created although the engine's answer was lost."""
         if self._uncertain:
             for entry in await self.engine.containers():
-                self._on_created(entry["Labels"].get(TASK_ID_LABEL, ""), entry["Id"])
+                self._on_created(task_id_of(entry), entry["Id"])
 
     def _on_created(self, task_id: str, container_id: str) -> None:
         """Tracks a container whose creation was uncertain, and removes it if its task is already gone."""
@@ -328,7 +346,8 @@ class Containers:
         """Updates a container's state from an event of the engine."""
         attributes = event["Actor"]["Attributes"]
         if event["Action"] == "create":
-            self._on_created(attributes.get(TASK_ID_LABEL, ""), event["Actor"]["ID"])
+            entry = {"Labels": attributes, "Names": [f"/{attributes.get('name')}"]}
+            self._on_created(task_id_of(entry), event["Actor"]["ID"])
             return
         container = self._containers.get(attributes.get(TASK_ID_LABEL, ""))
         if container is None or container.id != event["Actor"]["ID"]:

@@ -343,6 +343,7 @@ class DockerController(Controller):
             await self._runtime.ready()
             await self._runtime.remove(self._task.id)
             await self._runtime.networks.release(self._task)
+        self._runtime.tasks.pop(self._task.id, None)
 
     async def is_alive(self) -> bool:
         with engine_errors(TaskFailed):

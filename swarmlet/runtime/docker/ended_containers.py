@@ -15,7 +15,7 @@ from docker import APIClient
 from swarmlet.api import pb
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
-from swarmlet.runtime.docker.config import OWNER_LABEL, SERVICE_NAME_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.config import OWNER_LABEL, SERVICE_NAME_LABEL, TASK_ID_LABEL, task_id_of
 
 SIZE_BYTES_MIN: Final = 1 << 20
 """A smaller container stays: its log is worth more than its space."""
@@ -83,13 +83,15 @@ class EndedContainers:
         return pb.Consumer(name=name, size_bytes=size_bytes)
 
     async def _measure(self, *labels: str) -> list[SizedContainer]:
-        """Returns this node's containers that have these labels, with their disk usage."""
+        """Returns the containers of this node's tasks that have these labels, with their disk usage."""
         filters: Json = {"label": [f"{OWNER_LABEL}={self._owner}", *labels]}
         entries = await self._engine.call_long(
             APIClient.containers, all=True, size=True, filters=dict(filters)
         )
         directory = Path((await self._info()).get("DockerRootDir", ""), "containers")
-        return await asyncio.to_thread(lambda: [_with_size(entry, directory) for entry in entries])
+        return await asyncio.to_thread(
+            lambda: [_with_size(entry, directory) for entry in entries if task_id_of(entry)]
+        )
 
 
 def _with_size(entry: Json, directory: Path) -> SizedContainer:

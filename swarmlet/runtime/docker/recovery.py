@@ -23,7 +23,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
-from swarmlet.runtime.docker.config import OWNER_LABEL
+from swarmlet.runtime.docker.config import task_id_of
 from swarmlet.runtime.docker.containers import Container, Containers
 from swarmlet.runtime.docker.networks.engine_networks import connect_container
 from swarmlet.runtime.docker.networks.subnets import routed_subnets
@@ -104,8 +104,7 @@ class NetworkRecovery:
         stopped = [
             entry
             for entry in await self._engine.call(APIClient.containers, all=True, filters=filters)
-            if OWNER_LABEL not in (entry.get("Labels") or {})
-            and self._attempts[entry["Id"]] < START_ATTEMPTS_MAX
+            if not task_id_of(entry) and self._attempts[entry["Id"]] < START_ATTEMPTS_MAX
         ]
         starting = asyncio.Semaphore(CONCURRENT_STARTS_MAX)
 

@@ -24,9 +24,7 @@ from swarmlet.runtime.base import (
     TaskResources,
 )
 from swarmlet.runtime.docker import usage as docker_usage
-from swarmlet.runtime.docker.config import (
-    TASK_ID_LABEL,
-)
+from swarmlet.runtime.docker.config import TASK_ID_LABEL
 from swarmlet.runtime.docker.containers import Containers
 from swarmlet.runtime.docker.controller import DockerController
 from swarmlet.runtime.docker.info import described, managed_plugins, reported_by_engine
@@ -150,10 +148,14 @@ class DockerRuntime(Containers):
     def controller(
         self, task: pb.Task, resources: TaskResources, progress: Callable[[str], None]
     ) -> DockerController:
+        self.add_task(task)
         return DockerController(self, task, resources, progress)
 
     async def leftovers(self) -> Sequence[str]:
-        """Returns the ids of the tasks that have containers. Raises EngineUnavailable."""
+        """Returns the ids of the tasks that may have containers. Raises EngineUnavailable.
+
+        Only the task itself tells a renamed container from a copy. `remove_leftover` removes neither.
+        """
         found = {entry["Labels"].get(TASK_ID_LABEL, "") for entry in await self.engine.containers()}
         return sorted(found - {""})
 

@@ -17,7 +17,7 @@ from swarmlet.runtime.base import Usage
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.cgroup_usage import read_usage, without_cache
-from swarmlet.runtime.docker.config import TASK_ID_LABEL
+from swarmlet.runtime.docker.config import task_id_of
 from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.volumes.volume_files import is_pinned
 
@@ -183,7 +183,7 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
     """
     stopped: dict[str, Any] = {"status": ["created", "exited", "dead"]}
     for container in await engine.call_long(APIClient.containers, all=True, size=True, filters=stopped):
-        if TASK_ID_LABEL in (container.get("Labels") or {}) or not _matches_prune_filters(container, options):
+        if task_id_of(container) or not _matches_prune_filters(container, options):
             continue
         try:
             await engine.call_long(APIClient.remove_container, container["Id"])

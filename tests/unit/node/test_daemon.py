@@ -162,7 +162,8 @@ async def test_a_locked_manager_that_leaves_takes_the_networks_of_the_swarm_out_
 
 
 async def test_containers_end_when_a_node_runs_its_tasks_as_processes_from_now_on(tmp_path: Path) -> None:
-    containers = [{"Id": "c1", "State": "running", "Labels": {"com.docker.swarm.task.id": "task1"}}]
+    labels = {"com.docker.swarm.task.id": "task1", "com.docker.swarm.task.name": "web.1.task1"}
+    containers = [{"Id": "c1", "State": "running", "Names": ["/web.1.task1"], "Labels": labels}]
     state = {"Status": "running", "Running": True, "Pid": 1, "ExitCode": 0}
     with mock_engine(tmp_path / "d.sock") as engine:
         engine.answers["GET /containers/json"] = lambda request: request.say(200, containers)

@@ -26,7 +26,7 @@ from swarmlet.rules.nodes.disks import thresholds, used_percent
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine, Json
-from swarmlet.runtime.docker.config import OWNER_LABEL, SERVICE_ID_LABEL, TASK_ID_LABEL
+from swarmlet.runtime.docker.config import OWNER_LABEL, SERVICE_ID_LABEL, task_id_of
 from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.images.disk import EngineDisk
 from swarmlet.runtime.docker.images.image_records import ImageRecords
@@ -243,7 +243,7 @@ class ImageCleanup:
         holders: dict[str, list[str]] = {}
         for container in containers:
             labels = container.get("Labels") or {}
-            task_id = labels.get(TASK_ID_LABEL, "") if labels.get(OWNER_LABEL) == self._owner else ""
+            task_id = task_id_of(container) if labels.get(OWNER_LABEL) == self._owner else ""
             service_ids.add(labels.get(SERVICE_ID_LABEL, ""))
             if with_ended_tasks and task_id in self._ended.task_ids:
                 holders.setdefault(container["ImageID"], []).append(task_id)

@@ -25,7 +25,7 @@ from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Engine
 from swarmlet.runtime.docker.api.retries import retry_server_errors
-from swarmlet.runtime.docker.config import OWNER_LABEL
+from swarmlet.runtime.docker.config import OWNER_LABEL, task_id_of
 from swarmlet.runtime.docker.networks.config_networks import with_configuration
 from swarmlet.runtime.docker.networks.subnets import subnets_of
 from swarmlet.util.locks import Locks
@@ -181,7 +181,8 @@ class EngineNetworks:
             overlays = (entry for entry in listed if entry.get("Driver") == networks.ENGINE_DRIVER)
             for owner in {_owner_of(entry) for entry in overlays} - {self._owner, ""}:
                 filters = {"label": [f"{OWNER_LABEL}={owner}"]}
-                tasks = await self._engine.call(APIClient.containers, all=True, filters=filters)
+                labelled = await self._engine.call(APIClient.containers, all=True, filters=filters)
+                tasks = filter(task_id_of, labelled)
                 await asyncio.gather(*(self._remove_container(task["Id"]) for task in tasks))
                 for entry in listed:
                     if _owner_of(entry) == owner:

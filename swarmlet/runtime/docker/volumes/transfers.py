@@ -24,7 +24,7 @@ from swarmlet.rules.data.volumes import bound_path, import_name, is_path
 from swarmlet.runtime import archives
 from swarmlet.runtime.base import TaskRejected
 from swarmlet.runtime.docker.api.engine import Engine, Json
-from swarmlet.runtime.docker.config import TASK_ID_LABEL
+from swarmlet.runtime.docker.config import task_id_of
 from swarmlet.runtime.docker.volumes import bound_volumes, node_paths, volume_files
 from swarmlet.runtime.docker.volumes.checks import (
     NOT_RUNNING,
@@ -113,7 +113,7 @@ class Transfers:
             facts.writers.extend(
                 _container_name(container)
                 for container in await writers_of(self._engine, name)
-                if TASK_ID_LABEL not in container["Labels"]
+                if not task_id_of(container)
             )
         return facts
 
@@ -349,7 +349,7 @@ class Transfers:
         containers = await containers_of(self._engine, name)
         for container in containers:
             # A container that is no task's belongs to a user, even if it has ended.
-            is_ended_task = container["State"] in NOT_RUNNING and TASK_ID_LABEL in container["Labels"]
+            is_ended_task = container["State"] in NOT_RUNNING and task_id_of(container)
             if not is_ended_task:
                 raise FailedPrecondition(f"it is in use by container {_container_name(container)}")
         # Ended tasks keep their containers for their logs, and these hold on to the volume.

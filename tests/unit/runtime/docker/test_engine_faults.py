@@ -230,3 +230,40 @@ async def test_a_failing_inspection_hides_no_exit_after_a_restart_of_the_engine(
 
     assert await node.until(lambda: node.statuses[other.id].container_status.exit_code == 3, seconds=5)
     assert await node.until(lambda: "RWLayer" in node.statuses[damaged.id].err, seconds=300)
+
+
+def run_a_copy(node, task):
+    """Runs a container with the labels of the task's, as `docker commit` and `docker run` do."""
+    config = {"Labels": dict(node.program(task).container["Config"]["Labels"]), "HostConfig": {}}
+    copy = node.engine.containers[node.engine._create("mine", config)["Id"]]
+    node.engine._start(copy)
+    return copy
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+@on_a_node
+async def test_a_task_is_adopted_with_its_own_container_and_not_with_a_copy(node, is_renamed):
+    task = await node.run()
+    container = node.program(task).container
+    node.engine.exit(run_a_copy(node, task), 0)
+    if is_renamed:
+        container["Name"] = "/renamed"
+
+    node.crash()
+    await node.sleep(10)
+
+    assert node.state(task) == RUNNING
+    assert node.runtime.container(task.id).id == container["Id"]
+
+
+@on_a_node
+async def test_a_copy_of_a_former_tasks_container_survives_a_restart_of_the_daemon(node):
+    task = await node.run()
+    copy = run_a_copy(node, task)
+    node.delete(task)
+    await node.sleep(10)
+
+    node.crash()
+    await node.sleep(30)
+
+    assert copy["State"]["Running"]

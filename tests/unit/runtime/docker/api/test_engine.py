@@ -36,11 +36,13 @@ from tests.unit.runtime.builders import RESOURCES, make_task, no_progress
 
 TIME = b"2026-11-03T10:00:00.123456789Z "
 
+TASK_LABELS = {"com.docker.swarm.task.id": "task1", "com.docker.swarm.task.name": "web.1.task1"}
+
 
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[MockEngine]:
     state = {"Status": "running", "Running": True, "Pid": 1, "ExitCode": 0}
-    container = {"Id": "c1", "State": state, "Labels": {"com.docker.swarm.task.id": "task1"}}
+    container = {"Id": "c1", "State": state, "Names": ["/web.1.task1"], "Labels": TASK_LABELS}
     with mock_engine(tmp_path / "d.sock") as engine:
         engine.answers["GET /containers/c1/json"] = lambda request: request.say(200, container)
         yield engine
@@ -338,7 +340,7 @@ async def test_container_that_the_engine_makes_late_is_removed_when_nobody_wants
     engine: MockEngine, runtime: DockerRuntime
 ) -> None:
     removed = threading.Event()
-    made = {"Id": "c1", "Labels": {"com.docker.swarm.task.id": "task1"}}
+    made = {"Id": "c1", "Names": ["/web.1.task1"], "Labels": TASK_LABELS}
 
     def break_off(request: Request) -> None:
         request.close_connection = True  # as an engine that is killed at work
@@ -359,7 +361,9 @@ async def test_container_that_the_engine_makes_late_is_removed_when_nobody_wants
     await controller.remove()
     assert not removed.is_set()
 
-    runtime._on_event({"Action": "create", "Actor": {"ID": made["Id"], "Attributes": {**made["Labels"]}}})
+    runtime._on_event(
+        {"Action": "create", "Actor": {"ID": made["Id"], "Attributes": TASK_LABELS | {"name": "web.1.task1"}}}
+    )
 
     assert await asyncio.to_thread(removed.wait, 10)
 
