@@ -84,7 +84,7 @@ class Attachment:
             log.debug("a terminal was not resized", error=str(error))
 
     async def _resize(self, rows: int, columns: int) -> None:
-        await self._engine.call(APIClient.resize, self._id, rows, columns)
+        await self._engine.call_on_container(APIClient.resize, self._id, rows, columns)
 
     async def exit_code(self) -> int:
         await self._container.ended.wait()
@@ -116,17 +116,17 @@ class Command(Attachment):
             await asyncio.to_thread(_kill, int(state["Pid"]), self._container.id)
 
     async def _resize(self, rows: int, columns: int) -> None:
-        await self._engine.call(APIClient.exec_resize, self._id, rows, columns)
+        await self._engine.call_on_container(APIClient.exec_resize, self._id, rows, columns)
 
     async def _inspect(self) -> Json:
-        found: Json = await self._engine.call(APIClient.exec_inspect, self._id)
+        found: Json = await self._engine.call_on_container(APIClient.exec_inspect, self._id)
         return found
 
 
 async def begin_command(engine: Engine, container: Container, spec: pb.ExecSpec) -> None:
     """Starts a command that runs without a connection."""
     exec_id = await _create(engine, container, spec)
-    await engine.call(APIClient.exec_start, exec_id, detach=True, tty=spec.tty)
+    await engine.call_on_container(APIClient.exec_start, exec_id, detach=True, tty=spec.tty)
 
 
 async def run_command(engine: Engine, container: Container, spec: pb.ExecSpec) -> Command:
@@ -151,7 +151,7 @@ async def attach(engine: Engine, container: Container, *, tty: bool, stdin: bool
 
 async def _create(engine: Engine, container: Container, spec: pb.ExecSpec) -> str:
     """Creates the command without starting it; returns its id."""
-    created = await engine.call(
+    created = await engine.call_on_container(
         APIClient.exec_create,
         container.id,
         list(spec.command),

@@ -131,7 +131,7 @@ class NetworkRecovery:
         for name, settings in _endpoints(inspected).items():
             if name in engine_ids and settings.get("NetworkID") not in ("", None, engine_ids[name]):
                 # For a stopped container, this replaces the record with the network's old id.
-                await self._engine.call(connect_container, container, name, settings)
+                await self._engine.call_on_container(connect_container, container, name, settings)
         if _failed_to_restart(inspected):
             await self._engine.call_long(APIClient.start, container)
             _log.info("started a container that the engine could not restart", container=inspected["Name"])
@@ -176,10 +176,12 @@ class NetworkRecovery:
             if not endpoint.is_overlay or (found is not None and _is_endpoint_of_task(found, task.id)):
                 continue
             if found is not None:
-                await self._engine.call(
+                await self._engine.call_on_container(
                     APIClient.disconnect_container_from_network, container.id, endpoint.network
                 )
-            await self._engine.call(connect_container, container.id, endpoint.network, endpoint.settings)
+            await self._engine.call_on_container(
+                connect_container, container.id, endpoint.network, endpoint.settings
+            )
             _log.warning(
                 "connected a task that had been disconnected", task=task.id, network=endpoint.network
             )

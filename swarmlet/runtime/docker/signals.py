@@ -77,7 +77,7 @@ class Signals:
     async def _send(self, container: Container, signal: str) -> bool:
         """Sends the container a signal. Returns False if it does not run."""
         try:
-            await self._containers.engine.call(APIClient.kill, container.id, signal)
+            await self._containers.engine.call_on_container(APIClient.kill, container.id, signal)
         except EngineRefused as error:
             if error.status not in (404, 409):
                 raise

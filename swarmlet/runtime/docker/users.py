@@ -24,7 +24,9 @@ async def user_ids(engine: Engine, container: Mapping[str, Any]) -> tuple[int, i
     uid, gid = (user, "0") if user.isdecimal() else ("0", "0")
     if user != "0" and not (user.isdecimal() and group.isdecimal()):
         with suppress(EngineRefused, tarfile.TarError):
-            accounts = (line.split(":") for line in await engine.call(_read_accounts, container["Id"]))
+            accounts = (
+                line.split(":") for line in await engine.call_on_container(_read_accounts, container["Id"])
+            )
             uid, gid = next(((a[2], a[3]) for a in accounts if a[3:] and user in (a[0], a[2])), (uid, gid))
     gid = group if group.isdecimal() else gid
     return (int(uid), int(gid)) if uid.isdecimal() and gid.isdecimal() and int(uid) else None

@@ -116,7 +116,7 @@ class Engine:
     async def call(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
         """Runs a method of the `docker` client in a thread, and returns its result.
 
-        For example: `await engine.call(APIClient.kill, container_id, "SIGTERM")`.
+        For example: `await engine.call(APIClient.create_volume, name)`.
         """
         return await self._run(self._calls, CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
 
@@ -132,6 +132,13 @@ class Engine:
         Hung calls would fill any pool. A task makes one at a time, so the node's tasks bound the threads.
         """
         return await self._run_unpooled(LONG_CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
+
+    async def call_on_container(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> Any:
+        """Runs a short client method that acts on one container, in a thread of its own.
+
+        It hangs while the container is locked, and a SIGKILL until the container has ended.
+        """
+        return await self._run_unpooled(CALL_TIMEOUT_SECONDS, lambda api: method(api, *args, **options))
 
     async def call_unless_done(self, method: Method[P], /, *args: P.args, **options: P.kwargs) -> None:
         """Runs a slow client method, ignoring 404 (the object is gone) and 409 (already in progress)."""
@@ -209,9 +216,7 @@ class Engine:
         with suppress(TimeoutError):
             async with asyncio.timeout(LOCKED_SECONDS):
                 return await self.find(APIClient.inspect_container, container)
-        return await _none_if_missing(
-            self._run_unpooled(CALL_TIMEOUT_SECONDS, lambda api: api.inspect_container(container))
-        )
+        return await _none_if_missing(self.call_on_container(APIClient.inspect_container, container))
 
     async def stats(self, container: str) -> Json:
         """The container's statistics. Older engines take a second, so no other call waits for these."""

@@ -68,7 +68,7 @@ def on_networks(config: Json, endpoints: Sequence[NetworkEndpoint]) -> Json:
 def connect_container(client: APIClient, container: str, network: str, settings: Mapping[str, Any]) -> None:
     """Connects a container to a network.
 
-    For `Engine.call`. `settings`: as in the engine's API (EndpointSettings).
+    For `Engine`'s calls. `settings`: as in the engine's API (EndpointSettings).
     """
     addresses = settings.get("IPAMConfig") or {}
     client.connect_container_to_network(
@@ -203,7 +203,7 @@ class EngineNetworks:
             # An endpoint whose container is gone is known by its name only.
             name = endpoint.get("Name") or container
             with suppress(EngineRefused):
-                await self._engine.call(
+                await self._engine.call_on_container(
                     APIClient.disconnect_container_from_network, name, entry["Name"], force=True
                 )
                 _log.info("disconnected a container", container=name, network=entry["Name"])

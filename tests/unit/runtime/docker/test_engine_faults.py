@@ -11,6 +11,7 @@ import pytest
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import NotLeader
 from swarmlet.node import stopping
+from swarmlet.runtime.docker.api.engine import CALLS_MAX
 from tests.builders import a_network
 from tests.fake_engine.engine import Refusal
 from tests.fake_engine.node import SECRETS, a_node
@@ -267,3 +268,22 @@ async def test_a_copy_of_a_former_tasks_container_survives_a_restart_of_the_daem
     await node.sleep(30)
 
     assert copy["State"]["Running"]
+
+
+@on_a_node
+async def test_kills_that_hang_delay_no_other_task(node):
+    tasks = [await node.run(f"s{number}", stop_seconds=3600) for number in range(CALLS_MAX)]
+
+    async def serve(request):
+        if request.query.get("signal") == "SIGKILL":
+            await asyncio.Future()
+        return await node.engine.serve(request)
+
+    node.transport.serve = serve
+    for task in tasks:
+        node.desire(task, SHUTDOWN)
+    await node.sleep(15)
+
+    other = node.add("other")
+
+    assert await node.until(lambda: node.state(other) == RUNNING, 5)
