@@ -10,6 +10,7 @@ Runs on nodes with overlay networks, and may reconcile at any time:
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -34,6 +35,8 @@ RETRY_SECONDS: Final = 10.0
 CONCURRENT_STARTS_MAX: Final = 4
 START_ATTEMPTS_MAX: Final = 3
 """For one standalone container, until the engine or its network is replaced: the cause may not be ours."""
+_NETWORK_ERROR = re.compile(rf"{networks.ENGINE_DRIVER}|plugin|remote:|\bnetwork\b", re.IGNORECASE)
+"""The engine's errors for a network or a driver that is missing, and for a driver's refusal ("remote")."""
 
 Json = Mapping[str, Any]
 Attached = Callable[[], Collection[tuple[str, str]]]
@@ -203,11 +206,13 @@ def _is_endpoint_of_task(settings: Json, task_id: str) -> bool:
 
 
 def _failed_to_restart(inspected: Json) -> bool:
-    """Whether the engine failed to restart the container by its restart policy.
+    """Whether the engine failed to restart the container by its restart policy, for lack of its network.
 
-    The engine tries once when it starts, which is before the daemon does, and keeps the error. A container
-    that a user has stopped has none; one that has never run was refused to its user.
+    The engine tries once when it starts, which is before the daemon does, and keeps the error. It also
+    keeps that of a start by hand, such as a port in use. A container that has never run was refused to its
+    user.
     """
     policy = (inspected["HostConfig"].get("RestartPolicy") or {}).get("Name") or "no"
     state = inspected["State"]
-    return policy != "no" and state["Status"] == "exited" and bool(state.get("Error"))
+    is_network_error = bool(_NETWORK_ERROR.search(state.get("Error") or ""))
+    return policy != "no" and state["Status"] == "exited" and is_network_error
