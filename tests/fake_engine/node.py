@@ -5,6 +5,7 @@ import shutil
 import tempfile
 from contextlib import asynccontextmanager, nullcontext
 from copy import deepcopy
+from functools import wraps
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from swarmlet.runtime.docker.volumes import inventory
 from tests.builders import a_secret, a_service, a_task
 from tests.fake_engine.engine import EPOCH, Program
 from tests.fake_engine.transport import URL, fake_transport
+from tests.sim.harness.world.clock import run_virtually
 from tests.unit.agent.fakes import NODE_ID, FakeManager, make_agent
 
 SECRET = a_secret()
@@ -180,3 +182,16 @@ async def a_node():
         finally:
             node.crash()
             await asyncio.sleep(1)
+
+
+@pytest.fixture
+def node():
+    """A placeholder, which `on_a_node` replaces."""
+
+
+def on_a_node(test):
+    async def main(arguments):
+        async with a_node() as node:
+            await test(**arguments | {"node": node})
+
+    return wraps(test)(lambda **arguments: run_virtually(lambda: main(arguments)))

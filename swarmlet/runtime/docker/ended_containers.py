@@ -55,7 +55,12 @@ class EndedContainers:
         self._small &= self.task_ids
         found = []
         for task_id in self.task_ids - self._small:
-            containers = await self._measure(f"{TASK_ID_LABEL}={task_id}")
+            try:
+                containers = await self._measure(f"{TASK_ID_LABEL}={task_id}")
+            except EngineRefused as error:
+                # containerd's store cannot measure a container that is dead, or is being removed.
+                _log.debug("cannot measure the container of an ended task", task=task_id, error=str(error))
+                continue
             if containers and containers[0].size_bytes >= SIZE_BYTES_MIN:
                 found.append(containers[0])
             else:

@@ -6,9 +6,10 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
+import structlog
 from docker import APIClient
 
 from swarmlet.api import pb
@@ -21,6 +22,7 @@ from swarmlet.runtime.docker.config import task_id_of
 from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.volumes.volume_files import is_pinned
 
+_log = structlog.get_logger(__name__)
 _reader = ThreadPoolExecutor(1, "usage")
 """Not asyncio's default threads, which tasks need to start."""
 
@@ -182,18 +184,35 @@ async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb
     With two `label!` filters, the engine's own prune spares only containers that have both.
     """
     stopped: dict[str, Any] = {"status": ["created", "exited", "dead"]}
-    for container in await engine.call_long(APIClient.containers, all=True, size=True, filters=stopped):
+    for container in await engine.call_long(APIClient.containers, all=True, filters=stopped):
         if task_id_of(container) or not _matches_prune_filters(container, options):
             continue
-        try:
-            await engine.call_long(APIClient.remove_container, container["Id"])
-        except EngineRefused as error:
-            # It runs again, or is already being removed.
-            if error.status not in (404, 409):
-                raise
-        else:
+        size_bytes = await _writable_bytes(engine, container["Id"])
+        if await _try_to_remove(engine, APIClient.remove_container, container["Id"]):
             pruned.containers.append(container["Id"])
-            pruned.reclaimed_bytes += container.get("SizeRw", 0)
+            pruned.reclaimed_bytes += size_bytes
+
+
+async def _writable_bytes(engine: Engine, container_id: str) -> int:
+    """Returns the size of the container's writable layer; 0 if the engine cannot measure it."""
+    with suppress(EngineRefused):
+        listed = await engine.call_long(
+            APIClient.containers, all=True, size=True, filters={"id": container_id}
+        )
+        return sum(max(0, entry.get("SizeRw", 0)) for entry in listed)
+    return 0
+
+
+async def _try_to_remove(engine: Engine, remove: Callable[[APIClient, str], Any], name: str) -> bool:
+    """Removes an object. Returns False if the engine refuses, which must not end the prune."""
+    try:
+        await engine.call_long(remove, name)
+    except EngineRefused as error:
+        # These two mean that it is gone, or in use again.
+        if error.status not in (404, 409):
+            _log.warning("cannot prune an object", name=name, error=str(error))
+        return False
+    return True
 
 
 def _matches_prune_filters(container: Json, options: pb.PruneOptions) -> bool:
@@ -221,7 +240,8 @@ async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.No
         is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])
         is_selected = is_unused and _matches_labels(volume.get("Labels") or {}, options)
         # No container uses the volume of a pinned service between two tasks, or while it is stopped.
-        if is_selected and not await asyncio.to_thread(is_pinned, volume):
-            await engine.call_long(APIClient.remove_volume, volume["Name"])
+        if not is_selected or await asyncio.to_thread(is_pinned, volume):
+            continue
+        if await _try_to_remove(engine, APIClient.remove_volume, volume["Name"]):
             pruned.volumes.append(volume["Name"])
             pruned.reclaimed_bytes += max(0, usage.get("Size", 0))

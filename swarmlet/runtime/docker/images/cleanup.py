@@ -84,8 +84,9 @@ class ImageCleanup:
             self._wake.clear()
             try:
                 if loop.time() >= forget_at:
-                    await self._forget()
-                    forget_at = loop.time() + _FORGET_SECONDS
+                    with suppress(EngineRefused):
+                        await self._forget()
+                        forget_at = loop.time() + _FORGET_SECONDS
                 await self.clean()
                 if self._disk.report(await self._disk.measure()):
                     disk_changed()
@@ -185,17 +186,23 @@ class ImageCleanup:
         self._records.used(image_id)
 
     async def clean(self, *, everything: bool = False) -> bool:
-        """Frees space if the disk is too full, or all it can with `everything`. Returns whether it did."""
+        """Frees space if the disk is too full, or all it can with `everything`. Returns whether it did.
+
+        A refusal by the engine only ends the cleanup: there may be enough room for the caller.
+        """
         if self._records.settings.disabled:
             return False
         high, low = (-1, -1) if everything else thresholds(self._records.settings)
         async with self._cleaning:
-            before = self.removed_images
-            if self._records.pulled and await self._is_disk_above(high):
-                await self._clean_down_to(low, with_ended_tasks=False)
-            has_removed = await self._is_disk_above(high) and await self._remove_ended_down_to(low)
-            if self._records.pulled and await self._is_disk_above(high):
-                await self._clean_down_to(low, with_ended_tasks=True)
+            before, has_removed = self.removed_images, False
+            try:
+                if self._records.pulled and await self._is_disk_above(high):
+                    await self._clean_down_to(low, with_ended_tasks=False)
+                has_removed = await self._is_disk_above(high) and await self._remove_ended_down_to(low)
+                if self._records.pulled and await self._is_disk_above(high):
+                    await self._clean_down_to(low, with_ended_tasks=True)
+            except EngineRefused as error:
+                _log.warning("cannot free disk space", error=str(error), may_repeat=True)
             return has_removed or self.removed_images > before
 
     async def _remove_ended_down_to(self, percent: int) -> bool:

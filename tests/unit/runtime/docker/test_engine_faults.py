@@ -3,7 +3,6 @@
 import asyncio
 from copy import deepcopy
 from datetime import timedelta
-from functools import wraps
 from types import SimpleNamespace
 
 import pytest
@@ -14,25 +13,13 @@ from swarmlet.node import stopping
 from swarmlet.runtime.docker.api.engine import CALLS_MAX
 from tests.builders import a_network
 from tests.fake_engine.engine import Refusal
-from tests.fake_engine.node import SECRETS, a_node
-from tests.sim.harness.world.clock import run_virtually
+from tests.fake_engine.node import SECRETS, node, on_a_node
+
+__all__ = ["node"]
 
 RUNNING, SHUTDOWN, FAILED = pb.TASK_STATE_RUNNING, pb.TASK_STATE_SHUTDOWN, pb.TASK_STATE_FAILED
 HOUR_NS = 3600 * 10**9
 HEALTH = {"test": ["CMD", "check"], "start_period_ns": 10**9}
-
-
-@pytest.fixture
-def node():
-    """A placeholder, which `on_a_node` replaces."""
-
-
-def on_a_node(test):
-    async def main(arguments):
-        async with a_node() as node:
-            await test(**arguments | {"node": node})
-
-    return wraps(test)(lambda **arguments: run_virtually(lambda: main(arguments)))
 
 
 def an_attachable(name, network_id):
