@@ -115,6 +115,8 @@ class Containers:
 
     def __init__(self, url: str | None, *, owner: str) -> None:
         self.owner = owner
+        self.tasks: dict[str, pb.Task] = {}
+        """The node's tasks, with or without a container, until they are removed."""
         self.api_sockets: ApiSockets | None = None
         """None: mounts of the engine's socket stay as they are."""
         self.engine_changed: Callable[[], None] = lambda: None
@@ -133,13 +135,13 @@ class Containers:
         self.ended = EndedContainers(
             self.engine, self._engine_info, owner=owner, remove_task=partial(self.remove, keep_volumes=True)
         )
-        self.cleanup = ImageCleanup(self.engine, self.disk, self.ended, owner=owner, remove_task=self.remove)
+        self.cleanup = ImageCleanup(
+            self.engine, self.disk, self.ended, owner=owner, remove_task=self.remove, tasks=self.tasks
+        )
         self.pushed_images = PushedImages(self.engine, self.disk, self.cleanup)
         self.log_limit = LogLimit(self.engine, owner)
         self.task_slice = TaskSlice()
         self.oom_adjuster = OomAdjuster()
-        self.tasks: dict[str, pb.Task] = {}
-        """The node's tasks, with or without a container, until they are removed."""
         self._containers: dict[str, Container] = {}
         self._misnamed: set[str] = set()
         """The ids of containers with a task's labels but another name: copies, or renamed ones."""

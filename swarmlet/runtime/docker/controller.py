@@ -149,7 +149,7 @@ class DockerController(Controller):
             async with self._start_permit():
                 endpoints = await self._runtime.networks.endpoints(self._task)
             if container is None:
-                with self._runtime.cleanup.using(self._task.service_id, self._task.spec.container_spec.image):
+                with self._runtime.cleanup.using(self._task.spec.container_spec.image):
                     container = await self._create(endpoints)
                 await self._runtime.inspect(container)
             else:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
@@ -50,17 +50,19 @@ class ImageCleanup:
         *,
         owner: str,
         remove_task: Callable[[str], Awaitable[None]],
+        tasks: Mapping[str, pb.Task],
     ) -> None:
         self._engine = engine
         self._disk = disk
         self._ended = ended
         self._owner = owner
         self._remove_task = remove_task
+        self._tasks = tasks
         self._records = ImageRecords()
         self._path: Path | None = None
         self._saved = b""
-        self._preparing: Counter[tuple[str, str]] = Counter()
-        """Service ids and image names of the tasks that have no container yet."""
+        self._preparing: Counter[str] = Counter()
+        """The image names of the tasks that have no container yet."""
         self._cleaning = asyncio.Lock()
         self._saving = asyncio.Lock()
         self._wake = asyncio.Event()
@@ -100,13 +102,13 @@ class ImageCleanup:
                     await self._wake.wait()
 
     @contextmanager
-    def using(self, service_id: str, image: str) -> Iterator[None]:
+    def using(self, image: str) -> Iterator[None]:
         """Keeps a task's image until the end of the block, in which its container is created."""
-        self._preparing[service_id, image] += 1
+        self._preparing[image] += 1
         try:
             yield
         finally:
-            self._preparing -= Counter([(service_id, image)])
+            self._preparing -= Counter([image])
 
     async def provide(self, task: pb.Task, image: str, pull: Callable[[], Awaitable[None]]) -> None:
         """Calls `pull`, freeing disk space if needed, and records the image as pulled and used."""
@@ -245,8 +247,8 @@ class ImageCleanup:
         preparing = set(self._preparing)
         containers = await self._engine.call(APIClient.containers, all=True)
         preparing |= self._preparing.keys()
-        needed = {await self._engine.image_id(image) for _, image in preparing}
-        service_ids = {service_id for service_id, _ in preparing}
+        needed = {await self._engine.image_id(image) for image in preparing}
+        service_ids = {task.service_id for task in self._tasks.values()}
         holders: dict[str, list[str]] = {}
         for container in containers:
             labels = container.get("Labels") or {}
@@ -279,7 +281,7 @@ class ImageCleanup:
         if not known and not self._records.services:
             return
         current = await self._engine.call(APIClient.images, quiet=True, all=True)
-        service_ids = {service_id for service_id, _ in self._preparing}
+        service_ids = {task.service_id for task in self._tasks.values()}
         service_ids.update(
             container["Labels"].get(SERVICE_ID_LABEL, "") for container in await self._engine.containers()
         )

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from swarmlet.api import pb
 from tests.fake_engine import engine as fake
-from tests.fake_engine.engine import Refusal
+from tests.fake_engine.engine import IMAGE_ID, Refusal
 from tests.fake_engine.node import node, on_a_node
 
 __all__ = ["node"]
@@ -82,3 +82,16 @@ async def test_an_unmeasurable_container_fails_no_new_task_and_hides_no_nearly_f
 
     assert await node.until(lambda: node.manager.descriptions[-1].disk.nearly_full)
     await node.run("web", image="new:1")
+
+
+@on_a_node
+async def test_a_prune_spares_the_rollback_image_of_a_service_whose_container_it_removes(node):
+    storage, task = Storage(node), await node.run()
+    storage.images, storage.container_bytes = {"rollback": [], "unused": []}, 2 << 20
+    node.runtime.cleanup._records.used_by(task.service_id, IMAGE_ID, "rollback")
+    node.desire(task, pb.TASK_STATE_SHUTDOWN)
+    await node.sleep(5)
+
+    pruned = await node.runtime.prune(pb.PruneOptions())
+
+    assert pruned.containers and list(storage.images) == ["rollback"]
