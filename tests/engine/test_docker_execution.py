@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import docker
 import pytest
@@ -123,9 +124,15 @@ async def test_pruning_spares_what_a_task_uses_and_volumes_with_names(private_en
     await runtime.close()
 
 
-@pytest.mark.parametrize("is_tagged", [True, False])
+@pytest.mark.parametrize(
+    ("is_tagged", "is_full"), [(True, False), (False, False), (True, True), (False, True)]
+)
 async def test_pruning_spares_the_images_of_a_rollback_and_of_services_on_other_nodes(
-    private_engine: PrivateEngine, tmp_path: Path, is_tagged: bool
+    private_engine: PrivateEngine,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_tagged: bool,
+    is_full: bool,
 ) -> None:
     runtime = DockerRuntime(private_engine.url, owner="pruner", hostname="host1")
     runtime.cleanup.load(tmp_path / "images.json")
@@ -142,6 +149,9 @@ async def test_pruning_spares_the_images_of_a_rollback_and_of_services_on_other_
     task.rollback_image = needed
     controller = await started(runtime, task)
     spared = ["example.invalid/elsewhere" if is_tagged else elsewhere, "example.invalid/absent", "Malformed"]
+    if is_full:
+        refusal = docker.errors.APIError("no space left on device")
+        monkeypatch.setattr(docker.APIClient, "create_container_from_config", Mock(side_effect=refusal))
 
     await runtime.prune(pb.PruneOptions(all_images=is_tagged, labels=["release"], spared_images=spared))
 

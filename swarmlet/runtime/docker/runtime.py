@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -186,10 +185,7 @@ class DockerRuntime(Containers):
         return self.pushed_images.answer(call, inputs)
 
     async def prune(self, options: pb.PruneOptions) -> pb.NodePruned:
-        protected = partial(
-            self.cleanup.protected, with_tagged=options.all_images, spared=options.spared_images
-        )
-        return await docker_usage.prune(self.engine, options, protected, self.ended)
+        return await docker_usage.prune(self.engine, options, self.cleanup, self.ended)
 
     async def close(self) -> None:
         await self.recovery.close()

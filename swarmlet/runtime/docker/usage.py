@@ -6,7 +6,8 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import Any
 
 import structlog
@@ -20,6 +21,7 @@ from swarmlet.runtime.docker.api.engine import Engine, Json
 from swarmlet.runtime.docker.cgroup_usage import read_usage, without_cache
 from swarmlet.runtime.docker.config import task_id_of
 from swarmlet.runtime.docker.ended_containers import EndedContainers
+from swarmlet.runtime.docker.images.cleanup import ImageCleanup
 from swarmlet.runtime.docker.volumes.volume_files import is_pinned
 
 _log = structlog.get_logger(__name__)
@@ -148,7 +150,7 @@ def _build_cache_item(record: Json) -> pb.DiskUsageItem:
 async def prune(
     engine: Engine,
     options: pb.PruneOptions,
-    protect_images: Callable[[], AbstractAsyncContextManager[None]],
+    cleanup: ImageCleanup,
     ended: EndedContainers,
 ) -> pb.NodePruned:
     """Removes stopped containers without a task, volumes, large containers of ended tasks, and images."""
@@ -167,8 +169,7 @@ async def prune(
             pruned.reclaimed_bytes += container.size_bytes
     dangling = ["false" if options.all_images else "true"]
     filters: Any = {"dangling": dangling, **by_label, **by_age}
-    async with protect_images():
-        images = await engine.call_long(APIClient.prune_images, filters)
+    images = await _prune_images(engine, options, cleanup, filters)
     for image in images.get("ImagesDeleted") or ():
         pruned.images.extend(f"{action.lower()}: {name}" for action, name in image.items())
     # The build cache has no labels, and its age is given as a duration.
@@ -176,6 +177,23 @@ async def prune(
     builds = {} if by_label else await engine.call_long(APIClient.prune_builds, age)
     pruned.reclaimed_bytes += sum(int(response.get("SpaceReclaimed") or 0) for response in (images, builds))
     return pruned
+
+
+async def _prune_images(
+    engine: Engine, options: pb.PruneOptions, cleanup: ImageCleanup, filters: Any
+) -> Json:
+    """Lets the engine prune, or removes images one by one if the disk is too full to protect the others."""
+    with_tagged, spared = options.all_images, options.spared_images
+    async with AsyncExitStack() as protection:
+        try:
+            await protection.enter_async_context(
+                cleanup.protected(with_tagged=with_tagged, spared=spared, is_strict=True)
+            )
+        except EngineRefused:
+            is_selected = partial(_matches_prune_filters, options=options)
+            return await cleanup.remove_unprotected(is_selected, with_tagged=with_tagged, spared=spared)
+        response: Json = await engine.call_long(APIClient.prune_images, filters)
+        return response
 
 
 async def _prune_containers(engine: Engine, options: pb.PruneOptions, pruned: pb.NodePruned) -> None:
@@ -215,9 +233,9 @@ async def _try_to_remove(engine: Engine, remove: Callable[[APIClient, str], Any]
     return True
 
 
-def _matches_prune_filters(container: Json, options: pb.PruneOptions) -> bool:
-    is_young = options.HasField("until") and container["Created"] > options.until.seconds
-    return not is_young and _matches_labels(container.get("Labels") or {}, options)
+def _matches_prune_filters(entry: Json, options: pb.PruneOptions) -> bool:
+    is_young = options.HasField("until") and entry["Created"] > options.until.seconds
+    return not is_young and _matches_labels(entry.get("Labels") or {}, options)
 
 
 def _matches_labels(labels: Mapping[str, str], options: pb.PruneOptions) -> bool:

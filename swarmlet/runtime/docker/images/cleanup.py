@@ -146,24 +146,30 @@ class ImageCleanup:
         await self._save_records()
 
     @asynccontextmanager
-    async def protected(self, *, with_tagged: bool, spared: Iterable[str] = ()) -> AsyncIterator[None]:
+    async def protected(
+        self, *, with_tagged: bool, spared: Iterable[str] = (), is_strict: bool = False
+    ) -> AsyncIterator[None]:
         """Keeps pushed images and those in use from a prune, which spares only those that have a container.
 
         `with_tagged` says whether the prune also removes images that have a tag. `spared` names further
-        images to keep.
+        images to keep. A full disk takes no container. That raises EngineRefused if a pushed image would be
+        lost, and with `is_strict` for any image.
         """
-        needed, _ = await self._in_use(with_ended_tasks=False)
-        for name in spared:
-            # A service with a malformed name of an image must not prevent the prune.
-            with suppress(EngineRefused):
-                needed.add(await self._engine.image_id(name))
-        needed -= {container["ImageID"] for container in await self._engine.call(APIClient.containers)}
+        needed = await self._needed(spared)
+        running = await self._engine.call(APIClient.containers)
+        needed -= {container["ImageID"] for container in running}
+        running_names = {container.get("Image") for container in running}
         async with AsyncExitStack() as containers:
 
             async def hold(name: str) -> None:
                 """Creates a temporary container of the image, so that the prune skips it."""
                 config = {"Image": name, "Cmd": ["none"], "HostConfig": {"NetworkMode": "none"}}
-                created = await self._engine.call_long(APIClient.create_container_from_config, config)
+                try:
+                    created = await self._engine.call_long(APIClient.create_container_from_config, config)
+                except EngineRefused:
+                    if is_strict or (is_pushed(name) and name not in running_names):
+                        raise
+                    return
                 containers.push_async_callback(
                     self._engine.call_unless_done, APIClient.remove_container, created["Id"], v=True
                 )
@@ -172,13 +178,42 @@ class ImageCleanup:
                 if _tags(image) and not with_tagged:
                     continue
                 for name in _tags(image) or [image["Id"]]:
-                    if is_pushed(name):
+                    if is_pushed(name) or image["Id"] in needed:
                         await hold(name)
-                    elif image["Id"] in needed:
-                        # A full disk takes no container, and the prune must work then too.
-                        with suppress(EngineRefused):
-                            await hold(name)
             yield
+
+    async def remove_unprotected(
+        self, is_selected: Callable[[Json], bool], *, with_tagged: bool, spared: Iterable[str]
+    ) -> Json:
+        """Removes, one by one, the selected images that `protected` does not keep. That needs no free space.
+
+        Returns a response like that of the engine's prune.
+        """
+        before = await self._disk.measure_images()
+        deleted = []
+        for image in await self._engine.call_long(APIClient.images):
+            tags = _tags(image)
+            if (tags and not with_tagged) or any(map(is_pushed, tags)) or not is_selected(image):
+                continue
+            try:
+                # For each image anew: tasks come and go meanwhile.
+                if image["Id"] not in await self._needed(spared):
+                    await self._delete(image)
+                    deleted.append({"Deleted": image["Id"]})
+            except EngineRefused as error:
+                _log.debug("cannot remove an image", image=image["Id"], error=str(error))
+        after = await self._disk.measure_images()
+        freed_bytes = after.free_bytes - before.free_bytes if before and after else 0
+        return {"ImagesDeleted": deleted, "SpaceReclaimed": max(0, freed_bytes)}
+
+    async def _needed(self, spared: Iterable[str]) -> set[str]:
+        """Returns the ids of the images in use, and of those that `spared` names."""
+        needed, _ = await self._in_use(with_ended_tasks=False)
+        for name in spared:
+            # A service with a malformed name of an image must not prevent the prune.
+            with suppress(EngineRefused):
+                needed.add(await self._engine.image_id(name))
+        return needed
 
     def task_ended(self, task_id: str, image_id: str) -> None:
         """Marks the task's container as removable, and its image as just used."""
@@ -266,14 +301,16 @@ class ImageCleanup:
         if image is not None and _tags(image) <= set(self._records.pulled.get(image_id, ())):
             for task_id in ended_tasks:
                 await self._remove_task(task_id)
-            names = [*_tags(image), *(image.get("RepoDigests") or ())]
-            # Never by force. The image goes with its last name.
-            for name in (*names, image_id):
-                if await self._engine.image_id(name) == image_id:
-                    await self._engine.call_long(APIClient.remove_image, name)
+            await self._delete(image)
             self.removed_images += 1
-            _log.info("removed an image to free disk space", image=next(iter(names), image_id))
+            _log.info("removed an image to free disk space", image=_names(image)[0])
         self._records.pulled.pop(image_id, None)
+
+    async def _delete(self, image: Json) -> None:
+        """Removes the image's names, never by force. The image goes with the last one."""
+        for name in _names(image):
+            if await self._engine.image_id(name) == image["Id"]:
+                await self._engine.call_long(APIClient.remove_image, name)
 
     async def _forget(self) -> None:
         """Drops the records of images and services that no longer exist on the engine."""
@@ -301,6 +338,12 @@ class ImageCleanup:
                 self._saved = content
             except OSError as error:
                 _log.warning("cannot save which images were pulled", path=str(self._path), error=str(error))
+
+
+def _names(image: Json) -> list[str]:
+    """Returns the image's tags, digests and id. Older engines list "<none>" for no digest."""
+    digests = [digest for digest in image.get("RepoDigests") or () if digest != "<none>@<none>"]
+    return [*_tags(image), *digests, image["Id"]]
 
 
 def _tags(image: Json) -> set[str]:

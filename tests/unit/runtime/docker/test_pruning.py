@@ -3,6 +3,8 @@
 import os
 from types import SimpleNamespace
 
+from docker import APIClient
+
 from swarmlet.api import pb
 from tests.fake_engine import engine as fake
 from tests.fake_engine.engine import IMAGE_ID, Refusal
@@ -10,6 +12,7 @@ from tests.fake_engine.node import node, on_a_node
 
 __all__ = ["node"]
 
+PUSHED = "swarmlet.invalid/shop:" + "b" * 24
 UNMEASURABLE = Refusal(404, "rw layer snapshot not found")
 
 
@@ -38,6 +41,11 @@ class Storage:
                 used = {container["Config"].get("Image") for container in self.engine.containers.values()}
                 self.images = {key: tags for key, tags in self.images.items() if used & {key, *tags}}
                 return {}
+            case "GET", "images", path if path.removesuffix("/json") in self.images:
+                return {"Id": path.removesuffix("/json")}
+            case "DELETE", "images", image_id:
+                del self.images[image_id]
+                return []
             case "POST", "build", "prune":
                 self.build_prunes.append(request.query)
                 return {}
@@ -95,3 +103,33 @@ async def test_a_prune_spares_the_rollback_image_of_a_service_whose_container_it
     pruned = await node.runtime.prune(pb.PruneOptions())
 
     assert pruned.containers and list(storage.images) == ["rollback"]
+
+
+def no_space_for_containers(request):
+    return request.path == "/containers/create" and Refusal(500, "no space left on device")
+
+
+@on_a_node
+async def test_a_prune_frees_a_full_disk_and_spares_pushed_images_and_those_of_a_rollback(node):
+    storage, task = Storage(node), await node.run()
+    storage.images = {"pushed": [PUSHED], "rollback": [], "unused": []}
+    node.runtime.cleanup._records.used_by(task.service_id, IMAGE_ID, "rollback")
+    storage.refusal = no_space_for_containers
+
+    pruned = await node.runtime.prune(pb.PruneOptions(all_images=True))
+
+    assert list(storage.images) == ["pushed", "rollback"]
+    assert pruned.images == ["deleted: unused"] and storage.build_prunes
+
+
+@on_a_node
+async def test_dockers_prune_works_on_a_full_disk_if_all_pushed_images_run(node):
+    storage = Storage(node)
+    storage.images = {IMAGE_ID: [PUSHED], "unused": []}
+    await node.run(image=PUSHED)
+    storage.refusal = no_space_for_containers
+
+    async with node.runtime.cleanup.protected(with_tagged=True):
+        await node.runtime.engine.call(APIClient.prune_images)
+
+    assert list(storage.images) == [IMAGE_ID]
