@@ -174,7 +174,7 @@ async def prune(
         pruned.images.extend(f"{action.lower()}: {name}" for action, name in image.items())
     # The build cache has no labels, and its age is given as a duration.
     age: Any = {"until": [f"{max(0, int(time.time()) - options.until.seconds)}s"]} if by_age else {}
-    builds = {} if by_label else await engine.call_long(APIClient.prune_builds, age)
+    builds = {} if by_label else await engine.call_long(APIClient.prune_builds, age, all=options.all_images)
     pruned.reclaimed_bytes += sum(int(response.get("SpaceReclaimed") or 0) for response in (images, builds))
     return pruned
 

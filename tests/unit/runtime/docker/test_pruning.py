@@ -3,6 +3,7 @@
 import os
 from types import SimpleNamespace
 
+import pytest
 from docker import APIClient
 
 from swarmlet.api import pb
@@ -133,3 +134,13 @@ async def test_dockers_prune_works_on_a_full_disk_if_all_pushed_images_run(node)
         await node.runtime.engine.call(APIClient.prune_images)
 
     assert list(storage.images) == [IMAGE_ID]
+
+
+@pytest.mark.parametrize("all_images", [False, True])
+@on_a_node
+async def test_a_prune_of_all_images_also_removes_all_of_the_build_cache(node, all_images):
+    storage = Storage(node)
+
+    await node.runtime.prune(pb.PruneOptions(all_images=all_images))
+
+    assert [query["all"] for query in storage.build_prunes] == [all_images]
