@@ -61,6 +61,9 @@ class ProposedChange:
         if not _has_same_image(spec, orphan):
             return False
         places = {storage.place for storage in _writable_storages(orphan)}
+        new = (other for other in self.specs.values() if self.view.services.by_name(other.name) is None)
+        if heirs := {other.name for other in new if _takes_over_data(other, orphan)}:
+            return spec.name in heirs
         # Without mounts, the orphan may still have data in the volumes that its image declares.
         if not places or _has_common_mount(spec, orphan):
             return True
@@ -97,6 +100,12 @@ def _has_common_mount(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:
     """Whether both write to the same volume or path, or to the same place in their containers."""
     pairs = product(_writable_storages(one), _writable_storages(other))
     return any(a.target == b.target or (a.source and a.place == b.place) for a, b in pairs)
+
+
+def _takes_over_data(spec: pb.ServiceSpec, orphan: pb.ServiceSpec) -> bool:
+    """Whether the service runs the orphan's program on one of its volumes or paths, at the same target."""
+    storages = {storage for storage in _writable_storages(orphan) if storage.source}
+    return is_same_program(spec, orphan) and not storages.isdisjoint(_writable_storages(spec))
 
 
 def _has_same_image(one: pb.ServiceSpec, other: pb.ServiceSpec) -> bool:

@@ -23,10 +23,14 @@ def downtimes(view: Tables, request: pb.PreviewLossesRequest) -> Iterator[pb.Los
     for spec in request.specs:
         address = _public_address(spec.endpoint_spec)
         replaced = _replaced_servers(view, spec) if address else []
+        # Surplus replicas are removed first.
+        replaced = replaced[: spec.mode.replicated.replicas or None]
         config = update_config_of(spec, f"{kind}_config")
         batch_size = config.parallelism or len(replaced)
         if spec.canary.tasks and not request.is_rollback:
             batch_size = min(batch_size, spec.canary.tasks)
+        if spec.HasField("disruption_budget"):
+            batch_size = min(batch_size, spec.disruption_budget.max_unavailable)
         if not replaced or batch_size < len(replaced):
             continue
         obstacle = why_never_overlaps(view, spec, replaced[0])

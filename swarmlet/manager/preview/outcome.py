@@ -83,7 +83,9 @@ class LossTrial(Trial):
     def run(self) -> Iterator[None]:
         """Fills `outcomes`: first with the data that each slot has now, then with each slot's next task."""
         for outcome, tasks in self._affected:
-            if (yield from _may_have_data(outcome, tasks, self._owners)):
+            # A budget keeps the tasks running that find no other node.
+            has_budget = outcome.spec.HasField("disruption_budget")
+            if (yield from _may_have_data(outcome, tasks, self._owners)) or has_budget:
                 self.outcomes.append(outcome)
                 yield from self._leave_out(outcome, tasks)
         if self.outcomes or self.change.removed_nodes:

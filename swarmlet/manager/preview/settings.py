@@ -24,7 +24,7 @@ def of_settings(change: ProposedChange) -> Iterator[pb.Loss]:
         if current is not None:
             yield from _ended_backup(current.spec, spec)
             yield from _late_stop_settings(change.view, current, spec)
-        if former := current or change.renamed.get(spec.name):
+        if STACK_LABEL in spec.labels and (former := current or change.renamed.get(spec.name)):
             yield from _unsent_files(former.spec, spec)
         yield from _shared_names(change, spec, current)
 

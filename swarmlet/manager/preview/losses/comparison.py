@@ -74,6 +74,11 @@ class _Comparison:
         old_mounts = self.former.task_template.container_spec.mounts
         new_mounts = self.spec.task_template.container_spec.mounts
         self.has_new_mounts = self.is_renamed or old_mounts != new_mounts
+        self.new_slots = {}
+        if self.is_renamed and self.spec.mode.HasField("replicated"):
+            # The new service counts from 1, whichever slots the former one had.
+            former, created = {slot.slot for slot in self.outcome.slots}, self.outcome.successor_ids.keys()
+            self.new_slots = dict(zip(sorted(former - created), sorted(created - former), strict=False))
 
     def of_slot(self, slot: SlotData) -> Iterator[pb.Loss]:
         """Yields the slot's losses of data: its next task runs on another node, or mounts something else.
@@ -81,7 +86,7 @@ class _Comparison:
         A service that the change turns into a cache, with `pin_volumes: false`, may start on any node. A
         changed mount is still reported for it.
         """
-        successor = self.trial.successor(self.outcome, slot.slot)
+        successor = self.trial.successor(self.outcome, self.new_slots.get(slot.slot, slot.slot))
         # Without a successor now, a later task of a job or a global service still gets the new mounts.
         task = successor or model_task(pb.Service(spec=self.spec), slot.slot)
         is_scaled_away = successor is None and self.spec.mode.HasField("replicated")
