@@ -195,6 +195,7 @@ class PortWatcher:
     def _update_checks(self, sockets: TaskSockets) -> None:
         """Rebuilds the set of port checks for the task's current routed and expected ports."""
         expected = self._expected = deepcopy(self._task.expected_ports)
+        self._routed = readiness.routed_ports(self._task)
         ports = self._routed.union(expected.required, expected.movable) if sockets.has_table else self._routed
         self._checks = {
             port: self._checks.get(port) or self._new_check(sockets, port) for port in sorted(ports)

@@ -3420,6 +3420,7 @@ class ExpectedPorts(_message.Message):
     IS_DISABLED_FIELD_NUMBER: _builtins.int
     CALLERS_FIELD_NUMBER: _builtins.int
     SKIPS_PROBE_FIELD_NUMBER: _builtins.int
+    UNROUTED_FIELD_NUMBER: _builtins.int
     is_disabled: _builtins.bool
     """A copy of ServiceSpec.no_port_check."""
     skips_probe: _builtins.bool
@@ -3438,6 +3439,10 @@ class ExpectedPorts(_message.Message):
     def callers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceCaller]:
         """Of the ports that are required only because they are called. Only names and ports are set."""
 
+    @_builtins.property
+    def unrouted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports of the task's own routes to which no route of its service leads any more."""
+
     def __init__(
         self,
         *,
@@ -3447,10 +3452,11 @@ class ExpectedPorts(_message.Message):
         is_disabled: _builtins.bool = ...,
         callers: _abc.Iterable[Global___ServiceCaller] | None = ...,
         skips_probe: _builtins.bool = ...,
+        unrouted: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["callers", b"callers", "is_disabled", b"is_disabled", "movable", b"movable", "required", b"required", "skips_probe", b"skips_probe", "unused", b"unused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["callers", b"callers", "is_disabled", b"is_disabled", "movable", b"movable", "required", b"required", "skips_probe", b"skips_probe", "unrouted", b"unrouted", "unused", b"unused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

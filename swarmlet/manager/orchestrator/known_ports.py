@@ -12,6 +12,7 @@ from datetime import datetime
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_ready, is_running
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
+from swarmlet.rules.routes.spec import target_ports
 from swarmlet.rules.services.readiness import expected_ports, learn_ports
 from swarmlet.rules.services.revision import Revision, revision_digest
 from swarmlet.rules.services.updates import is_verified
@@ -84,8 +85,14 @@ def _plan_service(view: Tables, service: pb.Service) -> Iterator[Edit | None]:
         return
     expected = expected_ports(service, service.spec.endpoint_spec)
     tasks_to_update = current + outdated if expected.is_disabled else current
+    routed = target_ports(service.spec.endpoint_spec.routes)
     for task in tasks_to_update:
-        yield _store_expected(task.id, expected) if task.expected_ports != expected else None
+        own = expected
+        # Changes of routes replace no task.
+        if unrouted := set(target_ports(task.endpoint.spec.routes)).difference(routed):
+            own = deepcopy(expected)
+            own.unrouted.extend(sorted(unrouted))
+        yield _store_expected(task.id, own) if task.expected_ports != own else None
 
 
 def _learn(service: pb.Service, tasks: Sequence[pb.Task]) -> pb.KnownPorts:

@@ -31,7 +31,8 @@ EPHEMERAL_PORT_MIN = 32768
 
 def routed_ports(task: pb.Task) -> set[int]:
     """Returns the task's ports that HTTP routes lead to; none for a one-off task."""
-    return set() if task.one_off else set(target_ports(task.endpoint.spec.routes))
+    ports = set() if task.one_off else set(target_ports(task.endpoint.spec.routes))
+    return ports.difference(task.expected_ports.unrouted)
 
 
 def published_ports(endpoint: pb.EndpointSpec) -> set[int]:

@@ -10,11 +10,12 @@ import asyncio
 import math
 import sys
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import pytest
 
 from swarmlet.api.taskstate import is_ready
-from tests.sim.harness.operators.member_operator import operating
+from tests.sim.harness.operators.member_operator import MemberEngine, operating
 from tests.sim.harness.story import story
 from tests.simulated import Behaviour
 from tests.simulated_sockets import SimulatedSockets, simulate_sockets
@@ -618,3 +619,31 @@ async def test_a_port_that_was_called_minutes_ago_is_expected_beside_one_that_wa
     result = await site.update("retired:0")
 
     assert result.status == 1
+
+
+@asynccontextmanager
+async def site_with_routes(name, directory, **case):
+    describe = MemberEngine.describe
+
+    async def as_docker(engine):
+        description = await describe(engine)
+        description.engine.runtime = "docker"
+        return description
+
+    with mock.patch.object(MemberEngine, "describe", as_docker):
+        async with site(name, directory, **case) as made:
+            yield made
+
+
+@story(site_with_routes)
+async def test_a_port_is_not_expected_once_its_route_is_removed(site):
+    await site.create("--route a.test:80 --route admin.test:9090", "metrics:0", replicas=2)
+    await asyncio.sleep(30)
+    await site.output("service update -d --route-rm admin.test web")
+    await asyncio.sleep(30)
+
+    next(s for s in site.listening() if s.task.service_name == "web").ports.discard(9090)
+    await asyncio.sleep(60)
+
+    tasks = [task for task in site.operator.running() if task.service_name == "web"]
+    assert list(map(is_ready, tasks)) == [True, True], await site.output("service ps --no-trunc web")
