@@ -320,7 +320,6 @@ class Agent:
             if not first.HasField("session"):
                 raise Unavailable("the manager's first message did not describe the session")
             self.cut_off_since = None
-            self._worker.has_had_session.set()
             self._take_session_info(first.session)
             log.info("session with the leader", heartbeat_seconds=round(self._period_seconds, 3))
             self._reporter.restart()

@@ -23,7 +23,8 @@ from swarmlet.api.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.runtime.base import Execution, Runtime, TaskFailed
 from swarmlet.util.task_set import TaskSet, cancel
 
-AT_ONCE_MAX = 64
+AT_ONCE_MAX = 320
+"""More than the commands of `service run` that a swarm allows, so that other calls still have room."""
 
 log = structlog.get_logger(__name__)
 

@@ -61,7 +61,7 @@ class Worker:
         self._starts = StartQueue()
         self._arrivals = itertools.count()
         self.has_had_session = asyncio.Event()
-        """Set by the agent when its first session begins. No task is started until then."""
+        """Set by the first complete assignments. No task is started until then: it may have been replaced."""
         self.has_older_leader = asyncio.Event()
         """Set by the agent: see `SessionInfo.evicts_unhealthy`."""
         self.returned_at = Timestamp()
@@ -141,6 +141,8 @@ class Worker:
             self._check_tasks()
         for task_id in sorted(removed):
             self._remove(task_id)
+        if assignments.complete:
+            self.has_had_session.set()
         return EndpointTable(
             list(self._services.values()),
             dict(self._networks),

@@ -26,6 +26,7 @@ def test_a_task_that_was_about_to_start_waits_until_the_leader_accepts_this_serv
             assert runtime.starts == []
 
             manager.error = None
+            manager.assign(task, complete=True)
             await manager.until_state(task, pb.TASK_STATE_RUNNING)
 
     run_virtually(main)
