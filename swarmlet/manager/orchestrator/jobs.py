@@ -110,6 +110,12 @@ def _plan_slot(
             run.given_up.add(key)
         return
     task = desired[0]
+    completions = context.service.spec.mode.replicated_job.total_completions
+    is_surplus = not context.is_global and len(run.done) + len(run.at_work) >= completions
+    if is_surplus and task.status.state != pb.TASK_STATE_RUNNING:
+        # A scheduled run continues through scaling down. Its running tasks may finish, but no others start.
+        plan.edits.append(stop(task.id, context.now))
+        return
     is_unreachable = context.node_fit(task) is NodeFit.LOST and not is_terminal(task.status.state)
     if is_unreachable and context.is_global and may_follow(task, slot.tasks):
         # A global task cannot move, and the next run need not wait for a node that may never return.

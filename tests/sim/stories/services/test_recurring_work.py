@@ -56,3 +56,15 @@ async def test_a_failed_pull_long_before_a_periodic_run_does_not_skip_that_run(o
     start_as(operator, Behaviour(run_seconds=10))
 
     assert await operator.world.until(lambda: bool(containers(operator)), 360)
+
+
+@story(on_workers)
+async def test_a_failing_scheduled_job_that_is_scaled_to_0_starts_no_more_tasks(operator):
+    start_as(operator, Behaviour(run_seconds=2, exit_code=1))
+    await run_all(operator, f"{CREATE} --mode replicated-job --cron '* * * * *' long:1")
+    assert await operator.world.until(lambda: bool(containers(operator)), 70)
+
+    await run_all(operator, "service update web --replicas 0")
+    await asyncio.sleep(5)
+
+    assert not await operator.world.until(lambda: bool(containers(operator)), 70)
