@@ -29,6 +29,7 @@ from swarmlet.manager.reconcile import ReconcilePlan, edit
 from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.tasks.slot_tasks import is_given_up, may_follow
+from swarmlet.store.schedules import are_paused
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import SlotKey, Tables, slot_key
 
@@ -86,13 +87,23 @@ def _plan_job(context: PlanContext, plan: ReconcilePlan) -> Iterator[None]:
         if (yield from _fill_slots(context, run, list(runs.values()), stopping, plan)):
             unfinished.add(run.iteration)
     schedule = schedule_of(context.service.spec.mode)
-    # A global job's run stays open for nodes that join or return later.
-    stays_open = schedule is None or context.is_global
+    stays_open = schedule is None or _awaits_nodes(context)
     ended = set(status.earlier_iterations if stays_open else runs) - unfinished - finished
     if ended:
         plan.edits.append(_finish_runs(context, ended))
     elif schedule is not None:
         plan_schedule(context, schedule, is_running=bool(unfinished), plan=plan)
+
+
+def _awaits_nodes(context: PlanContext) -> bool:
+    """Whether a scheduled run stays open for nodes that join or return later, as a global job's does.
+
+    It does not while schedules are paused, or while the job is stopped by a constraint that no node meets.
+    """
+    if not context.is_global or are_paused(context.view):
+        return False
+    constraints = context.service.spec.task_template.placement.constraints
+    return any(node_matches(constraints, node) for node in context.view.nodes)
 
 
 def _plan_slot(

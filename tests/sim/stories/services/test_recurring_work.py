@@ -8,6 +8,7 @@ from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
 from tests.sim.stories.services.updates import (
     CREATE,
+    UPDATE,
     containers,
     run_all,
     start_as,
@@ -68,3 +69,17 @@ async def test_a_failing_scheduled_job_that_is_scaled_to_0_starts_no_more_tasks(
     await asyncio.sleep(5)
 
     assert not await operator.world.until(lambda: bool(containers(operator)), 70)
+
+
+@story(on_workers)
+async def test_a_scheduled_global_job_that_is_started_again_waits_for_its_time(operator):
+    start_as(operator, Behaviour(run_seconds=5))
+    await run_all(operator, f"{CREATE} --mode global-job --cron '*/2 * * * *' long:1")
+    assert await operator.world.until(lambda: bool(containers(operator)), 130)
+    await asyncio.sleep(30)
+    await run_all(operator, f"{UPDATE} --constraint-add node.hostname==none web")
+    await asyncio.sleep(120)
+
+    await run_all(operator, f"{UPDATE} --constraint-rm node.hostname==none web")
+
+    assert not await operator.world.until(lambda: bool(containers(operator)), 30)

@@ -248,11 +248,28 @@ def test_a_run_is_not_repeated_in_the_hour_that_comes_twice() -> None:
         assert next_run(cluster) == "01:30:00"
 
 
-def test_a_restored_swarm_skips_its_runs_until_it_is_resumed() -> None:
-    def pause(tx: Transaction) -> None:
-        with tx.edit(tx.view.cluster()) as changed:
-            changed.recovery.SetInParent()
+def pause(tx: Transaction) -> None:
+    with tx.edit(tx.view.cluster()) as changed:
+        changed.recovery.SetInParent()
 
+
+def test_a_restored_swarm_does_not_repeat_a_global_run_on_new_nodes() -> None:
+    job = a_global_job(task_template=DONE)
+    job.spec.mode.global_job.schedule.CopyFrom(EVERY_FIVE)
+    job.job_status.ClearField("last_execution")
+    with Cluster(a_node("a"), job) as cluster:
+        cluster.run(60)
+        cluster.commit(pause)
+        cluster.change_leader()
+        cluster.run(1)
+
+        cluster.add(a_node("b"))
+        cluster.run(60)
+
+        assert len(cluster.tasks("job")) == 1
+
+
+def test_a_restored_swarm_skips_its_runs_until_it_is_resumed() -> None:
     with Cluster(a_node(), a_job(schedule=EVERY_FIVE, task_template=DONE)) as cluster:
         cluster.commit(pause)
         cluster.run(60 * 7)
