@@ -2,7 +2,7 @@
 
 A task is deleted once it is meant to be removed and has stopped (or was never assigned to a node). Each slot
 keeps its newest ended tasks, up to the cluster's task history limit. It keeps more if the restart policy
-counts them, and at least one while an update needs to see which task was replaced. The completed tasks of a
+counts them, and the task that an update has replaced until that update is over. The completed tasks of a
 job's run stay until the next run. Rejected tasks stay while they show which nodes cannot run the service
 (`rules.nodes.rejections`).
 
@@ -22,11 +22,12 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import runs_of
 from swarmlet.api.modes import is_global
 from swarmlet.api.taskstate import has_completed, has_run, is_desired_up, is_terminal, needs_no_service
-from swarmlet.api.updatestate import UPDATING
+from swarmlet.api.updatestate import PAUSED, UPDATING
 from swarmlet.manager.orchestrator.tasks import shut_down, was_assigned
 from swarmlet.manager.reconcile import Edit, Key, ReconcilePlan, edit
 from swarmlet.placement.overlap import guarded_share
 from swarmlet.rules.nodes.rejections import Rejections, cause_of
+from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.tasks.slot_tasks import age_order, ended_by_itself, is_attempt, slot_order
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
@@ -124,11 +125,10 @@ def _is_stopped(service: object) -> bool:
 
 
 def _update_ended(old: object, new: pb.Service) -> bool:
-    """Whether the service had an update in progress in its version `old`, and has none in `new`."""
-    return (
-        isinstance(old, pb.Service)
-        and old.update_status.state in UPDATING
-        and new.update_status.state not in UPDATING
+    """Whether the service's update was running or paused in its version `old`, and is not so in `new`."""
+    return isinstance(old, pb.Service) and any(
+        old.update_status.state in states and new.update_status.state not in states
+        for states in (UPDATING, PAUSED)
     )
 
 
@@ -178,7 +178,7 @@ def _plan_slot(view: Tables, tasks: list[pb.Task], now: datetime) -> list[Edit]:
         attempts = service.spec.task_template.restart_policy.max_attempts
         # Keep the attempts that the restart policy counts, even if drains have added many newer tasks.
         counted = [task.id for task in history if attempts and is_attempt(task)][-attempts - 1 :]
-        needed = {*counted, *_excused_rejections(service, tasks)}
+        needed = {*counted, *_excused_rejections(service, tasks), *_replaced_by_update(view, service, tasks)}
         forgotten += (task for task in history[: len(history) - kept] if task.id not in needed)
     return [*archiving, *(_forget(task.id) for task in forgotten)]
 
@@ -215,6 +215,17 @@ def _excused_rejections(service: pb.Service, tasks: list[pb.Task]) -> list[str]:
         if task.status.interrupted or not cause_of(task):
             rejections.add(task)
     return [task.id for task in rejections]
+
+
+def _replaced_by_update(view: Tables, service: pb.Service, tasks: list[pb.Task]) -> list[str]:
+    """Returns the id of the slot's newest outdated task, while an update is running or paused.
+
+    Only that task shows that the update has changed the slot: see `SlotTasks.is_replaced`.
+    """
+    if service.update_status.state not in (*UPDATING, *PAUSED):
+        return []
+    outdated = filter(Revision(service, view.nodes.get).is_outdated, tasks)
+    return [task.id for task in sorted(outdated, key=age_order)[-1:]]
 
 
 def _history_limit(view: Tables) -> int:

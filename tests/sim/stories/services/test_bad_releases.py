@@ -20,8 +20,10 @@ from tests.sim.stories.services.updates import (
     containers,
     engine_of,
     run_all,
+    start_as,
     state_of,
 )
+from tests.simulated import Behaviour
 
 
 async def create(operator, flags=""):
@@ -293,3 +295,31 @@ async def test_a_return_to_the_last_good_revision_is_not_held_behind_a_bad_one(o
     await run_all(operator, "service update --image ok:1 web")
 
     assert len(containers(operator, "ok:1")) == 3
+
+
+@story(on_workers)
+async def test_a_tolerated_failure_stays_tolerated_however_often_it_restarts(operator):
+    flags = f"--replicas 4 --update-max-failure-ratio 0.25 --update-delay 30s {ROLLBACK}"
+    await run_all(operator, f"{WAITING_CREATE} {flags} ok:1")
+    crashing = Behaviour(run_seconds=1, exit_code=1)
+    for host in operator.world.hosts.values():
+        host.engine.behaviour = lambda task: crashing if task.slot == 2 else Behaviour()
+
+    await run_all(operator, f"{UPDATE} --image ok:2 web")
+    await asyncio.sleep(180)
+
+    assert state_of(operator) == pb.UPDATE_STATE_COMPLETED
+
+
+@story(on_workers)
+async def test_a_resumed_rollback_whose_task_still_crashes_pauses_again(operator):
+    await run_all(operator, f"{WAITING_CREATE} {ROLLBACK} ok:1")
+    start_as(operator, Behaviour(run_seconds=1, exit_code=1))
+    await operator.run(f"{WAITING_UPDATE} --image ok:2 web")
+    await asyncio.sleep(120)
+    assert state_of(operator) == pb.UPDATE_STATE_ROLLBACK_PAUSED
+
+    result = await operator.run(f"{WAITING_UPDATE} web")
+    await asyncio.sleep(30)
+
+    assert (result.status, state_of(operator)) == (1, pb.UPDATE_STATE_PAUSED)
