@@ -29,7 +29,7 @@ from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.routes.router import why_no_routes
 from swarmlet.rules.services.identity import has_identity
 from swarmlet.rules.services.revision import is_held_back, is_unseen
-from swarmlet.rules.tasks.slot_tasks import SlotTasks
+from swarmlet.rules.tasks.slot_tasks import SlotTasks, is_given_up, last_task
 from swarmlet.store.tables import Tables, data_of, slot_key
 from swarmlet.store.watch import ObjectChange
 
@@ -262,7 +262,8 @@ def _plan_global_on_node(view: Tables, node_id: str, context_of: ContextOf, plan
         if mode_of(service) == "global":
             context = context_of(service)
             tasks = view.tasks.find("slot", (service.id, 0, node_id))
-            is_outdated = any(is_desired_up(task) and context.revision.is_outdated(task) for task in tasks)
+            occupants = [last_task(tasks)] if is_given_up(tasks) else filter(is_desired_up, tasks)
+            is_outdated = any(map(context.revision.is_outdated, occupants))
             if context.is_updating or is_outdated or _is_at_gate(service):
                 # The node may have joined or left those that take part in the update.
                 plan.others.append(service.id)

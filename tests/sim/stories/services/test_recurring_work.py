@@ -83,3 +83,16 @@ async def test_a_scheduled_global_job_that_is_started_again_waits_for_its_time(o
     await run_all(operator, f"{UPDATE} --constraint-rm node.hostname==none web")
 
     assert not await operator.world.until(lambda: bool(containers(operator)), 30)
+
+
+@story(on_workers)
+async def test_a_node_that_missed_a_release_of_a_finished_global_service_gets_it(operator):
+    start_as(operator, Behaviour(run_seconds=8))
+    await run_all(operator, f"{CREATE} --mode global --restart-condition on-failure ok:1")
+    await asyncio.sleep(30)
+    await run_all(operator, "node update --availability drain w2", f"{UPDATE} --image ok:2 web")
+    await asyncio.sleep(90)
+
+    await run_all(operator, "node update --availability active w2")
+
+    assert await operator.world.until(lambda: bool(containers(operator, "ok:2")), 30)
