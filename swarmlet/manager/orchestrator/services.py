@@ -22,7 +22,7 @@ from swarmlet.manager.orchestrator.pre_start import plan_pre_start
 from swarmlet.manager.orchestrator.replacement import count_takeovers
 from swarmlet.manager.orchestrator.rollout import plan_rollout
 from swarmlet.manager.orchestrator.slot import fill, plan_slot, retire
-from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop
+from swarmlet.manager.orchestrator.tasks import is_drained, mode_of, stop, was_assigned
 from swarmlet.manager.reconcile import Key, ReconcilePlan
 from swarmlet.rules.nodes.availability import availability_for
 from swarmlet.rules.nodes.constraints import node_matches
@@ -305,7 +305,9 @@ def _slot_of_node(
         # The node is back, and `manager.returning_tasks` is about to decide whether to reinstate its task.
         return None
     if availability_for(node, context.service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE:
-        if tasks:
+        if _is_amid_takeover(context, tasks):
+            plan_slot(context, sort_slot(context, tasks), plan)
+        elif tasks:
             plan_kept_tasks(context, sort_slot(context, tasks), plan)
         # Running tasks stay on a paused node. Ended tasks are not restarted until the node is active again.
         plan.edits.extend(
@@ -319,6 +321,16 @@ def _slot_of_node(
         plan.edits.append(fill(context, 0, node_id, tasks))
         return None
     return slot
+
+
+def _is_amid_takeover(context: PlanContext, tasks: list[pb.Task]) -> bool:
+    """Whether the node already has a task that is to replace another one, and no task needs a restart.
+
+    A paused node completes such a takeover, which would otherwise leave it with no running task, or two.
+    """
+    desired = list(filter(is_desired_up, tasks))
+    has_successor = len(desired) > 1 or any(task.takes_place_of for task in desired)
+    return has_successor and all(was_assigned(task) and context.is_viable(task) for task in desired)
 
 
 def _may_run_on(context: PlanContext, node: pb.Node, tasks: list[pb.Task]) -> bool:
