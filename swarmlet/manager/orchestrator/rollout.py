@@ -128,7 +128,8 @@ def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: Reconcil
     lack_nodes = bool(canaries) and all(slot.has_no_capacity for slot in canaries)
     # Slots that this same plan creates are not among `slots`.
     is_growing = 0 < len(slots) < context.service.spec.mode.replicated.replicas
-    if len(canaries) == len(slots) and not is_growing and not context.service.gate.HasField("held_at"):
+    covers_all = len(canaries) == len(slots) and not is_growing and not _has_absent_nodes(context, slots)
+    if covers_all and not context.service.gate.HasField("held_at"):
         # Nothing is left to hold back. Scaling down does not end a hold, however.
         plan.edits.append(send_event(context, updates.Promoted()))
     elif not is_held and lack_nodes:
@@ -149,6 +150,18 @@ def _plan_canaries(context: PlanContext, slots: list[SlotUpdate], plan: Reconcil
         _hold_at_canaries(context, len(canaries) + paused_canaries, len(slots) + len(paused), plan, is_tested)
     elif failed := plan_rotation(context, [slot.slot for slot in others], plan):
         plan.edits.append(send_event(context, updates.TaskFailed(_reason(context, failed))))
+
+
+def _has_absent_nodes(context: PlanContext, slots: list[SlotUpdate]) -> bool:
+    """Whether a global service has more nodes than canaries, if those count that take no part for now."""
+    if not context.is_global or not slots:
+        return False
+    spec = context.service.spec
+    used = {task.node_id for task in context.view.tasks.find("service", context.service.id)}
+    nodes = (context.node(node_id) for node_id in used - {slot.task.node_id for slot in slots})
+    constraints = spec.task_template.placement.constraints
+    absent = sum(node is not None and node_matches(constraints, node) for node in nodes)
+    return absent > 0 and len(slots) + absent > spec.canary.tasks
 
 
 def _tasks_on_paused_nodes(context: PlanContext, slots: list[SlotUpdate]) -> list[pb.Task]:

@@ -6,7 +6,14 @@ import asyncio
 
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
-from tests.sim.stories.services.updates import UPDATE, WAITING_CREATE, containers, run_all, start_as
+from tests.sim.stories.services.updates import (
+    UPDATE,
+    WAITING_CREATE,
+    WAITING_UPDATE,
+    containers,
+    run_all,
+    start_as,
+)
 from tests.simulated import Behaviour
 
 
@@ -25,3 +32,18 @@ async def test_pausing_a_node_amid_an_update_leaves_it_one_task(operator):
     await asyncio.sleep(60)
 
     assert images(operator) == ["ok:2"]
+
+
+@story(on_workers, {"availability": "pause"}, {"availability": "drain"})
+async def test_a_canary_is_held_although_the_only_other_node_takes_no_part(operator):
+    await run_all(
+        operator,
+        f"{WAITING_CREATE} --mode global --constraint node.hostname!=w2 --update-canary 1 ok:1",
+        f"node update --availability {operator.case['availability']} w1",
+        f"{WAITING_UPDATE} --image ok:2 web",
+    )
+
+    await run_all(operator, "node update --availability active w1")
+    await asyncio.sleep(30)
+
+    assert images(operator) == ["ok:1", "ok:2"]
