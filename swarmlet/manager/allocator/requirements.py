@@ -104,6 +104,18 @@ def check_networks(view: Tables, task: pb.Task) -> list[tuple[pb.Network, pb.Net
     return found
 
 
+def lacks_further_network(view: Tables, task: pb.Task, predecessor: pb.Task) -> bool:
+    """Whether the task needs a network that is full or missing, and that its predecessor is not on."""
+    held = {attachment.network.id for attachment in predecessor.networks_attachments}
+    try:
+        for network, _ in _networks_of(view, task.spec.networks, task.endpoint.spec):
+            if network.id not in held and networks.has_cluster_addresses(network):
+                addresses.check_capacity(view, network)
+    except AllocationError:
+        return True
+    return False
+
+
 def _networks_of(
     view: Tables, attachments: Iterable[pb.NetworkAttachmentConfig], endpoint: pb.EndpointSpec
 ) -> list[tuple[pb.Network, pb.NetworkAttachmentConfig]]:

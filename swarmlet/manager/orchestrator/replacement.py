@@ -13,7 +13,7 @@ from enum import Enum, auto
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_starting, is_unhealthy, ready_since
-from swarmlet.manager.allocator.requirements import is_allocated
+from swarmlet.manager.allocator.requirements import is_allocated, lacks_further_network
 from swarmlet.manager.orchestrator import restart
 from swarmlet.manager.orchestrator.context import SETTLE, PlanContext
 from swarmlet.manager.orchestrator.tasks import NodeFit, is_over, time_of
@@ -117,8 +117,8 @@ def keeps_old_task(context: PlanContext, old: pb.Task, new: pb.Task, plan: Recon
         and is_allocated(context.view, context.service)
     ):
         # The networks lack addresses for both tasks, so the old task stops first. A rebalance is not worth
-        # that downtime.
-        return bool(new.moves_from)
+        # that downtime, and the stop is of no use if it frees no address where one is needed.
+        return bool(new.moves_from) or lacks_further_network(context.view, new, old)
     if not new.takes_place_of or not _is_prepared(context, new) or context.takeovers_left <= 0:
         return True
     if context.awaited_service:

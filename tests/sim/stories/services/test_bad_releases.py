@@ -323,3 +323,19 @@ async def test_a_resumed_rollback_whose_task_still_crashes_pauses_again(operator
     await asyncio.sleep(30)
 
     assert (result.status, state_of(operator)) == (1, pb.UPDATE_STATE_PAUSED)
+
+
+@story(on_workers, {"mode": "dnsrr", "others": 4}, {"mode": "vip", "others": 3})
+async def test_a_replica_keeps_serving_if_the_network_that_it_is_to_join_is_full(operator):
+    mode, others = operator.case.values()
+    await run_all(
+        operator,
+        "network create -d overlay --subnet 10.9.0.0/29 small",
+        f"service create --no-resolve-image --name other --network small --replicas {others} ok:1",
+        f"{WAITING_CREATE} --update-order start-first --endpoint-mode {mode} ok:1",
+    )
+
+    await run_all(operator, f"{UPDATE} --network-add small web")
+    await asyncio.sleep(60)
+
+    assert containers(operator)
