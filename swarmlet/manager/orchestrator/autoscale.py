@@ -28,6 +28,8 @@ WINDOW = timedelta(minutes=5)
 UP_REPLICAS_MIN = 4
 """One step may add this many replicas, or double them if that is more."""
 ONE_CPU = 10**9
+NEEDS_MORE = "needs more"
+"""Begins the status message of a service that cannot grow."""
 
 
 class Autoscaler:
@@ -66,15 +68,17 @@ class Autoscaler:
         plan = ReconcilePlan(requeue=now + interval)
         bounded = min(max(desired, bounds.min), bounds.max)
         if bounded > replicas and (refused := spec_refusal(view.cluster(), service.spec)):
-            reason = f"needs more replicas, but {refused}"
+            reason = f"{NEEDS_MORE} replicas, but {refused}"
             if service.autoscale_status.message != reason:
                 plan.edits.append(_scale(service, replicas, reason, now))
         elif bounded != replicas:
             plan.edits.append(_scale(service, bounded, _reason(replicas, bounded, bounds, shares), now))
         elif desired > bounded:
-            reason = f"needs more than its maximum of {bounds.max} replicas"
+            reason = f"{NEEDS_MORE} than its maximum of {bounds.max} replicas"
             if service.autoscale_status.message != reason:
                 plan.edits.append(_scale(service, replicas, reason, now))
+        elif shares and service.autoscale_status.message.startswith(NEEDS_MORE):
+            plan.edits.append(_scale(service, replicas, "", now))
         return plan
 
     def _wanted(self, service: pb.Service, shares: Sequence[float], now: datetime) -> int:

@@ -323,6 +323,12 @@ def test_the_reason_for_not_scaling_up_is_stored_once(replicas, template, reason
     assert Scaling(a_scaled_service(replicas, template=template, message=message)).step(1) is None
 
 
+def test_the_reason_for_not_scaling_up_is_cleared_once_the_replicas_suffice():
+    service = a_scaled_service(8, message="needs more than its maximum of 8 replicas")
+
+    assert Scaling(service).step(0.5) == (8, "")
+
+
 def test_privileges_that_are_not_allowed_only_keep_a_service_from_growing():
     assert Scaling(a_scaled_service(4, template=PRIVILEGED)).step(0.5) is None
     assert Scaling(a_scaled_service(9, template=PRIVILEGED)).step(0.5)[0] == 8
