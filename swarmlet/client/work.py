@@ -68,6 +68,11 @@ class CommandRecord:
         return record
 
     @property
+    def is_supported(self) -> bool:
+        """Whether the swarm keeps command records."""
+        return self._seen.is_supported
+
+    @property
     def left(self) -> list[pb.Work]:
         """The unfinished records of earlier runs of this kind of command, newest first."""
         return [record for record in unfinished(self._seen.work) if record.spec.kind == self.spec.kind]

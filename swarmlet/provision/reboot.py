@@ -44,7 +44,10 @@ def reboot_nodes(
     earlier = next(
         (run for run in record.left if time.time() - run.expires_at.seconds < RESUME_SECONDS), None
     )
-    due = {node_id: host for node_id, host in hosts.items() if not _is_done(nodes[node_id], earlier)}
+    # Without records, the labels cannot tell which command has set them.
+    may_resume = bool(record.left) or not record.is_supported
+    done = {node_id for node_id in hosts if may_resume and _is_done(nodes[node_id], earlier)}
+    due = {node_id: host for node_id, host in hosts.items() if node_id not in done}
     _refuse_old_versions(nodes, due)
     losses = _check_data(client, (nodes[node_id] for node_id in due), force=force)
     for node_id, host in hosts.items():
@@ -57,6 +60,10 @@ def reboot_nodes(
     warn((describe_loss(loss) for loss in losses if loses_data(loss)), "WARNING: ")
     for line in [*waiting, *_manager_notices(client, nodes, due)]:
         click.echo(line, err=True)
+    for node_id in due:
+        if _old_boot(nodes[node_id]) and not is_begun(nodes[node_id]):
+            # Another command's label would pass for this one's reboot.
+            restart.label(node_id, REBOOT_LABEL, None)
     with record:
         record.begin(due)
         for node in restart.in_order(due):

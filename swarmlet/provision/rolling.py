@@ -152,8 +152,9 @@ class RollingRestart:
             try:
                 self.wait_until(lambda: services.why_not(is_back), extra_seconds=monitor_ns / 1e9)
             except CliError:
-                # Else a service that stays broken would stop every later run too.
-                self.label(node_id, BEGUN_LABEL, None)
+                # The next run starts over with this node: it is not done, and a service that stays broken
+                # must not stop every later run.
+                self.client.update(pb.Node, node_id, _forget_restart)
                 raise
             self.label(node_id, BEGUN_LABEL, None)
             self._record.update(turn="", restarted_node_id=node_id)
@@ -292,6 +293,11 @@ def _drain(node: pb.Node) -> None:
     if DRAINED_LABEL not in node.spec.labels:
         node.spec.labels[DRAINED_LABEL] = word_of(pb.NodeAvailability, node.spec.availability)
     node.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+
+
+def _forget_restart(node: pb.Node) -> None:
+    for label in (BEGUN_LABEL, REBOOT_LABEL):
+        node.spec.labels.pop(label, None)
 
 
 def _restore_availability(node: pb.Node) -> None:

@@ -60,6 +60,24 @@ def test_a_second_run_finishes_and_reboots_no_host_twice(cluster, hosts, name):
     assert hosts.restarted == IN_ORDER and hosts.labels() == set()
 
 
+def test_another_command_reboots_a_host_that_an_unfinished_one_has_rebooted(cluster, hosts):
+    hosts.set_state("three", pb.NODE_STATE_DOWN)
+    cluster.run("node", "reboot", "--wait-timeout", "1ms", "two", "worker")
+
+    result = cluster.run("node", "reboot", "--wait-timeout", "1ms", "worker")
+
+    assert result.exit_code == 0 and hosts.restarted == ["worker", "worker"]
+
+
+@pytest.mark.parametrize("objects", [with_database(pin_volumes=False)])
+def test_a_host_whose_services_did_not_return_is_rebooted_again(cluster, hosts):
+    hosts.after_restart = lambda _: fail_task(hosts)
+
+    results = [cluster.run("node", "reboot", "--wait-timeout", "1ms", "two") for _ in range(2)]
+
+    assert results[0].exit_code == 1 and hosts.restarted == ["two", "two"]
+
+
 def test_a_reboot_label_from_days_ago_does_not_skip_its_host(cluster, hosts):
     label = f"swarmlet.reboot={time.time() - 2 * 86400:.0f} older-boot"
     cluster.run("node", "update", "--label-add", label, "two")
