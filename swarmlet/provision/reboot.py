@@ -13,18 +13,21 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 import click
 
 from swarmlet.api import pb
+from swarmlet.api.taskstate import is_running
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
 from swarmlet.client.losses import losses_of_drain, refuse_data_loss
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.remote.session import SshFailed
 from swarmlet.client.requests import warn
+from swarmlet.convergence.results import ConvergenceStatus, Slot
 from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
-from swarmlet.provision.rolling import RollingRestart, how_to_skip, unlock_notices
-from swarmlet.provision.service_watch import ServiceWatch
+from swarmlet.provision.rolling import RollingRestart, how_to_skip, services_never_restarted, unlock_notices
+from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good
 from swarmlet.provision.versions import announces_restarts
+from swarmlet.provision.waiting import reporter
 from swarmlet.rules.commands.losses import describe_loss, loses_data
 from swarmlet.rules.commands.records import BEGUN_LABEL, REBOOT_LABEL, RESUME_SECONDS, is_begun
 
@@ -58,6 +61,8 @@ def reboot_nodes(
         describe_loss(loss) for loss in losses if loss.kind == pb.LOSS_KIND_FEWER_REPLICAS
     )
     warn((describe_loss(loss) for loss in losses if loses_data(loss)), "WARNING: ")
+    for node_id in due:
+        warn(_tasks_that_stay_down(client, nodes[node_id]), "WARNING: ")
     for line in [*waiting, *_manager_notices(client, nodes, due)]:
         click.echo(line, err=True)
     for node_id in due:
@@ -70,7 +75,7 @@ def reboot_nodes(
             host = hosts[node.id]
             restart.begin(node, host)
             if not force and not _old_boot(node):
-                _check_turn(restart, node)
+                _check_turn(restart, node, host)
             restart.wait_for_budgets(node, host)
             _reboot(restart, node, host)
             restart.finish(node.id, host)
@@ -151,22 +156,55 @@ def _check_data(client: Client, nodes: Iterable[pb.Node], *, force: bool) -> lis
     return losses
 
 
-def _check_turn(restart: RollingRestart, node: pb.Node) -> None:
-    """Raises CliError if the reboot would now lose data, or the last working replicas of a failing service.
+def _tasks_that_stay_down(client: Client, node: pb.Node) -> Iterator[str]:
+    """Yields a warning for each reason why tasks will not return to the node after its reboot."""
+    name = node.description.hostname
+    if services := ", ".join(services_never_restarted(client, node)):
+        yield f"the tasks of {services} on {name} stay down after its reboot: their restart condition is none"
+    is_paused = node.spec.availability == pb.NODE_AVAILABILITY_PAUSE
+    if is_paused and any(map(is_running, client.find(pb.Task, pb.Filter(key="node", values=[node.id])))):
+        yield f"{name} is paused: its tasks do not return to it until it is active"
 
-    Earlier reboots may have made room for a move, or have broken the other replicas.
+
+def _check_turn(restart: RollingRestart, node: pb.Node, host: Host) -> None:
+    """Raises CliError if the reboot would now lose data, or the last working replicas of a service.
+
+    Earlier reboots may have made room for a move, or have broken the other replicas. It waits for those that
+    have no error, and may only be starting.
     """
+    services, report = ServiceWatch(restart.client), reporter(host.say)
+
+    def why_not_settled() -> str:
+        waits = [
+            f"service {status.service.spec.name} has not started on another node"
+            for status in services.statuses()
+            if not all(slot.trouble for slot in _unsettled_elsewhere(status, node))
+        ]
+        report(waits)
+        return ", ".join(waits)
+
+    # After a timeout, the check below names the services.
+    with contextlib.suppress(CliError):
+        restart.wait_until(why_not_settled, extra_seconds=services.longest_monitor_seconds())
     losses = losses_of_drain(restart.client, node)
     reasons = [describe_loss(loss) for loss in losses if loses_data(loss)]
-    for status in ServiceWatch(restart.client).statuses():
-        slots = status.slots.values()
-        is_failing = any(slot.trouble and slot.task.node_id not in ("", node.id) for slot in slots)
-        if is_failing and {slot.task.node_id for slot in slots if slot.is_up} == {node.id}:
+    for status in services.statuses():
+        if _unsettled_elsewhere(status, node):
             reasons.append(f"service {status.service.spec.name} fails on all its other nodes")
     if reasons:
         restart.label(node.id, BEGUN_LABEL, None)
         name = node.description.hostname
         fail_with([*reasons, f"{name} was not rebooted. To go on all the same, use --force"])
+
+
+def _unsettled_elsewhere(status: ConvergenceStatus, node: pb.Node) -> list[Slot]:
+    """Returns the service's slots on other nodes, if none of them is settled and one on this node is up."""
+    slots = status.slots.values()
+    others = [slot for slot in slots if slot.task.node_id not in ("", node.id)]
+    is_up_here = any(slot.is_up and slot.task.node_id == node.id for slot in slots)
+    if not is_up_here or any(slot.is_settled for slot in others):
+        return []
+    return [slot for slot in others if not is_stopped_for_good(slot)]
 
 
 def _manager_notices(client: Client, nodes: Mapping[str, pb.Node], due: Mapping[str, Host]) -> Iterator[str]:

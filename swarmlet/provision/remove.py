@@ -27,10 +27,9 @@ from swarmlet.provision import enroll, removal_checks
 from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.host import RUN_AGAIN, Host, Refused, hosts_from
-from swarmlet.provision.service_watch import ServiceWatch
+from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good
 from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.commands.losses import describe_loss, loses_data
-from swarmlet.rules.tasks.slot_tasks import has_failed, is_given_up
 
 _COMMAND = "node rm --uninstall"
 _MOVED_LABEL = "swarmlet.moved"
@@ -248,8 +247,7 @@ def _wait_for_successors(client: Client, moved: set[str], settings: Settings) ->
         ]
 
     def is_accepted(status: ConvergenceStatus, slot: Slot) -> bool:
-        is_stopped_for_good = is_given_up([slot.task]) and not has_failed(slot.task)
-        if is_stopped_for_good or _is_unschedulable(slot.task):
+        if is_stopped_for_good(slot) or _is_unschedulable(slot.task):
             return settings.force or status.up > 0
         return settings.force and bool(slot.trouble)
 

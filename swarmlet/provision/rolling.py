@@ -26,7 +26,7 @@ from swarmlet.convergence.results import ConvergenceStatus
 from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.enroll import why_not_ready
 from swarmlet.provision.host import Host
-from swarmlet.provision.service_watch import ServiceWatch, lacks_tasks, settled_count
+from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good, lacks_tasks, settled_count
 from swarmlet.provision.waiting import connect_patiently, reporter, wait_until
 from swarmlet.rules.commands.records import BEGUN_LABEL, DRAINED_LABEL, REBOOT_LABEL, is_begun
 from swarmlet.rules.routes.router import is_router
@@ -93,8 +93,12 @@ class RollingRestart:
             self._acquire_lease(node, progress)
 
     def drain(self, node: pb.Node, progress: Progress) -> None:
-        """Moves the node's tasks away, unless that interrupts a service or loses data. Raises CliError."""
-        if names := self._services_only_on(node):
+        """Moves the node's tasks away, unless that costs a service, a task or data. Raises CliError."""
+        if node.spec.availability == pb.NODE_AVAILABILITY_PAUSE:
+            progress.say("not draining, as no task would return to a paused node")
+        elif names := services_never_restarted(self.client, node):
+            progress.say(f"not draining, as tasks of {', '.join(names)} would not be restarted")
+        elif names := self._services_only_on(node):
             progress.say(f"not draining, as no other node runs {', '.join(names)}")
         elif names := self._services_with_data_on(node):
             progress.say(f"not draining, as it has data of {', '.join(names)}")
@@ -135,7 +139,11 @@ class RollingRestart:
             return why_not_ready(found) or ("" if is_new else "it does not report the new version")
 
         def is_back(status: ConvergenceStatus) -> bool:
-            return settled_count(status) >= min(expected.get(status.service.id, status.total), status.total)
+            count = settled_count(status)
+            if REBOOT_LABEL in labels:
+                here = (slot for slot in status.slots.values() if slot.task.node_id == node_id)
+                count += sum(is_stopped_for_good(slot) and not slot.is_settled for slot in here)
+            return count >= min(expected.get(status.service.id, status.total), status.total)
 
         with progress.step("wait until the node is back"):
             self.wait_until(why_not_back)
@@ -247,7 +255,11 @@ class RollingRestart:
     def _services_only_on(self, node: pb.Node) -> list[str]:
         """Returns the services that a drain would interrupt, and that a daemon's restart does not."""
         running = [task for task in self.client.find(pb.Task) if is_running(task) and not is_router(task)]
-        elsewhere = {task.service_id for task in running if task.node_id != node.id and is_ready(task)}
+        slots = (slot for status in ServiceWatch(self.client).statuses() for slot in status.slots.values())
+        # A task in a crash loop is ready for moments.
+        unsettled = {slot.task.id for slot in slots if not slot.is_settled}
+        serving = (task for task in running if is_ready(task) and task.id not in unsettled)
+        elsewhere = {task.service_id for task in serving if task.node_id != node.id}
         here = (task for task in running if task.node_id == node.id)
         return sorted({task.service_name for task in here if task.service_id not in elsewhere})
 
@@ -259,6 +271,14 @@ class RollingRestart:
             and other.status.state == pb.NODE_STATE_READY
             for other in self.client.find(pb.Node)
         )
+
+
+def services_never_restarted(client: Client, node: pb.Node) -> list[str]:
+    """Returns the services with a replica on the node that no other task would replace."""
+    tasks = client.find(pb.Task, pb.Filter(key="node", values=[node.id]))
+    replicas = (task for task in tasks if not task.one_off and not task.HasField("job_iteration"))
+    final = (task for task in replicas if task.spec.restart_policy.condition == pb.RESTART_CONDITION_NONE)
+    return sorted({task.service_name for task in final if is_running(task)})
 
 
 def how_to_skip(node: pb.Node) -> str:

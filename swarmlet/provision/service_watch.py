@@ -15,8 +15,9 @@ from swarmlet.api.taskstate import is_ready
 from swarmlet.client.client import Client
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal, monitor_of
-from swarmlet.convergence.results import ConvergenceStatus
+from swarmlet.convergence.results import ConvergenceStatus, Slot
 from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.rules.tasks.slot_tasks import has_failed, is_given_up
 from swarmlet.rules.tasks.task_errors import format_failures
 
 
@@ -64,6 +65,11 @@ class ServiceWatch:
 def settled_count(status: ConvergenceStatus) -> int:
     """Returns how many replicas have served for the monitor time, or have completed."""
     return sum(slot.is_settled for slot in status.slots.values())
+
+
+def is_stopped_for_good(slot: Slot) -> bool:
+    """Whether a drain or a reboot has ended the slot's task, and its restart policy allows no other."""
+    return is_given_up([slot.task]) and (slot.task.status.interrupted or not has_failed(slot.task))
 
 
 def lacks_tasks(status: ConvergenceStatus) -> bool:

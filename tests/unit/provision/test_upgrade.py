@@ -50,14 +50,15 @@ def heartbeat_seconds(cluster):
     return cluster.view.cluster().spec.dispatcher.heartbeat_period_ns / SECOND_NS
 
 
-def test_each_node_is_drained_for_its_turn_and_ends_as_it_was(cluster, hosts):
+def test_each_active_node_is_drained_for_its_turn_and_ends_as_it_was(cluster, hosts):
     cluster.run("node", "update", "--availability", "pause", "two")
-    before, seen = {node.id: node.spec for node in cluster.view.nodes}, set()
-    hosts.after_restart = lambda name: seen.add(cluster.view.nodes.get(name).spec.availability)
+    before, seen = {node.id: node.spec for node in cluster.view.nodes}, []
+    hosts.after_restart = lambda name: seen.append(cluster.view.nodes.get(name).spec.availability)
 
     result = cluster.run(*UPGRADE)
 
-    assert hosts.restarted == IN_ORDER and seen == {pb.NODE_AVAILABILITY_DRAIN}, result.output
+    drain, pause = pb.NODE_AVAILABILITY_DRAIN, pb.NODE_AVAILABILITY_PAUSE
+    assert hosts.restarted == IN_ORDER and seen == [drain, drain, pause, drain], result.output
     assert {node.id: node.spec for node in cluster.view.nodes} == before
     assert "Nothing to upgrade" in cluster.run(*UPGRADE).stdout
 

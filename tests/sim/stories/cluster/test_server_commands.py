@@ -317,15 +317,92 @@ async def test_the_server_with_the_only_working_task_is_not_removed(operator):
     assert result.status == 1 and "w0" in await hostnames(operator)
 
 
-@story(swarm)
+@story(swarm, {"name": "no image"}, {"name": "hangs"})
 async def test_a_repeated_reboot_does_not_take_the_last_replica(operator):
     await given(operator, f"{PAIR} ok:1")
-    broken = Behaviour(fail_start="cannot start")
+    broken = BROKEN[operator.case.name]
 
     with orderly_reboots(operator.world, lambda name: set_behaviour(operator, broken, name)):
         results = [await operator.run("node reboot --wait-timeout 20s w0 w1") for _ in range(2)]
 
     assert results[1].status == 1 and operator.running(), [result.stderr for result in results]
+
+
+@story(swarm)
+async def test_a_repeated_reboot_spares_the_last_replica_beside_one_that_does_not_listen(operator):
+    rebooted = set()
+    async with listening_after(operator.world, lambda name: 99999 if name in rebooted else 0) as counts:
+        await given(operator, f"{PAIR} -p 8000:80 ok:1")
+
+        with orderly_reboots(operator.world, rebooted.add):
+            results = [await operator.run("node reboot --wait-timeout 20s w0 w1") for _ in range(2)]
+
+    assert (rebooted, counts[-1]) == ({"w0"}, 1), results[1].stderr
+
+
+@story(swarm)
+async def test_a_reboot_waits_for_the_other_replica_to_start(operator):
+    set_behaviour(operator, Behaviour(start_seconds=40), "w1")
+    await given(operator, f"{PAIR} ok:1")
+    operator.count_from_now()
+
+    with orderly_reboots(operator.world):
+        result = await operator.run("node reboot w0")
+
+    assert (result.status, operator.fewest) == (0, 1), result.stderr
+
+
+def places(operator):
+    return sorted(task.node_id for task in operator.running())
+
+
+@story(swarm)
+async def test_a_repeated_upgrade_spares_the_last_replica_beside_one_that_crashes(operator):
+    await given(operator, f"{PAIR} ok:1")
+    broken = Behaviour(run_seconds=4, exit_code=1)
+
+    with orderly_reboots(operator.world, lambda name: set_behaviour(operator, broken, name)):
+        await operator.run("node upgrade --wait-timeout 20s w0")
+        await operator.world.until(lambda: "w0" not in places(operator), 120, poll_seconds=0.2)
+        await operator.world.until(lambda: "w0" in places(operator), 120, poll_seconds=0.2)
+        await asyncio.sleep(0.5)
+        result = await operator.run("node upgrade --wait-timeout 20s w1")
+
+    assert "not draining, as no other node runs web" in result.stderr and "w1" in places(operator)
+
+
+@story(
+    swarm,
+    {"flags": "--mode global", "availability": "pause"},
+    {"flags": "--replicas 2 --restart-condition none", "availability": "active"},
+)
+async def test_an_upgrade_keeps_tasks_that_would_not_return_after_a_drain(operator):
+    case = operator.case
+    await given(
+        operator, f"{CREATE} web {case.flags} ok:1", f"node update --availability {case.availability} w0"
+    )
+
+    with orderly_reboots(operator.world):
+        result = await operator.run("node upgrade --wait-timeout 20s w0")
+
+    assert (result.status, places(operator)) == (0, ["w0", "w1"]), result.stderr
+
+
+@story(
+    swarm,
+    {"flags": "--mode global", "availability": "pause", "notice": "w0 is paused"},
+    {"flags": "--replicas 2 --restart-condition none", "availability": "active", "notice": "web on w0 stay"},
+)
+async def test_a_reboot_names_tasks_that_will_not_return_and_does_not_wait_for_them(operator):
+    case = operator.case
+    await given(
+        operator, f"{CREATE} web {case.flags} ok:1", f"node update --availability {case.availability} w0"
+    )
+
+    with orderly_reboots(operator.world):
+        result = await operator.run("node reboot --wait-timeout 20s w0 w1")
+
+    assert result.status == 0 and "w0" not in places(operator) and case.notice in result.stderr, result.stderr
 
 
 @story(swarm, {"away": 70})
