@@ -21,6 +21,7 @@ from swarmlet.client.errors import CliError, NotFound, fail_with, failures_of
 from swarmlet.client.losses import losses_of
 from swarmlet.client.options import GlobalOptions, user_errors
 from swarmlet.client.remote import session
+from swarmlet.client.remote.discovery import leads_to
 from swarmlet.client.requests import warn
 from swarmlet.convergence.results import ConvergenceStatus, Slot
 from swarmlet.provision import enroll, removal_checks
@@ -106,7 +107,12 @@ def _node_of(client: Client, host: Host) -> pb.Node | None:
         enroll.check_state(host)
         if host.membership is not None and host.membership.cluster_id != client.get(pb.Cluster).id:
             raise Refused("it is part of another swarm")
-        return next((node for node in client.find(pb.Node) if _is_host_of(host, node)), None)
+        nodes = client.find(pb.Node)
+        if host.membership is None:
+            # A name alone identifies nothing: many servers are called "debian".
+            url = host.destination.url
+            nodes = [node for node in nodes if node.status.addr in host.addresses or leads_to(url, node)]
+        return next((node for node in nodes if _is_host_of(host, node)), None)
 
 
 def _host_of(finder: HostFinder, node: pb.Node) -> Host | None:
@@ -155,7 +161,7 @@ def _other_managers(
     def stays(url: str) -> bool:
         if node_id := answering.get(str(session.parse(url))):
             return node_id not in leaving
-        return not any(enroll.leads_to(url, node) for node in nodes)
+        return not any(leads_to(url, node) for node in nodes)
 
     kept = list(filter(stays, urls))
     managers = [node for node in client.find(pb.Node) if removal_checks.is_reachable_manager(node)]

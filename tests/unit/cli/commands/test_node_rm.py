@@ -65,6 +65,16 @@ def test_the_host_that_has_taken_a_dead_nodes_name_and_address_is_left_alone(ser
     assert servers.nodes() == [*TWO, "node3 10.0.0.3 votes"] and "10.0.0.3" in servers.context()
 
 
+def test_cleaning_a_host_removes_no_down_node_that_only_has_its_name(servers):
+    servers.node(1)
+    servers.node(2, WORKER, name="debian", is_down=True)
+    servers.by_address["10.0.0.3"] = Server("debian", is_installed=True)
+
+    result = servers.run("node rm --uninstall root@10.0.0.3")
+
+    assert result.exit_code == 0 and "debian 10.0.0.2 down" in servers.nodes()
+
+
 def test_the_majority_is_kept_even_with_force_and_dead_managers_go_first(servers):
     servers.node(1), servers.node(2)
     dead = servers.node(3, is_down=True)
