@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with, failures_of
 from swarmlet.client.options import GlobalOptions
-from swarmlet.provision.enroll import SSH_LABEL
+from swarmlet.client.remote.discovery import SSH_LABEL
 from swarmlet.provision.host import Host, Refused, hosts_from
 
 

@@ -24,8 +24,7 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, DaemonError, NotFound, fail_with, failures_of
 from swarmlet.client.options import GlobalOptions, user_errors
 from swarmlet.client.remote import session
-from swarmlet.client.remote.discovery import SSH_LABEL as SSH_LABEL
-from swarmlet.client.remote.discovery import leads_to as leads_to
+from swarmlet.client.remote.discovery import SSH_LABEL, leads_to
 from swarmlet.client.requests import warn
 from swarmlet.client.work import CommandRecord
 from swarmlet.provision import replace

@@ -29,13 +29,12 @@ from swarmlet.provision.destinations import HostFinder
 from swarmlet.provision.drain import DrainProgress
 from swarmlet.provision.host import RUN_AGAIN, Host, Refused, hosts_from
 from swarmlet.provision.service_watch import ServiceWatch, is_stopped_for_good
-from swarmlet.provision.waiting import wait_until
+from swarmlet.provision.waiting import connect_patiently, wait_until
 from swarmlet.rules.commands.losses import describe_loss, loses_data
 
 _COMMAND = "node rm --uninstall"
 _MOVED_LABEL = "swarmlet.moved"
 """On a node whose removal has begun: the slots that it had. A second run may find none of their old tasks."""
-_ELECTION_TIMEOUT_SECONDS = 90.0
 
 
 class Settings(NamedTuple):
@@ -64,10 +63,7 @@ def remove_nodes(options: GlobalOptions, references: Sequence[str], settings: Se
     urls = _other_managers(client, options, finder, nodes)
     _remind_of_dns(client, nodes)
     # The leader may be among them.
-    seconds = max(options.timeout_seconds, _ELECTION_TIMEOUT_SECONDS)
-    client = options._replace(
-        host=",".join(urls), context="", timeout_seconds=seconds, is_patient=True
-    ).connect()
+    client = connect_patiently(options._replace(host=",".join(urls), context=""))
     for node, host in sorted(targets, key=_removal_order):
         if node is not None:
             try:

@@ -6,8 +6,8 @@ import asyncio
 
 from swarmlet import version
 from swarmlet.api import pb
+from swarmlet.client.remote.discovery import SSH_LABEL
 from swarmlet.client.remote.session import Completed, SshFailed
-from swarmlet.provision.enroll import SSH_LABEL
 from swarmlet.provision.host import Host
 from tests.builders import a_node
 from tests.unit.control.fakes import member

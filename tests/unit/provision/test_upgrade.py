@@ -12,10 +12,10 @@ from click.testing import CliRunner
 from swarmlet import version
 from swarmlet.api import pb
 from swarmlet.client.client import Client
+from swarmlet.client.remote.discovery import SSH_LABEL
 from swarmlet.client.remote.ssh import Destination
 from swarmlet.provision import playbook
 from swarmlet.provision.destinations import HostFinder
-from swarmlet.provision.enroll import SSH_LABEL
 from tests.released.sources import ROOT
 from tests.unit.provision.swarm import IN_ORDER, NAMES, nodes
 
