@@ -8,6 +8,7 @@ import json
 from typing import Any, Final
 
 from aiohttp import web
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import (
@@ -36,6 +37,7 @@ from swarmlet.engineapi.params import PruneConditions, filters_of, is_true, json
 from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import done, json_response
 from swarmlet.engineapi.versions import version_of
+from swarmlet.runtime.docker.api.connection import EngineRefused
 
 _NAMES_ARE_UNIQUE_SINCE: Final = (1, 44)
 
@@ -269,14 +271,29 @@ async def prune(request: web.Request) -> web.Response:
     engine = engine_or_none(request)
     removed: list[str] = []
     if engine is not None:
-        filters.setdefault("label!", []).append(networks.ENGINE_NETWORK_LABEL)
-        pruned = await engine.send_request(
-            "/networks/prune", version_of(request), "POST", filters=json.dumps(filters)
-        )
-        removed += pruned.get("NetworksDeleted") or ()
+        removed += await _prune_engine_networks(engine, conditions)
     if engine is None or node_of(request).info().control_available:
         removed += await _prune_swarm_networks(control_of(request), conditions)
     return json_response({"NetworksDeleted": removed or None})
+
+
+async def _prune_engine_networks(engine: Engine, conditions: PruneConditions) -> list[str]:
+    """Removes the engine's own unused networks one by one, and returns their names.
+
+    Its own prune spares only what matches all `label!` filters, so ours would cancel the client's.
+    """
+    removed = []
+    for network in await engine.send_request("/networks", filters=json.dumps({"type": ["custom"]})):
+        created_at = Timestamp()
+        created_at.FromJsonString(network["Created"])
+        is_spared = swarm_network_id(network) or network.get("ConfigOnly") or network.get("Ingress")
+        if is_spared or not conditions.are_met_by(network.get("Labels") or {}, created_at):
+            continue
+        # The engine refuses if the network is in use.
+        with contextlib.suppress(EngineRefused):
+            await engine.send_request(f"/networks/{network['Id']}", method="DELETE")
+            removed.append(network["Name"])
+    return removed
 
 
 async def _prune_swarm_networks(control: ControlInterface, conditions: PruneConditions) -> list[str]:
