@@ -21,6 +21,7 @@ from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.engine import Engine, engine_of
 from swarmlet.engineapi.local_networks import (
     SWARM_ID,
+    drop_swarm_network_id,
     find_local,
     find_local_network,
     to_engine_filters,
@@ -105,6 +106,8 @@ async def _name_local_networks(engine: Engine, control: ControlInterface, given:
     """
     host = _object_field(given, "HostConfig")
     endpoints = _object_field(_object_field(given, "NetworkingConfig"), "EndpointsConfig")
+    for endpoint in endpoints.values():
+        drop_swarm_network_id(endpoint)
     for reference in {str(host.get("NetworkMode", "")), *endpoints} - _PREDEFINED_NETWORKS:
         local_network = await _find_local_network(engine, control, reference)
         if local_network is not None:

@@ -115,6 +115,15 @@ async def with_swarm_network_ids(engine: Engine, text: bytes) -> bytes:
     return text
 
 
+def drop_swarm_network_id(endpoint: object) -> None:
+    """Removes a swarm network's id from endpoint settings that a client has copied from a container.
+
+    The engine does not know that id, and would prefer it to the network that the request names.
+    """
+    if isinstance(endpoint, dict) and SWARM_ID.fullmatch(str(endpoint.get("NetworkID"))):
+        del endpoint["NetworkID"]
+
+
 async def to_engine_filters(engine: Engine, filters: dict[str, list[str]]) -> dict[str, list[str]]:
     """Filters with the ids of local networks instead of the swarm's, which the engine does not know."""
     if not any(map(SWARM_ID.fullmatch, filters.get("network", ()))):

@@ -27,6 +27,7 @@ from swarmlet.engineapi.engine import Engine, NoEngine, engine_of, engine_or_non
 from swarmlet.engineapi.local_networks import (
     await_local_network,
     containers_on,
+    drop_swarm_network_id,
     find_local,
     find_local_network_by_prefix,
     swarm_network_id,
@@ -232,12 +233,13 @@ async def _wait_for_former_containers(request: web.Request, engine: Engine, netw
 async def change_members(request: web.Request) -> web.StreamResponse:
     """Connects one of the engine's containers to a network, or disconnects it."""
     engine = engine_of(request, "containers")
-    if await find_local(engine, request.match_info["id"]) is not None:
-        return await pass_on(request, engine)
-    local_network = await local_network_to_join(engine, control_of(request), request.match_info["id"])
-    return await pass_on(
-        request, engine, path=f"/networks/{local_network['Id']}/{request.match_info['change']}"
-    )
+    given = await json_of(request)
+    drop_swarm_network_id(given.get("EndpointConfig"))
+    path = ""
+    if await find_local(engine, request.match_info["id"]) is None:
+        local_network = await local_network_to_join(engine, control_of(request), request.match_info["id"])
+        path = f"/networks/{local_network['Id']}/{request.match_info['change']}"
+    return await pass_on(request, engine, json.dumps(given).encode(), path=path)
 
 
 async def local_network_to_join(engine: Engine, control: ControlInterface, reference: str) -> dict[str, Any]:
