@@ -15,6 +15,7 @@ from aiohttp import web
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, SwarmletError, Unavailable
+from swarmlet.control.interface import CallOptions
 from swarmlet.control.streams.event_mapping import AUTHOR, FILTERS
 from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.engine import Engine, engine_or_none
@@ -105,9 +106,11 @@ async def _swarm_events(
         query.since.FromNanoseconds(since)
     if until is not None:
         query.until.FromNanoseconds(until)
+    # Every manager has the events itself, and the engine's must not wait for a leader.
+    options = CallOptions(may_be_stale=True)
     while True:
         try:
-            async with aclosing(control_of(request).events(query)) as responses:
+            async with aclosing(node_of(request).control(options).events(query)) as responses:
                 async for response in responses:
                     for event in response.events:
                         query.after_index = event.index

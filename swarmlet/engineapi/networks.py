@@ -21,7 +21,7 @@ from swarmlet.api.errors import (
 )
 from swarmlet.api.networkresource import network_resource, network_services, read_resource
 from swarmlet.control.filters import has_prefix
-from swarmlet.control.interface import ControlInterface
+from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.engineapi.daemon_interface import control_of, node_of
 from swarmlet.engineapi.engine import Engine, NoEngine, engine_of, engine_or_none
 from swarmlet.engineapi.local_networks import (
@@ -41,6 +41,7 @@ from swarmlet.engineapi.versions import version_of
 from swarmlet.runtime.docker.api.connection import EngineRefused
 
 _NAMES_ARE_UNIQUE_SINCE: Final = (1, 44)
+_LEADER_TIMEOUT_SECONDS: Final = 3.0
 
 
 async def list_networks(request: web.Request) -> web.Response:
@@ -51,15 +52,27 @@ async def list_networks(request: web.Request) -> web.Response:
 
 async def _swarm_networks(request: web.Request, filters: list[pb.Filter]) -> list[dict[str, Any]]:
     """Returns the swarm's networks that match the filters, as Docker's JSON."""
-    control, engine = control_of(request), engine_or_none(request)
-    if engine is not None and not node_of(request).info().control_available:
-        return await _worker_networks(request, engine, filters)
+    engine = engine_or_none(request)
+    if engine is None:
+        return await _manager_networks(request, control_of(request), filters)
+    if node_of(request).info().control_available:
+        # Standalone containers need no leader, so without one the manager's own copy has to do.
+        for options in (CallOptions(timeout_seconds=_LEADER_TIMEOUT_SECONDS), CallOptions(may_be_stale=True)):
+            with contextlib.suppress(Unavailable):
+                return await _manager_networks(request, node_of(request).control(options), filters)
+    return await _worker_networks(request, engine, filters)
+
+
+async def _manager_networks(
+    request: web.Request, control: ControlInterface, filters: list[pb.Filter]
+) -> list[dict[str, Any]]:
+    """Lists the networks in the swarm's store."""
     dangling = [
         is_true(value) for filter_ in filters if filter_.key == "dangling" for value in filter_.values
     ]
     requested = pb.ListNetworksRequest(filters=[filter_ for filter_ in filters if filter_.key != "dangling"])
     found = list((await control.list_networks(requested)).networks)
-    if engine is not None:
+    if engine_or_none(request) is not None:
         # Every engine has its own of these.
         found = [network for network in found if not networks.is_predefined(network)]
     if dangling:
