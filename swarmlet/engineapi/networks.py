@@ -132,7 +132,7 @@ async def inspect(request: web.Request) -> web.StreamResponse:
         found = await _get_swarm_network(request, local)
     except FailedPrecondition:
         if local is None and engine is not None:
-            local = await find_local_network_by_prefix(engine, request.match_info["id"])
+            local = await _known_local_network(engine, request.match_info["id"])
         if local is None:
             raise
         return json_response(to_swarm_network(local, node_of(request).known_networks()))
@@ -159,6 +159,17 @@ async def _find_local(request: web.Request) -> dict[str, Any] | None:
         with contextlib.suppress(Unavailable):
             return await find_local(engine, request.match_info["id"])
     return None
+
+
+async def _known_local_network(engine: Engine, reference: str) -> dict[str, Any]:
+    """Returns the local network of a swarm network, for a node that is no manager and knows no others.
+
+    Raises NotFound, as Docker does: clients create a network after that error.
+    """
+    local = await find_local_network_by_prefix(engine, reference) or await find_local(engine, reference)
+    if local is None or not swarm_network_id(local):
+        raise NotFound(f"network {reference} not found")
+    return local
 
 
 async def _get_swarm_network(request: web.Request, local: dict[str, Any] | None) -> pb.Network:
@@ -223,7 +234,13 @@ async def remove(request: web.Request) -> web.StreamResponse:
     if engine is not None and local is not None and not swarm_network_id(local):
         return await pass_on(request, engine)
     control = control_of(request)
-    network_id = (await _get_swarm_network(request, local)).id
+    try:
+        network_id = (await _get_swarm_network(request, local)).id
+    except FailedPrecondition:
+        if local is None and engine is not None:
+            # Only a network that exists needs a manager.
+            await _known_local_network(engine, request.match_info["id"])
+        raise
     try:
         await control.remove_network(pb.RemoveNetworkRequest(network_id=network_id))
     except FailedPrecondition:
@@ -263,10 +280,7 @@ async def local_network_to_join(engine: Engine, control: ControlInterface, refer
     try:
         network = (await control.get_network(pb.GetNetworkRequest(reference=reference))).network
     except FailedPrecondition:
-        # Workers know only the networks that they have.
-        if (local_network := await find_local_network_by_prefix(engine, reference)) is None:
-            raise
-        return local_network
+        return await _known_local_network(engine, reference)
     local_network = (
         await await_local_network(engine, network.id)
         if networks.takes_standalone_containers(network)
