@@ -15,7 +15,7 @@ NEWEST: Final[Version] = (1, 52)
 OLDEST: Final[Version] = (1, 24)
 PREFIX: Final = "/v{version:[0-9.]+}"
 
-_PREFIX = re.compile(r"/v[0-9.]+(?=/)")
+_PREFIX = re.compile(r"^/v[0-9.]+(?=/)")
 _VERSION = re.compile(r"([0-9]{1,4})\.([0-9]{1,4})")
 
 

@@ -15,7 +15,7 @@ from swarmlet.engineapi.engine import Engine, engine_of
 from swarmlet.engineapi.params import PruneConditions, filters_of, is_true
 from swarmlet.engineapi.proxy import pass_on
 from swarmlet.engineapi.responses import json_response
-from swarmlet.engineapi.versions import version_of
+from swarmlet.engineapi.versions import NEWEST, version_of
 from swarmlet.rules.data.volumes import ANONYMOUS
 from swarmlet.runtime.docker.api.connection import EngineRefused
 from swarmlet.runtime.docker.api.engine import Json
@@ -56,7 +56,7 @@ def _pinned_names(listed: Json) -> set[str]:
 async def _prune_each(engine: Engine, conditions: PruneConditions, is_meant: Callable[[Json], bool]) -> Json:
     removed, reclaimed_bytes = [], 0
     # No timeout: the engine may take long to measure its disk usage.
-    async with engine.request("GET", "/system/df") as response:
+    async with engine.request("GET", await engine.target("/system/df", NEWEST)) as response:
         found = await response.json(content_type=None)
     if not response.ok:
         raise EngineRefused(response.status, found["message"])

@@ -57,6 +57,14 @@ async def test_requests_reach_the_engine_in_a_version_that_it_speaks(engine: Moc
         assert f"GET {passed}" in engine.asked
 
 
+@pytest.mark.parametrize(
+    "path", ["/images/team/v2/app:1/json", "/containers/box/archive?path=/api/v2/static"]
+)
+async def test_a_name_that_looks_like_a_version_is_passed_on(engine: MockEngine, api: Api, path: str) -> None:
+    async with api.client.get(path):
+        assert engine.asked[-1] == f"GET {path}"
+
+
 async def test_large_bodies_pass_both_ways_without_a_limit(engine: MockEngine, api: Api) -> None:
     image = bytes(range(256)) * 40_000
     engine.answers["POST /images/load"] = lambda request: request.say(201, request.body)
@@ -259,8 +267,9 @@ async def test_a_worker_finds_the_swarms_networks_by_the_ids_that_it_shows(engin
 
             assert (shown["Id"], shown["Name"], shown["Scope"]) == (front.id, "front", "swarm")
             assert connected == (200, None)
-        status, _ = await worker.send_request("GET", "/networks/other")
-        assert status == 503
+        for method, path in (("GET", "other"), ("DELETE", "other"), ("POST", "other/connect")):
+            assert (await worker.send_request(method, f"/networks/{path}", {}))[0] == 404
+        assert (await worker.send_request("DELETE", f"/networks/{front.id}"))[0] == 503
 
 
 @pytest.mark.parametrize("key", ["Id", "Driver", "Scope"])
@@ -381,6 +390,7 @@ async def test_no_named_volume_is_pruned_that_the_client_means_to_keep(engine: M
     older = await api.post("/v1.41/volumes/prune", None)
 
     assert pruned == {"VolumesDeleted": ["a" * 64], "SpaceReclaimed": 5}
+    assert "GET /v1.41/system/df" in engine.asked
     assert all_unused == older == {"VolumesDeleted": ["v"]}
 
 
