@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_desired_up, is_occupying, is_to_run
+from swarmlet.api.taskstate import has_run, is_desired_up, is_occupying, is_to_run
 from swarmlet.manager.scheduler.folders import takes_over_data
 from swarmlet.placement.overlap import exclude_each_other, is_exclusive
 from swarmlet.rules.data.inventories import is_cut
@@ -71,7 +71,7 @@ def previous_node(view: Tables, task: pb.Task) -> str:
 
 def _have_run(view: Tables, task: pb.Task) -> list[pb.Task]:
     """Returns the tasks of the task's slot that have run. The others have left nothing in the volumes."""
-    return [other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since")]
+    return list(filter(has_run, view.tasks.find("slot", slot_key(task))))
 
 
 def _written_on(view: Tables, task: pb.Task) -> str:
