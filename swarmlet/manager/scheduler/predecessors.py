@@ -14,6 +14,7 @@ from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import storages
 from swarmlet.rules.data.volumes import has_mounts, local_mounts, written_names, written_volumes
 from swarmlet.rules.nodes.departure import takes_tasks
+from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.rules.tasks.slot_tasks import age_order, slot_order
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.volumes import holders_of, ignores_claims, is_superseded, placement_of
@@ -64,14 +65,13 @@ def previous_node(view: Tables, task: pb.Task) -> str:
     has_volumes = not all(map(is_folder, local_mounts(task.spec)))
     if not task.slot or task.one_off or not (has_volumes or storages(task.spec)):
         return ""
-    if task.spec.placement.sticky_volumes and (have_run := _have_run(view, task)):
-        return max(have_run, key=slot_order).node_id
+    if task.spec.placement.sticky_volumes:
+        slot = view.tasks.find("slot", slot_key(task))
+        # A node that has rejected the slot has none of its data, and would reject it again.
+        before = [other for other in slot if other.id != task.id and other.node_id and not cause_of(other)]
+        if before:
+            return max(before, key=lambda other: (has_run(other), slot_order(other))).node_id
     return _prepared_on(view, task) or _written_on(view, task)
-
-
-def _have_run(view: Tables, task: pb.Task) -> list[pb.Task]:
-    """Returns the tasks of the task's slot that have run. The others have left nothing in the volumes."""
-    return list(filter(has_run, view.tasks.find("slot", slot_key(task))))
 
 
 def _written_on(view: Tables, task: pb.Task) -> str:
@@ -86,7 +86,7 @@ def _written_on(view: Tables, task: pb.Task) -> str:
     if _seeks_another_node(task) and predecessor_of(view, task) is not None:
         # With start-first, the user has chosen availability over keeping the data, and was warned.
         return ""
-    have_run = _have_run(view, task)
+    have_run = (other for other in view.tasks.find("slot", slot_key(task)) if other.HasField("running_since"))
     with_same_data = (
         other for other in have_run if any(storage.place in places for storage in storages(other.spec))
     )

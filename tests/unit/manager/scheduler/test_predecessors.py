@@ -125,7 +125,7 @@ def test_only_a_replica_with_data_returns_to_the_node_of_its_slot(service, field
         (DB, [ended(DB, "n1"), ended(using(volume("logs")), "n2")], "n1"),
         (DB, [a_task(DB, node_id="n3", **FAILED)], ""),
         (STICKY, [ended(DB, "n1"), ended(DB, "n2"), a_task(DB, node_id="n3", **FAILED)], "n2"),
-        (STICKY, [a_task(DB, node_id="n3", **FAILED), a_task(DB, **FAILED)], ""),
+        (STICKY, [a_task(DB, node_id="n3", **FAILED), a_task(DB, **FAILED)], "n3"),
         (STICKY, [], ""),
     ],
 )
