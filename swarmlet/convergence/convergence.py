@@ -16,12 +16,11 @@ held at its canaries, and does not include replicas that had no node before the 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskcause import has_cause
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back
 from swarmlet.convergence.global_nodes import exclusion_reason, has_matching_node, why_none
@@ -38,6 +37,7 @@ from swarmlet.convergence.results import REQUEUE_SECONDS, ConvergenceStatus, Gav
 from swarmlet.convergence.slot_history import SlotHistory
 from swarmlet.convergence.stopped_updates import describe_gate, ending, remedy_for_pause
 from swarmlet.convergence.timeout import WaitTimeout
+from swarmlet.convergence.unplaced import awaits_node, describe_unplaced, excused_seconds
 from swarmlet.rules.services.budget import describe_wait
 from swarmlet.rules.services.dependencies import awaited_service_of
 from swarmlet.rules.services.revision import Revision, is_unseen
@@ -429,7 +429,7 @@ class Convergence:
             return False
         awaited = [slot for slot in status.slots.values() if not self._has_paused_revision(service, slot)]
         if not all(slot.is_settled for slot in awaited) or len(status.slots) != status.total:
-            status.unplaced = self._unplaced(status)
+            status.unplaced = describe_unplaced(status, self._excused(status))
             return bool(status.unplaced) or self._is_tolerated(status)
         if not self._goal.is_changed or self._has_rolled or is_job(service.spec.mode):
             return True
@@ -442,34 +442,16 @@ class Convergence:
             return False
         return not Revision(service, lambda node_id: self._nodes().get(node_id)).is_outdated(slot.task)
 
-    def _unplaced(self, status: ConvergenceStatus) -> str:
-        """Describes the slots that have had no node since before the command, or are second servers.
-
-        Returns an empty text unless all other slots are settled.
-        """
-        unsettled = {key: slot for key, slot in status.slots.items() if not slot.is_settled}
-        is_waiting = all(
-            slot.task.status.state < pb.TASK_STATE_ASSIGNED and slot.trouble for slot in unsettled.values()
-        )
-        # A second server gets a warning, not an error: under Docker, such a command succeeds.
-        are_second_servers = all(
-            has_cause(slot.task.status, pb.TASK_CAUSE_KIND_SECOND_SERVER) for slot in unsettled.values()
-        )
-        if (
-            not is_waiting
-            or not (status.up or are_second_servers)
-            or len(status.slots) < status.total
-            or is_job(status.service.spec.mode)
-        ):
-            return ""
+    def _excused(self, status: ConvergenceStatus) -> set[Key]:
+        """Returns the slots that wait for a node through no fault of the command."""
+        waiting = {key for key, slot in status.slots.items() if awaits_node(slot)}
+        if not waiting or is_job(status.service.spec.mode):
+            return waiting
         tasks, version = self._tasks.values(), status.service.spec_version.index
         earlier = [task for task in tasks if task.spec_version.index < version or not self._goal.is_changed]
         # A completed update has cost no slot its node. Without an update, only a Down node excuses a slot.
         excused = {slot_of(task) for task in earlier if self._has_rolled or self._is_on_lost_node(task)}
-        excused -= {slot_of(task) for task in tasks if is_running(task)}
-        if not (are_second_servers or unsettled.keys() <= excused):
-            return ""
-        return format_failures(together((slot.name, slot.trouble) for slot in unsettled.values()))
+        return (waiting & excused) - {slot_of(task) for task in tasks if is_running(task)}
 
     def _is_on_lost_node(self, task: pb.Task) -> bool:
         """Whether the task's node is known and DOWN."""
@@ -514,7 +496,6 @@ class Convergence:
         if status.total and status.note:
             pairs.append((f"service {self.name}", status.note))
         status.troubles = together(pairs)
-        histories = [self._histories[key] for key in status.slots]
         wait = status.service.budget_wait
         if not wait.is_stalled:
             if wait.reason != self._awaited:
@@ -523,7 +504,7 @@ class Convergence:
             self._stalled_since = None
         elif self._stalled_since is None:
             self._stalled_since = now
-        troubled = (self._stalled_since, *(history.troubled_since for history in histories))
+        troubled = (self._stalled_since, *self._troubled_since(status))
         since = min((at for at in troubled if at is not None), default=None)
         if since is None and self._lacks_tasks(status):
             since = self._progress_at
@@ -540,6 +521,13 @@ class Convergence:
         reasons = together(slow or pairs) or {"its tasks have not been created": [f"service {self.name}"]}
         can_go_back = self._goal.is_changed and status.service.HasField("previous_spec")
         raise GaveUp(self.name, reasons, self._timeout, is_new=not can_go_back)
+
+    def _troubled_since(self, status: ConvergenceStatus) -> Iterator[float]:
+        """Yields the start of the wait timeout for each slot to which it applies."""
+        excused, excused_until = self._excused(status), self._progress_at + excused_seconds(status)
+        for key in status.slots:
+            if (since := self._histories[key].troubled_since) is not None:
+                yield max(since, excused_until) if key in excused else since
 
     def _lacks_tasks(self, status: ConvergenceStatus) -> bool:
         """Whether the cluster has not created all tasks."""

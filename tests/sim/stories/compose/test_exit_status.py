@@ -196,3 +196,19 @@ async def test_a_release_is_deployed_while_an_unchanged_indirect_dependency_has_
     output = await up(operator, "--wait-timeout 30s", 1, web=service("ok:2", depends_on=["api"]), **others)
 
     assert images(operator, "shop_web") == ["ok:2"], output
+
+
+@story(on_workers, {"pull": 150, "delay": 0}, {"pull": 0, "delay": 150})
+async def test_a_slow_update_succeeds_beside_a_replica_that_was_already_waiting(operator):
+    await run(operator, f"{CREATE} -d --replicas 4 --replicas-max-per-node 1 ok:1")
+    assert await operator.world.until(lambda: len(images(operator, "web")) == 3, 20)
+    behave(operator, lambda _: Behaviour(prepare_seconds=operator.case["pull"]))
+
+    await run(operator, f"service update --image ok:2 --update-delay {operator.case['delay']}s web")
+
+
+@story(on_workers)
+async def test_a_job_is_awaited_while_a_task_queues_behind_its_running_ones(operator):
+    behave(operator, lambda _: Behaviour(run_seconds=150))
+
+    await run(operator, f"{CREATE} --mode replicated-job --replicas 4 --replicas-max-per-node 1 ok:1")
