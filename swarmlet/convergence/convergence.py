@@ -347,9 +347,13 @@ class Convergence:
         _extend_monitor_after_crash(service, slot, history)
         slot.is_settled = slot.is_up and is_steady and slot.left_seconds <= 0
 
-        is_troubled = not is_steady and (bool(slot.trouble) or self._is_too_slow(task))
+        if slot.is_done or is_serving:
+            # The monitor time ends by itself, but work that must complete may hang.
+            is_troubled = must_complete and not slot.is_done and self._timeout.is_for_all
+        else:
+            is_troubled = bool(slot.trouble) or self._is_too_slow(task)
         history.record_trouble(now, is_troubled=is_troubled, is_failing=bool(failed) and not is_steady)
-        if slot.trouble and not is_rolling and any(map(has_closed_ports, failed)):
+        if is_troubled and not is_rolling and any(map(has_closed_ports, failed)):
             # The failed task's node has already waited for the port.
             history.troubled_since = history.best_since
         self._track_progress(slot, history, now, awaits_port=awaits_port)

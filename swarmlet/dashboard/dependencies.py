@@ -11,6 +11,7 @@ from typing import Final, Self
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.modes import is_job
 from swarmlet.control.interface import ControlInterface
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal
@@ -133,7 +134,9 @@ async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable
     Calls `on_up` whenever the services that depend on it may start.
     """
     nodes = {node.id: node for node in (await control.list_nodes(pb.ListNodesRequest())).nodes}
-    timeout, changed = WaitTimeout(WAIT_TIMEOUT_SECONDS, is_for_all=True), asyncio.Event()
+    # A page cannot set the limit, and a migration may well need longer.
+    must_complete = goal.must_complete or is_job(goal.service.spec.mode)
+    timeout, changed = WaitTimeout(WAIT_TIMEOUT_SECONDS, is_for_all=not must_complete), asyncio.Event()
     convergence = Convergence(goal, timeout, lambda: nodes)
 
     async def read() -> None:

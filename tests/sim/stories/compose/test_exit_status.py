@@ -212,3 +212,19 @@ async def test_a_job_is_awaited_while_a_task_queues_behind_its_running_ones(oper
     behave(operator, lambda _: Behaviour(run_seconds=150))
 
     await run(operator, f"{CREATE} --mode replicated-job --replicas 4 --replicas-max-per-node 1 ok:1")
+
+
+@story(on_workers, {"deploy": {"mode": "replicated-job"}}, {"restart": "no"})
+async def test_the_wait_timeout_ends_the_wait_for_a_hanging_migration(operator):
+    behave(operator, lambda _: Behaviour(run_seconds=100))
+    migrate, web = {"image": "ok:1", **operator.case}, service("ok:1", depends_on=AFTER_MIGRATION)
+
+    assert "Gave up" in await up(operator, "--wait-timeout 20s", status=1, migrate=migrate, web=web)
+
+
+@story(on_workers, {"crashes": 0}, {"crashes": 1})
+async def test_the_monitor_time_is_no_lack_of_progress(operator):
+    crashes = [Behaviour(run_seconds=1, exit_code=1)] * operator.case["crashes"]
+    behave(operator, lambda _: crashes.pop() if crashes else None)
+
+    await run(operator, f"{CREATE} --update-monitor 40s --wait-timeout 20s ok:1")
