@@ -159,6 +159,36 @@ class Convergence:
 
     def evaluate(self, now_seconds: float) -> ConvergenceStatus:
         """How far the service has converged. Raises NotConverged if it will not reach the requested state."""
+        status = self._evaluate(now_seconds)
+        if status.is_over and self._goal.is_superseded(status.service):
+            raise NotConverged(
+                f"service {self.name} was changed again during the wait, and no longer has this command's "
+                f"revision: see `swarmlet service history {self.name}`"
+            )
+        return status
+
+    def replicas(self, now_seconds: float) -> ConvergenceStatus:
+        """How far the slots have settled, with tasks of any revision, and whatever an update waits for."""
+        assert self._service is not None
+        status = self._compute_status(self._service, now_seconds, of_all_revisions=True)
+        for slot in status.slots.values():
+            if awaits_ports(slot.task):
+                # As in an update, the monitor time begins when the task listens.
+                self._up_since[slot.task.id] = now_seconds
+                slot.is_up = slot.is_settled = False
+        status.troubles = together(
+            (slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble
+        )
+        return status
+
+    def lets_dependents_start(self, status: ConvergenceStatus) -> bool:
+        """Whether dependents may start: the tasks are healthy or complete, and no update has failed."""
+        # Services are stopped in reverse order, each when the one before it has ended.
+        is_up = status.all_up and bool(status.total or not status.stopping)
+        return (status.is_over or is_up) and not (self.has_failed or self._goal.is_superseded(status.service))
+
+    def _evaluate(self, now_seconds: float) -> ConvergenceStatus:
+        """How far the service has converged to its newest spec."""
         service = self._service
         assert service is not None
         if self._known_since is None:
@@ -191,26 +221,6 @@ class Convergence:
             self._check_given_up(status, now_seconds)
             self._check_progress(status, now_seconds)
         return status
-
-    def replicas(self, now_seconds: float) -> ConvergenceStatus:
-        """How far the slots have settled, with tasks of any revision, and whatever an update waits for."""
-        assert self._service is not None
-        status = self._compute_status(self._service, now_seconds, of_all_revisions=True)
-        for slot in status.slots.values():
-            if awaits_ports(slot.task):
-                # As in an update, the monitor time begins when the task listens.
-                self._up_since[slot.task.id] = now_seconds
-                slot.is_up = slot.is_settled = False
-        status.troubles = together(
-            (slot.name, slot.trouble) for slot in status.slots.values() if slot.trouble
-        )
-        return status
-
-    def lets_dependents_start(self, status: ConvergenceStatus) -> bool:
-        """Whether dependents may start: the tasks are healthy or complete, and no update has failed."""
-        # Services are stopped in reverse order, each when the one before it has ended.
-        is_up = status.all_up and bool(status.total or not status.stopping)
-        return not self.has_failed and (status.is_over or is_up)
 
     def _await_stopping(self, status: ConvergenceStatus, now: float) -> None:
         """Keeps the wait going while tasks that should stop have not ended, and lists them in the status.

@@ -13,6 +13,7 @@ A command succeeds when each of its services has reached its `Goal`, changed or 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from dataclasses import KW_ONLY, dataclass
 
 from swarmlet.api import pb
@@ -20,7 +21,7 @@ from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import has_closed_port, is_occupying, is_to_run
 from swarmlet.api.updatestate import PAUSED
-from swarmlet.rules.services.revision import Revision, is_held_back
+from swarmlet.rules.services.revision import Revision, has_only_new_data, is_held_back
 
 READY_SECONDS = 30.0
 """How long a task that belongs to no update may take to be ready. After that, the command only warns."""
@@ -50,6 +51,16 @@ class Goal:
             return status.state == pb.UPDATE_STATE_HELD
         has_revision_to_run = service.gate.HasField("stable") or not is_held_back(service)
         return self.accepts_pause and status == self.service.update_status and has_revision_to_run
+
+    def is_superseded(self, service: pb.Service) -> bool:
+        """Whether a later change has replaced the release that the command asked for."""
+        is_later = service.spec_version.index > self.service.spec_version.index
+        if not is_later or not self.is_changed or self.accepts_pause:
+            return False
+        # A restart runs the same release.
+        restarted = deepcopy(self.service.spec)
+        restarted.task_template.force_update = service.spec.task_template.force_update
+        return not has_only_new_data(restarted, service.spec)
 
 
 def monitor_of(service: pb.Service) -> float:

@@ -228,3 +228,19 @@ async def test_the_monitor_time_is_no_lack_of_progress(operator):
     behave(operator, lambda _: crashes.pop() if crashes else None)
 
     await run(operator, f"{CREATE} --update-monitor 40s --wait-timeout 20s ok:1")
+
+
+@story(
+    on_workers,
+    {"image": "early:2", "other": "--image ok:1", "status": 1},
+    {"image": "ok:2", "other": "--force --replicas 2", "status": 0},
+)
+async def test_a_release_fails_if_another_replaces_it_during_the_wait(operator):
+    await up(operator, web=service("ok:1", 3))
+    image, status = operator.case["image"], operator.case["status"]
+    release = asyncio.ensure_future(up(operator, status=status, web=service(image, 3)))
+    assert await operator.world.until(lambda: image in images(operator, "shop_web"), 20)
+
+    await run(operator, f"service update -d {operator.case['other']} shop_web")
+
+    assert ("was changed again" in await release) is bool(status)
