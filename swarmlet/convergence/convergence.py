@@ -23,7 +23,7 @@ from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_running, is_running_healthy, is_terminal
 from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back
-from swarmlet.convergence.global_nodes import exclusion_reason, has_matching_node, why_none
+from swarmlet.convergence.global_nodes import exclusion_reason, has_matching_node, keeps_tasks, why_none
 from swarmlet.convergence.goal import (
     ROLLING,
     Goal,
@@ -293,7 +293,7 @@ class Convergence:
         """Evaluates every slot, and returns the slots with the number that the service should have."""
         mode = service.spec.mode
         by_key = self._current_slots(service, of_all_revisions=of_all_revisions)
-        note = ""
+        note = outdated = ""
         match mode.WhichOneof("mode"):
             case "global" | "global_job":
                 nodes = self._nodes()
@@ -302,12 +302,12 @@ class Convergence:
                     eligible |= {key for key, slot in by_key.items() if self._has_begun(slot)}
                 by_key = {key: slot for key, slot in by_key.items() if key in eligible}
                 total = len(eligible)
+                outdated = "" if of_all_revisions or is_job(mode) else self._describe_outdated(service)
                 note = "" if total else f"no node can run it: {why_none(service, nodes.values())}"
-                if note and (
-                    self._goal.must_complete or (is_job(mode) and has_matching_node(service, nodes))
-                ):
-                    # Work that has run nowhere is not complete.
-                    total = 1
+                is_due = self._goal.must_complete or (is_job(mode) and has_matching_node(service, nodes))
+                if note and (is_due or outdated):
+                    # Work that has run nowhere is not complete, nor is a release that has reached no node.
+                    total, note = 1, f"{note}; {outdated}" if outdated else note
             case "replicated_job":
                 total = mode.replicated_job.total_completions
             case _:
@@ -316,7 +316,16 @@ class Convergence:
             note = "it has 0 replicas"
         self._stopping = stopping_tasks(self._tasks.values())
         slots = {key: self._slot(service, key, by_key[key], now) for key in sorted(by_key)}
-        return ConvergenceStatus(service, slots, total, note=note)
+        return ConvergenceStatus(service, slots, total, note=note, outdated=outdated)
+
+    def _describe_outdated(self, service: pb.Service) -> str:
+        """Names the paused nodes that keep a global service's earlier revision; empty if there are none."""
+        nodes = self._nodes()
+        revision = Revision(service, nodes.get)
+        paused = {node.id for node in nodes.values() if keeps_tasks(service, node)}
+        kept = (task for task in self._tasks.values() if task.node_id in paused and is_desired(task))
+        names = {self._hostname(task.node_id) for task in kept if not is_up_to_date(service, revision, task)}
+        return f"an earlier revision stays on {', '.join(sorted(names))} while paused" if names else ""
 
     def _has_begun(self, slot: SlotTasks) -> bool:
         """Whether the slot's work is done, or runs on a node that can report its end."""

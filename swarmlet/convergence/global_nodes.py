@@ -33,6 +33,12 @@ def exclusion_reason(service: pb.Service, node: pb.Node) -> str:
     )
 
 
+def keeps_tasks(service: pb.Service, node: pb.Node) -> bool:
+    """Whether the node is paused and not down, so that no update replaces its task of a global service."""
+    is_paused = availability_for(node, service.spec.endpoint_spec) == pb.NODE_AVAILABILITY_PAUSE
+    return is_paused and node.status.state != pb.NODE_STATE_DOWN
+
+
 def has_matching_node(service: pb.Service, nodes: Mapping[str, pb.Node]) -> bool:
     """Whether any node satisfies the service's constraints, even one that is down, drained or paused."""
     constraints = service.spec.task_template.placement.constraints

@@ -82,6 +82,8 @@ class ConvergenceStatus:
     """Which published ports do not answer yet, although all tasks run."""
     unplaced: str = ""
     """The slots that had no node before the command and have none now, with the reason."""
+    outdated: str = ""
+    """Which paused nodes keep an earlier revision of a global service."""
     gate: str = ""
     """What holds the update back: a running pre_start step, or a decision that the user has to make."""
     is_before_start: bool = False

@@ -293,6 +293,8 @@ class ServiceWaiter:
             warnings += (
                 f"Warning: an old task of {name} is still stopping" for name in status.still_stopping
             )
+            if status.outdated:
+                warnings.append(f"Warning: service {awaited.name}: {status.outdated}")
             if status.unplaced:
                 warnings.append(f"Warning: still waiting for a node: {status.unplaced}")
             if status.total and status.service.spec.endpoint_spec.routes and awaited.error is None:

@@ -244,3 +244,20 @@ async def test_a_release_fails_if_another_replaces_it_during_the_wait(operator):
     await run(operator, f"service update -d {operator.case['other']} shop_web")
 
     assert ("was changed again" in await release) is bool(status)
+
+
+@story(on_workers, {"paused": "w0", "status": 0}, {"paused": "w0 w1 w2", "status": 1})
+async def test_a_global_release_names_the_paused_nodes_and_fails_if_it_reaches_no_other(operator):
+    paused = operator.case["paused"].split()
+    await run(operator, f"{CREATE} --mode global ok:1")
+    for name in paused:
+        await run(operator, f"node update --availability pause {name}")
+
+    output = await run(
+        operator, "service update --image ok:2 --wait-timeout 20s web", operator.case["status"]
+    )
+
+    assert f"an earlier revision stays on {', '.join(paused)} while paused" in output
+    for name in paused:
+        await run(operator, f"node update --availability active {name}")
+    assert await operator.world.until(lambda: images(operator, "web") == ["ok:2"] * 3, 60)
