@@ -133,7 +133,11 @@ async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable
 
     Calls `on_up` whenever the services that depend on it may start.
     """
-    nodes = {node.id: node for node in (await control.list_nodes(pb.ListNodesRequest())).nodes}
+
+    async def list_nodes() -> dict[str, pb.Node]:
+        return {node.id: node for node in (await control.list_nodes(pb.ListNodesRequest())).nodes}
+
+    nodes = await list_nodes()
     # A page cannot set the limit, and a migration may well need longer.
     must_complete = goal.must_complete or is_job(goal.service.spec.mode)
     timeout, changed = WaitTimeout(WAIT_TIMEOUT_SECONDS, is_for_all=not must_complete), asyncio.Event()
@@ -152,6 +156,12 @@ async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable
                 changed.set()
         raise NotConverged("it was removed")
 
+    async def poll_nodes() -> None:
+        nonlocal nodes
+        while True:
+            await asyncio.sleep(REQUEUE_SECONDS)
+            nodes = await list_nodes()
+
     async def evaluate() -> None:
         while True:
             if convergence.is_known:
@@ -166,7 +176,7 @@ async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable
                     await changed.wait()
 
     try:
-        for ended in await first_of(read(), evaluate()):
+        for ended in await first_of(read(), poll_nodes(), evaluate()):
             ended.result()
     except GaveUp as error:
         raise FailedPrecondition(f"is not up after {timeout}: {'; '.join(error.reasons)}") from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+from copy import deepcopy
 
 import pytest
 import yaml
@@ -260,6 +261,29 @@ async def test_a_service_waits_until_its_global_dependency_runs_on_every_node(mo
         monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 60)
         await pages.fixture.store.update(lambda tx: tx.create(a_task(agent, 0, node_id="two")))
         assert await pages.act("stack deploy", **body) == (200, {"warnings": []})
+
+
+@pytest.mark.integration
+async def test_a_global_dependency_is_not_awaited_on_a_node_that_is_drained_meanwhile(monkeypatch) -> None:
+    monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 10)
+    is_waiting, convergence = asyncio.Event(), dependencies.Convergence
+    monkeypatch.setattr(dependencies, "Convergence", lambda *args: is_waiting.set() or convergence(*args))
+    agent = in_stack(a_service("shop_agent", mode=pb.ServiceMode(**{"global": pb.GlobalMode()})))
+    nodes = [a_node("one", id="one"), a_node("two", id="two")]
+    async with the_pages(agent, a_task(agent, 0, node_id="one"), *nodes) as pages:
+        await pages.log_in(**OPERATOR)
+        base = (await pages.get("/api/stack/shop"))[1]["file"]
+        web = "\n  web: {image: 'web:1', depends_on: {agent: {condition: service_healthy}}}\n"
+        deploying = asyncio.create_task(
+            pages.act("stack deploy", id="shop", base=base, file=base.rstrip() + web)
+        )
+        await is_waiting.wait()
+        drained = deepcopy(pages.fixture.store.view.nodes.get("two"))
+        drained.spec.availability = pb.NODE_AVAILABILITY_DRAIN
+
+        await pages.fixture.store.update(lambda tx: tx.update(drained))
+
+        assert await deploying == (200, {"warnings": []})
 
 
 @pytest.mark.parametrize(
