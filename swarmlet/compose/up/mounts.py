@@ -70,7 +70,7 @@ class Mounts:
         self._project = application.project
         self._stack = application.origin.name
         self._directory = application.origin.directory
-        self._services = {**application.inactive, **self._project.section("services")}
+        self._services = application.all_services
         self._deployed = deployed
         self._removes_untracked = removes_untracked
         self._sources = Sources(application, mounts, deployed)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -98,8 +98,13 @@ def _tmpfs(text: str, ignored: set[str]) -> Mount:
     return {"type": "tmpfs", "target": posixpath.normpath(target), "read_only": read_only, "tmpfs": tmpfs}
 
 
-def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dict[str, Any]:
-    """Rewrites a Compose service, except its mounts, in a stack's keys. `complete_spec` adds the rest."""
+def as_stack_service(
+    project: Project, name: str, links: Iterable[str], *, must_complete: bool
+) -> dict[str, Any]:
+    """Rewrites a Compose service, except its mounts, in a stack's keys. `complete_spec` adds the rest.
+
+    `links` are those of all services, which may give this one aliases.
+    """
     service: dict[str, Any] = deepcopy(project.section("services")[name])
     deploy, extension = service.setdefault("deploy", {}), service.get(EXTENSION, {})
     service |= {key: extension.pop(key) for key in extension.keys() & host_settings.FIELDS.keys()}
@@ -142,7 +147,7 @@ def as_stack_service(project: Project, name: str, *, must_complete: bool) -> dic
         project.findings.ignored.add("platform")
     if service.get("pull_policy") == "always" and "image" in service:
         service.pop("build", None)
-    _set_networks(project, name, service)
+    _set_networks(project, name, service, links)
     _set_ports(service, project.findings.ignored)
     return service
 
@@ -158,7 +163,7 @@ def network_of_mode(mode: str) -> str:
     return f"/{mode}"
 
 
-def _set_networks(project: Project, name: str, service: dict[str, Any]) -> None:
+def _set_networks(project: Project, name: str, service: dict[str, Any], links: Iterable[str]) -> None:
     """Translates `network_mode` to a network, or else adds the container's name and links as aliases."""
     mode = service.get("network_mode", DEFAULT_NETWORK)
     if mode != DEFAULT_NETWORK:
@@ -172,7 +177,7 @@ def _set_networks(project: Project, name: str, service: dict[str, Any]) -> None:
         elif mode == "bridge":
             service["ports"] = [{**port, "mode": "host"} for port in service.get("ports", ())]
         return
-    aliases = [service.get("container_name") or f"{project.stack}-{name}-1", *_link_names(project, name)]
+    aliases = [service.get("container_name") or f"{project.stack}-{name}-1", *_link_names(links, name)]
     networks = service["networks"] = service.get("networks") or {DEFAULT_NETWORK: None}
     for key, settings in networks.items():
         if project.name_of("networks", key) not in ("bridge", "host", "none"):
@@ -204,13 +209,12 @@ def _set_ports(service: dict[str, Any], ignored: set[str]) -> None:
         ignored.add("deploy.endpoint_mode")
 
 
-def _link_names(project: Project, name: str) -> Iterator[str]:
+def _link_names(links: Iterable[str], name: str) -> Iterator[str]:
     """Yields the aliases that `links` give to the named service."""
-    for service in project.section("services").values():
-        for link in service.get("links", ()):
-            other, _, alias = link.partition(":")
-            if other == name and alias:
-                yield alias
+    for link in links:
+        other, _, alias = link.partition(":")
+        if other == name and alias:
+            yield alias
 
 
 def complete_spec(project: Project, name: str, spec: pb.ServiceSpec, original: Mapping[str, Any]) -> None:

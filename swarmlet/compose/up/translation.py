@@ -20,6 +20,7 @@ from swarmlet.compose.convert import (
     convert,
     drop_inherited_check,
 )
+from swarmlet.compose.diagnostics import Diagnostics
 from swarmlet.compose.project import Project, absolute
 from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.service import DEFAULT_NETWORK
@@ -111,11 +112,12 @@ def translate(
     # First, since the errors of a mount that lacks its files would mislead.
     uses = [*mounts.uses(), *_file_uses(project), *build_uses(_builds(application, built))]
     checkout_notices = check_checkout(application.origin.directory, uses)
-    all_services = {**application.inactive, **services}
+    all_services = application.all_services
+    links = [link for key in application.enabled for link in all_services[key].get("links", ())]
     completing = awaited_to_complete(all_services)
     rewritten = {}
     for key in services:
-        service = rewritten[key] = as_stack_service(project, key, must_complete=key in completing)
+        service = rewritten[key] = as_stack_service(project, key, links, must_complete=key in completing)
         mounts.translate(key, service)
         service["depends_on"] = _dependencies(application, key)
         _name_login_services(application, service)
@@ -186,15 +188,14 @@ def check_contexts(application: Application, keys: Iterable[str]) -> None:
 
 def _images(application: Application) -> dict[str, str]:
     """Returns the image name of every service; the default is PROJECT-SERVICE."""
-    all_services = {**application.inactive, **application.project.section("services")}
-    name = application.origin.name
+    name, all_services = application.origin.name, application.all_services
     return {key: service.get("image") or f"{name}-{key}".lower() for key, service in all_services.items()}
 
 
 def _builds(application: Application, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
     """Returns, by service, the `build` sections needed for these services' images and their bases."""
     active = application.project.section("services")
-    all_services, images = {**application.inactive, **active}, _images(application)
+    all_services, images = application.all_services, _images(application)
     pulled = {
         key
         for key, service in all_services.items()
@@ -246,7 +247,7 @@ def _name_login_services(application: Application, service: Mapping[str, Any]) -
     """Replaces project services in the routes' `forward_auth` by their swarm names, also inactive ones."""
     for route in _routes_with_options(service):
         key, _, rest = route.get("forward_auth", "").partition(":")
-        if key in application.project.section("services") or key in application.inactive:
+        if key in application.all_services:
             route["forward_auth"] = f"{service_name(application.origin.name, key)}:{rest}"
 
 
@@ -268,14 +269,20 @@ def _dependencies(application: Application, name: str) -> dict[str, Any]:
 
 
 def _mounts(application: Application, project: Project, declared: dict[str, Any]) -> dict[str, list[Mount]]:
-    """The mounts of each service, with those of `volumes_from`. Adds the volumes for these to `declared`."""
-    services = project.section("services")
-    own = {
-        name: [_as_bind_mount(application, mount) for mount in own_mounts(project, name)] for name in services
-    }
+    """The mounts of each service, with those of `volumes_from`. Adds the volumes for these to `declared`.
+
+    Inactive services count too, so that a service is the same whichever others are selected.
+    """
+    services = application.all_services
+    # Their errors do not concern this deployment.
+    inactive = replace(project, content={**project.content, "services": services}, findings=Diagnostics())
+    own = {}
+    for name in dict.fromkeys([*application.enabled, *services]):
+        mounts = own_mounts(inactive if name in application.inactive else project, name)
+        own[name] = [_as_bind_mount(application, mount) for mount in mounts]
     volumes_from = {
-        name: [text.partition(":")[::2] for text in service.get("volumes_from", ())]
-        for name, service in services.items()
+        name: [text.partition(":")[::2] for text in services[name].get("volumes_from", ())]
+        for name in application.enabled
     }
     for other in {other for listed in volumes_from.values() for other, _ in listed} & own.keys():
         for number, mount in enumerate(own[other]):
@@ -288,7 +295,11 @@ def _mounts(application: Application, project: Project, declared: dict[str, Any]
         found = {
             name: by_target(
                 [
-                    *(m for other, mode in volumes_from[name] for m in _shared_mounts(found, other, mode)),
+                    *(
+                        m
+                        for other, mode in volumes_from.get(name, ())
+                        for m in _shared_mounts(found, other, mode)
+                    ),
                     *mounts,
                 ]
             )

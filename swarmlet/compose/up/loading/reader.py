@@ -36,6 +36,13 @@ class Application:
     """The other services, by name."""
     written: Mapping[str, str]
     """By their absolute paths, the sources of mounts that the files give as relative ones, or with `~`."""
+    enabled: Sequence[str]
+    """The names of the selected services, and of all others that the profiles enable; sorted."""
+
+    @property
+    def all_services(self) -> dict[str, Any]:
+        """The selected and the inactive services, by name."""
+        return {**self.inactive, **self.project.section("services")}
 
 
 def read_application(origin: Origin, read_file: ReadFile, selected: Collection[str] = ()) -> Application:
@@ -61,7 +68,8 @@ def read_application(origin: Origin, read_file: ReadFile, selected: Collection[s
         reader.read_env_files(project, name, service)
     inactive = {name: service for name, service in all_services.items() if name not in active}
     resolved = with_resolved_builds({**content, "services": inactive}, origin.variables, origin.directory)
-    return Application(origin, project, resolved["services"], reader.written)
+    enabled = sorted(active | _active(all_services, origin.profiles, ()))
+    return Application(origin, project, resolved["services"], reader.written, enabled)
 
 
 @dataclass(frozen=True)

@@ -65,7 +65,7 @@ class Nesting:
         self._sources = sources
         self._deployed = deployed
         self._layout = deployed.layout
-        self._services = {**application.inactive, **application.project.section("services")}
+        self._services = application.all_services
         self._names = {key: service_name(application.origin.name, key) for key in self._services}
         self.notices: dict[str, list[Notice]] = {}
         """By service: the subfolders that it does not share."""

@@ -126,7 +126,7 @@ def _read_lists(application: Application) -> Iterator[tuple[tuple[str, ...], Own
     """Yields each entry of `files` and `data` as its key path, owner, text and absolute path."""
     project, origin = application.project, application.origin
     home = origin.variables.get("HOME", "~")
-    services = {**project.section("services"), **application.inactive}
+    services = application.all_services
     lists: dict[tuple[str, ...], Any] = {(): project.section(EXTENSION)}
     lists |= {("services", name): service.get(EXTENSION, {}) for name, service in services.items()}
     for place, extension in lists.items():

@@ -31,8 +31,7 @@ class Sources:
         self._application = application
         self.directory = application.origin.directory
         self._deployed = deployed
-        inactive = {name: service.get("volumes", ()) for name, service in application.inactive.items()}
-        self.mounts = {name: list(listed) for name, listed in {**mounts, **inactive}.items()}
+        self.mounts = {name: list(listed) for name, listed in mounts.items()}
         """The mounts of every service, including those added for shared subfolders."""
         paths = {Path(m["source"]) for listed in self.mounts.values() for m in listed if self.is_local(m)}
         self.owners = Owners(application, paths)

@@ -11,7 +11,7 @@ from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.compose.up.swarm.deployed import find_deployed
 from swarmlet.rules.data.project_files import DATA_LABEL, DATA_VOLUMES_LABEL, INNER_LABEL, is_folder
 from tests.builders import a_node
-from tests.unit.compose.up.layouts import container_of, volumes_of
+from tests.unit.compose.up.layouts import container_of, deployed_by, volumes_of
 from tests.unit.compose.up.temporary_projects import translated
 
 EXPORTS, UPLOADS = "shop_dir-data-exports", "shop_dir-public-uploads"
@@ -210,3 +210,32 @@ def test_a_volume_seeded_from_the_image_is_reported_once_and_keeps_its_mount_opt
     assert (
         "on a, the new volume starts with" in notices(project(tmp_path, WRITER, deployed=swarm(level=6)))[0]
     )
+
+
+@pytest.mark.parametrize("key", ["web", "db"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "services: {db: {image: db}, web: {image: web, links: ['db:mysql']}}",
+        "services: {db: {image: db, volumes: [/data]}, web: {image: web, volumes_from: [db]}}",
+        """
+        services: {web: {image: web}, db: {image: db, volumes: ["pg:/pg"]}}
+        volumes: {pg: {driver_opts: {type: none, o: bind, device: ./pg}}}
+        x-swarmlet: {data: [./pg]}
+        """,
+        """
+        services:
+          web: {image: web, volumes: [".:/app"], tmpfs: [/app/pgdata]}
+          db: {image: db, volumes: ["./pgdata:/var/lib/postgresql/data"]}
+        """,
+    ],
+    ids=["links", "volumes_from", "device", "tmpfs"],
+)
+def test_a_service_is_the_same_whichever_others_are_selected(tmp_path, text, key):
+    deployed = deployed_by(translated(tmp_path / "shop", text, {"main.py": ""}))
+
+    whole = translated(tmp_path / "shop", text, deployed=deployed)
+    alone = translated(tmp_path / "shop", text, deployed=deployed, selected=[key])
+
+    assert alone.stack.services[key] == whole.stack.services[key]
+    assert alone.notices_of([key]) == whole.notices_of([key])
