@@ -119,10 +119,10 @@ class Sources:
 
         The files' user says nothing: on a Mac, and for root, all that containers write belongs to the user.
         """
+        if self.tracked_files(folder):
+            return folders.is_of_database(folder, folder.stat())
         if folders.is_server_data(folder):
             return True
-        if self.tracked_files(folder):
-            return False
         is_listed = self.owners.of(folder, folder / WILDCARD) is Owner.SERVER
         return is_listed or self.is_named_as_data(folder) or folders.has_only_databases(folder)
 

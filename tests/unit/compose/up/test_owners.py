@@ -322,3 +322,11 @@ def test_an_amended_file_keeps_all_its_bytes(before, after, mark, encoding, end)
 def test_a_file_is_not_amended_if_another_value_would_change(text):
     assert yaml.safe_load(text)
     assert amended(text.encode(), LISTS) is None
+
+
+def test_tracked_code_is_sent_although_redis_was_once_started_in_its_folder(tmp_path):
+    commit(tmp_path / "shop", {".gitignore": "*.rdb\n", "backend/main.py": "code"})
+
+    translation = mounting(tmp_path / "shop", "./backend:/app", files={"backend/dump.rdb": "REDIS"})
+
+    assert set(sent(translation)) == {"main.py"}
