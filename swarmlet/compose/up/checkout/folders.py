@@ -129,13 +129,13 @@ def missing_folders(entries: list[Entry], paths: Set[Path]) -> list[Entry]:
 
 def without_scratch(entries: list[Entry]) -> list[Entry]:
     """Returns the entries without Python bytecode and SQLite's log files, which are only valid locally."""
-    paths = {str(path) for path, _ in entries}
-    logs = {f"{path}-{suffix}" for path in paths for suffix in ("wal", "shm", "journal")}
+    files = (entry for entry in entries if stat.S_ISREG(entry[1].st_mode))
+    logs = {path for path, status in files if _SQLITE_LOG.search(path.name) and is_of_database(path, status)}
     root = entries[0][0]
     return [
         entry
         for entry in entries
-        if str(entry[0]) not in logs and BYTECODE not in entry[0].relative_to(root).parts
+        if entry[0] not in logs and BYTECODE not in entry[0].relative_to(root).parts
     ]
 
 

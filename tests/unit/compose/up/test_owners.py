@@ -330,3 +330,10 @@ def test_tracked_code_is_sent_although_redis_was_once_started_in_its_folder(tmp_
     translation = mounting(tmp_path / "shop", "./backend:/app", files={"backend/dump.rdb": "REDIS"})
 
     assert set(sent(translation)) == {"main.py"}
+
+
+def test_files_and_folders_that_are_only_named_like_logs_of_sqlite_are_sent(tmp_path):
+    names = {"restore", "restore-wal", "theme/style.css", "theme-journal/style.css"}
+    commit(tmp_path / "shop", {f"d/{name}": "content" for name in names})
+
+    assert set(sent(mounting(tmp_path / "shop", "./d:/d"))) == names
