@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -20,9 +20,10 @@ from swarmlet.compose.project import (
     Source,
     absolute,
 )
+from swarmlet.compose.schema import EXTENSION
 from swarmlet.compose.up.loading.discovery import Origin
 from swarmlet.compose.up.loading.schema import FILE
-from swarmlet.compose.yaml_loader import ComposeError, parse
+from swarmlet.compose.yaml_loader import ComposeError, KeyPath, parse
 
 
 @dataclass(frozen=True)
@@ -50,7 +51,9 @@ def read_application(origin: Origin, read_file: ReadFile, selected: Collection[s
 
     Records and raises errors as `project.read` does.
     """
-    reader = _Reader(origin.variables, origin.variables, read_file, origin.findings, True, FILE)
+    reader = _Reader(
+        origin.variables, origin.variables, read_file, origin.findings, True, FILE, root=origin.directory
+    )
     files = [file for source in origin.sources for file in reader.documents(source, origin.directory)]
     content = reader.together(files)
     all_services = {
@@ -75,6 +78,8 @@ def read_application(origin: Origin, read_file: ReadFile, selected: Collection[s
 @dataclass(frozen=True)
 class _Reader(Reader):
     written: dict[str, str] = field(default_factory=dict)
+    root: Path = Path()
+    """The folder of the main project."""
 
     def documents(self, source: Source, directory: Path) -> Iterator[File]:
         """Yields the YAML documents of the file; each overrides the earlier ones."""
@@ -96,6 +101,24 @@ class _Reader(Reader):
             content = self.schema.extend(content, self.completed(file, replaced))
         return content
 
+    def completed(self, file: File, replaced: Set[KeyPath]) -> dict[str, Any]:
+        return self._with_absolute_lists(file, super().completed(file, replaced))
+
+    def _merge_included(self, content: dict[str, Any], included: Mapping[str, Any]) -> None:
+        """Adds included objects, and the entries of `files` and `data`."""
+        super()._merge_included(content, included)
+        for key, entries in _lists_of(included).items():
+            own = content.get(EXTENSION, {})
+            content[EXTENSION] = {**own, key: [*own.get(key, ()), *entries]}
+
+    def _with_absolute_lists(self, file: File, owner: dict[str, Any]) -> dict[str, Any]:
+        """Makes the entries of `files` and `data` absolute, if they are not relative to the main project."""
+        lists = _lists_of(owner)
+        if not lists or file.directory == self.root:
+            return owner
+        paths = {key: [self._absolute_path(file, entry) for entry in lists[key]] for key in lists}
+        return {**owner, EXTENSION: {**owner[EXTENSION], **paths}}
+
     def _with_files(self, file: File, name: str, service: dict[str, Any]) -> dict[str, Any]:
         """The service with absolute paths. Its env files are read once it is known to be deployed."""
         if "env_file" in service:
@@ -107,7 +130,7 @@ class _Reader(Reader):
             service["label_file"] = [self._absolute_path(file, path) for path in service["label_file"]]
         if "volumes" in service:
             service["volumes"] = [self._mount(file, mount) for mount in service["volumes"]]
-        return service
+        return self._with_absolute_lists(file, service)
 
     def _mount(self, file: File, mount: dict[str, Any]) -> dict[str, Any]:
         """Makes a bind mount's relative source absolute, and records how it was written."""
@@ -162,6 +185,11 @@ class _Reader(Reader):
         found = add_dotenv(text, file["path"], variables, self.findings, known.keys())
         self.variables.missing.update(variables.missing)
         return found
+
+
+def _lists_of(owner: Mapping[str, Any]) -> dict[str, Sequence[str]]:
+    """Returns the lists `files` and `data` of a file or a service."""
+    return {key: entries for key, entries in owner.get(EXTENSION, {}).items() if key in ("files", "data")}
 
 
 def _with_implied_dependencies(service: dict[str, Any]) -> dict[str, Any]:

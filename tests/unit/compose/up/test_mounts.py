@@ -10,6 +10,7 @@ from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.yaml_loader import ComposeError
 from swarmlet.rules.data.project_files import DATA_LABEL, PACKED_BYTES_MAX
 from swarmlet.runtime.project_files import unpack
+from tests.unit.compose.up.checkouts import sent
 from tests.unit.compose.up.layouts import container_of, deployed_by, deployed_folder, mounting, volumes_of
 from tests.unit.compose.up.temporary_projects import translated, write
 
@@ -359,3 +360,23 @@ def test_the_summary_says_when_an_anonymous_volume_reuses_earlier_data(tmp_path)
 
     assert mounting(tmp_path, "/cache").mounts[0].endswith("anonymous volume")
     assert mounting(tmp_path, "/cache", deployed=after_down).mounts[0].endswith("with its earlier data")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "include: [blog/a.yaml]",
+        "services: {web: {extends: {file: blog/a.yaml, service: web}}}",
+        "include: [blog/b.yaml]",
+    ],
+)
+def test_data_entries_of_another_file_are_relative_to_that_file(tmp_path, text):
+    web, lists = "image: web, volumes: ['./site:/site']", "x-swarmlet: {data: [./site/private]}"
+    write(tmp_path / "shop/blog", {"site/index.php": "", "site/private/customers.csv": "local"})
+    write(tmp_path / "shop/blog", {"a.yaml": f"services: {{web: {{{web}, {lists}}}}}"})
+    write(tmp_path / "shop/blog", {"b.yaml": f"services: {{web: {{{web}}}}}\n{lists}"})
+
+    translation = translated(tmp_path / "shop", text)
+
+    assert set(sent(translation)) == {"index.php"}
+    assert "/site/private" in volumes_of(translation)
