@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import stat
@@ -391,11 +392,8 @@ class Mounts:
         is_private = is_folder or writers or any(not found.st_mode & stat.S_IROTH for _, found in entries)
         users = [self._services[name].get("user", "") for name in writers or sorted(name for name, _ in uses)]
         uid, _, gid = next((user for user in users if re.match("[1-9]", user)), users[0]).partition(":")
-        own = entries[0][1]
-        owner = {
-            "uid": uid if uid.isdecimal() else str(own.st_uid),
-            "gid": gid if gid.isdecimal() else str(own.st_gid),
-        }
+        own_uid, own_gid = self._default_owner(source, entries[0][1])
+        owner = {"uid": uid if uid.isdecimal() else own_uid, "gid": gid if gid.isdecimal() else own_gid}
         common: dict[str, Any] = {"target": str(target), **(owner if is_private else {})}
         # A writable file is on the node's disk, from where it is copied into its volume.
         is_writable = source.is_file() if is_folder else bool(writers)
@@ -411,6 +409,27 @@ class Mounts:
         if not source.is_file():
             self._note_risk(service, mount)
         return [{**part, **common} for part in parts], line + self._credential_notes.get(source, "")
+
+    def _default_owner(self, source: Path, status: os.stat_result) -> tuple[str, str]:
+        """Returns the uid and gid of the source's files, for services whose `user` has no numbers.
+
+        A volume keeps its deployed owner, or else each colleague's deployment would replace the tasks. That
+        ends if a `user` changes, or if the source was given to somebody else than the user of this command.
+        """
+        deployed, specs = self._deployed.targets.get(self._relative(source)), self._deployed.layout.specs
+        users = {
+            service_name(self._stack, key): self._services[key].get("user", "")
+            for key, _ in self._sources.uses(source)
+        }
+        has_same_users = all(
+            specs[name].task_template.container_spec.user == users[name]
+            for name in users.keys() & specs.keys()
+        )
+        was_volume = self._sources.volume_name(source) in self._deployed.folders
+        is_volume = was_volume and self._sources.kinds[source] is Kind.FOLDER
+        if deployed is not None and is_volume and has_same_users and status.st_uid == os.geteuid():
+            return deployed.uid, deployed.gid
+        return str(status.st_uid), str(status.st_gid)
 
     def _check_source(self, source: Path, mount: Mount) -> None:
         """Raises CannotSend if the source is wrongly missing or empty, or is unsafe to send."""

@@ -40,6 +40,10 @@ class Member(NamedTuple):
         """The type, mode and data, without the headers that tasks never see."""
         return self.type, self.mode, self.data
 
+    def with_umask_of(self, deployed_mode: int) -> Member:
+        """Takes the deployed mode if it differs only as the usual umasks, 022 and 002, make it differ."""
+        return self._replace(mode=deployed_mode) if self.mode ^ deployed_mode == stat.S_IWGRP else self
+
     @property
     def is_folder(self) -> bool:
         return self.type == tarfile.DIRTYPE

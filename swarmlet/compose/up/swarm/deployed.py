@@ -51,6 +51,8 @@ class Deployed:
     """By source, the value of MODIFIED_LABEL."""
     stored_ns: Mapping[str, int] = field(default_factory=dict)
     """By source, when its configs were last changed, by the leader's clock."""
+    targets: Mapping[str, pb.FileTarget] = field(default_factory=dict)
+    """By source, the owner and mode with which a service mounts it."""
 
 
 def find_deployed(
@@ -110,6 +112,7 @@ def find_deployed(
         },
         modified_ns={source: max(map(_modified_ns, parts)) for source, parts in stored.items()},
         stored_ns={s: max(p.updated_at.ToNanoseconds() for p in parts) for s, parts in stored.items()},
+        targets={source: mounts[0][0].file for source, mounts in references.items()},
     )
 
 

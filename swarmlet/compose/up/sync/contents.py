@@ -120,6 +120,9 @@ class Contents:
     def _version(self, entry: folders.Entry) -> Member:
         """Returns what is sent for the entry: its own content, or the deployed one."""
         path, member = entry[0], read_member(entry)
+        before = self._deployed_members.get(path)
+        if before and self._checkout and (path == self._source or self._checkout.tracks(path)):
+            member = member.with_umask_of(before.mode)
         if member.is_folder:
             return member
         if self._is_tracked(path):
@@ -134,7 +137,6 @@ class Contents:
         if not (is_listed or self.changes.is_routine):
             self.changes.unowned.add(topmost)
         stored_ns = self._sources.stored_ns(self._source)
-        before = self._deployed_members.get(path)
         return replacement.choose(
             path, member, before, self.changes, stored_ns=stored_ns, is_listed=is_listed
         )

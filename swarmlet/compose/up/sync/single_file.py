@@ -13,8 +13,9 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from swarmlet.api import pb
 from swarmlet.compose.up.changes import FileChanges
-from swarmlet.compose.up.checkout.archive import Member, read_member
+from swarmlet.compose.up.checkout.archive import Member, read_archive, read_member
 from swarmlet.compose.up.checkout.git import GitFailed, find_checkout
 from swarmlet.compose.up.ownership.owners import Owner
 from swarmlet.compose.up.ownership.sources import Sources
@@ -29,6 +30,7 @@ def version_to_send(sources: Sources, deployed: Deployed, source: Path) -> tuple
     """
     relative, changes = sources.relative(source), FileChanges(source, sources.shown)
     local = read_member((source, source.stat()))
+    local = local.with_umask_of(_deployed_mode(deployed, relative) or local.mode)
     content = deployed.single_files[relative]() if relative in deployed.single_files else None
     modified_ns = deployed.modified_ns.get(relative, 0)
     if content == local.data:
@@ -43,7 +45,7 @@ def version_to_send(sources: Sources, deployed: Deployed, source: Path) -> tuple
         return local, changes
     # Without git, replacing a read-only file is an ordinary edit, and needs no warning.
     changes.is_routine = checkout is None and not sources.is_writable(source)
-    # Only the deployed content and time are compared or kept; the mode is always the local one.
+    # Only the deployed content and time are compared or kept; the mode is the local one.
     before = None if content is None else local._replace(data=content, modified_ns=modified_ns)
     # Listing the file below `files` lets even an older version replace the deployed one, with a warning.
     is_listed = sources.owners.of(source, source) is Owner.PROJECT
@@ -51,3 +53,11 @@ def version_to_send(sources: Sources, deployed: Deployed, source: Path) -> tuple
     return replacement.choose(
         source, local, before, changes, stored_ns=stored_ns, is_listed=is_listed
     ), changes
+
+
+def _deployed_mode(deployed: Deployed, relative: str) -> int:
+    """Returns the mode of the deployed file, which is in an archive or a plain config; 0 if there is none."""
+    for data in deployed.archives.get(relative, list)():
+        if archive := read_archive(data, Path()):
+            return archive.members[Path()].mode
+    return deployed.targets.get(relative, pb.FileTarget()).mode

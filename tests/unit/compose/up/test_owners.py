@@ -337,3 +337,29 @@ def test_files_and_folders_that_are_only_named_like_logs_of_sqlite_are_sent(tmp_
     commit(tmp_path / "shop", {f"d/{name}": "content" for name in names})
 
     assert set(sent(mounting(tmp_path / "shop", "./d:/d"))) == names
+
+
+@pytest.mark.parametrize(
+    "mount", ["./init:/init", "./init:/init:ro", "./init/a.sql:/a:ro", "./init/b.sh:/b:ro"]
+)
+def test_the_same_commit_with_another_umask_changes_nothing(tmp_path, mount):
+    shop = tmp_path / "shop"
+    commit(shop, {"init/a.sql": "create table", "init/b.sh": "true"})
+    (shop / "init/b.sh").chmod(0o755)
+    first = mounting(shop, mount)
+    for path in (shop / "init", *(shop / "init").iterdir()):
+        path.chmod(path.stat().st_mode ^ 0o020)
+
+    again = mounting(shop, mount, deployed=deployed_by(first))
+
+    assert (again.stack.services, packed(again)) == (first.stack.services, packed(first))
+
+
+def test_a_volume_keeps_the_owner_that_a_colleague_has_deployed(tmp_path):
+    first = mounting(tmp_path / "shop", "./init:/init", files={"init/a.sql": "create table"})
+    (deployed,) = container_of(first).configs
+    deployed.file.uid, deployed.file.gid = "501", "20"
+
+    again = mounting(tmp_path / "shop", "./init:/init", deployed=deployed_by(first))
+
+    assert again.stack.services == first.stack.services
