@@ -252,7 +252,7 @@ def _order_by_ports(
                 except SwarmletError as error:
                     refused[key] = f"service {spec.name}: {error}"
                     continue
-                view.services.put(pb.Service(id=current.id, spec=spec, endpoint=current.endpoint))
+            view.services.put(pb.Service(id=current.id, spec=spec, endpoint=current.endpoint))
             ordered.append(key)
         if len(refused) == len(left):
             return ordered, list(refused.values())

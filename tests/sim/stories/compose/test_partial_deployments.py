@@ -1,0 +1,17 @@
+"""What `compose up` does with services that have ended, have failed, or were changed by hand."""
+
+import asyncio
+
+from tests.sim.harness.operators.member_operator import on_workers
+from tests.sim.harness.story import story
+from tests.sim.stories.compose import overlays
+from tests.sim.stories.compose.releases import compose, images, run, service, up
+
+
+@story(overlays.swarm)
+async def test_a_new_login_service_without_a_route_is_told_to_get_one(operator):
+    route = {"host": "shop.example.com", "port": 80, "forward_auth": "login:9091/check"}
+    services = {"app": service("ok:1", **{"x-swarmlet": {"routes": [route]}}), "login": service("ok:1")}
+    command = overlays.compose(operator, "shop", {"services": services})
+
+    assert "needs a route of its own" in await run(operator, f"{command} {overlays.UP} -d", 1)
