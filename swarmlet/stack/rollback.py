@@ -20,6 +20,7 @@ from swarmlet.rules.data.writers import rollout_configs, stop_first_flags
 from swarmlet.stack.history import (
     Histories,
     is_by_hand,
+    lineage,
     matters,
     past_deployments,
     plan_specs,
@@ -144,7 +145,8 @@ async def plan_rollback(
             problems += _missing_services(stack, histories, target, spec, removed)
             if service.spec.pre_start.steps:
                 notes.append(f"what the pre_start steps of service {name} did to data stays")
-            later = [e.summary for e in entries if e.revision.number > number and is_by_hand(e)]
+            in_effect = {r.number for r in lineage(histories[name].revisions) if r.number > number}
+            later = [e.summary for e in entries if e.revision.number in in_effect and is_by_hand(e)]
             if later and not force:
                 problems.append(f"{name} was changed since ({'; '.join(later)}): --force undoes that too")
     if problems:

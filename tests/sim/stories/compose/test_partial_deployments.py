@@ -15,3 +15,14 @@ async def test_a_new_login_service_without_a_route_is_told_to_get_one(operator):
     command = overlays.compose(operator, "shop", {"services": services})
 
     assert "needs a route of its own" in await run(operator, f"{command} {overlays.UP} -d", 1)
+
+
+@story(on_workers)
+async def test_a_change_by_hand_that_was_undone_does_not_block_a_rollback(operator):
+    await up(operator, web=service("ok:1"))
+    await up(operator, web=service("ok:2"))
+    await overlays.run(operator, "service update --env-add DEBUG=1 shop_web", "service rollback shop_web")
+
+    await compose(operator, "rollback")
+
+    assert images(operator, "shop_web") == ["ok:1"]
