@@ -47,6 +47,8 @@ class Stack:
     """For each service, those that must be healthy or complete before it is created or changed."""
     left_out_needs: Mapping[str, Sequence[str]] = field(default_factory=dict, kw_only=True)
     """Further dependencies, which a deployment of only some services does not wait for."""
+    optional_needs: Mapping[str, Set[str]] = field(default_factory=dict, kw_only=True)
+    """For each service, the needs with `required: false`, whose failure does not hold it back."""
     completing: Set[str] = frozenset()
     """Services that others need to be complete: jobs, and services that run once."""
     builds: Mapping[str, dict[str, Any]] = field(default_factory=dict)
@@ -97,6 +99,12 @@ def convert(project: Project, stack: str) -> Stack:
             for name in creation_order(project, needs)
         },
         needs=needs,
+        optional_needs={
+            name: {
+                need for need in needs[name] if not services[name]["depends_on"][need].get("required", True)
+            }
+            for name in needs
+        },
         completing=completing,
         builds={name: service["build"] for name, service in services.items() if "build" in service},
         variables=project.variables,

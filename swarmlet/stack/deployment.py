@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 
 from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, SwarmletError, TooOld
+from swarmlet.compose.up.names import service_name
 from swarmlet.control.changes.revision_changes import is_same_revision
 from swarmlet.convergence.goal import Goal
 from swarmlet.rules.routes.spec import in_order, route_name
@@ -211,13 +212,18 @@ class Deployment:
     async def _deploy_next(self, needs: Mapping[str, Sequence[str]]) -> None:
         """Waits for dependencies, then deploys the pending services that can start; refuses blocked ones."""
 
+        optional = {key: _optional_needs(self._plan, key) for key in self.pending}
+
+        def awaited(key: str) -> list[str]:
+            return [n for n in needs[key] if not (n in optional[key] and self._failed_dependency([n]))]
+
         def is_decided(key: str) -> bool:
             moves = self._moves_from(self.pending[key].current, Handover.WAITS)
-            return self._is_decided(needs[key], [move.target for move in moves])
+            return self._is_decided(awaited(key), [move.target for move in moves])
 
         await self._progress.wait(lambda: any(map(is_decided, self.pending)))
         for key, change in list(self.pending.items()):
-            if obstacle := self._failed_dependency(needs[key]):
+            if obstacle := self._failed_dependency(awaited(key)):
                 self.refused[key] = f"service {change.spec.name} was not deployed, because it {obstacle}"
                 del self.pending[key]
             elif is_decided(key):
@@ -238,7 +244,9 @@ class Deployment:
         for need in needs:
             reason = "" if need in self.refused else self._progress.failure(need)
             if reason is not None:
-                return f"depends on {self._plan.stack.name}_{need}{reason and f', which {reason}'}"
+                return (
+                    f"depends on {service_name(self._plan.stack.name, need)}{reason and f', which {reason}'}"
+                )
         return ""
 
     def _spec_of(self, change: ServiceChange) -> pb.ServiceSpec:
@@ -391,6 +399,21 @@ def _postponed(
                     holders.setdefault(port, []).append(change.key)
     _break_cycles(postponed)
     return postponed
+
+
+def _optional_needs(plan: DeploymentPlan, key: str) -> set[str]:
+    """Returns the services that this one depends on only by way of `required: false`, directly or not."""
+    stack = plan.stack
+    if not any(stack.optional_needs.values()):
+        return set()
+    every, required = [key], [key]
+    for user in every:
+        every += [need for need in stack.needs.get(user, ()) if need not in every]
+    for user in required:
+        skipped = {*required, *stack.optional_needs.get(user, ())}
+        required += [need for need in stack.needs.get(user, ()) if need not in skipped]
+    # A route is never given up for a service that has failed.
+    return set(every) - {*required, *(move.target for move in plan.moves)}
 
 
 def _published(spec: pb.ServiceSpec) -> list[Hashable]:

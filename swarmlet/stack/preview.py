@@ -14,6 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, TooOld
 from swarmlet.api.features import DEPLOYMENTS_LEVEL
 from swarmlet.api.updatestate import is_rolling_back
+from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.swarm.deployed import SOURCE_LABEL
 from swarmlet.control.changes.difference import Difference, differences
 from swarmlet.control.resources.revisions import network_names
@@ -78,7 +79,7 @@ async def preview_plan(
     """
     targets = [_Target(service, None) for service in plan.removed]
     for change in (*plan.services, *plan.other_users):
-        after = [f"{plan.stack.name}_{need}" for need in change.needs]
+        after = [service_name(plan.stack.name, need) for need in change.needs]
         targets.append(_Target(change.current, change.requested, after, is_rollback=bool(change.revision)))
     preview = await _preview_services(cluster, targets, state, plan.networks)
     preview.changes[:0] = [

@@ -26,3 +26,17 @@ async def test_a_change_by_hand_that_was_undone_does_not_block_a_rollback(operat
     await compose(operator, "rollback")
 
     assert images(operator, "shop_web") == ["ok:1"]
+
+
+@story(on_workers)
+async def test_only_a_required_dependency_that_fails_holds_a_service_back(operator):
+    optional = {"metrics.v2": {"condition": "service_healthy", "required": False}}
+    services = {
+        "web": service("ok:1", depends_on=optional),
+        "api": service("ok:1", depends_on=["metrics.v2"]),
+    }
+
+    output = await up(operator, status=1, **services, **{"metrics.v2": service("badstart:1")})
+
+    assert (images(operator, "shop_web"), images(operator, "shop_api")) == (["ok:1"], [])
+    assert "depends on shop_metrics-v2-" in output
