@@ -10,15 +10,13 @@ from hashlib import sha256
 
 from swarmlet.api import pb
 from swarmlet.api.errors import NotFound, SwarmletError
-from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.modes import is_job
 from swarmlet.compose.convert import Stack
 from swarmlet.control.changes.difference import Difference
 from swarmlet.control.changes.revision_changes import HistoryEntry, changes_between, history_of
 from swarmlet.control.resources.revisions import is_of_project, last_deployed_before, number_before
 from swarmlet.rules.services.dependencies import dependencies_of
-from swarmlet.stack.plan import DeploymentPlan, make_plan
+from swarmlet.stack.plan import DeploymentPlan, make_plan, runs_once
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.state import Cluster, State, read_state
 
@@ -75,8 +73,7 @@ class ServiceHistory:
     @property
     def runs_once(self) -> bool:
         """Whether the service is an unscheduled job, or others wait for its completion."""
-        mode = self.service.spec.mode
-        return self.role.must_complete or (is_job(mode) and not schedule_of(mode))
+        return self.role.must_complete or runs_once(self.service)
 
 
 Histories = Mapping[str, ServiceHistory]

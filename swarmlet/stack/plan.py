@@ -13,7 +13,9 @@ from dataclasses import dataclass, replace
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import DEFERRED_DATA_LEVEL
+from swarmlet.api.jobs import schedule_of
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.api.modes import is_job
 from swarmlet.api.updatestate import PAUSED
 from swarmlet.compose.convert import Stack
 from swarmlet.control.validation.import_guard import (
@@ -195,6 +197,12 @@ def is_paused(service: pb.Service) -> bool:
     return service.update_status.state in PAUSED
 
 
+def runs_once(service: pb.Service) -> bool:
+    """Whether the service is an unscheduled job, or others wait for its completion."""
+    mode = service.spec.mode
+    return service.dependencies.must_complete or (is_job(mode) and not schedule_of(mode))
+
+
 def keep_scale(mode: pb.ServiceMode, current: pb.ServiceMode) -> None:
     """With autoscaling, keeps the cluster's number of replicas: the file's is only for the start."""
     autoscale = mode.replicated.autoscale
@@ -263,7 +271,8 @@ def _other_users(
 ) -> Iterator[ServiceChange]:
     """Yields updates for unplanned services that use an outdated version of a stack's secret or config.
 
-    That includes services that an earlier deployment did not reach.
+    That includes services that an earlier deployment did not reach. It leaves out those that run once, since
+    an update would run them again. They get the new version when they are deployed themselves.
     """
     own = payloads_of(stack)
     named = {change.spec.name for change in planned} | {service.spec.name for service in removed}
@@ -278,7 +287,7 @@ def _other_users(
             for key, version_id in used.items()
             if key not in own or version_id in state.same_versions or version_id == ids.get(key)
         }
-        if service.spec.name not in named and kept != used:
+        if service.spec.name not in named and kept != used and not runs_once(service):
             spec = deepcopy(service.spec)
             refer_by_id(spec, {**ids, **kept})
             needs = {need for key in used.keys() - kept.keys() for need in users_of.get(key, ())}

@@ -40,3 +40,22 @@ async def test_only_a_required_dependency_that_fails_holds_a_service_back(operat
 
     assert (images(operator, "shop_web"), images(operator, "shop_api")) == (["ok:1"], [])
     assert "depends on shop_metrics-v2-" in output
+
+
+@story(overlays.swarm, {"mode": "replicated-job"})
+async def test_up_does_not_run_a_finished_service_whose_profile_is_not_enabled(operator):
+    files = {"volumes": ["./src:/src:ro"]}
+    seed = {"image": "once:1", "profiles": ["tools"], "deploy": {"mode": operator.case["mode"]}, **files}
+    command = overlays.compose(
+        operator, "shop", {"services": {"web": service("ok:1", **files), "seed": seed}}
+    )
+    (operator.directory / "src").mkdir()
+    (operator.directory / "src/a").write_text("one")
+    await run(operator, f"{command} --profile tools {overlays.UP}")
+    await asyncio.sleep(60)
+    before = await run(operator, "service ps -q shop_seed")
+    (operator.directory / "src/a").write_text("two")
+
+    await run(operator, f"{command} {overlays.UP}")
+
+    assert await run(operator, "service ps -q shop_seed") == before
