@@ -19,6 +19,7 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
     wildcard = wildcard_of(host)
     covering = [*view.certificates.find("covers", host), *view.certificates.find("covers", wildcard)]
     chosen = [certificate for certificate in covering if not certificate.spec.automatic]
+    chosen = [certificate for certificate in chosen if not _yields_to_added(certificate, chosen, host)]
     if chosen:
         return max(
             chosen, key=lambda certificate: (certificate.issued.not_after.seconds, certificate.spec.name)
@@ -30,6 +31,19 @@ def certificate_for(view: Tables, host: str) -> pb.Certificate | None:
         return own if own is not None or shared.unreachable or shared.HasField("failure") else shared
     is_own_newer = own is not None and own.issued.not_before.seconds > shared.issued.not_before.seconds
     return own if is_own_newer else shared
+
+
+def _yields_to_added(certificate: pb.Certificate, others: list[pb.Certificate], host: str) -> bool:
+    """Whether the swarm signs the certificate, and a user has added a later or a more exact one.
+
+    Its renewals would otherwise outlast that one, and give the host a certificate that browsers refuse.
+    """
+    return certificate.spec.source == pb.CERTIFICATE_SOURCE_SWARM and any(
+        other.created_at.ToNanoseconds() > certificate.created_at.ToNanoseconds()
+        or (host in other.issued.names and host not in certificate.issued.names)
+        for other in others
+        if other.spec.source == pb.CERTIFICATE_SOURCE_USER
+    )
 
 
 def coverage_of(certificate: pb.Certificate) -> object:
