@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from swarmlet.api import pb
-from swarmlet.https.router.proxies import proxy_arguments
+from swarmlet.https.router.proxies import proxy_arguments, read_timeout_argument
 from swarmlet.https.router.traffic import traffic_arguments
 from swarmlet.manager.reconcile import Key, ReconcilePlan, edit
 from swarmlet.rules.routes import router
@@ -23,8 +23,7 @@ _ARGUMENTS = (
     "--global.checkNewVersion=false",
     "--global.sendAnonymousUsage=false",
     *(f"--entryPoints.{name}.address=:{port}" for name, port in router.ENTRY_POINTS.items()),
-    # For a whole request: the default of a minute cuts large uploads off.
-    "--entryPoints.https.transport.respondingTimeouts.readTimeout=10m",
+    read_timeout_argument("https"),
     f"--entryPoints.{router.AGENT_ENTRY_POINT}.address=127.0.0.1:{router.AGENT_PORT}",
     # Requests to login services pass this entry point, with the headers that describe the client's request.
     f"--entryPoints.{router.AGENT_ENTRY_POINT}.forwardedHeaders.trustedIPs=127.0.0.1/32",

@@ -16,7 +16,14 @@ def proxy_arguments(config: pb.RouterConfig) -> list[str]:
         return []
     features = ["forwardedHeaders", "proxyProtocol"] if config.proxy_protocol else ["forwardedHeaders"]
     ranges = ",".join(canonical_ranges(config.trusted_proxies))
-    return [_flag(entry_point, feature) + ranges for entry_point in ENTRY_POINTS for feature in features]
+    trust = [_flag(entry_point, feature) + ranges for entry_point in ENTRY_POINTS for feature in features]
+    # Only proxies get their requests served on port 80.
+    return [*trust, read_timeout_argument("http")]
+
+
+def read_timeout_argument(entry_point: str) -> str:
+    """Returns Traefik's limit for a whole request. Its default of a minute cuts large uploads off."""
+    return f"--entryPoints.{entry_point}.transport.respondingTimeouts.readTimeout=10m"
 
 
 def trusted_proxies_of(task: pb.Task) -> list[str]:

@@ -11,7 +11,9 @@ from swarmlet.api.errors import NotFound, NotLeader, ResourceExhausted, Unavaila
 from swarmlet.https.agent.access_log import redacted
 from swarmlet.https.agent.config import traefik_config
 from swarmlet.https.agent.hooks import UNKNOWN_PER_SECOND_MAX, HookRelay
+from swarmlet.https.agent.options import traefik_name
 from swarmlet.https.agent.traffic import TrafficMeter, route_traffic
+from swarmlet.rules.routes.older_nodes import real_routes
 from tests.unit.https.agent.router_metrics import metrics
 from tests.unit.network.endpoints import make_table
 from tests.unit.network.reachability import HERE, a_table
@@ -25,6 +27,17 @@ def test_a_route_has_the_requests_of_all_its_routers_and_websockets_have_no_resp
 
     assert (traffic.requests, traffic.errors) == ({200: 1_000_001, 502: 2}, 2)
     assert (traffic.response_seconds.count, traffic.response_seconds.sum) == (1_000_002, 2_000_004)
+
+
+def test_a_wildcard_route_has_its_requests():
+    table = a_table(ingress=True)
+    # As the leader sends it, for nodes that know no wildcards.
+    table.services[0].routes[0].host = "_.shop.test"
+    (route,) = real_routes(table.services[0])
+
+    found = route_traffic(metrics(3, router=f"{traefik_name(route)}@file"), table)
+
+    assert {key.route: traffic.requests.total() for key, traffic in found.items()} == {"*.shop.test": 3}
 
 
 def test_the_meter_reports_deltas_across_missed_scrapes_and_counter_resets():
