@@ -306,14 +306,15 @@ class Deployment:
         return self._plan.is_deployment and (change.starts_rollout or was_rolled_back)
 
     def _has_other_dependencies(self, change: ServiceChange, service: pb.Service) -> bool:
-        """Whether the deployment changes the dependencies that are stored with the service."""
+        """Whether the deployment changes the dependencies or variables that are stored with the service."""
         dependencies = dependencies_of(self._options(change).get("deployment", pb.Deployment()))
         stack = self._plan.stack
         # Most stacks have none, and their services stay untouched.
-        is_relevant = service.dependencies.needs or any(
-            (*stack.needs.values(), *stack.left_out_needs.values())
+        stored = service.dependencies.needs, service.dependencies.variables
+        is_relevant = any(
+            (*stored, stack.set_variables, *stack.needs.values(), *stack.left_out_needs.values())
         )
-        return bool(is_relevant) and dependencies is not None and dependencies != service.dependencies
+        return is_relevant and dependencies is not None and dependencies != service.dependencies
 
     def _options(self, change: ServiceChange) -> dict[str, Any]:
         """Returns the extra fields of the create or update request, such as the deployment record."""

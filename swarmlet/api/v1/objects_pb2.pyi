@@ -2951,12 +2951,17 @@ class Dependencies(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     NEEDS_FIELD_NUMBER: _builtins.int
     MUST_COMPLETE_FIELD_NUMBER: _builtins.int
+    VARIABLES_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
     key: _builtins.str
     must_complete: _builtins.bool
     @_builtins.property
     def needs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With those that the deployment has left out."""
+
+    @_builtins.property
+    def variables(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the project's variables that had a value. A deployment may change them without a revision."""
 
     def __init__(
         self,
@@ -2965,10 +2970,11 @@ class Dependencies(_message.Message):
         key: _builtins.str = ...,
         needs: _abc.Iterable[_builtins.str] | None = ...,
         must_complete: _builtins.bool = ...,
+        variables: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "must_complete", b"must_complete", "needs", b"needs", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "must_complete", b"must_complete", "needs", b"needs", "stack", b"stack", "variables", b"variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

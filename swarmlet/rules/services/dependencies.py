@@ -6,7 +6,7 @@ from swarmlet.api import pb
 
 
 def dependencies_of(deployment: pb.Deployment) -> pb.Dependencies | None:
-    """Returns the service's `depends_on` settings; None if the deployment has not read them from files."""
+    """Returns the service's `depends_on` settings and variables; None if the deployment read no files."""
     if not deployment.key or deployment.is_partial:
         return None
     return pb.Dependencies(
@@ -14,6 +14,7 @@ def dependencies_of(deployment: pb.Deployment) -> pb.Dependencies | None:
         key=deployment.key,
         needs=sorted({*deployment.needs, *deployment.left_out_needs}),
         must_complete=deployment.must_complete,
+        variables=deployment.variables.names,
     )
 
 

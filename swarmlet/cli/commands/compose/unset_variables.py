@@ -78,6 +78,10 @@ def _recorded_variables(client: Client, stack: str) -> dict[str, Collection[str]
             for deployment in (revision.deployment for revision in reversed(history.deployments)):
                 if deployment.HasField("variables"):
                     found[name] = deployment.variables.names
+            # The service has those of the last deployment, even if that made no revision, or was undone.
+            made = [revision for revision in history.revisions if revision.deployment.id]
+            if (stored := history.service.dependencies.variables) and history.deployments[:1] == made[-1:]:
+                found[name] = {*found.get(name, ()), *stored}
     return found
 
 
