@@ -19,7 +19,7 @@ from swarmlet.rules.nodes.constraints import node_matches
 from swarmlet.rules.nodes.departure import is_shutting_down
 from swarmlet.rules.services.identity import has_identity
 from swarmlet.rules.services.revision import Revision, has_gates, is_rotation, revision_digest
-from swarmlet.rules.tasks.slot_tasks import Key, Phase, group_slots, slot_of
+from swarmlet.rules.tasks.slot_tasks import Key, Phase, SlotTasks, group_slots, slot_of
 
 Slot = Key
 
@@ -96,8 +96,20 @@ def has_failed_permanently(service: pb.Service, tasks: Iterable[pb.Task]) -> boo
     """Whether a job, or a service that runs once, has a task that has failed and is not restarted."""
     if schedule_of(service.spec.mode) is not None:
         return False
-    run = (task for task in tasks if task.job_iteration == service.job_status.job_iteration)
-    return any(slot.phase is Phase.GIVEN_UP for slot in group_slots(run))
+    return any(slot.phase is Phase.GIVEN_UP for slot in _slots_of_run(service, tasks))
+
+
+def has_exited(service: pb.Service, tasks: Iterable[pb.Task]) -> bool:
+    """Whether all of the service's tasks have completed or failed, and none is restarted or repeated."""
+    slots = _slots_of_run(service, tasks)
+    have_ended = all(slot.phase in (Phase.DONE, Phase.GIVEN_UP) and not slot.next_run for slot in slots)
+    return have_ended and schedule_of(service.spec.mode) is None
+
+
+def _slots_of_run(service: pb.Service, tasks: Iterable[pb.Task]) -> list[SlotTasks]:
+    """Groups the service's tasks by slot; for a job, only those of its last run."""
+    own = (task for task in tasks if task.service_id == service.id)
+    return group_slots(task for task in own if task.job_iteration == service.job_status.job_iteration)
 
 
 def _begins_run(current: pb.ServiceSpec | None, spec: pb.ServiceSpec) -> bool:

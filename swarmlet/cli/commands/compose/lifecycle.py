@@ -40,6 +40,7 @@ from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import storages
 from swarmlet.rules.data.volumes import describe_volumes, local_mounts, written_volumes
 from swarmlet.rules.services.scaling import how_to_stop
+from swarmlet.rules.tasks.task_changes import has_exited
 from swarmlet.stack.history import needed_services, plan_specs, read_histories
 from swarmlet.stack.restarts import restarted_with, with_dependents
 
@@ -51,8 +52,13 @@ def change_state(
     keys: Sequence[str],
     given: Mapping[str, Any],
     work: CommandRecord | None = None,
+    *,
+    reruns_migrations: bool = True,
 ) -> None:
-    """Stops, starts or restarts the project's services, as `verb` says, in dependency order."""
+    """Stops, starts or restarts the project's services, as `verb` says, in dependency order.
+
+    Without `reruns_migrations`, starting a named migration that has ended only reports how it ended.
+    """
     name, cluster = project.name(), cluster_of(client)
     histories = result_of(read_histories(cluster, name))
     services = project.services(client, name, keys)
@@ -61,14 +67,20 @@ def change_state(
     named = {service.spec.name for service in services if keys}
     if named and verb == "restart" and not given["no_deps"]:
         services = _with_dependents(project.services(client, name, ()), name, named)
+    elif named and verb == "start":
+        needs = needed_services(histories, name)
+        wanted = named.union(*(needs.get(service, ()) for service in named))
+        services = [service for service in project.services(client, name, ()) if service.spec.name in wanted]
+    tasks = client.find(pb.Task, stack_filter(name))
     specs, starting, errors = [], [], []
     for service in services:
         history = histories[service.spec.name]
         spec = deepcopy(history.service.spec)
         mode = spec.mode.replicated
-        is_active = mode.stopped_replicas or history.service.service_status.running_tasks
+        is_over = not mode.stopped_replicas and has_exited(history.service, tasks)
+        has_tasks = any(task.service_id == service.id for task in tasks)
         # A migration is not run again: after a rollback it is newer than the other services.
-        is_left_out = not is_active if history.runs_once else is_job(spec.mode) and verb != "stop"
+        is_left_out = is_over if history.runs_once else is_job(spec.mode) and verb != "stop"
         if is_left_out and spec.name not in named:
             continue
         if verb != "stop" and mode.stopped_replicas:
@@ -79,10 +91,13 @@ def change_state(
             starting.append(spec)
         elif verb == "start" and spec.mode.HasField("replicated") and not mode.replicas:
             idle = f'service {spec.name} is scaled to 0: use "swarmlet service scale"'
-            if keys:
+            if spec.name in named:
                 errors.append(idle)
             else:
                 warn([idle])
+        elif verb == "start" and is_over and has_tasks and (reruns_migrations or not history.runs_once):
+            spec.task_template.force_update += 1
+            starting.append(spec)
         elif verb == "stop" and (mode.HasField("autoscale") or not spec.mode.HasField("replicated")):
             errors.append(f"service {spec.name} has no fixed number of replicas. {how_to_stop(spec)}")
             continue

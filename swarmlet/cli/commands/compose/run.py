@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -48,6 +48,7 @@ from swarmlet.rules.data.second_server import starts_second_server
 from swarmlet.rules.data.storage import Storage
 from swarmlet.rules.data.volumes import is_remote
 from swarmlet.rules.data.writers import allows_writers, own_storages
+from swarmlet.stack.history import needed_services, read_histories
 from swarmlet.stack.losses import losses_of_plan
 from swarmlet.stack.plan import ServiceChange, make_plan
 from swarmlet.stack.state import read_state
@@ -78,6 +79,9 @@ def run_once(client: Client, args: Sequence[str], given: Mapping[str, Any]) -> i
             if not may_use_deployed:
                 raise
             warn([f"WARNING: running {key} as it is deployed, NOT as the files have it: {first_line(error)}"])
+    if translation is None and not given["no_deps"]:
+        with redirect_stdout(sys.stderr), attention.block():
+            _start_deployed_dependencies(client, key, given)
     spec = request.service_spec if request.HasField("service_spec") or deployed is None else deployed.spec
     _protect_data(client, request, spec, level, is_allowed=given["allow_data_loss"])
     if translation is None:
@@ -97,17 +101,7 @@ def _prepare(
     attention.warn(project.warnings_of(application.project))
     stack = replace(translation.stack, is_project=True, set_variables=set_variables(application))
     stack = replace(stack, resolutions={}) if given["pull"] else stack
-    flags = {
-        "allow_data_loss": given["allow_data_loss"],
-        "detach": False,
-        "dry_run": False,
-        "force": False,
-        "prune": False,
-        "quiet": given["quiet"] or given["quiet_build"],
-        "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
-        "wait_timeout": given["wait_timeout"],
-        "with_registry_auth": given["with_registry_auth"],
-    }
+    flags = _deployment_flags(given)
     # Ports and routes stay with the service.
     spec = deepcopy(stack.services[key])
     spec.ClearField("endpoint_spec")
@@ -144,6 +138,37 @@ def _prepare(
     (change,) = plan.services
     _warn_of_shared_folders(change)
     return with_ids(client, change), translation
+
+
+def _deployment_flags(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the flags with which the task's image is resolved, and its dependencies are started."""
+    return {
+        "allow_data_loss": given["allow_data_loss"],
+        "detach": False,
+        "dry_run": False,
+        "force": False,
+        "prune": False,
+        "quiet": given["quiet"] or given["quiet_build"],
+        "resolve_image": RESOLUTIONS[given["pull"] or "missing"],
+        "wait_timeout": given["wait_timeout"],
+        "with_registry_auth": given["with_registry_auth"],
+    }
+
+
+def _start_deployed_dependencies(client: Client, key: str, given: Mapping[str, Any]) -> None:
+    """Starts the stopped services that the deployed service depends on. A failure is only a warning."""
+    name = project.name()
+    stopped: list[str] = []
+    # Managers without a history know no dependencies.
+    with suppress(SwarmletError):
+        histories = result_of(read_histories(cluster_of(client), name))
+        needs = sorted(needed_services(histories, name).get(service_name(name, key), ()))
+        stopped = [histories[need].role.key for need in needs if _is_awaited(histories[need].service)]
+    try:
+        if stopped:
+            _start_stopped(client, stopped, _deployment_flags(given))
+    except (SwarmletError, CliError) as error:
+        attention.warn([f"running {key} although a dependency is not up: {first_line(error)}"])
 
 
 def _refuse_forgotten_data(client: Client, stack: Stack, keys: Sequence[str], swarm: Swarm) -> None:
@@ -213,11 +238,17 @@ def _start(
     ).services
     idle = {service.id for service in listed if _is_awaited(service)}
     if stopped := [key for key, service in present.items() if service.id in idle]:
-        change_state(client, "start", stopped, flags)
+        _start_stopped(client, stopped, flags)
     warn_of_edits(client, [service for service in present.values() if service.id not in idle])
     if missing := [key for key in stack.services if key not in present]:
         plan, state = plan_stack(client, with_builds(with_only(stack, missing), application, missing), flags)
         carry_out(client, replace(plan, other_users=()), state, flags)
+
+
+def _start_stopped(client: Client, keys: Sequence[str], flags: Mapping[str, Any]) -> None:
+    """Starts deployed dependencies with the images that they have, and runs no migration again."""
+    flags = {flag: value for flag, value in flags.items() if flag != "resolve_image"}
+    change_state(client, "start", keys, flags, reruns_migrations=False)
 
 
 def _is_awaited(service: pb.Service) -> bool:

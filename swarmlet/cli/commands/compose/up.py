@@ -38,6 +38,7 @@ from swarmlet.compose.up.translation import Translation, translate, with_builds
 from swarmlet.rules.commands.notices import Notice
 from swarmlet.rules.routes.spec import password_secrets
 from swarmlet.rules.tasks.slot_tasks import group_slots
+from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently
 from swarmlet.stack.plan import DeploymentPlan
 from swarmlet.stack.references import versions_of
 from swarmlet.stack.restarts import plan_restarts
@@ -221,7 +222,7 @@ def news(plan: DeploymentPlan, mounts: Sequence[str], *, is_complete: bool = Fal
 
 
 def _run_again(plan: DeploymentPlan, tasks: Sequence[pb.Task], forced: Container[str]) -> None:
-    """Forces an update of the `forced` services, and of completed services that predate a dependency.
+    """Forces an update of `forced` and crashed services, and of completed ones that predate a dependency.
 
     Task ages decide, so that the next deployment finishes one that was interrupted between the two.
     """
@@ -237,7 +238,13 @@ def _run_again(plan: DeploymentPlan, tasks: Sequence[pb.Task], forced: Container
         started[change.key] = task.created_at.ToNanoseconds()
         is_over = task.status.state == pb.TASK_STATE_COMPLETE
         is_stale = is_over and any(started.get(need, 0) > started[change.key] for need in change.needs)
-        if (is_stale or change.key in forced) and not schedule_of(change.spec.mode):
+        has_crashed = (
+            change.current is not None
+            and not change.starts_rollout
+            and has_failed_permanently(change.current, tasks)
+            and has_exited(change.current, tasks)
+        )
+        if (is_stale or has_crashed or change.key in forced) and not schedule_of(change.spec.mode):
             change.spec.task_template.force_update += 1
         if change.is_changed and (is_job(change.spec.mode) or not change.has_only_other_labels):
             started[change.key] = math.inf
