@@ -212,6 +212,8 @@ def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]
     specs = [service.spec for service in services]
     removal.services[:] = sorted({*removal.services, *(spec.name for spec in specs)})
     removal.volumes[:] = sorted({*removal.volumes, *_own_sources(name, specs)})
+    if given["volumes"] and not keys:
+        removal.volumes[:] = sorted({*removal.volumes, *_sources_in_files(client, name)})
     to_delete = _own_volumes(client, name, removal) if given["volumes"] else []
     texts = [
         f"the data in volume {volume.name} on {volume.hostname} would be deleted" for volume in to_delete
@@ -245,7 +247,7 @@ def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]
 def _remove_project(
     work: CommandRecord, name: str, services: Sequence[pb.Service], given: Mapping[str, Any]
 ) -> None:
-    """Removes the project's stack, but keeps the configs with files that git does not track."""
+    """Removes the project's stack, but keeps files that git does not track, and networks that others use."""
     client, removal = work.client, work.spec.removal
     # Only the services tell which configs are outdated, and a second run may find none of them.
     used = {
@@ -258,10 +260,21 @@ def _remove_project(
     kept = untracked_sources(services, configs, lambda config: client.get(pb.Config, config).spec.data)
     kept_ids = {config.id for parts in kept.values() for config in parts}
     removal.config_ids[:] = sorted({*outdated, *(config.id for config in configs)} - kept_ids)
-    remove_stacks(client, {name: work}, given["wait_timeout"], detach=False, kept_ids=kept_ids)
+    shared = _shared_networks(client, name)
+    remove_stacks(client, {name: work}, given["wait_timeout"], detach=False, kept_ids={*kept_ids, *shared})
+    if shared:
+        click.echo(f"Keeping network {', '.join(sorted(shared.values()))}, which other services use")
     if kept:
         text = f"Keeping the files of {', '.join(sorted(kept))}, since git does not track all of them"
         click.echo(one_line(f'{text}: "swarmlet stack rm {name}" removes them'))
+
+
+def _shared_networks(client: Client, name: str) -> dict[str, str]:
+    """Returns, by id, the names of the project's networks that services outside it use."""
+    others = (other.spec for other in client.find(pb.Service) if other.spec.labels.get(STACK_LABEL) != name)
+    used = {network.target for spec in others for network in (*spec.task_template.networks, *spec.networks)}
+    own = client.find(pb.Network, stack_filter(name))
+    return {network.id: network.spec.name for network in own if network.id in used}
 
 
 def _warn_of_other_projects(client: Client) -> None:
@@ -281,6 +294,21 @@ def _own_sources(name: str, specs: Sequence[pb.ServiceSpec]) -> set[str]:
     mounts = [mount for spec in specs for mount in local_mounts(spec.task_template)]
     own = {mount.source for mount in mounts if mount.volume_options.labels.get(STACK_LABEL) == name}
     return {source for source in own if not source.startswith(f"{name}_dir-")}
+
+
+def _sources_in_files(client: Client, name: str) -> set[str]:
+    """Returns the project's existing volumes that services mount in the files; none without valid files."""
+    try:
+        files = project.read(()).project
+    except SwarmletError:
+        return set()
+    mounts = (mount for service in files.section("services").values() for mount in service.get("volumes", ()))
+    used = {mount.get("source") for mount in mounts if mount["type"] == "volume"}
+    volumes = {key: volume or {} for key, volume in files.section("volumes").items() if key in used}
+    own = {
+        volume.get("name") or f"{name}_{key}" for key, volume in volumes.items() if not volume.get("external")
+    }
+    return own & {volume.name for volume in client.find(pb.Volume)}
 
 
 def _own_volumes(client: Client, name: str, removal: pb.Removal) -> list[pb.Volume]:

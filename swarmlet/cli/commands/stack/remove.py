@@ -46,7 +46,8 @@ def remove_stacks(
     for record in stacks.values():
         record.begin()
     for stack, record in stacks.items():
-        networks[stack] = client.find(pb.Network, stack_filter(stack))
+        own = client.find(pb.Network, stack_filter(stack))
+        networks[stack] = [network for network in own if network.id not in kept_ids]
         if not detach:
             _remove_dependents(record.client, stack, client.find(pb.Service, stack_filter(stack)), timeout)
         if not _remove_all_but_networks(record.client, stack, networks[stack], kept_ids):
