@@ -69,7 +69,8 @@ class PortWaiter:
         self.error: CliError | None = None
         """The nodes that have not answered for PUBLISHED_TIMEOUT_SECONDS, with their reasons."""
         endpoint = service.spec.endpoint_spec
-        self.is_over = not (service.endpoint.ports or endpoint.ports or endpoint.routes)
+        is_stopped = service.spec.mode.HasField("replicated") and not service.spec.mode.replicated.replicas
+        self.is_over = is_stopped or not (service.endpoint.ports or endpoint.ports or endpoint.routes)
         if not self.is_over:
             args = (client, service, running_seconds)
             threading.Thread(target=self._run, args=args, daemon=True).start()
@@ -82,6 +83,8 @@ class PortWaiter:
                 self._await_router(client, service)
         except CliError as error:
             self.error = error
+        except Exception as error:
+            self.error = CliError(f"cannot check the ports of service {service.spec.name}: {error!r}")
         self.is_over = True
 
     def _await_router(self, client: Client, service: pb.Service) -> None:
