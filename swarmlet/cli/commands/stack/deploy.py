@@ -113,7 +113,11 @@ def carry_out(
         progress = _TerminalProgress(client, plan, waiting, given)
         deployment = Deployment(plan, cluster, progress, is_edit=not plan.is_deployment)
         try:
-            result_of(deployment.run())
+            try:
+                result_of(deployment.run())
+            except SwarmletError as error:
+                earlier = [str(pending.error) for pending in waiting.services.values() if pending.error]
+                raise CliError("\n".join([*earlier, *deployment.refused.values(), str(error)])) from None
             if work is not None and not deployment.refused:
                 work.finish()
             if not given["detach"]:
