@@ -268,11 +268,11 @@ def ps(
 
     name = project.name()
     client = options.connect()
-    ids = {service.id for service in project.services(client, name, args)}
+    recorded = {service.id: service.dependencies.key for service in project.services(client, name, args)}
     tasks = [
         task
         for task in client.find(pb.Task, *filters_of(filters), stack_filter(name))
-        if task.service_id in ids
+        if task.service_id in recorded
     ]
     if not everything:
         # A slot's last task is shown even if it has ended: that is the service's state.
@@ -282,7 +282,7 @@ def ps(
         tasks = [task for task in tasks if task.id in shown]
     if given.pop("only_services"):
         running = (task for task in tasks if everything or is_running(task))
-        keys = {task.service_name.removeprefix(f"{name}_") for task in running}
+        keys = {recorded[task.service_id] or task.service_name.removeprefix(f"{name}_") for task in running}
         click.echo("".join(f"{key}\n" for key in sorted(keys)), nl=False)
     else:
         write_tasks(client, tasks, **given)
