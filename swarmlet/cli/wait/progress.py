@@ -124,6 +124,9 @@ class PendingService:
     publication: PortWaiter | None = None
     """None until the tasks have converged."""
     is_over: bool = False
+    """Whether it has failed, or is converged at present. A task that crashes later reopens the wait."""
+    is_followed: bool = True
+    """False once it has failed, or was changed again after it had converged."""
 
     @property
     def name(self) -> str:
@@ -198,7 +201,7 @@ class ServiceWaiter:
         """Waits briefly for watch events and applies them. After a long silence, checks for a leader."""
         now = time.monotonic()
         if self._changes is None:
-            left = [key for key, awaited in self.services.items() if not awaited.is_over]
+            left = [key for key, awaited in self.services.items() if awaited.is_followed]
             self._changes = ServiceEvents(self._client, left)
             self._heard_at = self._unknown_since = now
         responses = self._changes.next(pause_seconds or REQUEUE_SECONDS, takes_all=self._is_slow)
@@ -208,7 +211,7 @@ class ServiceWaiter:
             # A manager that has lost the others still sends what it knows, and then nothing.
             self._client.read(self._client.control.ReadIndex, pb.ReadIndexRequest())
             self._heard_at = time.monotonic()
-        following = [awaited for awaited in self.services.values() if not awaited.is_over]
+        following = [awaited for awaited in self.services.values() if awaited.is_followed]
         for response in responses:
             if response.snapshot:
                 self._unknown_since = now
@@ -221,8 +224,13 @@ class ServiceWaiter:
         """Passes a watch event to its service's convergence tracker, and records a resulting failure."""
         concerned = event.object.task.service_id or event.object.service.id
         awaited = self.services.get(concerned)
-        if awaited is None or awaited.is_over:
+        if awaited is None or not awaited.is_followed:
             return
+        if awaited.has_succeeded and awaited.outlook is not None and event.object.HasField("service"):
+            is_changed = event.object.service.spec_version != awaited.outlook.service.spec_version
+            if is_changed or event.kind == pb.CHANGE_KIND_DELETE:
+                awaited.is_followed = False
+                return
         if event.object.HasField("task"):
             self._killed.observe(event.object.task)
         try:
@@ -231,18 +239,21 @@ class ServiceWaiter:
             awaited.error = error
 
     def _poll(self, draw: Callable[[PendingService], None]) -> float:
-        """Evaluates unfinished services; returns the seconds until a result may change without an event."""
+        """Evaluates the followed services; returns the seconds until a result may change without an event."""
         now = time.monotonic()
         pause = REQUEUE_SECONDS
         for awaited in self.services.values():
-            if awaited.is_over:
+            if not awaited.is_followed:
                 continue
+            was_over = awaited.is_over
             try:
                 pause = min(pause, self._evaluate(awaited, now))
             except NotConverged as error:
                 awaited.error = error
-            awaited.is_over |= awaited.error is not None
-            draw(awaited)
+            if awaited.error is not None:
+                awaited.is_over, awaited.is_followed = True, False
+            if not (was_over and awaited.has_succeeded):
+                draw(awaited)
         self._is_slow = time.monotonic() - now > SLOW_POLL_SECONDS
         return pause
 
@@ -250,32 +261,27 @@ class ServiceWaiter:
         """Updates the service's outlook; returns the seconds until the next update. Raises NotConverged."""
         if awaited.error is not None:
             return REQUEUE_SECONDS
+        if not awaited.convergence.is_known:
+            if now - self._unknown_since > self._client.timeout_seconds:
+                raise NotConverged(f"service {awaited.name} not found")
+            return REQUEUE_SECONDS
+        awaited.outlook = status = awaited.convergence.evaluate(now)
+        if status.troubles and awaited.publication is not None and awaited.publication.is_starting:
+            raise NotConverged(
+                f"{format_failures(status.troubles)}\nService {awaited.name} has not listened yet"
+            )
+        awaited.is_over = status.is_over
+        if not status.is_over or status.gate:
+            return status.requeue_after_seconds
         if awaited.publication is None:
-            if not awaited.convergence.is_known:
-                if now - self._unknown_since > self._client.timeout_seconds:
-                    raise NotConverged(f"service {awaited.name} not found")
-                return REQUEUE_SECONDS
-            awaited.outlook = status = awaited.convergence.evaluate(now)
-            if not status.is_over:
-                return status.requeue_after_seconds
-            if status.gate:
-                awaited.is_over = True
-                return REQUEUE_SECONDS
             awaited.publication = PortWaiter(
                 self._client, status.service, status.running_seconds, awaits_start=self._awaits_start
             )
-        elif awaited.publication.is_starting and awaited.convergence.is_known:
-            troubles = awaited.convergence.evaluate(now).troubles
-            if troubles:
-                raise NotConverged(
-                    f"{format_failures(troubles)}\nService {awaited.name} has not listened yet"
-                )
-        assert awaited.outlook is not None
         # Read once, since its thread may end at any time.
-        awaited.is_over = awaited.outlook.is_over = awaited.publication.is_over
-        awaited.outlook.unpublished = awaited.publication.missing
+        awaited.is_over = status.is_over = awaited.publication.is_over
+        status.unpublished = awaited.publication.missing
         awaited.error = awaited.publication.error if awaited.is_over else None
-        return PUBLICATION_SECONDS
+        return REQUEUE_SECONDS if awaited.is_over else PUBLICATION_SECONDS
 
     def conclude(self, others: Iterable[str] = (), *, quiet: bool = False) -> None:
         """Prints warnings and URLs. Raises one CliError for the services that failed, and `others`."""
@@ -391,7 +397,9 @@ def _drawing_many(display: Display) -> Callable[[PendingService], None]:
     def draw(awaited: PendingService) -> None:
         if awaited.outlook is None:
             return
-        is_checking_ports = awaited.publication is not None and not awaited.outlook.unpublished
+        is_checking_ports = awaited.publication is not None and not (
+            awaited.publication.is_over or awaited.outlook.unpublished
+        )
         # Services that were not changed, and are well, are not shown.
         if (awaited.is_over or is_checking_ports) and not awaited.is_changed and awaited.name not in drawn:
             return
