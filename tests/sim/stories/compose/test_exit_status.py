@@ -261,3 +261,21 @@ async def test_a_global_release_names_the_paused_nodes_and_fails_if_it_reaches_n
     for name in paused:
         await run(operator, f"node update --availability active {name}")
     assert await operator.world.until(lambda: images(operator, "web") == ["ok:2"] * 3, 60)
+
+
+@story(on_workers)
+async def test_up_fails_if_an_unchanged_service_keeps_crashing_since_the_release(operator):
+    await up(operator, db=service("ok:1"), web=service("ok:1"))
+    broken, slow = Behaviour(start_seconds=1, run_seconds=1, exit_code=1), Behaviour(start_seconds=60)
+    behave(operator, lambda task: broken if task.service_name == "shop_web" else slow)
+    (task,) = (task for task in operator._view.tasks if task.service_name == "shop_web")
+    operator.world.loop.call_later(3, operator.world.hosts[task.node_id].engine.task(task.id).end, 1)
+
+    assert "shop_web.1" in await up(operator, status=1, db=service("ok:2"), web=service("ok:1"))
+
+
+@story(on_workers)
+async def test_up_fails_if_a_converged_service_keeps_crashing_while_another_starts(operator):
+    behave(operator, lambda task: Behaviour(start_seconds=120) if "worker" in task.service_name else None)
+
+    assert "shop_web.1" in await up(operator, status=1, web=service("looping:1"), worker=service("ok:1"))
