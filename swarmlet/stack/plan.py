@@ -287,7 +287,8 @@ def _other_users(
             for key, version_id in used.items()
             if key not in own or version_id in state.same_versions or version_id == ids.get(key)
         }
-        if service.spec.name not in named and kept != used and not runs_once(service):
+        would_run_again = runs_once(service) or service.id in state.ended
+        if service.spec.name not in named and kept != used and not would_run_again:
             spec = deepcopy(service.spec)
             refer_by_id(spec, {**ids, **kept})
             needs = {need for key in used.keys() - kept.keys() for need in users_of.get(key, ())}

@@ -10,7 +10,7 @@ from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.compose.convert import Stack
 from swarmlet.rules.routes.spec import password_secrets
-from swarmlet.rules.tasks.task_changes import has_failed_permanently
+from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently
 from swarmlet.stack.references import versions_of
 
 
@@ -44,6 +44,8 @@ class State:
     """The ids of earlier versions that they use, and that have the stack's content."""
     failed: Set[str] = frozenset()
     """The names of the services that others need to be complete, and whose last run has failed."""
+    ended: Set[str] = frozenset()
+    """The ids of the `users` whose tasks have all completed, or have failed for good."""
 
 
 async def read_state(cluster: Cluster, stack: Stack) -> State:
@@ -86,6 +88,7 @@ async def read_state(cluster: Cluster, stack: Stack) -> State:
 
     return State(
         failed=await _failed(cluster, stack, services),
+        ended=await _ended(cluster, stack, users),
         users=users,
         same_versions={
             version_id
@@ -134,6 +137,17 @@ async def _failed(cluster: Cluster, stack: Stack, services: Mapping[str, pb.Serv
         for task in (await cluster("list_tasks", filters=[pb.Filter(key="service", values=tasks)])).tasks:
             tasks[task.service_id].append(task)
     return {name for name, s in services.items() if s.id in tasks and has_failed_permanently(s, tasks[s.id])}
+
+
+async def _ended(cluster: Cluster, stack: Stack, users: Iterable[pb.Service]) -> set[str]:
+    """Returns the ids of the users that the stack leaves out, and that run no task unless they change."""
+    planned = {spec.name for spec in stack.services.values()}
+    others = {user.id: user for user in users if user.spec.name not in planned}
+    if not others:
+        return set()
+    tasks = (await cluster("list_tasks", filters=[pb.Filter(key="service", values=others)])).tasks
+    started = {task.service_id for task in tasks}
+    return {service_id for service_id in started if has_exited(others[service_id], tasks)}
 
 
 async def _has_content(cluster: Cluster, version_id: str, spec: pb.SecretSpec | pb.ConfigSpec) -> bool:

@@ -5,7 +5,8 @@ import asyncio
 from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.story import story
 from tests.sim.stories.compose import overlays
-from tests.sim.stories.compose.releases import compose, images, run, service, up
+from tests.sim.stories.compose.releases import behave, compose, images, run, service, up
+from tests.simulated import Behaviour
 
 
 @story(overlays.swarm)
@@ -42,10 +43,10 @@ async def test_only_a_required_dependency_that_fails_holds_a_service_back(operat
     assert "depends on shop_metrics-v2-" in output
 
 
-@story(overlays.swarm, {"mode": "replicated-job"})
+@story(overlays.swarm, {"mode": "replicated-job"}, {"mode": "replicated"})
 async def test_up_does_not_run_a_finished_service_whose_profile_is_not_enabled(operator):
     files = {"volumes": ["./src:/src:ro"]}
-    seed = {"image": "once:1", "profiles": ["tools"], "deploy": {"mode": operator.case["mode"]}, **files}
+    seed = {"image": "work:1", "profiles": ["tools"], "deploy": {"mode": operator.case["mode"]}, **files}
     command = overlays.compose(
         operator, "shop", {"services": {"web": service("ok:1", **files), "seed": seed}}
     )
@@ -59,3 +60,15 @@ async def test_up_does_not_run_a_finished_service_whose_profile_is_not_enabled(o
     await run(operator, f"{command} {overlays.UP}")
 
     assert await run(operator, "service ps -q shop_seed") == before
+
+
+@story(on_workers, {"verb": "up"}, {"verb": "start"})
+async def test_a_crashed_service_without_restarts_is_started_again(operator):
+    behave(operator, lambda task: Behaviour(run_seconds=60, exit_code=1))
+    await up(operator, web=service("ok:1", restart="no"))
+    await asyncio.sleep(120)
+    behave(operator, lambda task: None)
+
+    await compose(operator, operator.case["verb"])
+
+    assert images(operator, "shop_web") == ["ok:1"]
