@@ -88,12 +88,14 @@ def choose_snapshot(
     """Returns the newest snapshot up to `request.at`: of the volume's files, or a writer's dump."""
     found = _snapshots_of_volume(view, key, snapshots)
     at = request.at.ToDatetime(UTC) if request.HasField("at") else None
-    chosen = newest(found, at)
-    if chosen is not None and chosen.node:
+    # A dump of its service's other volumes counts only while it has no backup of its own, as a new volume.
+    own = [snapshot for snapshot in found if key.name in (snapshot.volume or key.name).split("+")]
+    chosen = newest(own, at) or newest(found, at)
+    origins = sorted({snapshot.node for snapshot in found} - {""})
+    if chosen is not None and (chosen.node or request.origin in origins):
         # Each node has had data of its own, so the newest backup may well be another node's.
         claimed = (claim_of(view, key) or pb.VolumeClaim()).spec.hostname.removesuffix(LOST)
         origin = request.origin or claimed or (view.hostname(node.id) if node is not None else "")
-        origins = sorted({snapshot.node for snapshot in found} - {""})
         if origin not in origins:
             raise (NotFound if request.origin else InvalidArgument)(
                 f"volume {key.name} has backups only of {', '.join(origins)}: choose one with --origin"
@@ -213,10 +215,11 @@ def dumped_volumes(service: pb.Service) -> str:
 
 
 def is_dump_of(view: Tables, snapshot: pb.BackupSnapshot, service: pb.Service) -> bool:
-    """Whether the service has made this dump, or took over all volumes of the removed one that did."""
+    """Whether the service has made this dump, or has taken over all volumes of the one that did."""
     if snapshot.kind != DUMP:
         return False
-    if source_service := view.services.by_name(snapshot.service):
-        return source_service.id == service.id
+    namesake = view.services.by_name(snapshot.service)
+    if namesake is not None and (namesake.id == service.id or dumped_volumes(namesake) == snapshot.volume):
+        return namesake.id == service.id
     makes_dumps = bool(dump_command(service.spec.backup))
     return makes_dumps and bool(snapshot.volume) and snapshot.volume == dumped_volumes(service)

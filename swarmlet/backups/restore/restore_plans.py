@@ -112,6 +112,10 @@ def plan_restore(
     policy = (service or pb.Service()).spec.backup
     node = node or _choose_node(view, keys)
     warnings = list(other_backups(view, snapshot, keys, snapshots))
+    if origin and snapshot.kind == DUMP:
+        warnings.append(
+            f"a dump has the data of its service's first task, which may not have run on {origin}"
+        )
     return RestorePlan(snapshot, node, keys, service, is_claimed, policy, originals=keys, warnings=warnings)
 
 
@@ -293,8 +297,9 @@ def _choose_node(view: Tables, keys: list[VolumeKey], service: pb.Service | None
 
 def _source_service(view: Tables, snapshot: pb.BackupSnapshot) -> pb.Service | None:
     """Returns the service that has made the snapshot, or has inherited that dump."""
-    heirs = (service for service in view.services if is_dump_of(view, snapshot, service))
-    return view.services.by_name(snapshot.service) or next(heirs, None)
+    others = (service for service in view.services if service.spec.name != snapshot.service)
+    heirs = (service for service in others if is_dump_of(view, snapshot, service))
+    return next(heirs, None) or view.services.by_name(snapshot.service)
 
 
 def _filled_together(

@@ -313,3 +313,53 @@ async def test_a_restore_is_either_cancelled_or_replaces_the_data(swarm):
 
     expected = (0, [b"saved"]) if swarm.case["is_late"] else (1, [b"present"])
     assert (result.status, swarm.read("web", "data")) == expected
+
+
+@story(with_backups)
+async def test_origin_takes_the_backup_of_that_node_after_scaling_down(swarm):
+    await swarm.run(f"{CREATE} --name web --replicas 2 --pin-volumes=false {DATA} {YEARLY} ok:1")
+    before = swarm.nodes("web")
+    for node in before:
+        swarm.volumes(node)["data"].data = node.encode()
+    await swarm.run("backup now web", "service scale web=1", "backup now web")
+    (left,) = set(before) - set(swarm.nodes("web"))
+
+    await swarm.run(f"volume restore --node {left} --origin {left} data")
+
+    assert swarm.volumes(left)["data"].data == left.encode()
+
+
+@story(with_backups)
+async def test_a_restore_says_that_a_dump_is_not_of_the_origin(swarm):
+    await swarm.run(f"{CREATE} --name db --mode global {DATA} {DUMPS} ok:1", "backup now db")
+    await swarm.run(f"{UPDATE} --constraint-add node.hostname!=w2 db")
+
+    result = await swarm.run("volume restore --node w2 --origin w2 data")
+
+    assert "which may not have run on w2" in result.stderr
+
+
+@story(with_backups)
+async def test_a_renamed_database_keeps_its_dumps_when_its_name_is_used_again(swarm):
+    await swarm.run(f"{CREATE} --name db {DATA} {DUMPS} ok:1")
+    swarm.write("db", "data", b"saved")
+    await swarm.run("backup now db", "service rm db", f"{CREATE} --name old {DATA} {DUMPS} ok:1")
+    await swarm.run(f"{CREATE} --name db --mount source=fresh,target=/data {DUMPS} ok:1")
+    swarm.write("old", "data", b"damaged")
+
+    await swarm.run("volume restore data")
+
+    assert swarm.read("old", "data") == [b"saved"]
+
+
+@story(with_backups)
+async def test_a_volume_gets_its_own_dump_after_another_was_tried(swarm):
+    await swarm.run(f"{CREATE} --name db {DATA} {DUMPS} ok:1")
+    swarm.write("db", "data", b"saved")
+    await swarm.run("backup now db", f"{UPDATE} --mount-rm /data --mount-add source=trial,target=/data db")
+    await swarm.run("backup now db", "service rollback db")
+    swarm.write("db", "data", b"damaged")
+
+    await swarm.run("volume restore data")
+
+    assert swarm.read("db", "data") == [b"saved"]

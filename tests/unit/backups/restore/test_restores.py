@@ -89,9 +89,10 @@ def test_a_restore_by_the_name_of_a_service_names_its_volumes():
         choose_snapshot(view, VolumeKey("web"), [FILES], pb.RestoreVolumeRequest(name="web"), None)
 
 
-def test_a_service_inherits_snapshots_only_from_a_removed_one():
+def test_a_service_inherits_no_snapshots_from_one_that_still_has_the_volume():
     renamed = a_user("pg", "data", database="postgres"), a_user("site", "uploads", stop=True)
-    alone, beside = make_store(*renamed).view, make_store(*renamed, a_user("db"), a_user("web")).view
+    originals = a_user("db", "data", database="postgres"), a_user("web", "uploads", stop=True)
+    alone, beside = make_store(*renamed).view, make_store(*renamed, *originals).view
 
     assert [snapshots_of(alone, [DUMP, FILES], name) for name in ("pg", "site")] == [[DUMP], [FILES]]
     assert [snapshots_of(beside, [DUMP, FILES], name) for name in ("pg", "site")] == [[], []]
