@@ -35,8 +35,6 @@ from swarmlet.store.watch import ObjectChange
 KEY = "drains"
 MOVES_MAX = 2
 """How many tasks leave one node at a time."""
-PREPARED_AHEAD = 2
-"""How many further successors are created meanwhile, so that their preparation takes no time of its own."""
 STEP_TIME_MAX = timedelta(seconds=7)
 """How long a step of a move counts towards the limit without a report. Nodes explain a wait after 5 s."""
 STOP_TIME_MAX = timedelta(seconds=1)
@@ -132,8 +130,6 @@ class _NodeDrain:
         """By service id: the ids of its direct and indirect dependencies."""
         self._tasks: list[pb.Task] = []
         self._moves: dict[SlotKey, _Move] = {}
-        self._queued: set[str] = set()
-        """The ids of the tasks that could stop, and only wait for the end of other moves."""
 
     def read(self, tasks: list[pb.Task]) -> Iterator[None]:
         """Finds the node's moves in progress. `tasks` includes those that have ended."""
@@ -175,21 +171,15 @@ class _NodeDrain:
             if new is None or not new.takes_place_of or old.drain.may_stop or not is_running(old):
                 continue
             is_prepared = new.status.state == pb.TASK_STATE_READY and not new.awaited_service
-            could_stop = is_prepared and not self._serves_alone(old)
-            if self._is_urgent(old) or (could_stop and places > 0):
+            if self._is_urgent(old) or (is_prepared and places > 0 and not self._serves_alone(old)):
                 places -= 1
                 self._stopping.add(old.id)
                 self._mark(old, pb.TaskDrain(may_stop=True))
-            elif could_stop:
-                self._queued.add(old.id)
             yield
 
     def _give_turns(self, waiting: list[pb.Task], moves: list[_Move], limit: int, needed: set[str]) -> None:
         """Lets further replicas leave, as far as the limit and the order of dependencies allow."""
-        counted = self._stopping | self._queued
-        busy = [move for move in moves if move.old.id in counted or self._is_busy(move)]
-        handing_over = sum(move.old.id in self._stopping or move.old.drain.may_stop for move in busy)
-        places = limit + min(handing_over, PREPARED_AHEAD) - len(busy)
+        places = limit - sum(move.old.id in self._stopping or self._is_busy(move) for move in moves)
         # A service has more dependencies than each of these has, so it sorts before them.
         for task in sorted(
             waiting, key=lambda task: (-len(self._needs[task.service_id]), task.slot, task.name)

@@ -6,7 +6,7 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_occupying, is_running
-from swarmlet.manager.orchestrator.drain import MOVES_MAX, PREPARED_AHEAD
+from swarmlet.manager.orchestrator.drain import MOVES_MAX
 from swarmlet.rules.nodes.departure import EVACUATE_SECONDS
 from tests.builders import a_global_service, a_node, a_service
 from tests.unit.manager.harness import Cluster
@@ -236,7 +236,7 @@ def test_a_dependency_stays_while_its_dependent_leaves_any_drained_node(together
         assert [task.id for task in cluster.running("db")] == [old.id]
 
 
-def test_only_a_few_successors_are_prepared_ahead_of_slow_handovers():
+def test_no_further_successor_is_created_during_slow_handovers():
     reason = "waits for the Docker Engine to start its container"
     with FullNode(*services(10, "slow start")) as cluster:
         cluster.set_node(cluster.node, **DRAIN)
@@ -246,5 +246,5 @@ def test_only_a_few_successors_are_prepared_ahead_of_slow_handovers():
             cluster.report(task, pb.TASK_STATE_STARTING, wait_reason=reason)
         cluster.run(12)
 
-        assert len(cluster.view.tasks.find("state", pb.TASK_STATE_READY)) == PREPARED_AHEAD
+        assert not cluster.view.tasks.find("state", pb.TASK_STATE_READY)
         assert cluster.most_down == MOVES_MAX
