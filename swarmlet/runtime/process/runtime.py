@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import json
 import os
 import platform
@@ -32,7 +31,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -54,6 +52,7 @@ from swarmlet.runtime.base import (
 from swarmlet.runtime.container_state import HOST_SHUTDOWN, Controller, exit_message
 from swarmlet.runtime.early_checks import EarlyCheck
 from swarmlet.runtime.process import supervisor
+from swarmlet.runtime.process.addresses import claimed_address
 from swarmlet.runtime.process.cgroups import ControlGroups
 from swarmlet.runtime.process.config import (
     credentials_of,
@@ -75,8 +74,6 @@ T = TypeVar("T")
 
 _THREADS = 4
 _LOG_NOTE_SECONDS = 1.0
-_ADDRESSES = IPv4Network("127.64.0.0/10")
-_ADDRESSES_TRIED = 1000
 _DIALLABLE = (pb.PORT_PROTOCOL_TCP, pb.PORT_PROTOCOL_UDP)
 _TASK_ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
@@ -578,24 +575,3 @@ def remove_tree(directory: Path) -> None:
                     if not Path(parent, name).is_symlink():
                         Path(parent, name).chmod(0o700)
     shutil.rmtree(directory, ignore_errors=True)
-
-
-def claimed_address(claims: Path, owner: str, task_id: str) -> str:
-    """A loopback address for the task alone; the same one for as long as its claim is in the directory.
-
-    Owners on one machine are kept apart by hashing. A rare collision fails one task, whose replacement
-    then gets another address. Raises TaskFailed if all that are tried are taken.
-    """
-    claims.mkdir(mode=0o700, parents=True, exist_ok=True)
-    start = int.from_bytes(hashlib.sha256(f"{owner}\0{task_id}".encode()).digest()[:8], "big")
-    usable = _ADDRESSES.num_addresses - 2
-    for attempt in range(min(_ADDRESSES_TRIED, usable)):
-        claim = claims / str(_ADDRESSES[1 + (start + attempt) % usable])
-        try:
-            with claim.open("x") as file:
-                file.write(task_id)
-        except FileExistsError:
-            if claim.read_text() != task_id:
-                continue
-        return claim.name
-    raise TaskFailed(f"no free loopback address in {_ADDRESSES} after {_ADDRESSES_TRIED} attempts")

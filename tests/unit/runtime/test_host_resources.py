@@ -15,9 +15,10 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.runtime import task_files
 from swarmlet.runtime.base import TaskFailed, TaskRejected, TaskResources
-from swarmlet.runtime.process import runtime as process
+from swarmlet.runtime.process import addresses
+from swarmlet.runtime.process.addresses import claimed_address
 from swarmlet.runtime.process.cgroups import ControlGroups
-from swarmlet.runtime.process.runtime import claimed_address, remove_tree
+from swarmlet.runtime.process.runtime import remove_tree
 from swarmlet.runtime.process.usage import size_of
 from swarmlet.runtime.task_files import TaskFiles, is_in_memory
 from tests.unit.runtime.builders import make_task, no_progress
@@ -40,7 +41,7 @@ def task_with_files(secret_target: str = "pw") -> pb.Task:
 def test_every_task_has_an_address_of_its_own_in_the_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process, "_ADDRESSES", ipaddress.IPv4Network("127.80.0.0/28"))
+    monkeypatch.setattr(addresses, "_ADDRESSES", ipaddress.IPv4Network("127.80.0.0/28"))
 
     claimed = [claimed_address(tmp_path, "node1", f"t{n}") for n in range(14)]
 

@@ -77,7 +77,8 @@ class _Comparison:
         self.new_slots = {}
         if self.is_renamed and self.spec.mode.HasField("replicated"):
             # The new service counts from 1, whichever slots the former one had.
-            former, created = {slot.slot for slot in self.outcome.slots}, self.outcome.successor_ids.keys()
+            former = {slot.slot for slot in self.outcome.slots}
+            created = self.outcome.successor_ids.keys()
             self.new_slots = dict(zip(sorted(former - created), sorted(created - former), strict=False))
 
     def of_slot(self, slot: SlotData) -> Iterator[pb.Loss]:
