@@ -146,7 +146,7 @@ async def _ended(cluster: Cluster, stack: Stack, users: Iterable[pb.Service]) ->
     if not others:
         return set()
     tasks = (await cluster("list_tasks", filters=[pb.Filter(key="service", values=others)])).tasks
-    started = {task.service_id for task in tasks}
+    started = {t.service_id for t in tasks if not t.one_off and t.desired_state != pb.TASK_STATE_REMOVE}
     return {service_id for service_id in started if has_exited(others[service_id], tasks)}
 
 

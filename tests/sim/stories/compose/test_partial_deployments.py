@@ -72,3 +72,19 @@ async def test_a_crashed_service_without_restarts_is_started_again(operator):
     await compose(operator, operator.case["verb"])
 
     assert images(operator, "shop_web") == ["ok:1"]
+
+
+@story(overlays.swarm)
+async def test_a_stopped_service_that_is_left_out_gets_the_new_version_of_a_config(operator):
+    def files(text):
+        web, tool = service("ok:1", configs=["c"]), service("ok:1", profiles=["t"], configs=["c"])
+        project = {"services": {"web": web, "tool": tool}, "configs": {"c": {"content": text}}}
+        return overlays.compose(operator, "shop", project)
+
+    await run(operator, f"{files('one')} --profile t {overlays.UP}")
+    await run(operator, "service scale -d shop_tool=0")
+
+    await run(operator, f"{files('two')} {overlays.UP}")
+
+    show = "service inspect --format '{{json .Spec.TaskTemplate.ContainerSpec.Configs}}' shop_"
+    assert await run(operator, show + "tool") == await run(operator, show + "web")
