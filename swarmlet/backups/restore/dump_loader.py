@@ -403,6 +403,8 @@ def _loading_task(
     """
     task = one_off_task(view, service, pb.ONE_OFF_RUN, task_id, now)
     task.node_id = node_id
+    # The replica may have the node's only GPU.
+    task.spec.resources.ClearField("reservations")
     task.spec.placement.pin_volumes = False
     del task.spec.networks[:]
     task.spec.log_driver.CopyFrom(pb.Driver(name="none"))

@@ -11,7 +11,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.backups.databases.databases import DATABASES
-from swarmlet.backups.restore.dump_loader import DumpLoader
+from swarmlet.backups.restore.dump_loader import DumpLoader, _loading_task
 from swarmlet.backups.restore.dump_sources import UploadedDump
 from tests.builders import a_cluster, a_node, a_service, a_task, make_store
 from tests.unit.backups.dumps import ARCHIVE, ROWS, pg_dump
@@ -375,3 +375,12 @@ async def test_extra_rows_are_accepted_and_stderr_or_a_rowless_dump_only_warns()
 async def test_a_dump_concatenated_from_several_is_refused_without_a_restore_command():
     with pytest.raises(FailedPrecondition, match='or was not made as "database: postgres" makes it'):
         await load_database(Postgres(), pg_dumpall("") + pg_dump(TABLE + "-- more\n" * 1000))
+
+
+def test_the_task_that_loads_a_dump_leaves_the_gpu_to_the_replica():
+    db = a_service()
+    db.spec.task_template.resources.reservations.generic_resources.add(discrete={"kind": "gpu", "value": 1})
+
+    task = _loading_task(make_store().view, db, "task", "node", {}, datetime.now(UTC))
+
+    assert not task.spec.resources.reservations.generic_resources
