@@ -35,6 +35,8 @@ KEEP_OLDER = timedelta(hours=1)
 """How long any image is kept after its push, and after this leader has last seen it needed."""
 CLEANUP_SECONDS = 60.0
 CHECK_SECONDS = 2.0
+ATTEMPTS_MAX = 3
+"""How often a copy for waiting tasks is tried if a node loses its session."""
 PAUSE_SECONDS = 0.1
 """Between two comparisons, so that a burst of changes costs one."""
 BACKOFF_SECONDS = 120.0
@@ -114,9 +116,11 @@ class ImageReplicator:
     async def _copy_for_tasks(self, name: str, node_id: str) -> None:
         """Copies the image to a node whose tasks wait for it, or notifies the node of the failure."""
         try:
+            for _ in range(ATTEMPTS_MAX - 1):
+                with suppress(TransientError):
+                    return await self._transfers.copy(name, node_id)
+                await asyncio.sleep(CHECK_SECONDS)
             await self._transfers.copy(name, node_id)
-        except TransientError as error:
-            log.info("a copy of a pushed image was interrupted", image=name, reason=error.message)
         except SwarmletError as error:
             with suppress(SwarmletError):
                 await self._transfers.complete(node_id, pb.ImageCall(name=name, reject=str(error)))

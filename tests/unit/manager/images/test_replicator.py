@@ -311,3 +311,14 @@ async def test_a_node_that_loses_its_session_once_still_gets_the_image_of_its_ta
     await swarm.until(lambda: "d" in swarm.holders(1))
 
     assert not swarm.view.nodes.get("d").spec.labels, "the waiting tasks were rejected"
+
+
+async def test_tasks_are_rejected_if_each_copy_of_their_image_is_interrupted(swarm, monkeypatch):
+    monkeypatch.setattr(image_replicator, "CHECK_SECONDS", 0.01)
+    await swarm.push(1)
+    swarm.broken.add(("d", "receive"))
+
+    await swarm.assign(1, "d")
+    await swarm.until(lambda: swarm.view.nodes.get("d").spec.labels)
+
+    assert "it was disconnected" in swarm.view.nodes.get("d").spec.labels["rejected"]
