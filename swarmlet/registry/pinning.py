@@ -62,8 +62,10 @@ class PinnedImage:
     def apply_to(self, task: pb.TaskSpec) -> None:
         """Sets the task's image and platforms.
 
-        The old image's platforms would exclude nodes that run this one.
+        Another image's platforms would exclude nodes that run this one.
         """
+        if not self.platforms and task.container_spec.image == self.name:
+            return
         task.container_spec.image = self.name
         if task.placement.platforms or self.platforms:
             del task.placement.platforms[:]

@@ -85,7 +85,9 @@ def put_images(
     warn(warnings_of(lookup.found for name, lookup in lookups.items() if name not in kept))
     warn(dict.fromkeys(lookup.warning for lookup in requested if lookup.warning))
     for spec in specs:
-        (kept.get(spec.name) or lookups[spec.name].found).apply_to(spec.task_template)
+        # A lookup may lack the platforms, which the same image then keeps.
+        for image in filter(None, (before[spec.name], kept.get(spec.name) or lookups[spec.name].found)):
+            image.apply_to(spec.task_template)
         spec.task_template.container_spec.pull_auth = lookups[spec.name].login
     return {name: lookup.found for name, lookup in lookups.items()}
 

@@ -5,6 +5,7 @@ import threading
 
 import pytest
 
+from swarmlet.api import pb
 from swarmlet.registry.distribution import Image, RegistryUnreachable
 from swarmlet.registry.pinning import CONCURRENT_LOOKUPS_MAX, PinnedImage, pin, pin_all
 from tests.unit.registry.memory_registry import answering
@@ -71,3 +72,12 @@ def test_a_tag_is_pinned_although_its_configuration_cannot_be_fetched():
         pinned = pin(f"{address}/web:1", b"")
 
     assert "@sha256:" in pinned.name
+
+
+@pytest.mark.parametrize(("image", "platforms"), [("web@sha256:1", 1), ("web@sha256:2", 0)])
+def test_a_lookup_without_platforms_keeps_only_those_of_the_same_image(image, platforms):
+    task = pb.TaskSpec(container_spec={"image": "web@sha256:1"}, placement={"platforms": [{"os": "linux"}]})
+
+    PinnedImage(image).apply_to(task)
+
+    assert len(task.placement.platforms) == platforms
