@@ -43,6 +43,7 @@ def _yields_to_added(certificate: pb.Certificate, others: list[pb.Certificate], 
         or (host in other.issued.names and host not in certificate.issued.names)
         for other in others
         if other.spec.source == pb.CERTIFICATE_SOURCE_USER
+        and other.issued.not_after.seconds > certificate.created_at.seconds
     )
 
 

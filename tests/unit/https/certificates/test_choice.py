@@ -20,6 +20,7 @@ def a_certificate(name, source, host, created, ends):
     [
         (SHOP, WILDCARD, 1, "added"),
         (SHOP, WILDCARD, 3, "added"),
+        (SHOP, WILDCARD, 101, "signed"),
         (WILDCARD, SHOP, 1, "added"),
         (WILDCARD, SHOP, 3, "signed"),
     ],
