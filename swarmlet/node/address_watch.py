@@ -85,7 +85,7 @@ async def watch_address(
         elif loop.time() - seen_at >= GONE_SECONDS:
             swarm.agent.set_unavailable_reason(
                 f"its host no longer has the address {host_of(swarm.membership.advertise_addr)}: give it "
-                "back, or restart the daemon with another --advertise-addr"
+                "back, or restart the daemon, if necessary with another --advertise-addr"
             )
 
 
