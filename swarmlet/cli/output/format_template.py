@@ -130,6 +130,10 @@ class _Struct(Fields):
         super().__init__(shown)
         self._fields = {f.json_name: f for f in descriptor.fields}
 
+    def __bool__(self) -> bool:
+        """Like Go's pointer to a struct, a message is true although none of its fields is set."""
+        return True
+
     def __contains__(self, name: object) -> bool:
         return name in self._fields
 

@@ -82,8 +82,11 @@ def echo_rendered(text: str, template: str) -> None:
         echo(text)
         return
     out = unescaped_stdout()
+    if not out.isatty():
+        click.echo(text.encode("utf-8", "surrogateescape"), file=out)
+        return
     has_colours = any(mark in template for mark in ("\x1b", "\\033", "\\x1b", "\\u001b"))
-    click.echo(escaped(text, keeps_colours=has_colours) if out.isatty() else text, file=out)
+    click.echo(escaped(text, keeps_colours=has_colours), file=out)
 
 
 def _align(lines: Sequence[str]) -> list[str]:

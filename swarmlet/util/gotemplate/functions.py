@@ -18,7 +18,7 @@ from swarmlet.util.quantities import format_duration
 
 Functions = Mapping[str, Callable[..., Any]]
 
-_VERB = re.compile(r"%(?P<form>[-+0]*\d{0,3}(?:\.\d{1,2})?)(?P<verb>[svdtqf%])")
+_VERB = re.compile(r"%(?P<form>[-+0]*\d{0,3}(?:\.\d{1,2})?)(?P<verb>[svdtqfx%])")
 
 _HTML = str.maketrans({"\0": "\ufffd", '"': "&#34;", "'": "&#39;", "&": "&amp;", "<": "&lt;", ">": "&gt;"})
 _JS = str.maketrans(
@@ -94,9 +94,11 @@ def _printf(pattern: str, *values: Any) -> str:
         if isinstance(value, Duration) and match["verb"] != "d":
             value = str(value)
         if isinstance(value, int) and not isinstance(value, bool):
-            return f"%{match['form']}d" % value
+            return f"%{match['form']}{'x' if match['verb'] == 'x' else 'd'}" % value
         if isinstance(value, Encoded):
             value = base64.b64decode(value).decode("utf-8", "surrogateescape")
+        if match["verb"] == "x":
+            value = go_text(value).encode("utf-8", "surrogateescape").hex()
         text = json.dumps(value, ensure_ascii=False) if match["verb"] == "q" else go_text(value)
         return f"%{match['form']}s" % text
 

@@ -58,6 +58,7 @@ _ACTION = re.compile(
 _CONSTANTS = {"true": True, "false": False, "nil": None}
 _KEYWORDS = ("if", "range", "with", "else", "end")
 _ESCAPES = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
+_ESCAPE = re.compile(r"\\(?:([01][0-7]{2})|x([0-7][0-9a-fA-F])|u(?![dD][89a-fA-F])([0-9a-fA-F]{4})|.)")
 _SHORT_CIRCUIT = {"and": False, "or": True}
 """The value at which each function short-circuits: later arguments may be fields of a missing value."""
 _NESTING_MAX = 50
@@ -377,9 +378,7 @@ class _Parser:
         token = self._consume()
         if token.kind == "string":
             text = token.text[1:-1]
-            literal = (
-                text if token.text[0] == "`" else re.sub(r"\\(.)", lambda m: _ESCAPES.get(m[1], m[0]), text)
-            )
+            literal = text if token.text[0] == "`" else _ESCAPE.sub(_unescape, text)
             return lambda _scope: literal
         if token.kind == "number":
             number = float(token.text) if "." in token.text else int(token.text)
@@ -470,3 +469,10 @@ def _get(value: Any, name: str, token: _Token) -> Any:
     if isinstance(value, Mapping) and not isinstance(value, Fields):
         return None
     raise token.error(f"nil pointer evaluating {name}" if value is None else f"can't evaluate field {name}")
+
+
+def _unescape(match: re.Match[str]) -> str:
+    """Returns the character that an escape sequence of a string stands for."""
+    if match.lastindex is None:
+        return _ESCAPES.get(match[0][1], match[0])
+    return chr(int(match[match.lastindex], 8 if match[1] else 16))
