@@ -54,18 +54,26 @@ class GlobalOptions(NamedTuple):
     def of_one_node(self) -> GlobalOptions:
         """Returns options that reach one fixed node, for commands that change it.
 
-        Raises CliError if there are several hosts. Forgets the context's learned managers.
+        Raises CliError if there are several hosts.
         """
-        hosts, name = self.choose()
+        hosts, _ = self.choose()
         if hosts.startswith("ssh://") and "," in hosts:
             raise CliError(
                 "this command acts on a single node: name it with -H, as one of " + hosts.replace(",", ", ")
             )
-        if name:
-            # The node may be about to leave its swarm, or to start a new one.
+        return self._replace(host=hosts)
+
+    def connect_for_membership(self) -> Client:
+        """Connects to the one node that is about to leave, join or start a swarm."""
+        client = self.of_one_node().connect()
+        self.forget_managers()
+        return client
+
+    def forget_managers(self) -> None:
+        """Forgets the context's learned managers, as its host may now be in another swarm."""
+        if name := self.choose()[1]:
             with user_errors():
                 contexts.forget_learned(name)
-        return self._replace(host=hosts)
 
 
 def _context_advice(name: str) -> str:

@@ -30,7 +30,10 @@ def on_named_host(command: Callable[..., Any]) -> Callable[..., Any]:
         options: GlobalOptions = ctx.obj
         is_named = options.host or options.context or os.environ.get("SWARMLET_HOST")
         if is_named and (host := options.of_one_node().host).startswith("ssh://"):
-            return _run_there(host, ctx)
+            status = _run_there(host, ctx)
+            if status == 0:
+                options.forget_managers()
+            return status
         return command(**given)
 
     return run

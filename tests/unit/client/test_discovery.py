@@ -99,7 +99,10 @@ def test_a_command_for_a_single_node_goes_to_the_users_host_and_never_to_a_learn
     contexts.save("prod", ["ssh://one"])
     ask("ssh://one", manager(1), manager(2))
 
-    assert GlobalOptions("", 1.0, context="prod").of_one_node().host == "ssh://one"
+    options = GlobalOptions("", 1.0, context="prod")
+
+    assert options.of_one_node().host == "ssh://one"
+    options.forget_managers()
     assert contexts.current_hosts_of("prod") == ["ssh://one"]
 
 

@@ -173,7 +173,7 @@ def init(
     if args:
         _init_host(options, args[0], request, given)
         return
-    client = options.of_one_node().connect()
+    client = options.connect_for_membership()
     with changing_key(request.auto_lock):
         response = client.once(client.local.Init, request, MEMBERSHIP_SECONDS)
         to_unlock = get_unlock_key(client) if request.auto_lock else ""
@@ -264,7 +264,7 @@ def join(
         advertise_addr=advertise_addr or "",
         availability=availability_of(availability or "active"),
     )
-    client = options.of_one_node().connect()
+    client = options.connect_for_membership()
     response = client.once(client.local.Join, request, MEMBERSHIP_SECONDS)
     warn(response.warnings, "WARNING: ")
     if response.runtime_note:
@@ -568,7 +568,7 @@ def import_docker(
 @click.pass_obj
 def leave(options: GlobalOptions, force: bool) -> None:
     """Leave the swarm"""
-    client = options.of_one_node().connect()
+    client = options.connect_for_membership()
     # A daemon that does not respond at all gets only the usual timeout.
     client.once(client.local.Info, pb.SwarmInfoRequest())
     response = client.once(client.local.Leave, pb.SwarmLeaveRequest(force=force), LEAVE_TIMEOUT_SECONDS)

@@ -133,7 +133,7 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     header, state = _open_backup(args[0], given["passphrase_file"], given["unlock_key_file"])
     first = pb.RestoreRequest(header=header, advertise_addr=given["advertise_addr"] or "")
     if len(args) == 1:
-        client = options.of_one_node().connect()
+        client = options.connect_for_membership()
         response = client.once(
             client.local.Restore, file_format.restore_requests(first, state), TRANSFER_SECONDS
         )
