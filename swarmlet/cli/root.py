@@ -94,7 +94,6 @@ def _print_version(ctx: click.Context, _param: click.Parameter, value: bool) -> 
 @click.option(
     "-c",
     "--context",
-    default="",
     metavar="string",
     help='Context to use in place of the one set with "context use" (env SWARMLET_CONTEXT)',
 )
@@ -118,7 +117,7 @@ def _print_version(ctx: click.Context, _param: click.Parameter, value: bool) -> 
     help="Print version",
 )
 @click.pass_context
-def cli(ctx: click.Context, host: str | None, context: str, timeout: int, stale: bool) -> None:
+def cli(ctx: click.Context, host: str | None, context: str | None, timeout: int, stale: bool) -> None:
     """Runs services on a cluster of hosts"""
     if ctx.obj is not None:
         # The daemon runs this command for a program, and has set the options.
@@ -126,10 +125,14 @@ def cli(ctx: click.Context, host: str | None, context: str, timeout: int, stale:
     if host == "":
         # As from a variable that is not set: the current context may be another swarm than was meant.
         raise CliError('unable to parse host "": want ssh://user@host, unix:///path/to/socket or a path')
+    if context == "":
+        raise CliError('--context is empty: name one of those that "swarmlet context ls" shows')
     if host and context:
         raise CliError("conflicting options: either specify --host or --context, not both")
     is_patient = ctx.get_parameter_source("timeout") is not click.core.ParameterSource.DEFAULT
-    ctx.obj = GlobalOptions(host or "", timeout / 1e9, is_patient=is_patient, stale=stale, context=context)
+    ctx.obj = GlobalOptions(
+        host or "", timeout / 1e9, is_patient=is_patient, stale=stale, context=context or ""
+    )
 
 
 @cli.command("completion", usage="bash|zsh|fish", completes=words("bash", "zsh", "fish"))

@@ -63,7 +63,7 @@ class Address(NamedTuple):
             raise CliError(
                 f'unable to parse host "{text}": want ssh://user@host, unix:///path/to/socket or a path'
             )
-        return cls(os.path.join(os.getcwd(), path))  # noqa: PTH109, PTH118 - pathlib takes longer than the call
+        return cls(os.path.abspath(path))  # noqa: PTH100 - pathlib takes longer than the call
 
     def __str__(self) -> str:
         return f"unix://{self.path}"

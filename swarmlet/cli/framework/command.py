@@ -171,36 +171,11 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Validates the flags by Docker's rules, lets click parse them, and counts the arguments."""
         if not ctx.resilient_parsing:
-            args = self._checked(ctx, args)
+            args = _checked(ctx, args)
         rest = super().parse_args(ctx, args)
         if not ctx.resilient_parsing:
             self._check_arity(ctx, len(ctx.params.get("args", ())) + len(rest))
         return rest
-
-    def _checked(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Returns `args` with `--flag=false` rewritten for click; raises UsageError for a wrong flag."""
-        options: dict[str, click.Option] = {}
-        for param in self.get_params(ctx):
-            if isinstance(param, click.Option):
-                options.update(dict.fromkeys(param.opts, param))
-        checked: list[str] = []
-        pending = list(args)
-        while pending:
-            arg = pending.pop(0)
-            if arg == "--" or (not _is_flag(arg) and not self.allow_interspersed_args):
-                return [*checked, arg, *pending]
-            if not _is_flag(arg):
-                checked.append(arg)
-                continue
-            found = (
-                _parse_long(ctx, options, arg) if arg.startswith("--") else _parse_short(ctx, options, arg)
-            )
-            checked += filter(None, (found.before, found.text))
-            if found.needs_value:
-                if not pending:
-                    raise UsageError(f"flag needs an argument: {found.described}", ctx)
-                checked.append(pending.pop(0))
-        return checked
 
     def _check_arity(self, ctx: click.Context, given: int) -> None:
         """Raises UsageError unless the usage line allows this number of arguments."""
@@ -269,6 +244,30 @@ class _ParsedFlag(NamedTuple):
 
 def _is_flag(arg: str) -> bool:
     return len(arg) > 1 and arg.startswith("-")
+
+
+def _checked(ctx: click.Context, args: list[str]) -> list[str]:
+    """Returns `args` with `--flag=false` rewritten for click; raises UsageError for a wrong flag."""
+    options: dict[str, click.Option] = {}
+    for param in ctx.command.get_params(ctx):
+        if isinstance(param, click.Option):
+            options.update(dict.fromkeys(param.opts, param))
+    checked: list[str] = []
+    pending = list(args)
+    while pending:
+        arg = pending.pop(0)
+        if arg == "--" or (not _is_flag(arg) and not ctx.allow_interspersed_args):
+            return [*checked, arg, *pending]
+        if not _is_flag(arg):
+            checked.append(arg)
+            continue
+        found = _parse_long(ctx, options, arg) if arg.startswith("--") else _parse_short(ctx, options, arg)
+        checked += filter(None, (found.before, found.text))
+        if found.needs_value:
+            if not pending:
+                raise UsageError(f"flag needs an argument: {found.described}", ctx)
+            checked.append(pending.pop(0))
+    return checked
 
 
 def _parse_long(ctx: click.Context, options: Mapping[str, click.Option], arg: str) -> _ParsedFlag:
@@ -382,7 +381,7 @@ class Group(click.Group):
             click.echo(ctx.get_help())
             ctx.exit()
         ctx.meta.setdefault(TYPED_WORDS, []).append([*args])
-        return super().parse_args(ctx, args)
+        return super().parse_args(ctx, args if ctx.resilient_parsing else _checked(ctx, args))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 _COMMAND_GROUPS = ("service", "node", "stack", "swarm", "network", "secret", "config", "system")
 """Searched in this order for a command that was typed without its noun."""
+_GROUPS_OF_SERVICES = ("service", "stack", "compose")
+"""In these groups, an unknown command gets the same advice as without a group."""
 
 _COMMAND_ALTERNATIVES: Mapping[str, str] = {
     "backup restore": "swarmlet volume restore VOLUME, or swarmlet swarm restore USER@HOST for a whole swarm",
@@ -49,13 +51,11 @@ _COMMAND_ALTERNATIVES: Mapping[str, str] = {
     "stack status": "swarmlet stack ps STACK",
     "start": "swarmlet service scale SERVICE=1; for a global service, "
     f"swarmlet service update --constraint-rm {NO_NODE} SERVICE",
-    "status": "swarmlet info",
     "stop": "swarmlet service scale SERVICE=0; for a global service, "
     f"swarmlet service update --constraint-add {NO_NODE} SERVICE",
     "swarm token": "swarmlet swarm join-token worker",
     "top": "swarmlet service stats SERVICE",
     "up": "swarmlet compose up, or swarmlet stack deploy -c FILE STACK",
-    "volume": "swarmlet system df --verbose",
     "volume prune": "swarmlet system prune --volumes",
 }
 """What to type instead of a command that does not exist here, by "group command" or by command alone."""
@@ -116,15 +116,17 @@ def for_command(ctx: click.Context, name: str, rest: Sequence[str]) -> str:
     assert isinstance(root.command, click.Group)
     if name == root.info_name or name == "docker":
         return _did_you_mean(" ".join([ctx.command_path, *rest]))
+    if habit := _COMMAND_ALTERNATIVES.get(f"{group.name} {name}"):
+        return f"Instead: {habit}\n"
     if ctx is not root and name in root.command.list_commands(ctx):
         return _did_you_mean(" ".join([str(root.info_name), name, *rest]))
-    habit = _COMMAND_ALTERNATIVES.get(f"{group.name} {name}") or _COMMAND_ALTERNATIVES.get(name)
-    if habit is not None:
+    if (ctx is root or group.name in _GROUPS_OF_SERVICES) and (habit := _COMMAND_ALTERNATIVES.get(name)):
         return f"Instead: {habit}\n"
     found = nearest(name, group.list_commands(ctx))
     if found is not None:
         return _did_you_mean(f"{ctx.command_path} {found}")
-    for kind in _COMMAND_GROUPS:
+    # The same verb with another noun would act on another object.
+    for kind in _COMMAND_GROUPS if ctx is root or group.name in ("swarm", "system") else ():
         below = root.command.get_command(ctx, kind)
         if isinstance(below, click.Group) and below.get_command(ctx, name) is not None:
             return _did_you_mean(f"{root.info_name} {kind} {name}")
