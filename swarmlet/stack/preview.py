@@ -159,9 +159,10 @@ def _changed_lines(before: bytes, after: bytes) -> list[str]:
     if max(len(before), len(after)) > _DIFF_BYTES_MAX:
         return []
     try:
-        return difference(before.decode(), after.decode())
+        lines = difference(before.decode(), after.decode())
     except UnicodeDecodeError:
         return []
+    return lines or ([] if before == after else ["\\ Only the line ends differ"])
 
 
 def _redact(changes: Iterable[PreviewedChange], redaction: Redaction) -> None:
