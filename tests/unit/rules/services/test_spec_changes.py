@@ -67,3 +67,9 @@ def test_ports_that_the_release_has_changed_are_not_carried_over():
     earlier = spec("app:1", port=(8080, 80))
 
     assert carry_over(spec(port=(8080, 3000)), spec(port=(9090, 3000)), earlier) == earlier
+
+
+def test_the_correction_of_a_release_s_constraint_is_not_carried_over():
+    earlier, before, after = (spec(placement={"constraints": [f"node.hostname==w{n}"]}) for n in range(3))
+
+    assert carry_over(before, after, earlier) == earlier
