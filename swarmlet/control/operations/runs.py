@@ -30,6 +30,7 @@ from swarmlet.control.resources.services import check_references
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
+from swarmlet.rules.data.data_directories import data_directory
 from swarmlet.rules.data.second_server import runs_server
 from swarmlet.rules.data.storage import Storage, is_on_file_server
 from swarmlet.rules.data.writers import guarded_mounts, own_storages, rerun_refusal, rerun_warning
@@ -266,7 +267,8 @@ def _check_only_server(view: Tables, request: pb.RunTaskRequest, service: pb.Ser
     if spec.task_template.placement.single_writer and not has_command:
         is_refused = not (is_checked_by_client and request.HasField("service_spec"))
     else:
-        is_server = not has_command or runs_server(container)
+        is_database = data_directory(spec.task_template) is not None
+        is_server = not has_command or runs_server(container, is_database=is_database)
         node_ids = {other.node_id for other in view.tasks.find("service", service.id) if is_occupying(other)}
         is_remote = any(is_on_file_server(mount, view.nodes) for mount in guarded_mounts(spec, task.spec))
         is_open = bool(node_ids) if is_remote or not task.node_id else task.node_id in node_ids

@@ -65,12 +65,15 @@ def runs_image_default(container: pb.ContainerSpec) -> bool:
     return not container.command and all(arg.startswith("-") for arg in container.args[:1])
 
 
-def runs_server(container: pb.ContainerSpec) -> bool:
-    """Whether the container is known to start the server of a database, by its command or by its image."""
+def runs_server(container: pb.ContainerSpec, *, is_database: bool = False) -> bool:
+    """Whether the container is known to start the server of a database, by its command or by its image.
+
+    `is_database` says that its image is that of a database, whatever its name.
+    """
     if starts_server([*container.command, *container.args]):
         return True
     is_default = runs_image_default(container) and _INFORMATION_FLAGS.isdisjoint(container.args)
-    return is_default and _is_server_image(container.image)
+    return is_default and (is_database or _is_server_image(container.image))
 
 
 def image_keys(image: str) -> list[str]:

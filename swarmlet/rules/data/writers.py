@@ -14,7 +14,7 @@ from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
 from swarmlet.api.modes import is_global
 from swarmlet.rules.data.data_directories import data_directory, database_mounts
-from swarmlet.rules.data.storage import Storage, data_mounts, is_on_file_server, storages
+from swarmlet.rules.data.storage import Storage, data_mounts, is_on_file_server, mounted_directory, storages
 from swarmlet.rules.data.volumes import (
     bound_path,
     describe_claimed,
@@ -51,9 +51,9 @@ def second_writer_refusal(
     before = before or pb.ServiceSpec()
     written = _written_mounts(before)
     if not is_declared:
-        names &= {Storage.of(mount).source for mount in written}
+        names &= _with_data_of(written, mounts)
     if not is_declared or before.task_template.placement.single_writer:
-        names -= _shared(before, written, nodes)
+        names -= _with_data_of([mount for mount in written if _shared(before, [mount], nodes)], mounts)
     if is_declared and is_global(spec.mode):
         names.update(written_volumes(spec.task_template))
     if not names:
@@ -247,6 +247,16 @@ def _shared(spec: pb.ServiceSpec, mounts: Iterable[pb.Mount], nodes: Iterable[pb
         if may_share_node or (".Node" not in location and is_on_file_server(mount, nodes)):
             names.add(Storage.of(mount).source)
     return names
+
+
+def _with_data_of(earlier: Iterable[pb.Mount], mounts: Iterable[pb.Mount]) -> set[str]:
+    """Returns the sources of those `mounts` that have the name or the directory of an `earlier` one."""
+
+    def names_of(mount: pb.Mount) -> set[str]:
+        return {Storage.of(mount).source, mounted_directory(mount)} - {""}
+
+    known = {name for mount in earlier for name in names_of(mount)}
+    return {Storage.of(mount).source for mount in mounts if names_of(mount) & known}
 
 
 def _device(mount: pb.Mount) -> str:

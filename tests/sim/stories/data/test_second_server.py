@@ -9,6 +9,8 @@ from contextlib import asynccontextmanager
 from swarmlet.api.taskstate import is_running
 from tests.sim.harness.operators.member_operator import on_workers, operating
 from tests.sim.harness.story import story
+from tests.sim.stories.compose.releases import behave
+from tests.simulated import Behaviour
 
 CREATE = "service create --no-resolve-image --pin-volumes --mount source=data,target=/var/lib/postgresql/data"
 ON_ONE_NODE = "service create --no-resolve-image --constraint node.hostname==w0"
@@ -85,4 +87,27 @@ async def test_a_one_off_task_with_only_flags_starts_no_second_server(operator):
     refused = await operator.run("service run db -- -c shared_buffers=1G")
     assert refused.status and "would start a second server" in refused.stderr
 
-    assert "second server" not in (await operator.run("service run --detach db -- --version")).stderr
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+    assert (await operator.run("service run db -- --version")).status == 0
+
+
+@story(on_workers)
+async def test_a_one_off_task_with_only_flags_starts_no_second_redis(operator):
+    await operator.run(f"{ON_ONE_NODE} --name db --mount source=data,target=/data redis:7 redis-server")
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    refused = await operator.run("service run db -- --appendonly yes")
+
+    assert refused.status and "would start a second server" in refused.stderr
+
+
+@story(on_workers, {"options": BOUND}, {"options": EXPORT})
+async def test_a_renamed_volume_admits_no_second_replica_to_its_directory(operator):
+    mount = f"target=/var/lib/mysql,{operator.case['options']}"
+    await operator.run(f"{ON_ONE_NODE} --name db --mount source=data,{mount} mysql:8")
+
+    refused = await operator.run(
+        f"service update --replicas 2 --mount-add source=data-{{{{.Task.Slot}}}},{mount} db"
+    )
+
+    assert refused.status and "in both the volume's name and its device" in refused.stderr
