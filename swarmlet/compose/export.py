@@ -77,8 +77,16 @@ def changed(before: Any, after: Any, current: Any) -> Any:
         if key not in after:
             found.pop(key, None)
         elif before.get(key) != after[key]:
-            found[key] = changed(before.get(key), after[key], current.get(key))
+            merge = _changed_variables if key == "Env" and isinstance(after[key], list) else changed
+            found[key] = merge(before.get(key), after[key], current.get(key))
     return found
+
+
+def _changed_variables(*lists: list[str] | None) -> list[str]:
+    """Like `changed`, for lists of NAME=VALUE, which are compared by name."""
+    before, after, current = ({entry.partition("=")[0]: entry for entry in each or ()} for each in lists)
+    found = changed(before, after, current)
+    return [found[name] for name in after | current if name in found]
 
 
 def _with_entries(before: list[Any], after: list[Any], current: list[Any]) -> list[Any]:
@@ -120,6 +128,8 @@ class _Exporter:
         self._declarations: dict[str, dict[str, Any]] = {
             kind: {} for kind in ("networks", "volumes", "secrets", "configs")
         }
+        self._names: dict[tuple[str, str], str] = {}
+        """The full names of the declared objects, by their section and key."""
 
     def short(self, name: str) -> str:
         """Returns the name without the stack's prefix."""
@@ -136,6 +146,9 @@ class _Exporter:
         """Declares an object, as `described`, and returns its name in the file."""
         # A volume's name may be a template.
         short = _NOT_IN_KEYS.sub("_", self.short(name))
+        # The external "data" and the stack's own "shop_data" are different objects.
+        while self._names.setdefault((kind, short), name) != name:
+            short += "_"
         is_named = described.get("external") or name != f"{self._stack}_{short}"
         self._declarations[kind][short] = {**({"name": name} if is_named else {}), **described} or None
         return short

@@ -43,6 +43,7 @@ from swarmlet.compose.syntax import (
     Command,
     Dependencies,
     EntryExtension,
+    Entrypoint,
     External,
     FileReferences,
     Healthcheck,
@@ -179,7 +180,7 @@ _PRE_START = Items(
     Record(
         {
             "command": Command(api="Args"),
-            "entrypoint": Command(api="Command"),
+            "entrypoint": Entrypoint(api="Command"),
             "environment": Environment(alone=None, api="Env"),
             "image": Text(api="Image"),
             "per_replica": Flag(),

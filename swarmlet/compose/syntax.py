@@ -89,6 +89,16 @@ class Command(FieldType):
             raise place.error(f"is not a valid command: {error}") from None
 
 
+class Entrypoint(Command):
+    """An empty one differs from a missing one: it replaces the inherited entrypoint."""
+
+    def read(self, value: Any, place: Location) -> Any:
+        return None if value is None else super().read(value, place)
+
+    def is_absent(self, value: Any) -> bool:
+        return value is None
+
+
 class HealthTest(FieldType):
     needs_value = False
 
@@ -185,6 +195,9 @@ class Unique(TextOrItems):
 
     def read(self, value: Any, place: Location) -> list[Any]:
         return self.extend([], super().read(value, place))
+
+    def merge(self, base: list[Any], later: list[Any]) -> list[Any]:
+        return self.extend(base, later)
 
     def extend(self, base: list[Any], own: list[Any]) -> list[Any]:
         return [*{self.key(item): item for item in (*base, *own)}.values()]
