@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 from typing import Final
 
@@ -108,6 +109,12 @@ async def _logout(request: web.Request) -> web.Response:
     await request.app[PARTS].authenticator.leave(cookies.credential_of(request))
     response = web.json_response({})
     cookies.delete_cookie(request, response)
+    # The response comes first, or the browser's tabs would connect again with the cookie.
+    await response.prepare(request)
+    await response.write_eof()
+    # A token stays valid, so the checks of these connections would not end them.
+    own = [tab for tab, cookie in request.app[PARTS].tabs.items() if cookie == cookies.cookie_of(request)]
+    await asyncio.gather(*map(websocket.log_out, own))
     return response
 
 

@@ -25,9 +25,14 @@ _ENCRYPTED: Final = "encrypted."
 """The prefix of an encrypted cookie. Plain credentials contain no dot."""
 
 
+def cookie_of(request: web.Request) -> str:
+    """The login cookie as the browser has sent it; empty without one."""
+    return request.cookies.get(_cookie_name(request), "")
+
+
 def credential_of(request: web.Request) -> str:
     """The session's secret or the access token; empty without a cookie, or without the cookie's key."""
-    cookie, cipher = request.cookies.get(_cookie_name(request), ""), _cipher(request)
+    cookie, cipher = cookie_of(request), _cipher(request)
     if not cookie.startswith(_ENCRYPTED):
         return cookie
     if cipher is None:
@@ -62,7 +67,7 @@ def set_cookie(request: web.Request, response: web.Response, credential: str) ->
 
 def encrypt_plain_cookie(request: web.Request, response: web.Response) -> None:
     """Replaces an unencrypted cookie from an older version by an encrypted one, if the page has a key."""
-    cookie = request.cookies.get(_cookie_name(request), "")
+    cookie = cookie_of(request)
     if cookie and not cookie.startswith(_ENCRYPTED) and _cipher(request) is not None:
         set_cookie(request, response, cookie)
 

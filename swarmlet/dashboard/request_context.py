@@ -37,8 +37,8 @@ class AppState:
     feed: Feed
     uses: UsagePoller
     plots: Plots
-    tabs: set[web.WebSocketResponse] = field(default_factory=set)
-    """All open tabs' connections, closed when the daemon stops."""
+    tabs: dict[web.WebSocketResponse, str] = field(default_factory=dict)
+    """The connections of all open tabs and shells, each with the cookie that it was opened with."""
     running_actions: TaskSet = field(default_factory=TaskSet)
     """Changes that are being made."""
     worker: Worker = field(default_factory=Worker)

@@ -13,6 +13,7 @@ from aiohttp import WSMsgType, web
 
 from swarmlet.api import pb
 from swarmlet.api.errors import InvalidArgument, SwarmletError, Unauthenticated
+from swarmlet.dashboard.cookies import cookie_of
 from swarmlet.dashboard.request_context import PARTS, access_of, control_of
 from swarmlet.monitoring.view_model import dumps
 from swarmlet.util.task_set import cancel
@@ -39,7 +40,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
         heartbeat=_HEARTBEAT_SECONDS, max_msg_size=_MESSAGE_BYTES_MAX, compress=False
     )
     await socket.prepare(request)
-    request.app[PARTS].tabs.add(socket)
+    request.app[PARTS].tabs[socket] = cookie_of(request)
     log.info("a shell was opened", user=access.name, task=reference, peer=request.remote)
     inputs: asyncio.Queue[pb.ExecInput] = asyncio.Queue(1)
 
@@ -89,7 +90,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
         pass
     finally:
         await cancel(forwarding, checking)
-        request.app[PARTS].tabs.discard(socket)
+        del request.app[PARTS].tabs[socket]
         log.info("a shell was closed", user=access.name, task=reference)
     return socket
 

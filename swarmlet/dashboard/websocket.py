@@ -27,7 +27,8 @@ from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.resources.access import PermittedControl
 from swarmlet.control.serving.frontend import followed_logs
 from swarmlet.control.streams.event_mapping import without_labels
-from swarmlet.dashboard.auth import LookupFailed
+from swarmlet.dashboard.auth import REFUSED, LookupFailed
+from swarmlet.dashboard.cookies import cookie_of
 from swarmlet.dashboard.request_context import PARTS, access_of, number_in, pass_of, text_in
 from swarmlet.monitoring.rows import Row, seconds
 from swarmlet.monitoring.view_model import dumps
@@ -48,7 +49,7 @@ _PING_SECONDS: Final = 20.0
 HEARTBEAT_SECONDS: Final = 2.0
 _CHECK_SECONDS: Final = 10.0
 LOGGED_OUT: Final = 4401
-"""The code with which a connection is closed after its token was removed."""
+"""The code with which a connection is closed after a logout, or the removal of its token."""
 
 log = structlog.get_logger(__name__)
 
@@ -61,12 +62,19 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
     socket = web.WebSocketResponse(heartbeat=_PING_SECONDS, max_msg_size=MESSAGE_BYTES_MAX, compress=False)
     await socket.prepare(request)
     tab = _Tab(request, socket, access)
-    request.app[PARTS].tabs.add(socket)
+    request.app[PARTS].tabs[socket] = cookie_of(request)
     try:
         await tab.run()
     finally:
-        request.app[PARTS].tabs.discard(socket)
+        del request.app[PARTS].tabs[socket]
     return socket
+
+
+async def log_out(socket: web.WebSocketResponse) -> None:
+    """Closes the connection of a tab or a shell whose user has logged out."""
+    with suppress(ConnectionError):
+        await socket.send_str(dumps({"error": REFUSED}))
+    await socket.close(code=LOGGED_OUT)
 
 
 class _Tab:

@@ -5,7 +5,7 @@
 import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { key } from "./key.js";
 import { all, stream } from "./state.js";
-import { clock, count, go, href, Page, useQuery } from "./parts.js";
+import { clock, go, href, Page, useQuery } from "./parts.js";
 
 const LINES_KEPT = 20_000;
 const LETTERS_KEPT = 8_000_000;

@@ -1,7 +1,7 @@
 // Stacks, and what services use: networks, secrets and configs.
 
 import { html, useEffect, useState } from "./vendor/preact.js";
-import { all, ask, named, nameOf, problemOf } from "./state.js";
+import { all, ask, me, named, nameOf, problemOf } from "./state.js";
 import { Ago, byName, configFacts, count, Facts, Filter, go, href, matches, Missing, Page, Services, State, Table, useQuery, usersOf, volumes } from "./parts.js";
 import { Command, commandLine, Do, mayChange, remove, rollBackStack, tell } from "./changes.js";
 import { ServiceTable } from "./services.js";
@@ -42,7 +42,7 @@ export function StackList() {
 export function Stack({ name, part }) {
   const [services, networks, secrets, configs] = ["service", "network", "secret", "config"].map((kind) => inStack(kind, name));
   if (!services.length && !networks.length && !secrets.length && !configs.length) return html`<${Missing} noun="stack" name=${name} />`;
-  if (part === "edit" && mayChange()) return html`<${Editor} name=${name} />`;
+  if (part === "edit" && me.value?.role === "operator") return html`<${Editor} name=${name} />`;
   const stack = { id: name, name, members: [...services, ...networks, ...secrets, ...configs] };
   const names = (rows) => rows.map((row) => row.name).join(", ");
   return html`<${Page} title=${name} about=${count(services.length, "service")}

@@ -200,7 +200,10 @@ export async function logIn() {
   // Behind a name of several managers another one may answer by now.
   if (!found && (await usePass())) return logIn();
   if (JSON.stringify(found) !== JSON.stringify(me.value)) me.value = found;
-  if (found) connect();
+  if (found) return connect();
+  // It would bring a new pass.
+  socket?.close();
+  socket = null;
 }
 
 async function usePass() {

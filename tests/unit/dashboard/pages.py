@@ -52,7 +52,7 @@ class Pages:
     @property
     def tabs(self) -> set[web.WebSocketResponse]:
         """The server's WebSockets of the open tabs."""
-        return self.application[PARTS].tabs
+        return set(self.application[PARTS].tabs)
 
     @property
     def origin(self) -> str:

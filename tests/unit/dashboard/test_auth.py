@@ -12,7 +12,7 @@ from aiohttp import WSServerHandshakeError
 
 from swarmlet.api import pb
 from swarmlet.api.features import FEATURE_LEVEL
-from swarmlet.dashboard import shell
+from swarmlet.dashboard import shell, websocket
 from swarmlet.dashboard.auth import Authenticator
 from tests.builders import NOW, a_cluster, a_config, a_service
 from tests.unit.control.fakes import a_spec
@@ -224,3 +224,18 @@ async def test_a_token_cookie_works_on_every_manager_and_an_encrypted_one_needs_
         assert (await two.get("/api/who", Cookie=f"{name}=secret"))[1]["name"] == "ann"
         status, refusal = await two.post("/api/login", login, **{"Sec-Fetch-Site": "same-origin"})
         assert status == 400 and "reload it" in refusal["error"]
+
+
+async def test_a_logout_closes_the_tabs_of_a_token() -> None:
+    async with the_pages(a_cluster()) as pages:
+        token = pb.AccessToken(name="ann", digest=hashlib.sha256(b"anns-token").digest())
+        await pages.fixture.control.create_access_token(pb.CreateAccessTokenRequest(token=token))
+        await pages.post("/api/login", {"secret": "anns-token"})
+        async with pages.tab() as tab, asyncio.timeout(20):
+            await tab.until("snapshot")
+
+            await pages.post("/api/logout", {})
+
+            async for _ in tab.socket:
+                pass
+            assert tab.socket.close_code == websocket.LOGGED_OUT

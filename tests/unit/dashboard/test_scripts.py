@@ -166,3 +166,31 @@ def test_a_page_that_is_behind_stays_with_a_manager_that_answers(tmp_path: Path,
     """
 
     assert run_in_page(tmp_path, script) == leaves
+
+
+@pytest.mark.integration
+def test_a_page_that_was_logged_out_does_not_log_itself_in(tmp_path: Path) -> None:
+    script = """
+        const posted = [];
+        WebSocket.prototype.close = () => {};
+        globalThis.fetch = async (path) => (posted.push(path), Response.json(null));
+        await state.logIn();
+        await tab.onmessage({ data: '{"pass": "a pass"}' });
+        await state.logIn();
+        console.log(posted.includes("/api/login"));
+    """
+
+    assert run_in_page(tmp_path, script) is False
+
+
+@pytest.mark.integration
+def test_the_editor_of_a_stack_outlasts_an_election(tmp_path: Path) -> None:
+    script = """
+        const { Stack } = await import("./static/stacks.js");
+        state.me.value = { role: "operator" };
+        state.standing.value = { leader: "" };
+        console.log(JSON.stringify(Stack({ name: "shop", part: "edit" }).type?.name ?? null));
+    """
+    service = {"id": "s1", "name": "shop_web", "stack": "shop"}
+
+    assert run_in_page(tmp_path, script, service=[service]) == "Editor"
