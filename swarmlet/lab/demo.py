@@ -44,12 +44,11 @@ async def run(directory: Path | None, *, runtime: str, keep: bool) -> int:
     may_use_engines = runtime != "process"
     runtime = await _usable_runtime(runtime, show)
     dir_flags = [] if directory is None else ["--dir", str(directory)]
+    # Outside of the `try`: a lab that is there already is not the demo's to remove.
+    lab = await _up(show, lab_directory, runtime, dir_flags)
     try:
-        scenario = Scenario(show, await _up(show, lab_directory, runtime, dir_flags), dir_flags)
-        await scenario.play()
+        await Scenario(show, lab, dir_flags).play()
     except SwarmletError as error:
-        if not layouts.exists(lab_directory):
-            raise
         show.holds("the demo ran to its end", False, error.message)
     finally:
         if not keep:
