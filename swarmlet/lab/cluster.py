@@ -299,6 +299,8 @@ async def up(
     layout = layouts.plan(
         directory, managers=managers, workers=workers, runtime=chosen, hosts=hosts, root=root
     )
+    if chosen == "docker" and not hosts:
+        layout.engine_url = engine_url()
     if root is not None:
         await asyncio.to_thread(rootfs.prepare, root)
         await asyncio.to_thread(rootfs.compile_package, root)
@@ -395,8 +397,8 @@ def _remove_containers(directory: Path) -> None:
     processes.kill_all(lambda: processes.marked(layouts.lab_marker(directory)))
     for node_id in sorted({node.node_id for node in layout.nodes} | present_node_ids(layout)):
         if node_id:
-            containers.remove(node_id)
-    containers.remove_image(example.IMAGE)
+            containers.remove(layout.engine_url, node_id)
+    containers.remove_image(layout.engine_url, example.IMAGE)
 
 
 def end_processes(directory: Path) -> None:

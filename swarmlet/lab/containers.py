@@ -1,7 +1,8 @@
 """The containers of a lab's nodes on the machine's Docker Engine, identified by labels.
 
 Every container that a node made has the node's id as `io.swarmlet.owner`. Blocking: call it in a
-thread or a command. Functions raise Unavailable when the engine does not answer.
+thread or a command. Functions raise Unavailable when the engine does not answer. `url` is the engine's
+address; if it is empty, DOCKER_HOST applies.
 """
 
 from __future__ import annotations
@@ -25,33 +26,35 @@ def engine_responds() -> bool:
     return path is not None and engines.engine_responds(path)
 
 
-def kill(node_id: str) -> None:
+def kill(url: str, node_id: str) -> None:
     """Kills the node's running and paused containers."""
-    _for_each_container(node_id, lambda api, container: api.kill(container), "running", "paused")
+    _for_each_container(url, node_id, lambda api, container: api.kill(container), "running", "paused")
 
 
-def stop(node_id: str) -> None:
+def stop(url: str, node_id: str) -> None:
     """Stops the node's running containers gracefully."""
-    _for_each_container(node_id, lambda api, container: api.stop(container), "running")
+    _for_each_container(url, node_id, lambda api, container: api.stop(container), "running")
 
 
-def pause(node_id: str) -> None:
+def pause(url: str, node_id: str) -> None:
     """Pauses the node's running containers."""
-    _for_each_container(node_id, lambda api, container: api.pause(container), "running")
+    _for_each_container(url, node_id, lambda api, container: api.pause(container), "running")
 
 
-def unpause(node_id: str) -> None:
+def unpause(url: str, node_id: str) -> None:
     """Resumes the node's paused containers."""
-    _for_each_container(node_id, lambda api, container: api.unpause(container), "paused")
+    _for_each_container(url, node_id, lambda api, container: api.unpause(container), "paused")
 
 
-def remove(node_id: str) -> None:
+def remove(url: str, node_id: str) -> None:
     """Removes all of the node's containers, with their anonymous volumes."""
-    _for_each_container(node_id, lambda api, container: api.remove_container(container, force=True, v=True))
+    _for_each_container(
+        url, node_id, lambda api, container: api.remove_container(container, force=True, v=True)
+    )
 
 
 def has_image(name: str) -> bool:
-    return _try(lambda api, image: api.inspect_image(image), name)  # type: ignore[no-untyped-call]
+    return _try("", lambda api, image: api.inspect_image(image), name)  # type: ignore[no-untyped-call]
 
 
 def pull(image: str) -> None:
@@ -61,14 +64,14 @@ def pull(image: str) -> None:
         pull_image(api, image, {})
 
 
-def remove_image(name: str) -> None:
+def remove_image(url: str, name: str) -> None:
     """Removes an image unless a container, of another lab for instance, still uses it."""
-    _try(lambda api, image: api.remove_image(image), name)
+    _try(url, lambda api, image: api.remove_image(image), name)
 
 
-def addresses(node_id: str) -> list[str]:
+def addresses(url: str, node_id: str) -> list[str]:
     """The IPv4 addresses of the node's running containers, on every engine network they are on."""
-    networks = [container["NetworkSettings"]["Networks"] for container in _owned(node_id, "running")]
+    networks = [container["NetworkSettings"]["Networks"] for container in _owned(url, node_id, "running")]
     return sorted(
         endpoint["IPAddress"]
         for by_name in networks
@@ -77,27 +80,29 @@ def addresses(node_id: str) -> list[str]:
     )
 
 
-def _owned(node_id: str, *states: str) -> list[dict[str, Any]]:
+def _owned(url: str, node_id: str, *states: str) -> list[dict[str, Any]]:
     """The node's containers: all, or those in one of the `states`."""
     from swarmlet.runtime.docker.config import OWNER_LABEL
 
-    with engines.client(engine_url()) as api:
+    with engines.client(engine_url(url)) as api:
         found = api.containers(all=True, filters={"label": f"{OWNER_LABEL}={node_id}"})
     return [container for container in found if not states or container["State"] in states]
 
 
-def _for_each_container(node_id: str, action: Callable[[APIClient, str], object], *states: str) -> None:
+def _for_each_container(
+    url: str, node_id: str, action: Callable[[APIClient, str], object], *states: str
+) -> None:
     """Applies the action in parallel to the node's containers: all, or those in one of the `states`."""
     with ThreadPoolExecutor(_THREADS_MAX) as threads:
-        list(threads.map(lambda container: _try(action, container["Id"]), _owned(node_id, *states)))
+        list(threads.map(lambda container: _try(url, action, container["Id"]), _owned(url, node_id, *states)))
 
 
-def _try(action: Callable[[APIClient, str], object], name: str) -> bool:
+def _try(url: str, action: Callable[[APIClient, str], object], name: str) -> bool:
     """Applies the action. Returns False if the object is gone, or in a state that does not allow it."""
     from swarmlet.runtime.docker.api.connection import EngineRefused
 
     try:
-        with engines.client(engine_url()) as api:
+        with engines.client(engine_url(url)) as api:
             action(api, name)
     except EngineRefused as error:
         if error.status not in (404, 409):

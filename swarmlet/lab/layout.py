@@ -122,6 +122,8 @@ class Layout:
     emulated: bool = False
     memory_mib: int = MEMORY_MIB
     """The memory of each virtual machine."""
+    engine_url: str = ""
+    """The engine that the nodes share, if any. Stored, since `lab env --docker` changes DOCKER_HOST."""
 
     @property
     def is_complete(self) -> bool:
@@ -159,8 +161,9 @@ class Layout:
         nodes = [{**asdict(node), "directory": str(node.directory)} for node in self.nodes]
         root = str(self.root) if self.root else ""
         kind = {"hosts": self.hosts, "root": root, "vms": self.vms, "emulated": self.emulated}
+        engine = {"runtime": self.runtime, "engine_url": self.engine_url}
         sizes = {"memory_mib": self.memory_mib}
-        text = json.dumps({"runtime": self.runtime, **kind, **sizes, "nodes": nodes}, indent=1)
+        text = json.dumps({**engine, **kind, **sizes, "nodes": nodes}, indent=1)
         temporary = self.directory / f"{_LAYOUT_FILE}.new"
         temporary.write_text(text)
         temporary.replace(self.directory / _LAYOUT_FILE)
@@ -219,7 +222,10 @@ def load(directory: Path) -> Layout:
         root = Path(raw["root"]) if raw.get("root") else None
         flags = {name: raw.get(name, False) for name in ("hosts", "vms", "emulated")}
         memory_mib = raw.get("memory_mib", MEMORY_MIB)
-        return Layout(directory, raw["runtime"], nodes, root=root, memory_mib=memory_mib, **flags)
+        url = raw.get("engine_url", "")
+        return Layout(
+            directory, raw["runtime"], nodes, root=root, memory_mib=memory_mib, engine_url=url, **flags
+        )
     except (ValueError, KeyError, TypeError) as error:
         raise FailedPrecondition(
             f"{path} is not a lab's layout ({error}); "

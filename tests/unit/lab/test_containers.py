@@ -34,19 +34,19 @@ def test_kill_skips_ended_containers_and_tolerates_those_that_end_meanwhile(engi
     engine.answers["POST /containers/runs/kill"] = lambda request: request.say(204, b"")
     engine.answers["POST /containers/waits/kill"] = lambda request: request.refuse(409, "is not running")
 
-    containers.kill("node1")
+    containers.kill(engine.url, "node1")
 
     requested = [unquote(requested) for requested in engine.asked if requested != "GET /version"]
     assert 'filters={"label":+["io.swarmlet.owner=node1"]}' in requested[0]
     assert sorted(requested[1:]) == ["POST /v1.41/containers/runs/kill", "POST /v1.41/containers/waits/kill"]
-    assert containers.addresses("node1") == ["172.17.0.3"]
+    assert containers.addresses(engine.url, "node1") == ["172.17.0.3"]
 
 
 def test_an_unreachable_engine_raises_unavailable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none.sock")
 
     with pytest.raises(Unavailable, match="Is the docker daemon running"):
-        containers.remove("node1")
+        containers.remove("", "node1")
 
 
 def test_image_of_the_example_is_made_where_the_engine_lacks_it(
