@@ -350,7 +350,8 @@ def down(directory: Path) -> None:
     Also works for a lab that was killed while it was made or ended, or has lost its files. Raises
     NotFound when there is no trace of a lab.
     """
-    directory = directory.absolute()
+    layout = _known_layout(directory)
+    directory = (layout.directory if layout else directory).absolute()
     has_files = layouts.exists(directory)
     if not has_files and not traces(directory):
         raise NotFound(f"no lab in {directory}; `swarmlet lab up` makes one")

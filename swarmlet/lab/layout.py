@@ -203,7 +203,7 @@ def exists(directory: Path) -> bool:
 
 
 def load(directory: Path) -> Layout:
-    """Reads the lab's layout.
+    """Reads the lab's layout. Its directory is spelled as at `up`: markers and names derive from that text.
 
     Raises NotFound when there is no lab, FailedPrecondition when its file cannot be read.
     """
@@ -219,6 +219,8 @@ def load(directory: Path) -> Layout:
         nodes = [NodeLayout(**{**node, "directory": Path(node["directory"])}) for node in raw["nodes"]]
         if len({node.address for node in nodes}) < len(nodes):
             raise ValueError("two nodes have one address")
+        if nodes and os.path.realpath(nodes[0].directory.parent) == os.path.realpath(directory):
+            directory = nodes[0].directory.parent
         root = Path(raw["root"]) if raw.get("root") else None
         flags = {name: raw.get(name, False) for name in ("hosts", "vms", "emulated")}
         memory_mib = raw.get("memory_mib", MEMORY_MIB)
