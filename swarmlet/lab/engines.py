@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarmlet.api.errors import SwarmletError
+from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.lab.locks import locked
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def engine_responds(path: str | Path) -> bool:
 def load_missing(socket_path: str | Path, directory: Path, host: Path) -> list[str]:
     """Loads into the engine the images of `directory` that it does not have yet (see `images.keep`).
 
-    Loaded images are recorded in the directory `host`. Returns the errors, one line per image.
+    Loaded and refused images are recorded in the directory `host`. Returns the errors, one line per image.
     """
     loaded_file = host / _LOADED_FILE
     errors = []
@@ -60,6 +60,9 @@ def load_missing(socket_path: str | Path, directory: Path, host: Path) -> list[s
                 continue
             try:
                 load(socket_path, file, file.with_suffix(".name").read_text())
+            except FailedPrecondition as error:
+                # Not retried: it would fail every later load too.
+                errors.append(f"{file} was not loaded: {error}")
             except (OSError, SwarmletError) as error:
                 errors.append(f"{file} was not loaded: {error}")
                 continue

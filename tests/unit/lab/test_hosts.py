@@ -121,7 +121,9 @@ def test_an_image_without_a_tag_is_the_latest(engine: Engine, tmp_path: Path) ->
     assert engine.taken[0][0].endswith("repo=localhost%3A5000%2Fweb&tag=latest&fromSrc=-")
 
 
-def test_a_refused_image_is_reported_and_the_others_are_still_loaded(engine: Engine, tmp_path: Path) -> None:
+def test_a_refused_image_is_reported_once_and_the_others_are_still_loaded(
+    engine: Engine, tmp_path: Path
+) -> None:
     file = tar(tmp_path / "fs.tar", "bin/sh")
     images.keep(file, "bad:1", tmp_path / "images")
     images.keep(file, "good:1", tmp_path / "images")
@@ -131,6 +133,7 @@ def test_a_refused_image_is_reported_and_the_others_are_still_loaded(engine: Eng
     assert len(errors) == 1
     assert "no such thing" in errors[0]
     assert len(engine.taken) == 1
+    assert engines.load_missing(engine.path, tmp_path / "images", tmp_path) == []
 
 
 def test_an_engine_that_is_off_is_told_and_gets_the_image_later(tmp_path: Path) -> None:
