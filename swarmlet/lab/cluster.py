@@ -96,6 +96,9 @@ class Lab(ClusterView):
         if await asyncio.to_thread(lambda: self.backend.is_fully_running(node, self.daemon_pids(name))):
             raise AlreadyRunning(f"{name} is running already")
         if address:
+            for other in self.layout.nodes:
+                if other is not node and other.address == address:
+                    raise InvalidArgument(f"{address} is the address of {other.name}; choose another")
             node.address = address
             self.layout.save()
         await asyncio.to_thread(self.backend.prepare)
