@@ -61,28 +61,30 @@ class SharedMachine:
         # The daemon first: it must not see its containers die.
         processes.kill_all(lambda: self.pids(node))
         if self._has_containers(node):
-            containers.kill(self.engine_url(node), node.node_id)
+            containers.kill(self.engine_url(node), node.present_id())
 
     def stop_containers(self, node: NodeLayout) -> None:
         """Stops the node's containers gracefully, unless its own engine does that when it stops."""
         if self._has_containers(node):
-            containers.stop(self.engine_url(node), node.node_id)
+            containers.stop(self.engine_url(node), node.present_id())
 
     def pause(self, node: NodeLayout) -> None:
         processes.stop_all(lambda: self.pids(node))
         if self._has_containers(node):
-            containers.pause(self.engine_url(node), node.node_id)
+            containers.pause(self.engine_url(node), node.present_id())
 
     def resume(self, node: NodeLayout) -> None:
         if self._has_containers(node):
-            containers.unpause(self.engine_url(node), node.node_id)
+            containers.unpause(self.engine_url(node), node.present_id())
         processes.send(self.pids(node), signal.SIGCONT)
 
     def cut(self, node: NodeLayout, daemons: frozenset[int]) -> None:
         """Cuts the node and its containers off the network; `daemons` are the pids of its daemon."""
         partitions.require_cut()
         addresses = (
-            containers.addresses(self.engine_url(node), node.node_id) if self._has_containers(node) else []
+            containers.addresses(self.engine_url(node), node.present_id())
+            if self._has_containers(node)
+            else []
         )
         index = self._layout.nodes.index(node) + 1
         partitions.cut(self._layout.id, node.name, index, addresses, daemons)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
-import json
 import shutil
 import signal
 import subprocess
@@ -384,22 +383,15 @@ def _known_layout(directory: Path) -> Layout | None:
         return None
 
 
-def present_node_ids(layout: Layout) -> set[str]:
-    """The nodes' present ids: a node gets a new one when it joins another swarm."""
-    found = set()
-    for node in layout.nodes:
-        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            found.add(str(json.loads((node.state_dir / "node.json").read_text())["node_id"]))
-    return found
-
-
 def _remove_containers(directory: Path) -> None:
     layout = _known_layout(directory)
     if layout is None or layout.runtime != "docker" or layout.hosts or layout.vms:
         return
     # Daemons first: they would replace the containers.
     processes.kill_all(lambda: processes.marked(layouts.lab_marker(directory)))
-    for node_id in sorted({node.node_id for node in layout.nodes} | present_node_ids(layout)):
+    for node_id in sorted(
+        {node.node_id for node in layout.nodes} | {node.present_id() for node in layout.nodes}
+    ):
         if node_id:
             containers.remove(layout.engine_url, node_id)
     containers.remove_image(layout.engine_url, example.IMAGE)

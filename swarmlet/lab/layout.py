@@ -107,6 +107,13 @@ class NodeLayout:
         """The environment entry that identifies the node's processes."""
         return node_marker(self.directory)
 
+    def present_id(self) -> str:
+        """Reads the node's id, which changes when it joins again; `node_id` if that fails. Blocking."""
+        try:
+            return str(json.loads((self.state_dir / "node.json").read_text())["node_id"] or self.node_id)
+        except (OSError, ValueError, KeyError, TypeError):
+            return self.node_id
+
 
 @dataclass
 class Layout:

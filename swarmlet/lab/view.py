@@ -107,7 +107,12 @@ class ClusterView(ABC):
             raise Unavailable("no manager of the lab answers; `swarmlet lab status` shows its nodes")
         info, nodes = next((reply for reply in replies if reply[0].node_id == reply[0].leader_id), replies[0])
         by_id = {node.node_id: node.name for node in self.layout.nodes if node.node_id}
-        named = {by_id[node.id]: node for node in nodes if node.id in by_id}
+        by_id |= await asyncio.to_thread(
+            lambda: {node.present_id(): node.name for node in self.layout.nodes if node.node_id}
+        )
+        listed = {node.id: node for node in nodes}
+        # A node that has joined again may be listed twice. Its present id comes last, and so counts.
+        named = {name: listed[node_id] for node_id, name in by_id.items() if node_id in listed}
         # Others may not have noticed yet that their leader is dead.
         leader = by_id.get(info.leader_id, "")
         return leader if leader in live else "", named
