@@ -66,7 +66,9 @@ class ClusterView(ABC):
             info = await self.info_of(node)
             if info is not None and info.leader_id and info.leader_id not in lost:
                 return node
-        return next(iter(connected or live), None)
+        promoted = await self._query_promoted(await asyncio.to_thread(self._live) - cut)
+        with_leader = [self.layout.node(name) for name, (info, _) in promoted.items() if info.leader_id]
+        return next(iter(with_leader or connected or live), None)
 
     async def info_of(self, node: NodeLayout) -> pb.SwarmInfoResponse | None:
         """The daemon's description of itself; None if it does not answer."""
@@ -103,6 +105,7 @@ class ClusterView(ABC):
         requested = [node for node in managers if node.name not in cut] or managers
         responses = await asyncio.gather(*(self._query_manager(node) for node in requested))
         replies = [response for response in responses if response is not None]
+        replies = replies or list((await self._query_promoted(live - cut)).values())
         if not replies:
             raise Unavailable("no manager of the lab answers; `swarmlet lab status` shows its nodes")
         info, nodes = next((reply for reply in replies if reply[0].node_id == reply[0].leader_id), replies[0])
@@ -175,6 +178,14 @@ class ClusterView(ABC):
         except SwarmletError:  # without a leader, in no swarm, or just ending
             return None
         return info, nodes
+
+    async def _query_promoted(
+        self, names: frozenset[str]
+    ) -> dict[str, tuple[pb.SwarmInfoResponse, list[pb.Node]]]:
+        """Queries those of `names` that were laid out as workers; returns the responses of promoted ones."""
+        workers = [node for node in self.layout.nodes if node.role == "worker" and node.name in names]
+        responses = await asyncio.gather(*(self._query_manager(node) for node in workers))
+        return {node.name: response for node, response in zip(workers, responses, strict=True) if response}
 
     async def _views(self) -> AsyncIterator[tuple[str, dict[str, pb.Node]]]:
         """Polls the cluster's view: leadership and reachability are in no table that could be watched."""
