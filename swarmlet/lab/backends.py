@@ -158,7 +158,7 @@ class SeparateHosts:
             if self._has_engines:
                 hosts.await_engine(host)
             return None
-        processes.remove_groups(host.group)
+        processes.remove_matching_groups(host.group)
         daemon = Service("daemon", command, socket=str(node.socket), log=str(node.log))
         # In the order of the init scripts. The node's sockets lie in its directory, in place of /run.
         at = command.index("daemon")
@@ -187,7 +187,7 @@ class SeparateHosts:
         hosts.power_off(self._init_pids(node))
         # Processes that were started on the host from outside, or wait for its end.
         processes.kill_all(lambda: processes.marked(node.marker))
-        processes.remove_groups(self._host(node).group)
+        processes.remove_matching_groups(self._host(node).group)
 
     def stop_containers(self, node: NodeLayout) -> None:
         pass

@@ -102,17 +102,21 @@ def members(group: Path) -> frozenset[int]:
 
 def groups(prefix: str) -> list[Path]:
     """Control groups whose name begins with `prefix`, in all hierarchies."""
-    root = Path("/sys/fs/cgroup")
-    return sorted([*root.glob(f"{prefix}*"), *root.glob(f"*/{prefix}*")])
+    return _matching_groups(f"{prefix}*")
 
 
 def remove_groups(prefix: str) -> None:
-    """Removes the control groups with that prefix, recursively. Raises FailedPrecondition.
+    """Removes the control groups with that prefix, like `remove_matching_groups`."""
+    remove_matching_groups(f"{prefix}*")
+
+
+def remove_matching_groups(pattern: str) -> None:
+    """Removes the control groups whose whole name matches, recursively. Raises FailedPrecondition.
 
     Their processes must have ended.
     """
     deadline = time.monotonic() + _GROUP_TIMEOUT_SECONDS
-    while left := groups(prefix):
+    while left := _matching_groups(pattern):
         for group in left:
             for below, _, _ in os.walk(group, topdown=False):
                 try:
@@ -121,8 +125,13 @@ def remove_groups(prefix: str) -> None:
                     continue
         if time.monotonic() > deadline:
             raise FailedPrecondition(f"cannot remove the control groups {', '.join(map(str, left))}")
-        if groups(prefix):
+        if _matching_groups(pattern):
             time.sleep(_POLL_SECONDS)
+
+
+def _matching_groups(pattern: str) -> list[Path]:
+    root = Path("/sys/fs/cgroup")
+    return sorted([*root.glob(pattern), *root.glob(f"*/{pattern}")])
 
 
 def state(pid: int) -> str:
