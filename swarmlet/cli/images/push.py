@@ -42,15 +42,26 @@ def push_local(client: Client, image: str, display: Display) -> pb.PushedImageSp
 
 
 def node_platforms(client: Client) -> list[str]:
-    """The platforms of the nodes that take images, without those that only drained nodes have."""
-    nodes = [node for node in client.find(pb.Node) if stores_images(node)]
+    """The platforms of the nodes that take images, without those that only down or drained nodes have.
+
+    Warns of each platform that is left out.
+    """
+    known = client.find(pb.Node)
+    nodes = [node for node in known if stores_images(node)]
     if not nodes:
         raise CliError(
             "no node can take an image: that needs a Docker Engine and this version of Swarmlet; "
             'see "swarmlet node ls"'
         )
     working = [node for node in nodes if node.spec.availability != pb.NODE_AVAILABILITY_DRAIN]
-    return sorted({platform_of(node) for node in working or nodes})
+    platforms = {platform_of(node) for node in working or nodes}
+    candidates = [*nodes, *(node for node in known if node.status.state == pb.NODE_STATE_DOWN)]
+    left_out = {
+        platform_of(node) for node in candidates if node.description.engine.runtime == "docker"
+    } - platforms
+    advice = "is left out, since its nodes are down or drained: run this command again when one is back"
+    warn((f"the platform {platform} {advice}" for platform in sorted(left_out)), "WARNING: ")
+    return sorted(platforms)
 
 
 def run_docker(arguments: Sequence[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
