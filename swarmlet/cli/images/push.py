@@ -18,6 +18,7 @@ from typing import Any
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import platform_of, pushed_name, stores_images
 from swarmlet.cli.images.archive import SavedImage, Variant, layers_to_send, write_archive
+from swarmlet.cli.images.resolve import pushed_repository
 from swarmlet.cli.output.screen import Display
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, DaemonError
@@ -108,7 +109,7 @@ def usable_variants(image: str, saved: SavedImage, platforms: Sequence[str]) -> 
 
 def spec_of(image: str, variants: Sequence[Variant]) -> pb.PushedImageSpec:
     """Returns the spec of a pushed image, named after the local one without its registry and tag."""
-    repository = ImageReference.parse(image).path.removeprefix("library/")
+    repository = pushed_repository(image)
     if len(repository) > _REPOSITORY_LENGTH_MAX:
         raise CliError(f"the name of image {image} is longer than {_REPOSITORY_LENGTH_MAX} characters")
     messages = [variant.to_message() for variant in variants]

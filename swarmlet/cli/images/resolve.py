@@ -16,7 +16,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
-from swarmlet.api.pushed_images import PUSH_AGAIN, is_pushed
+from swarmlet.api.pushed_images import PUSH_AGAIN, is_pushed, repository_of
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, DaemonError, fail_with
 from swarmlet.client.registry_auth import registry_auth
@@ -24,7 +24,7 @@ from swarmlet.client.requests import warn
 from swarmlet.compose import IMAGE_LABEL
 from swarmlet.registry.logins import login_for
 from swarmlet.registry.pinning import PinnedImage, outdated_error, pin_all, placeable, warnings_of
-from swarmlet.registry.reference import with_tag
+from swarmlet.registry.reference import ImageReference, with_tag
 from swarmlet.rules.services.unpinned_images import is_unpinned, misses_rebuild, rebuild_warning
 from swarmlet.transport.ttrpc.blocking import StatusCode
 
@@ -106,6 +106,11 @@ def list_images(client: Client) -> Sequence[pb.ListedImage]:
         if error.code is StatusCode.UNIMPLEMENTED:
             return []
         raise
+
+
+def pushed_repository(image: str) -> str:
+    """Returns the repository that a local image gets when it is pushed. Raises ValueError."""
+    return ImageReference.parse(image).path.removeprefix("library/")
 
 
 def pinned_push(spec: pb.PushedImageSpec) -> PinnedImage:
@@ -226,7 +231,16 @@ def _pinned_before(current: pb.Service | None, image: str) -> PinnedImage | None
     task = current.spec.task_template
     running = task.container_spec.image
     # `service update --image` leaves the label as it is.
-    is_built = is_pushed(running) and not is_pushed(image)
-    if not (is_built or f"{with_tag(running)}@".startswith(f"{with_tag(image)}@")):
+    if not (_is_build_of(running, image) or f"{with_tag(running)}@".startswith(f"{with_tag(image)}@")):
         return None
     return PinnedImage(running, tuple(task.placement.platforms))
+
+
+def _is_build_of(running: str, image: str) -> bool:
+    """Whether `running` is a pushed image that is named after the local `image`."""
+    try:
+        return (
+            is_pushed(running) and not is_pushed(image) and repository_of(running) == pushed_repository(image)
+        )
+    except ValueError:
+        return False

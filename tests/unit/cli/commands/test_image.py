@@ -1,10 +1,13 @@
 """What commands say about pushed images that the swarm knows, has lost, or never had."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import pushed_name
 from swarmlet.cli.commands.swarm.recovery import _wait_for_services
+from swarmlet.cli.images.push import node_platforms
 from swarmlet.client.options import GlobalOptions
 
 VARIANTS = [pb.ImageVariant(platform="linux/arm64", digest="sha256:1", size_bytes=5_000_000)]
@@ -45,3 +48,30 @@ def test_a_lost_image_is_named_and_a_restore_does_not_wait_for_its_services(clus
 
 def test_a_swarm_without_engines_takes_no_image(cluster):
     assert "no node can take an image" in cluster.run("image", "push", "shop").stderr
+
+
+@pytest.mark.parametrize(("named", "expected"), [("nginx:1", "nginx:1"), ("example.com/shop:1", NAME)])
+def test_a_deployment_keeps_a_pushed_image_only_as_a_build_of_the_files(cluster, tmp_path, named, expected):
+    file = tmp_path / "compose.yaml"
+    file.write_text(f"services: {{web: {{image: '{named}'}}}}")
+    up = ("compose", "-f", str(file), "-p", "shop", "up", "-d")
+    cluster.run(*up)
+    assert cluster.run("service", "update", "-d", "--image", NAME, "shop_web").exit_code == 0
+
+    cluster.run(*up)
+
+    assert cluster.service("shop_web").spec.task_template.container_spec.image == expected
+
+
+@pytest.mark.parametrize(
+    "absence",
+    [{"status": {"state": pb.NODE_STATE_DOWN}}, {"spec": {"availability": pb.NODE_AVAILABILITY_DRAIN}}],
+)
+def test_a_push_warns_of_a_platform_whose_nodes_are_down_or_drained(capsys, absence):
+    nodes = [pb.Node(), pb.Node(**absence)]
+    for node, architecture in zip(nodes, ("x86_64", "aarch64"), strict=True):
+        node.description.engine.runtime, node.description.feature_level = "docker", 1000
+        node.description.platform.os, node.description.platform.architecture = "linux", architecture
+
+    assert node_platforms(SimpleNamespace(find=lambda _: nodes)) == ["linux/amd64"]
+    assert "linux/arm64 is left out" in capsys.readouterr().err
