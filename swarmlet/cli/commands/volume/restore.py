@@ -67,7 +67,6 @@ origin_flag = click.option(
     "--from",
     "kept_name",
     metavar="volume",
-    default="",
     help="Return to the former data that a restore has kept in this volume, instead of a backup",
 )
 @click.option(
@@ -96,7 +95,7 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     request = pb.RestoreVolumeRequest(
         name=args[0], replica=given["replica"], node=given["node"], origin=given["origin"], at=given["at"]
     )
-    request.kept_name = given["kept_name"]
+    request.kept_name = given["kept_name"] or ""
     if given["into"] is None and given["file"] is None:
         responses = _restore_responses(client, request)
     else:
@@ -120,10 +119,10 @@ def restore_volume(client: Client, request: pb.RestoreVolumeRequest) -> pb.Resto
 
 def _check_flags(given: Mapping[str, Any]) -> None:
     """Raises CliError for flags of `volume restore` that are empty or cannot be combined."""
-    if given["into"] == "" or given["file"] == "":
-        # Most likely a variable that is not set. Without the flag, the original would be replaced.
-        raise CliError("--into and --file need a name")
     sources = [given["into"], given["file"], given["kept_name"]]
+    if "" in sources:
+        # Most likely a variable that is not set. Without the flag, the original would be replaced.
+        raise CliError("--into, --file and --from need a name")
     if sum(map(bool, sources)) > 1:
         raise CliError("give only one of --into, --file and --from")
     if given["file"] and (given["at"] or given["origin"] or given["replica"]):

@@ -224,6 +224,7 @@ def test_a_path_of_the_node_is_named_as_lacking_a_backup(run, repository):
     ("flags", "error"),
     [
         ("--into ''", "need a name"),
+        ("--from ''", "need a name"),
         ("--into copy --from old", "only one of"),
         ("--file dump.sql --at 1h", "takes no backup"),
         ("--database postgres", "need --into or --file"),
