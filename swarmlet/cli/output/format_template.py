@@ -119,8 +119,20 @@ def struct_of(found: Message | dict[str, Any]) -> Fields:
 def _with_fields(value: Any) -> Any:
     """Converts the dicts in a nested value to Fields."""
     if isinstance(value, dict):
-        return Fields((key, _with_fields(item)) for key, item in value.items())
+        return _Resource((key, _with_fields(item)) for key, item in value.items())
     return [_with_fields(item) for item in value] if isinstance(value, list) else value
+
+
+class _Resource(Fields):
+    """Docker's JSON for templates, which also reach its `Id` as `ID`, the name in Go's struct."""
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or (name == "ID" and super().__contains__("Id"))
+
+    def __missing__(self, name: str) -> Any:
+        if name != "ID":
+            raise KeyError(name)
+        return self["Id"]
 
 
 class _Struct(Fields):
