@@ -12,7 +12,7 @@ from swarmlet.cli.commands.inspection import inspect
 from swarmlet.cli.framework.command import Choice, Command, Flag
 from swarmlet.cli.framework.flags import template_flag
 from swarmlet.client import pb
-from swarmlet.client.errors import CliError, NotFound, fail_with
+from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.options import GlobalOptions
 
 if TYPE_CHECKING:
@@ -78,32 +78,29 @@ def _part(name: str, fields: dict[str, Any]) -> str:
     type=Flag("string", Choice("type", *_KINDS)),
     help="Only objects of this type (service, task, node, network, secret, config)",
 )
-@click.pass_context
-def inspect_any(ctx: click.Context, args: tuple[str, ...], template: str | None, kind: str | None) -> None:
+@click.pass_obj
+def inspect_any(
+    options: GlobalOptions, args: tuple[str, ...], template: str | None, kind: str | None
+) -> None:
     """Return low-level information on objects
 
     Finds services, nodes, networks, secrets and configs by name or ID, and tasks by ID.
     """
-    options: GlobalOptions = ctx.obj
-    client = options.connect()
-    kinds = {reference: _kind_of(client, reference, [kind] if kind else _KINDS) for reference in args}
-    if tasks := [reference for reference, found in kinds.items() if found == "task"]:
-        inspect(options, tasks, lambda client, task: client.get(pb.Task, task), template=template)
-    root: Any = ctx.find_root().command
-    for noun in _KINDS:
-        references = tuple(reference for reference, found in kinds.items() if found == noun)
-        if references and noun != "task":
-            command = root.get_command(ctx, noun).get_command(ctx, "inspect")
-            ctx.invoke(command, args=references, template=template)
-    fail_with([f"no such object: {reference}" for reference, found in kinds.items() if found is None])
+    kinds = [kind] if kind else _KINDS
+    inspect(options, args, lambda client, reference: _fetch(client, reference, kinds), template=template)
 
 
-def _kind_of(client: Client, reference: str, kinds: Sequence[str]) -> str | None:
-    """Returns the first of `kinds` that has an object with this name or id, or None."""
+def _fetch(client: Client, reference: str, kinds: Sequence[str]) -> Any:
+    """Returns the object of the first of `kinds` that has this name or id, as its own `inspect` shows it."""
+    from swarmlet.api.defaults import with_defaults
+    from swarmlet.cli.commands.network.group import resource_of
+
     for kind in kinds:
         try:
-            client.get(getattr(pb, kind.capitalize()), reference)
+            found = client.get(getattr(pb, kind.capitalize()), reference)
         except NotFound:
             continue
-        return kind
-    return None
+        if kind == "network":
+            return resource_of(client, found)
+        return with_defaults(found) if kind == "service" else found
+    raise CliError(f"no such object: {reference}")

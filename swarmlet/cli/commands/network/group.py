@@ -246,20 +246,27 @@ def inspect_network(
 ) -> None:
     """Display detailed information on one or more networks"""
     from swarmlet.api.networkresource import network_resource, network_services
-    from swarmlet.api.networks import takes_standalone_containers
 
     def fetch(client: Client, reference: str) -> dict[str, Any]:
         return or_config_network(client, reference, partial(of_swarm, client, reference), network_resource)
 
     def of_swarm(client: Client, reference: str) -> dict[str, Any]:
         found = client.get(pb.Network, reference)
-        # The nodes know the containers that belong to no task.
-        shown = network_resource(found, client.find(pb.Node) if takes_standalone_containers(found) else ())
+        shown = resource_of(client, found)
         if verbose:
             shown["Services"] = network_services(found, client.find(pb.Service), client.find(pb.Task))
         return shown
 
     inspect(options, args, fetch, template=template)
+
+
+def resource_of(client: Client, found: pb.Network) -> dict[str, Any]:
+    """Returns Docker's JSON of a swarm network, with its containers."""
+    from swarmlet.api.networkresource import network_resource
+    from swarmlet.api.networks import takes_standalone_containers
+
+    # The nodes know the containers that belong to no task.
+    return network_resource(found, client.find(pb.Node) if takes_standalone_containers(found) else ())
 
 
 @network.command("diagnose", usage="[OPTIONS] [NETWORK|SERVICE]", completes=_complete)
