@@ -15,7 +15,7 @@ from swarmlet.cli.framework.command import BoolFlag, Flag, Group
 from swarmlet.cli.framework.flags import format_flag
 from swarmlet.cli.output.formatting import write_rows
 from swarmlet.client import pb
-from swarmlet.client.errors import CliError
+from swarmlet.client.errors import CliError, NotFound
 from swarmlet.client.options import GlobalOptions
 from swarmlet.client.requests import set_given, warn
 from swarmlet.util.quantities import format_size
@@ -172,7 +172,7 @@ def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
     from swarmlet.backups.jobs import CLUSTER_JOBS, cluster_job, job_with_key, service_id_of
 
     jobs = {
-        key: job_with_key(client.get(pb.Service, service_id_of(key)), key)
+        key: job_with_key(_service_or_empty(client, service_id_of(key)), key)
         for key in keys
         if key not in CLUSTER_JOBS
     }
@@ -180,6 +180,14 @@ def _jobs(client: Client, keys: Mapping[str, int]) -> dict[str, BackupJob]:
         cluster = client.get(pb.Cluster)
         jobs.update((key, cluster_job(cluster, key)) for key in own)
     return jobs
+
+
+def _service_or_empty(client: Client, service_id: str) -> pb.Service:
+    """Returns the service or, if it was removed, one without backups that is named by its id."""
+    try:
+        return client.get(pb.Service, service_id)
+    except NotFound:
+        return pb.Service(id=service_id, spec=pb.ServiceSpec(name=service_id))
 
 
 def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
