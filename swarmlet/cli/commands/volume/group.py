@@ -174,7 +174,10 @@ def inspect_volumes(options: GlobalOptions, args: tuple[str, ...], template: str
         if not copies:
             raise CliError(f"no node has a local volume {name}")
         # The one that services use comes first.
-        first, *others = sorted(copies, key=lambda copy: copy["Claim"] is None)
+        first, *others = sorted(
+            copies,
+            key=lambda copy: (copy["Claim"] is None, not copy["Current"], copy["Superseded"] is not None),
+        )
         return {"Name": name, "Driver": "local", **first, "OtherCopies": others}
 
     inspect(options, args, fetch, template=template)

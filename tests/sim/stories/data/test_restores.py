@@ -363,3 +363,30 @@ async def test_a_volume_gets_its_own_dump_after_another_was_tried(swarm):
     await swarm.run("volume restore data")
 
     assert swarm.read("db", "data") == [b"saved"]
+
+
+@story(with_backups)
+async def test_backup_now_waits_for_the_others_if_a_service_is_removed(swarm):
+    for name in ("a", "b", "c"):
+        await swarm.run(f"{CREATE} --name {name} --mount source=data{name},target=/data {YEARLY} ok:1")
+    command = asyncio.ensure_future(swarm.operator.run("backup now a b c"))
+    await asyncio.sleep(0.5)
+
+    await swarm.run("service rm c")
+    result = await asyncio.wait_for(command, 900)
+
+    assert "backup of a: done" in result.stdout and "backup of b: done" in result.stdout, result
+
+
+@story(with_backups)
+async def test_volume_inspect_shows_the_current_copy_first_without_a_claim(swarm):
+    await swarm.run(f"{CREATE} --name web --pin-volumes {DATA} ok:1")
+    swarm.write("web", "data", b"rows")
+    if swarm.nodes("web") != ["w0"]:
+        await swarm.run("volume move data w0")
+    await swarm.run("volume move data w1", "service rm web")
+    await asyncio.sleep(30)
+
+    await swarm.run("volume release data")
+
+    assert (await swarm.run("volume inspect -f {{.Node}} data")).stdout == "w1\n"
