@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sized
+from ipaddress import ip_address
 from typing import Any
 
 import click
@@ -81,13 +82,22 @@ def add(
 def join_request(hosts: Sized, advertise_addr: str | None, data_path_addr: str) -> pb.SwarmJoinRequest:
     """Builds one join request for all hosts. Raises CliError if several would share an IP address."""
     for flag, text in (("--advertise-addr", advertise_addr), ("--data-path-addr", data_path_addr)):
-        if text and len(hosts) > 1 and (text[0].isdecimal() or text[0] == "["):
+        if text and len(hosts) > 1 and _is_address(text):
             raise CliError(f"{flag} for several hosts must name an interface, such as eth1")
     return pb.SwarmJoinRequest(
         advertise_addr=advertise_addr or "",
         data_path_addr=data_path_addr,
         availability=pb.NODE_AVAILABILITY_ACTIVE,
     )
+
+
+def _is_address(text: str) -> bool:
+    """Whether the text is an IP address, with or without a port, and not an interface."""
+    try:
+        ip_address(text)
+    except ValueError:
+        return text[0].isdecimal() or text[0] == "["
+    return True
 
 
 @click.command("upgrade", cls=Command, usage="[OPTIONS] [NODE|USER@HOST...]", completes=names("nodes"))

@@ -7,8 +7,10 @@ import os
 import pytest
 from click.testing import CliRunner
 
+from swarmlet.cli.commands.node_install import join_request
 from swarmlet.cli.root import cli
 from swarmlet.client import contexts
+from swarmlet.client.errors import CliError
 from swarmlet.client.remote.ssh import Destination
 
 
@@ -84,6 +86,11 @@ def test_a_current_context_that_is_gone_is_an_error_that_can_be_mended():
 )
 def test_bad_input_is_refused(line, reason):
     assert reason in run(line, 1)
+
+
+def test_several_hosts_cannot_share_an_ipv6_address_that_begins_with_a_letter():
+    with pytest.raises(CliError, match="must name an interface"):
+        join_request(["one", "two"], "fd00::2", "")
 
 
 @pytest.mark.parametrize(
