@@ -5,7 +5,9 @@ Offline, like `state.check`. Nothing is deleted: the files as they were stay in 
 
 from __future__ import annotations
 
+import os
 import random
+import shlex
 import shutil
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
@@ -22,12 +24,13 @@ from swarmlet.raft.directory import JOURNAL, LogDiverged, RaftFiles
 from swarmlet.raft.recovery import salvage
 from swarmlet.util.files import replace_file, sync_directory
 
+_KEPT_PREFIX = "raft.damaged-"
 _RESTORE = 'start the daemon, then run "swarmlet swarm leave --force" and "swarmlet system restore FILE"'
 
 
 def with_remedy(error: SwarmletError, state: StateDir, membership: Membership) -> FailedPrecondition:
     """Returns the error about a manager's unusable Raft files, extended by the commands that repair them."""
-    repair = f"swarmlet system repair --state-dir {state.path}"
+    repair = f"swarmlet system repair --state-dir {shlex.quote(str(state.path))}"
     reset, alone = f'"{repair} --reset"', f'"{repair} --force-new-cluster"'
     if isinstance(error, LogDiverged):
         remedy = (
@@ -94,9 +97,11 @@ def recover_as_single_manager(directory: Path, now: datetime, unlock_key: Callab
                 rng=random.SystemRandom(),
             )
         except SwarmletError as error:
+            kept = max(state.path.glob(f"{_KEPT_PREFIX}*"), default=None)
+            earlier = f". To try the files from before a repair, put {kept} in its place" if kept else ""
             raise FailedPrecondition(
-                f"too little of {state.raft} is readable to continue with it. Use another manager, or "
-                f"restore a backup: repeat this command with --reset, {_RESTORE}"
+                f"too little of {state.raft} is readable to continue with it{earlier}. Use another manager, "
+                f"or restore a backup: repeat this command with --reset, {_RESTORE}"
             ) from error
         kept = _replace_files(state, repaired, now)
         state.save_membership(replace(membership, managers=(address,)))
@@ -113,6 +118,9 @@ def _repairing(
         membership = state.membership()
         if membership is None or not state.keys.exists():
             raise FailedPrecondition(f"{directory} is not the state directory of a manager")
+        if (owner := state.keys.stat().st_uid) != os.geteuid():
+            # The daemon could not open the new files.
+            raise FailedPrecondition(f"{directory} belongs to user {owner}: run this command as that user")
         repaired = state.path / "raft.repaired"
         shutil.rmtree(repaired, ignore_errors=True)
         try:
@@ -129,7 +137,7 @@ def _replace_files(state: StateDir, repaired: Path, now: datetime) -> str:
     """Moves the Raft directory aside and `repaired` into its place. Returns a note on the old files."""
     note = ""
     if state.raft.exists():
-        kept = state.path / f"raft.damaged-{now:%Y%m%dT%H%M%S.%f}"
+        kept = state.path / f"{_KEPT_PREFIX}{now:%Y%m%dT%H%M%S.%f}"
         state.move_raft(kept)
         note = f"\nThe old files are in {kept}. They hold the swarm's secrets: delete them when all is well."
     repaired.rename(state.raft)

@@ -212,6 +212,8 @@ def _read_json(path: Path, parse: Callable[[Any], R], remedy: str) -> R | None:
         return parse(json.loads(path.read_text()))
     except FileNotFoundError:
         return None
+    except PermissionError as error:
+        raise FailedPrecondition(f"{path} cannot be read by this user: check its owner") from error
     except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
         raise FailedPrecondition(f"{path} is damaged ({error}); {remedy}") from error
 
