@@ -89,6 +89,7 @@ class Convergence:
         self._stopping: Stopping = {}
         self._known_since: float | None = None
         self._progress_at = 0.0
+        self._restarted_at = 0.0
         self._up_since: dict[str, float] = {}
         self._seen_starting: set[str] = set()
         self._given_up_since: float | None = None
@@ -156,6 +157,10 @@ class Convergence:
         """
         self._tasks.clear()
         self._service = None
+
+    def restart_timeout(self, now_seconds: float) -> None:
+        """Lets the wait timeout for failing, slow or missing tasks count from now at the earliest."""
+        self._restarted_at = now_seconds
 
     def evaluate(self, now_seconds: float) -> ConvergenceStatus:
         """How far the service has converged. Raises NotConverged if it will not reach the requested state."""
@@ -531,7 +536,7 @@ class Convergence:
         since = min((at for at in troubled if at is not None), default=None)
         if since is None and self._lacks_tasks(status):
             since = self._progress_at
-        if since is None or now - max(since, self._progress_at) < self._timeout.seconds:
+        if since is None or now - max(since, self._progress_at, self._restarted_at) < self._timeout.seconds:
             return
         slow = [
             (slot.name, slot.trouble or self._step_of(slot.task))

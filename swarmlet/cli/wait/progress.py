@@ -125,6 +125,7 @@ class PendingService:
     """None until the tasks have converged."""
     is_over: bool = False
     """Whether it has failed, or is converged at present. A task that crashes later reopens the wait."""
+    was_ever_over: bool = False
     is_followed: bool = True
     """False once it has failed, or was changed again after it had converged."""
 
@@ -242,16 +243,21 @@ class ServiceWaiter:
         """Evaluates the followed services; returns the seconds until a result may change without an event."""
         now = time.monotonic()
         pause = REQUEUE_SECONDS
+        is_any_starting = not all(awaited.was_ever_over for awaited in self.services.values())
         for awaited in self.services.values():
             if not awaited.is_followed:
                 continue
             was_over = awaited.is_over
+            if was_over or (awaited.was_ever_over and is_any_starting):
+                # A relapse gets a full timeout. It may last as long as a service that it needs is starting.
+                awaited.convergence.restart_timeout(now)
             try:
                 pause = min(pause, self._evaluate(awaited, now))
             except NotConverged as error:
                 awaited.error = error
             if awaited.error is not None:
                 awaited.is_over, awaited.is_followed = True, False
+            awaited.was_ever_over |= awaited.is_over
             if not (was_over and awaited.has_succeeded):
                 draw(awaited)
         self._is_slow = time.monotonic() - now > SLOW_POLL_SECONDS

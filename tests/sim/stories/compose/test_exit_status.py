@@ -24,6 +24,13 @@ from tests.simulated import Behaviour
 CREATE = "service create --name web"
 
 
+def crash(operator, name):
+    """Makes the service's newest task exit with 1."""
+    tasks = (task for task in operator._view.tasks if task.service_name == name)
+    task = max(tasks, key=lambda task: task.created_at.ToNanoseconds())
+    operator.world.hosts[task.node_id].engine.task(task.id).end(1)
+
+
 @asynccontextmanager
 async def with_routes(name, directory, **case):
     """Like `on_workers`, with nodes that say that they run containers, as routes require."""
@@ -279,3 +286,24 @@ async def test_up_fails_if_a_converged_service_keeps_crashing_while_another_star
     behave(operator, lambda task: Behaviour(start_seconds=120) if "worker" in task.service_name else None)
 
     assert "shop_web.1" in await up(operator, status=1, web=service("looping:1"), worker=service("ok:1"))
+
+
+@story(on_workers)
+async def test_one_late_restart_of_a_converged_service_does_not_fail_up(operator):
+    crashes, slow = [Behaviour(run_seconds=1, exit_code=1)], Behaviour(start_seconds=200)
+    behave(operator, lambda t: slow if "worker" in t.service_name else crashes.pop() if crashes else None)
+    operator.world.loop.call_later(160, crash, operator, "shop_web")
+
+    await up(operator, web=service("ok:1"), worker=service("ok:1"))
+
+
+@story(on_workers)
+async def test_up_succeeds_if_an_unchanged_service_is_down_only_while_its_dependency_starts(operator):
+    web, loop = service("ok:1", depends_on=["db"]), operator.world.loop
+    await up(operator, db=service("ok:1"), web=web)
+    back = loop.time() + 150
+    broken, slow = Behaviour(start_seconds=1, run_seconds=1, exit_code=1), Behaviour(start_seconds=150)
+    behave(operator, lambda t: slow if "db" in t.service_name else broken if loop.time() < back else None)
+    loop.call_later(3, crash, operator, "shop_web")
+
+    await up(operator, db=service("ok:2"), web=web)
