@@ -149,6 +149,7 @@ class Convergence:
                 if is_gone:
                     raise NotConverged(f"service {self.name} was removed")
                 self._service = event.object.service
+                self._goal = self._goal.with_stored_spec(self._service)
 
     def forget(self) -> None:
         """Forgets the service and its tasks.

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
@@ -43,6 +43,17 @@ class Goal:
     """Whether others wait for its tasks to complete, even if it is not a job."""
     accepts_pause: bool = False
     """Whether the command, like `scale`, asks for no revision, so that an earlier failure is not its own."""
+
+    def with_stored_spec(self, stored: pb.Service) -> Goal:
+        """Returns the goal with the spec of `stored`, if that is the version that the command wrote.
+
+        After a create, the command knows only the spec that it sent, without such things as network ids.
+        """
+        if stored.spec_version != self.service.spec_version:
+            return self
+        service = deepcopy(self.service)
+        service.spec.CopyFrom(stored.spec)
+        return replace(self, service=service)
 
     def accepts_stopped_update(self, service: pb.Service) -> bool:
         """Whether the service's update waits for a user, and the command can succeed nevertheless."""

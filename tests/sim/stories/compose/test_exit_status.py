@@ -307,3 +307,15 @@ async def test_up_succeeds_if_an_unchanged_service_is_down_only_while_its_depend
     loop.call_later(3, crash, operator, "shop_web")
 
     await up(operator, db=service("ok:2"), web=web)
+
+
+@story(on_workers)
+async def test_create_succeeds_if_the_service_is_scaled_during_the_wait(operator):
+    behave(operator, lambda _: Behaviour(start_seconds=20))
+    await run(operator, "network create -d overlay net")
+    creating = asyncio.ensure_future(run(operator, f"{CREATE} --network net ok:1"))
+    await asyncio.sleep(8)
+
+    await run(operator, "service scale -d web=2")
+
+    await creating
