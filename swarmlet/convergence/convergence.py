@@ -374,7 +374,8 @@ class Convergence:
 
         if slot.is_done or is_serving:
             # The monitor time ends by itself, but work that must complete may hang.
-            is_troubled = must_complete and not slot.is_done and self._timeout.is_for_all
+            is_limited = self._timeout.is_for_all and not self._timeout.spares_work
+            is_troubled = must_complete and not slot.is_done and is_limited
         else:
             is_troubled = bool(slot.trouble) or self._is_too_slow(task)
         history.record_trouble(now, is_troubled=is_troubled, is_failing=bool(failed) and not is_steady)

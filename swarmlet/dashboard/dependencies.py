@@ -11,7 +11,6 @@ from typing import Final, Self
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, SwarmletError
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.api.modes import is_job
 from swarmlet.control.interface import ControlInterface
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal
@@ -139,8 +138,7 @@ async def until_converged(control: ControlInterface, goal: Goal, on_up: Callable
 
     nodes = await list_nodes()
     # A page cannot set the limit, and a migration may well need longer.
-    must_complete = goal.must_complete or is_job(goal.service.spec.mode)
-    timeout, changed = WaitTimeout(WAIT_TIMEOUT_SECONDS, is_for_all=not must_complete), asyncio.Event()
+    timeout, changed = WaitTimeout(WAIT_TIMEOUT_SECONDS, is_for_all=True, spares_work=True), asyncio.Event()
     convergence = Convergence(goal, timeout, lambda: nodes)
 
     async def read() -> None:

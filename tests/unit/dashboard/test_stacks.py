@@ -11,8 +11,10 @@ import pytest
 import yaml
 
 from swarmlet.api import pb
+from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.convergence.goal import Goal
 from swarmlet.dashboard import dependencies, stacks, worker
 from swarmlet.dashboard.request_context import PARTS
 from tests.builders import a_cluster, a_config, a_node, a_service, a_task
@@ -242,6 +244,15 @@ async def test_a_service_is_not_deployed_if_its_dependency_does_not_come_up(monk
             "service shop_web was not deployed, because it depends on shop_db, which is not up after"
         )
         assert "shop_web" not in specs(pages)
+
+
+async def test_the_wait_for_a_migration_ends_if_its_pull_hangs(monkeypatch) -> None:
+    monkeypatch.setattr(dependencies, "WAIT_TIMEOUT_SECONDS", 0.1)
+    migrate = in_stack(a_service("shop_migrate"))
+    pulling, goal = a_task(migrate, state=pb.TASK_STATE_PREPARING), Goal(migrate, must_complete=True)
+    async with the_pages(migrate, pulling) as pages, asyncio.timeout(5):
+        with pytest.raises(FailedPrecondition, match="preparing"):
+            await dependencies.until_converged(pages.fixture.control, goal, lambda: None)
 
 
 async def test_a_service_waits_until_its_global_dependency_runs_on_every_node(monkeypatch) -> None:
