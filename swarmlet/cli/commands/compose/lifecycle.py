@@ -40,7 +40,7 @@ from swarmlet.rules.data.project_files import folder_names
 from swarmlet.rules.data.storage import storages
 from swarmlet.rules.data.volumes import describe_volumes, local_mounts, written_volumes
 from swarmlet.rules.services.scaling import how_to_stop
-from swarmlet.rules.tasks.task_changes import has_exited
+from swarmlet.rules.tasks.task_changes import has_exited, has_failed_permanently
 from swarmlet.stack.history import needed_services, plan_specs, read_histories
 from swarmlet.stack.restarts import restarted_with, with_dependents
 
@@ -62,7 +62,9 @@ def change_state(
     name, cluster = project.name(), cluster_of(client)
     histories = result_of(read_histories(cluster, name))
     services = project.services(client, name, keys)
+    tasks = client.find(pb.Task, stack_filter(name))
     if not keys:
+        services = _without_ended_tools(name, services, tasks)
         _warn_of_inactive(name, services)
     named = {service.spec.name for service in services if keys}
     if named and verb == "restart" and not given["no_deps"]:
@@ -71,7 +73,6 @@ def change_state(
         needs = needed_services(histories, name)
         wanted = named.union(*(needs.get(service, ()) for service in named))
         services = [service for service in project.services(client, name, ()) if service.spec.name in wanted]
-    tasks = client.find(pb.Task, stack_filter(name))
     specs, starting, errors = [], [], []
     for service in services:
         history = histories[service.spec.name]
@@ -128,6 +129,24 @@ def _with_dependents(services: Sequence[pb.Service], stack: str, named: Set[str]
             dependencies[service_name(stack, key)] = restarting_dependencies(stack, service)
     names = with_dependents(named, dependencies)
     return [service for service in services if service.spec.name in names]
+
+
+def _without_ended_tools(
+    name: str, services: Sequence[pb.Service], tasks: Sequence[pb.Task]
+) -> list[pb.Service]:
+    """Leaves out the services that have exited and whose profile is not enabled, such as a database reset.
+
+    Without valid files the profiles are unknown, so it leaves out all services that have completed.
+    """
+    with_tasks = {task.service_id for task in tasks}
+    started = (service for service in services if not service.spec.mode.replicated.stopped_replicas)
+    ended = [service for service in started if service.id in with_tasks and has_exited(service, tasks)]
+    try:
+        inactive = {service_name(name, key) for key in project.read(()).inactive}
+    except SwarmletError:
+        inactive = {service.spec.name for service in ended if not has_failed_permanently(service, tasks)}
+    left_out = inactive & {service.spec.name for service in ended}
+    return [service for service in services if service.spec.name not in left_out]
 
 
 def _warn_of_inactive(name: str, services: Sequence[pb.Service]) -> None:

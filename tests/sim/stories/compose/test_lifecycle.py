@@ -150,3 +150,20 @@ async def test_a_port_check_that_breaks_fails_up_but_not_stop(operator):
         )
 
         await compose(operator, "stop")
+
+
+@story(on_workers, {"has_files": True}, {"has_files": False})
+async def test_a_finished_service_whose_profile_may_be_off_runs_again_only_if_it_is_named(operator):
+    behave(operator, lambda task: Behaviour(run_seconds=2) if "seed" in task.service_name else None)
+    await up(
+        operator, "web seed", web=service("ok:1"), seed=service("ok:1", restart="no", profiles=["tools"])
+    )
+    before = task_ids(operator, "shop_seed")
+    if not operator.case["has_files"]:
+        (operator._directory / "compose.yaml").unlink()
+
+    for verb in ("start", "stop", "start", "restart"):
+        assert "seed" not in await compose(operator, verb)
+    assert task_ids(operator, "shop_seed") == before
+    await compose(operator, "start seed")
+    assert task_ids(operator, "shop_seed") - before
