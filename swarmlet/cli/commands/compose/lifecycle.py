@@ -231,8 +231,8 @@ def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]
     specs = [service.spec for service in services]
     removal.services[:] = sorted({*removal.services, *(spec.name for spec in specs)})
     removal.volumes[:] = sorted({*removal.volumes, *_own_sources(name, specs)})
-    if given["volumes"] and not keys:
-        removal.volumes[:] = sorted({*removal.volumes, *_sources_in_files(client, name)})
+    own, foreign = _sources_in_files(client, name) if given["volumes"] and not keys else (set(), set())
+    removal.volumes[:] = sorted({*removal.volumes, *own})
     to_delete = _own_volumes(client, name, removal) if given["volumes"] else []
     texts = [
         f"the data in volume {volume.name} on {volume.hostname} would be deleted" for volume in to_delete
@@ -256,7 +256,7 @@ def take_down(work: CommandRecord, keys: Sequence[str], given: Mapping[str, Any]
     kept = {
         source for task in tasks for source in (*written_volumes(task), *folder_names(task.container_spec))
     }
-    kept.update(removal.volumes)
+    kept.update(removal.volumes, foreign)
     if kept := {source for source in kept if not any(_matches(source, volume.name) for volume in to_delete)}:
         click.echo(f'Keeping {describe_volumes(kept)}: "swarmlet volume rm" removes data')
     if paths := sorted({storage.source for task in tasks for storage in storages(task) if storage.is_path}):
@@ -315,19 +315,24 @@ def _own_sources(name: str, specs: Sequence[pb.ServiceSpec]) -> set[str]:
     return {source for source in own if not source.startswith(f"{name}_dir-")}
 
 
-def _sources_in_files(client: Client, name: str) -> set[str]:
-    """Returns the project's existing volumes that services mount in the files; none without valid files."""
+def _sources_in_files(client: Client, name: str) -> tuple[set[str], set[str]]:
+    """Returns the existing volumes that services mount in the files: the project's, and the doubtful ones.
+
+    If the project's name is overridden, a volume with a `name` may belong to another project of these files.
+    """
     try:
-        files = project.read(()).project
+        files, is_renamed = project.read(()).project, bool(project.origin().overridden_name)
     except SwarmletError:
-        return set()
+        return set(), set()
     mounts = (mount for service in files.section("services").values() for mount in service.get("volumes", ()))
     used = {mount.get("source") for mount in mounts if mount["type"] == "volume"}
     volumes = {key: volume or {} for key, volume in files.section("volumes").items() if key in used}
-    own = {
+    sources = {
         volume.get("name") or f"{name}_{key}" for key, volume in volumes.items() if not volume.get("external")
     }
-    return own & {volume.name for volume in client.find(pb.Volume)}
+    sources &= {volume.name for volume in client.find(pb.Volume)}
+    own = sources & {f"{name}_{key}" for key in volumes} if is_renamed else sources
+    return own, sources - own
 
 
 def _own_volumes(client: Client, name: str, removal: pb.Removal) -> list[pb.Volume]:
@@ -338,7 +343,7 @@ def _own_volumes(client: Client, name: str, removal: pb.Removal) -> list[pb.Volu
         )
     names, own = set(removal.services), set(removal.volumes)
     others = (service.spec for service in client.find(pb.Service) if service.spec.name not in names)
-    own -= {mount.source for spec in others for mount in local_mounts(spec.task_template)}
+    own -= {mount.source for spec in others for mount in spec.task_template.container_spec.mounts}
     volumes = client.find(pb.Volume)
     return [
         volume

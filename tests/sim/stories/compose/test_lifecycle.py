@@ -152,6 +152,29 @@ async def test_a_port_check_that_breaks_fails_up_but_not_stop(operator):
         await compose(operator, "stop")
 
 
+@story(on_workers)
+async def test_down_of_another_project_keeps_a_volume_that_the_files_name(operator):
+    await run(operator, "service create --name old_web --label com.docker.stack.namespace=old ok:1")
+    db, path = service("ok:1", volumes=["data:/data"]), operator._directory / "compose.yaml"
+    path.write_text(yaml.safe_dump({"services": {"db": db}, "volumes": {"data": {"name": "shop_data"}}}))
+    await compose(operator, "up")
+    await compose(operator, "down")
+
+    assert "Keeping volume shop_data" in await run(operator, f"compose -f {path} -p old {DOWN}")
+    assert has_data(operator)
+
+
+@story(on_workers)
+async def test_down_keeps_a_network_share_that_another_service_mounts(operator):
+    await up(operator, db=service("ok:1", volumes=["data:/data"]))
+    mount = "src=shop_data,dst=/data,volume-opt=type=nfs,volume-opt=device=:/data"
+    await run(operator, f"service create --name blog --replicas 0 --mount {mount} ok:1")
+
+    await compose(operator, DOWN)
+
+    assert has_data(operator)
+
+
 @story(on_workers, {"has_files": True}, {"has_files": False})
 async def test_a_finished_service_whose_profile_may_be_off_runs_again_only_if_it_is_named(operator):
     behave(operator, lambda task: Behaviour(run_seconds=2) if "seed" in task.service_name else None)
