@@ -12,7 +12,7 @@ from swarmlet.placement.overlap import exclude_each_other, is_exclusive
 from swarmlet.rules.data.inventories import is_cut
 from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.storage import storages
-from swarmlet.rules.data.volumes import has_mounts, local_mounts, written_names, written_volumes
+from swarmlet.rules.data.volumes import has_mounts, local_mounts, volume_names, written_names, written_volumes
 from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.nodes.rejections import cause_of
 from swarmlet.rules.tasks.slot_tasks import age_order, slot_order
@@ -67,10 +67,15 @@ def previous_node(view: Tables, task: pb.Task) -> str:
         return ""
     if task.spec.placement.sticky_volumes:
         slot = view.tasks.find("slot", slot_key(task))
-        # A node that has rejected the slot has none of its data, and would reject it again.
-        before = [other for other in slot if other.id != task.id and other.node_id and not cause_of(other)]
+        placed = (other for other in slot if other.id != task.id and other.node_id)
+        # A node that has rejected the slot would do so again. It counts only if it has the volumes, since
+        # rejected tasks soon push the one that ran out of the history.
+        holders = {node.id for name in volume_names(task) for node in holders_of(view, name)}
+        before = [other for other in placed if not cause_of(other) or other.node_id in holders]
         if before:
-            return max(before, key=lambda other: (has_run(other), slot_order(other))).node_id
+            return max(
+                before, key=lambda other: (has_run(other), not cause_of(other), slot_order(other))
+            ).node_id
     return _prepared_on(view, task) or _written_on(view, task)
 
 

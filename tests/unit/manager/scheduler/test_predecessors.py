@@ -226,3 +226,13 @@ def test_a_sticky_service_without_earlier_tasks_goes_to_the_only_node_that_has_i
     holder.description.volumes.names.append(volume().source)
 
     assert previous_node(cluster_store(host("n1"), holder, STICKY, task).view, task) == "n2"
+
+
+@pytest.mark.parametrize(("reported", "expected"), [(volume().source, "n2"), ("other", "")])
+def test_a_sticky_replica_stays_on_a_node_that_rejects_it_only_if_its_volume_is_there(reported, expected):
+    rejected = a_task(STICKY, 2, node_id="n2", state=pb.TASK_STATE_REJECTED)
+    rejected.status.err = "port is already allocated"
+    task, node = a_waiting_task(STICKY, 2), host("n2")
+    node.description.volumes.names.append(reported)
+
+    assert previous_node(cluster_store(host("n1"), node, STICKY, rejected, task).view, task) == expected
