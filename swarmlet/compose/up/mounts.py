@@ -414,7 +414,7 @@ class Mounts:
         """Returns the uid and gid of the source's files, for services whose `user` has no numbers.
 
         A volume keeps its deployed owner, or else each colleague's deployment would replace the tasks. That
-        ends if a `user` changes, or if the source was given to somebody else than the user of this command.
+        ends if a `user` changes, or if the source has another owner or group than this command's.
         """
         deployed, specs = self._deployed.targets.get(self._relative(source)), self._deployed.layout.specs
         users = {
@@ -427,7 +427,8 @@ class Mounts:
         )
         was_volume = self._sources.volume_name(source) in self._deployed.folders
         is_volume = was_volume and self._sources.kinds[source] is Kind.FOLDER
-        if deployed is not None and is_volume and has_same_users and status.st_uid == os.geteuid():
+        is_own = (status.st_uid, status.st_gid) == (os.geteuid(), os.getegid())
+        if deployed is not None and is_volume and has_same_users and is_own:
             return deployed.uid, deployed.gid
         return str(status.st_uid), str(status.st_gid)
 

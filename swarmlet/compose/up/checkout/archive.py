@@ -41,8 +41,15 @@ class Member(NamedTuple):
         return self.type, self.mode, self.data
 
     def with_umask_of(self, deployed_mode: int) -> Member:
-        """Takes the deployed mode if it differs only as the usual umasks, 022 and 002, make it differ."""
-        return self._replace(mode=deployed_mode) if self.mode ^ deployed_mode == stat.S_IWGRP else self
+        """Takes the deployed mode if it differs only as the usual umasks, 022 and 002, make it differ.
+
+        A group's write permission that is not what this process's umask gives was set on purpose, and stays.
+        """
+        if self.mode ^ deployed_mode != stat.S_IWGRP:
+            return self
+        umask = os.umask(0o077)  # It can only be read by setting it.
+        os.umask(umask)
+        return self._replace(mode=deployed_mode) if (self.mode ^ umask) & stat.S_IWGRP else self
 
     @property
     def is_folder(self) -> bool:

@@ -27,6 +27,13 @@ def shop(tmp_path):
     return tmp_path / "shop"
 
 
+@pytest.fixture
+def umask():
+    before = os.umask(0o022)
+    yield os.umask
+    os.umask(before)
+
+
 def aged(path, text, days):
     write(path.parent, {path.name: text})
     os.utime(path, ns=(time.time_ns() - int(days * DAY_NS),) * 2)
@@ -342,11 +349,12 @@ def test_files_and_folders_that_are_only_named_like_logs_of_sqlite_are_sent(tmp_
 @pytest.mark.parametrize(
     "mount", ["./init:/init", "./init:/init:ro", "./init/a.sql:/a:ro", "./init/b.sh:/b:ro"]
 )
-def test_the_same_commit_with_another_umask_changes_nothing(tmp_path, mount):
+def test_the_same_commit_with_another_umask_changes_nothing(tmp_path, umask, mount):
     shop = tmp_path / "shop"
     commit(shop, {"init/a.sql": "create table", "init/b.sh": "true"})
     (shop / "init/b.sh").chmod(0o755)
     first = mounting(shop, mount)
+    umask(0o002)
     for path in (shop / "init", *(shop / "init").iterdir()):
         path.chmod(path.stat().st_mode ^ 0o020)
 
@@ -363,3 +371,25 @@ def test_a_volume_keeps_the_owner_that_a_colleague_has_deployed(tmp_path):
     again = mounting(tmp_path / "shop", "./init:/init", deployed=deployed_by(first))
 
     assert again.stack.services == first.stack.services
+
+
+@pytest.mark.parametrize(("mask", "before", "after"), [(0o022, 0o644, 0o664), (0o002, 0o664, 0o644)])
+def test_a_permission_that_the_umask_does_not_explain_is_deployed(shop, umask, mask, before, after):
+    umask(mask)
+    commit(shop, {"init/a.sql": "create table"})
+    (shop / "init/a.sql").chmod(before)
+    first = mounting(shop, "./init:/init")
+    (shop / "init/a.sql").chmod(after)
+
+    assert packed(mounting(shop, "./init:/init", deployed=deployed_by(first))) != packed(first)
+
+
+def test_a_volume_gets_the_group_that_its_folder_was_given(shop, monkeypatch):
+    first = mounting(shop, "./init:/init", files={"init/a.sql": "create table"})
+    container_of(first).configs[0].file.gid = "20"
+    gid = (shop / "init").stat().st_gid
+    monkeypatch.setattr(os, "getegid", lambda: gid + 1)
+
+    again = mounting(shop, "./init:/init", deployed=deployed_by(first))
+
+    assert container_of(again).configs[0].file.gid == str(gid)
