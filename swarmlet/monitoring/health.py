@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -119,11 +119,16 @@ class Health:
 
 
 def health_of(
-    service: Row, slots: Collection[SlotTasks], now: float, move_ends: Mapping[str, float] | None = None
+    service: Row,
+    slots: Collection[SlotTasks],
+    now: float,
+    move_ends: Mapping[str, float] | None = None,
+    is_eligible: Callable[[str], bool] = lambda _: True,
 ) -> Health:
     """Counts the service's slots by state, and finds why tasks are missing. For a job: in its newest run.
 
-    `move_ends` maps the names of volumes to the times at which their moves ended.
+    `move_ends` maps the names of volumes to the times at which their moves ended. `is_eligible` says
+    whether a global service should have a task on the node with an id.
     """
     health, is_job = Health(), service["iteration"] is not None
     if is_job:
@@ -142,7 +147,9 @@ def health_of(
         health.not_ready += slot.phase is Phase.RUNNING and slot.awaited is not None
         health.awaits_port_long |= slot.awaited is not None and slot.awaited.status.not_ready.is_slow
         health.completed += is_completed
-        health.wanted += is_completed or bool(slot.current or (is_job and slot.failures))
+        has_ended = slot.phase in (Phase.GIVEN_UP, Phase.DONE) and slot.is_taken
+        is_missed = bool(slot.failures) if is_job else has_ended and is_eligible(slot.task.node_id)
+        health.wanted += is_completed or bool(slot.current) or is_missed
         health.given_up += slot.phase is Phase.GIVEN_UP and not is_job
         is_replaced = slot.awaited is not None and bool(slot.awaited.node_id)
         health.lost += slot.phase is not Phase.RUNNING and slot.has_lost_task and not is_replaced

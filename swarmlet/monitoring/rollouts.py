@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 from swarmlet.api import pb
 from swarmlet.api.defaults import UPDATE_MONITOR_NS
 from swarmlet.api.taskstate import is_desired, is_occupying, is_ready
+from swarmlet.convergence.global_nodes import exclusion_reason
 from swarmlet.monitoring.health import failed_tasks, since_of
 from swarmlet.monitoring.problems.detection import WAITS_MAX, TaskWait
 from swarmlet.monitoring.rows import Row
@@ -97,6 +98,11 @@ class Rollouts:
 
     def slots(self, service_id: str) -> Collection[SlotTasks]:
         return self._slots.get(service_id, {}).values()
+
+    def is_eligible(self, service_id: str, node_id: str) -> bool:
+        """Whether the node exists, and gets a task of the service if that is global."""
+        node = self._nodes.get(node_id)
+        return node is not None and not exclusion_reason(self._services[service_id], node)
 
     def waits(self, service_id: str) -> list[TaskWait]:
         """Returns what the service's tasks wait for, the oldest first."""

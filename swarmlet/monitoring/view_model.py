@@ -9,6 +9,7 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from swarmlet.api import pb
@@ -275,7 +276,7 @@ class ViewModel:
             None if is_under_way(service) else mixed_builds_problem(service, tasks, self._rows["node"])
         )
         slots = self._rollouts.slots(service_id)
-        health = health_of(service, slots, now, moved)
+        health = health_of(service, slots, now, moved, partial(self._rollouts.is_eligible, service_id))
         health.draining_nodes = self._rollouts.draining_nodes(service_id)
         health.lacks_previous_objects = any(key not in self._rows[kind] for kind, key in service["undoNeeds"])
         unserved = unserved_ports(service, slots)

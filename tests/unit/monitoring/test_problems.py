@@ -578,3 +578,29 @@ def test_a_crash_loop_stays_critical_until_a_task_outlasts_the_one_before_it(sta
         task.running_since.FromSeconds(task.status.timestamp.seconds - 3)
 
     assert problem_of(service, *crashes, task_of(service, state, ago=seconds)).severity == severity
+
+
+@pytest.mark.parametrize(
+    ("node", "titles"),
+    [
+        (a_node("one", id="one"), ["web does not run"]),
+        (a_node("one", id="one", availability=pb.NODE_AVAILABILITY_DRAIN), []),
+        (a_node("one", id="one", state=pb.NODE_STATE_DOWN), []),
+        (a_node("two", id="two"), []),
+    ],
+    ids=["eligible", "drained", "down", "removed"],
+)
+@pytest.mark.parametrize("state", ["failed", "complete"])
+def test_a_global_service_misses_a_task_that_is_not_restarted_on_an_eligible_node(state, node, titles):
+    service = published(mode=pb.ServiceMode(**{"global": pb.GlobalMode()}))
+    service.spec.task_template.restart_policy.condition = pb.RESTART_CONDITION_NONE
+
+    found = shown(service, node, task_of(service, state, slot=0, desired="shutdown", ago=400)).problems
+
+    assert [problem.title for problem in found if problem.kind == "service"] == titles
+
+
+def published(**fields):
+    service = a_service("web", **fields)
+    service.spec.endpoint_spec.ports.add(published_port=8080, target_port=80)
+    return service
