@@ -65,18 +65,22 @@ def unserved_ports(service: Row, slots: Collection[SlotTasks]) -> UnservedPorts 
 def with_unserved_ports(
     found: Problem | None, service: Row, unserved: UnservedPorts | None, now: float
 ) -> Problem | None:
-    """Returns the service's other problem, or else that of its unserved ports once their time is up."""
-    # The news of a past rollback must not hide a present fault.
-    has_other = found is not None and not found.cause_id.startswith("rollback ")
-    if has_other or unserved is None or now - unserved.since < unserved.grace_seconds:
+    """Returns the service's other problem, or that of its unserved ports if it is due and worse."""
+    if unserved is None or now - unserved.since < unserved.grace_seconds:
         return found
+    reason = unserved.reason
+    # The news of a past rollback must not hide a present fault.
+    if found is not None and not found.cause_id.startswith("rollback "):
+        if found.severity == CRITICAL or not unserved.are_all:
+            return found
+        reason = f"{reason}\n{found.title}\n{found.reason}".strip()
     name = service["name"]
     return Problem(
         CRITICAL if unserved.are_all else WARNING,
         "service",
         service["id"],
         f"{name} does not answer at {named_ports(unserved.ports)}",
-        unserved.reason,
+        reason,
         unserved.since,
         f"{_ADVICE} {advise_no_check(name)}",
         cause_id="ports",

@@ -604,3 +604,19 @@ def published(**fields):
     service = a_service("web", **fields)
     service.spec.endpoint_spec.ports.add(published_port=8080, target_port=80)
     return service
+
+
+def not_listening(service):
+    task = task_of(service, "running", ago=400)
+    task.status.observed_ports.SetInParent()
+    return task
+
+
+def test_a_warning_does_not_hide_that_nothing_listens():
+    service = published(replicas=2)
+    waiting = task_of(service, "pending", slot=2, node="", ago=400, error="no suitable node")
+
+    severity, title, reason = judged(service, not_listening(service), waiting)
+
+    assert (severity, title) == (CRITICAL, "web does not answer at port 80")
+    assert reason.endswith("web has 1 of 2 running\nno suitable node")
