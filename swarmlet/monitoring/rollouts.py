@@ -219,7 +219,7 @@ def _waits(
 
 
 def _without_spec(task: pb.Task) -> pb.Task:
-    """Returns a small copy of the task, without labels, networks, or a spec beyond the restart policy.
+    """Returns a small copy of the task: no labels, networks, or spec but restart policy and start period.
 
     That is enough to evaluate its slot, and there are thousands of tasks.
     """
@@ -227,6 +227,8 @@ def _without_spec(task: pb.Task) -> pb.Task:
     for name in ("spec", "service_labels", "networks_attachments"):
         copy.ClearField(name)
     copy.spec.restart_policy.CopyFrom(task.spec.restart_policy)
+    if start_period_ns := task.spec.container_spec.healthcheck.start_period_ns:
+        copy.spec.container_spec.healthcheck.start_period_ns = start_period_ns
     # A message does not free the memory of cleared fields.
     return pb.Task.FromString(copy.SerializeToString())
 

@@ -620,3 +620,10 @@ def test_a_warning_does_not_hide_that_nothing_listens():
 
     assert (severity, title) == (CRITICAL, "web does not answer at port 80")
     assert reason.endswith("web has 1 of 2 running\nno suitable node")
+
+
+def test_a_start_period_extends_the_time_to_listen():
+    service = published(replicas=1)
+    service.spec.task_template.container_spec.healthcheck.start_period_ns = 1800 * 10**9
+
+    assert judged(service, not_listening(service)) is None
