@@ -44,6 +44,7 @@ class Tracker:
 
     def __init__(self) -> None:
         self._problems = _Sightings[Key]()
+        self._listed = _Sightings[Key]()
         self._causes = _Sightings[tuple[Key, str]]()
 
     def updated(
@@ -62,11 +63,12 @@ class Tracker:
         }
         causes = {key: _cause_ids(problem) for key, problem in listed.items()}
         self._problems.note(present, now, remembered=entries)
+        self._listed.note(listed, now)
         self._causes.note([(key, cause) for key in causes for cause in causes[key]], now)
         room = PENDING_MAX - sum(entry.is_pending for entry in entries.values())
         for key, problem in listed.items():
             has_room = room > 0 and (key in entries or len(entries) < PROBLEMS_MAX)
-            if has_room and self._problems.has_lasted(key, now):
+            if has_room and self._listed.has_lasted(key, now):
                 entry = entries.setdefault(key, pb.NotifiedProblem(kind=problem.kind, id=problem.id))
                 lasting = [cause for cause in causes[key] if self._causes.has_lasted((key, cause), now)]
                 room -= _open(entry, problem, lasting, now)

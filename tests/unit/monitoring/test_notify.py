@@ -93,6 +93,14 @@ def test_a_posted_problem_is_posted_again_when_it_takes_a_service_down() -> None
     assert (posts, len(stored)) == ([(10, CRITICAL), (70, CRITICAL)], 1)
 
 
+def test_a_consequence_that_briefly_outlasts_its_cause_is_not_posted() -> None:
+    node = Problem(CRITICAL, "node", "one", "Node one is down", consequences=(DOWN,))
+
+    posts, _ = posts_of(lambda now: [node] if now < 120 else [DOWN] * (now < 124), 200)
+
+    assert posts == [(10, CRITICAL), (134, "resolved")]
+
+
 def test_a_moments_problem_is_not_posted() -> None:
     assert posts_of(lambda now: [DOWN] * (now % 100 < 6), 1000)[0] == []
 
