@@ -1,14 +1,15 @@
 """Debounces notifications: decides when a problem has lasted, or been absent, long enough to be posted.
 
-A problem is posted when it is new, again if it becomes critical or gets a new cause, and once when resolved.
-After each recurrence it must be absent for longer to count as resolved, so one that flaps soon stays open. No
-I/O and no clock.
+A problem is posted when it is new, again if its severity changes or it gets a new cause, and once when
+resolved. After each recurrence it must be absent for longer to count as resolved, so one that flaps soon
+stays open; the same holds for ceasing to be critical. No I/O and no clock.
 """
 
 from __future__ import annotations
 
 import re
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from copy import deepcopy
 from typing import Final, Generic, TypeVar
@@ -45,7 +46,10 @@ class Tracker:
     def __init__(self) -> None:
         self._problems = _Sightings[Key]()
         self._listed = _Sightings[Key]()
+        self._critical = _Sightings[Key]()
         self._causes = _Sightings[tuple[Key, str]]()
+        self._downgrades = Counter[Key]()
+        """How often each entry has gone from critical to a warning."""
 
     def updated(
         self, stored: Iterable[pb.NotifiedProblem], problems: Sequence[Problem], now: float
@@ -57,13 +61,13 @@ class Tracker:
         for problem in problems:
             listed.setdefault((problem.kind, problem.id), problem)
         # A problem that has become another's consequence is no news by itself, but it is not resolved.
-        present = {
-            *listed,
-            *((effect.kind, effect.id) for problem in problems for effect in problem.consequences),
-        }
+        with_effects = [*problems, *(effect for problem in problems for effect in problem.consequences)]
+        present = {(problem.kind, problem.id) for problem in with_effects}
+        critical = {(problem.kind, problem.id) for problem in with_effects if problem.severity == CRITICAL}
         causes = {key: _cause_ids(problem) for key, problem in listed.items()}
         self._problems.note(present, now, remembered=entries)
         self._listed.note(listed, now)
+        self._critical.note(critical, now, remembered=entries)
         self._causes.note([(key, cause) for key in causes for cause in causes[key]], now)
         room = PENDING_MAX - sum(entry.is_pending for entry in entries.values())
         for key, problem in listed.items():
@@ -71,11 +75,25 @@ class Tracker:
             if has_room and self._listed.has_lasted(key, now):
                 entry = entries.setdefault(key, pb.NotifiedProblem(kind=problem.kind, id=problem.id))
                 lasting = [cause for cause in causes[key] if self._causes.has_lasted((key, cause), now)]
+                if lasting and self._is_downgraded(entry, now):
+                    # The warning is posted as a new problem, so the next outage is news whatever its cause.
+                    self._downgrades[key] += 1
+                    entry.severity = ""
+                    del entry.cause_ids[:]
                 room -= _open(entry, problem, lasting, now)
         for key, entry in list(entries.items()):
             if key not in present and not _close(entry, now - self._problems.last_seen[key], now):
                 del entries[key]
+                self._downgrades.pop(key, None)
         return list(entries.values())
+
+    def _is_downgraded(self, entry: pb.NotifiedProblem, now: float) -> bool:
+        """Whether a problem that was posted as critical has not been so for long enough to say that."""
+        if entry.severity != CRITICAL or entry.is_pending or entry.is_resolved:
+            return False
+        key = (entry.kind, entry.id)
+        recurrences = entry.recurrences + self._downgrades[key]
+        return now - self._critical.last_seen[key] >= _resolve_seconds(recurrences)
 
 
 class _Sightings(Generic[K]):
@@ -150,6 +168,11 @@ def _close(entry: pb.NotifiedProblem, absent_seconds: float, now: float) -> bool
         return age_seconds < UNDELIVERED_SECONDS_MAX
     if entry.is_resolved:
         return age_seconds < MEMORY_SECONDS
-    if absent_seconds >= min(RESOLVE_SECONDS * RESOLVE_FACTOR ** min(entry.recurrences, 10), MEMORY_SECONDS):
+    if absent_seconds >= _resolve_seconds(entry.recurrences):
         entry.is_resolved, entry.is_pending, entry.changed_at_seconds = True, True, int(now)
     return True
+
+
+def _resolve_seconds(recurrences: int) -> float:
+    """Returns how long a problem must be absent to count as resolved."""
+    return min(RESOLVE_SECONDS * float(RESOLVE_FACTOR ** min(recurrences, 10)), MEMORY_SECONDS)

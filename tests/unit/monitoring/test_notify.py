@@ -44,11 +44,23 @@ def posts_of(problems_at, seconds: int, *, new_leader_every: int = 10**9, reacha
     return posts, stored
 
 
-def test_a_problem_is_posted_when_it_begins_gets_critical_and_ends() -> None:
+def test_a_problem_is_posted_when_it_begins_changes_its_severity_and_ends() -> None:
     posts, stored = posts_of(lambda now: [SLOW] if now < 60 or 90 < now < 120 else [DOWN] * (now <= 90), 4000)
 
-    assert posts == [(10, WARNING), (60, CRITICAL), (134, "resolved")]
+    assert posts == [(10, WARNING), (60, CRITICAL), (105, WARNING), (134, "resolved")]
     assert stored == []
+
+
+def test_a_second_outage_is_posted_although_a_warning_has_stayed() -> None:
+    posts, _ = posts_of(lambda now: [SLOW if 60 <= now < 200 else DOWN], 300, new_leader_every=200)
+
+    assert posts == [(10, CRITICAL), (74, WARNING), (210, CRITICAL)]
+
+
+def test_a_problem_with_a_flapping_severity_soon_stays_critical() -> None:
+    posts, _ = posts_of(lambda now: [DOWN if now % 60 < 30 else SLOW], 600)
+
+    assert posts == [(10, CRITICAL), (44, WARNING), (60, CRITICAL)]
 
 
 def test_a_new_cause_is_posted_while_an_older_one_is_open() -> None:
