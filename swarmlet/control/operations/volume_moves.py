@@ -36,6 +36,7 @@ from swarmlet.rules.data.volumes import (
     local_mounts,
     volume_argument,
 )
+from swarmlet.rules.services.revision import Revision
 from swarmlet.rules.services.unpinned_images import may_be_local
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -438,7 +439,7 @@ def _refusal_reason(
         return "writes to it and would not move with it; stop that service first" if is_in_the_way else ""
     if task.one_off:
         return "has a one-off task that uses it now; wait until that is done" if is_desired(task) else ""
-    is_outdated = task.spec.container_spec != service.spec.task_template.container_spec
+    is_outdated = not Revision(service, lambda _: None).is_same_release(task)
     # An update that has only just been stored has no status yet.
     is_about_to_update = is_outdated and is_desired(task) and not service.update_status.state
     if service.update_status.state in UPDATING or is_about_to_update:
