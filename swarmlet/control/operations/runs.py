@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import random
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing
 from copy import deepcopy
 from datetime import datetime
 from functools import partial
+from itertools import product
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
@@ -30,9 +31,9 @@ from swarmlet.control.resources.services import check_references
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
-from swarmlet.rules.data.data_directories import data_directory
+from swarmlet.rules.data.data_directories import DataDirectory, data_directory
 from swarmlet.rules.data.second_server import runs_server
-from swarmlet.rules.data.storage import Storage, is_on_file_server
+from swarmlet.rules.data.storage import Storage, data_names, is_on_file_server
 from swarmlet.rules.data.writers import guarded_mounts, own_storages, rerun_refusal, rerun_warning
 from swarmlet.rules.services.privileges import requested_privileges
 from swarmlet.rules.tasks.slot_tasks import slot_order
@@ -267,14 +268,35 @@ def _check_only_server(view: Tables, request: pb.RunTaskRequest, service: pb.Ser
     if spec.task_template.placement.single_writer and not has_command:
         is_refused = not (is_checked_by_client and request.HasField("service_spec"))
     else:
-        is_database = data_directory(spec.task_template) is not None
+        is_database = data_directory(spec.task_template, is_database=bool(spec.backup.database)) is not None
         is_server = not has_command or runs_server(container, is_database=is_database)
-        node_ids = {other.node_id for other in view.tasks.find("service", service.id) if is_occupying(other)}
+        servers = (*view.tasks.find("service", service.id), *_other_servers(view, spec, task))
+        node_ids = {other.node_id for other in servers if is_occupying(other)}
         is_remote = any(is_on_file_server(mount, view.nodes) for mount in guarded_mounts(spec, task.spec))
         is_open = bool(node_ids) if is_remote or not task.node_id else task.node_id in node_ids
         is_refused = is_server and is_open and not is_checked_by_client
     if is_refused and (refusal := rerun_refusal(spec, has_command=has_command)):
         raise FailedPrecondition(refusal)
+
+
+def _other_servers(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> Iterator[pb.Task]:
+    """Yields the tasks, also one-off and of other services, that run a server on the task's database."""
+    own = data_directory(task.spec) or data_directory(spec.task_template)
+    if own is None:
+        return
+    for name, index in product(data_names(task, own.mount), ("local_volume", "external_data")):
+        for other in view.tasks.find(index, name):
+            is_server = runs_server(
+                other.spec.container_spec, is_database=other.service_id == task.service_id
+            )
+            found = data_directory(other.spec) if is_server else None
+            if found and _place_of(found) == _place_of(own) and name in data_names(other, found.mount):
+                yield other
+
+
+def _place_of(directory: DataDirectory) -> tuple[str, str, str]:
+    """Returns what tells databases in one volume apart."""
+    return directory.mount.volume_options.subpath, directory.path, directory.instance
 
 
 def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Task) -> str:

@@ -20,8 +20,9 @@ _SERVERS = re.compile(
 )
 _SERVER_IMAGES = re.compile(
     r"postgres(ql)?|postgis|pgvector|timescaledb(-ha)?|mysql(-server)?|mariadb|percona(-server)?|mongo(db)?"
+    r"|redis|valkey"
 )
-"""Images that run the same servers on the same files, so that one often replaces another."""
+"""Images whose own command starts such a server."""
 _INFORMATION_FLAGS = frozenset(("--help", "-?", "--version", "-V", "--print-defaults", "--describe-config"))
 """With one of these, the entrypoints of those images open no data."""
 _WRAPPERS = re.compile(r"(ba|da|a)?sh|exec|env|nohup|nice|sudo|tini|dumb-init|.*entrypoint.*|-.*|\w+=.*")

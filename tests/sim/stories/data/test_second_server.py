@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import re
 from contextlib import asynccontextmanager
+from unittest import mock
 
 from swarmlet.api.taskstate import is_running
+from swarmlet.cli.commands.service import change
 from tests.sim.harness.operators.member_operator import on_workers, operating
 from tests.sim.harness.story import story
 from tests.sim.stories.compose.releases import behave
@@ -19,9 +21,10 @@ BOUND = "volume-opt=type=none,volume-opt=o=bind,volume-opt=device=/srv/db"
 
 
 @asynccontextmanager
-async def swarm(_name, directory):
+async def swarm(_name, directory, **case):
     async with operating(directory, workers=1) as operator:
         assert (await operator.run(f"{CREATE} --name db postgres:17")).status == 0
+        operator.case = case
         yield operator
 
 
@@ -91,9 +94,9 @@ async def test_a_one_off_task_with_only_flags_starts_no_second_server(operator):
     assert (await operator.run("service run db -- --version")).status == 0
 
 
-@story(on_workers)
+@story(on_workers, {"db": "redis:7 redis-server"}, {"db": "--single-writer redis:7"})
 async def test_a_one_off_task_with_only_flags_starts_no_second_redis(operator):
-    await operator.run(f"{ON_ONE_NODE} --name db --mount source=data,target=/data redis:7 redis-server")
+    await operator.run(f"{ON_ONE_NODE} --name db --mount source=data,target=/data {operator.case['db']}")
     behave(operator, lambda task: Behaviour(run_seconds=1))
 
     refused = await operator.run("service run db -- --appendonly yes")
@@ -111,3 +114,43 @@ async def test_a_renamed_volume_admits_no_second_replica_to_its_directory(operat
     )
 
     assert refused.status and "in both the volume's name and its device" in refused.stderr
+
+
+@story(swarm, {"env": "A=1", "status": 1}, {"env": "PGDATA=/var/lib/postgresql/data/other", "status": 0})
+async def test_a_one_off_task_starts_no_server_on_the_database_of_another_service(operator):
+    await operator.run(f"{CREATE} --name copy --replicas 0 --env {operator.case['env']} postgres:17")
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    assert min((await operator.run("service run copy")).status, 1) == operator.case["status"]
+
+
+@story(swarm)
+async def test_a_one_off_task_starts_no_server_beside_an_earlier_one(operator):
+    await operator.run("service scale db=0")
+    await asyncio.sleep(15)
+    behave(operator, lambda task: Behaviour(run_seconds=60))
+    first = asyncio.create_task(operator.run("service run db"))
+    await asyncio.sleep(10)
+
+    second = await operator.run("service run db")
+
+    assert second.status and "a second time" in second.stderr
+    await first
+    await asyncio.sleep(60)
+    assert (await operator.run("service run db")).status == 0
+
+
+@story(on_workers)
+async def test_a_volume_moves_after_a_new_login(operator):
+    flags = "--no-resolve-image --with-registry-auth"
+    for login, line in (
+        (b"one", f"{CREATE} {flags} --name app ok:1"),
+        (b"two", f"service update {flags} app"),
+    ):
+        with mock.patch.object(change, "_credentials", return_value=login):
+            await operator.run(line)
+    (claim,) = operator._view.volume_claims
+
+    moved = await operator.run(f"volume move data {'w1' if claim.spec.node_id == 'w0' else 'w0'}")
+
+    assert moved.status == 0, moved.stderr
