@@ -97,8 +97,8 @@ def recover_as_single_manager(directory: Path, now: datetime, unlock_key: Callab
                 rng=random.SystemRandom(),
             )
         except SwarmletError as error:
-            kept = max(state.path.glob(f"{_KEPT_PREFIX}*"), default=None)
-            earlier = f". To try the files from before a repair, put {kept} in its place" if kept else ""
+            last = max(state.path.glob(f"{_KEPT_PREFIX}*"), default=None)
+            earlier = f". To try the files from before a repair, put {last} in its place" if last else ""
             raise FailedPrecondition(
                 f"too little of {state.raft} is readable to continue with it{earlier}. Use another manager, "
                 f"or restore a backup: repeat this command with --reset, {_RESTORE}"
