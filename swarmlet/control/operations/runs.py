@@ -284,11 +284,12 @@ def _other_servers(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> Iterato
     own = data_directory(task.spec) or data_directory(spec.task_template)
     if own is None:
         return
+    # A backup tool mounts the database's volume too.
+    is_known = runs_server(task.spec.container_spec, is_database=bool(spec.backup.database))
     for name, index in product(data_names(task, own.mount), ("local_volume", "external_data")):
         for other in view.tasks.find(index, name):
-            is_server = runs_server(
-                other.spec.container_spec, is_database=other.service_id == task.service_id
-            )
+            is_own = other.service_id == task.service_id
+            is_server = (is_own or is_known) and runs_server(other.spec.container_spec, is_database=is_own)
             found = data_directory(other.spec) if is_server else None
             if found and _place_of(found) == _place_of(own) and name in data_names(other, found.mount):
                 yield other

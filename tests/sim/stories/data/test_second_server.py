@@ -154,3 +154,11 @@ async def test_a_volume_moves_after_a_new_login(operator):
     moved = await operator.run(f"volume move data {'w1' if claim.spec.node_id == 'w0' else 'w0'}")
 
     assert moved.status == 0, moved.stderr
+
+
+@story(swarm, {"args": ""}, {"args": "-- --stanza=main backup"})
+async def test_a_backup_tool_runs_beside_the_database(operator):
+    await operator.run(f"{CREATE} --name tool --replicas 0 pgbackrest:2")
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    assert (await operator.run(f"service run tool {operator.case['args']}")).status == 0
