@@ -64,7 +64,7 @@ class PinnedImage:
 
         Another image's platforms would exclude nodes that run this one.
         """
-        if not self.platforms and task.container_spec.image == self.name:
+        if not self.platforms and "@" in self.name and task.container_spec.image == self.name:
             return
         task.container_spec.image = self.name
         if task.placement.platforms or self.platforms:

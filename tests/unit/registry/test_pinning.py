@@ -74,9 +74,12 @@ def test_a_tag_is_pinned_although_its_configuration_cannot_be_fetched():
     assert "@sha256:" in pinned.name
 
 
-@pytest.mark.parametrize(("image", "platforms"), [("web@sha256:1", 1), ("web@sha256:2", 0)])
-def test_a_lookup_without_platforms_keeps_only_those_of_the_same_image(image, platforms):
-    task = pb.TaskSpec(container_spec={"image": "web@sha256:1"}, placement={"platforms": [{"os": "linux"}]})
+@pytest.mark.parametrize(
+    ("before", "image", "platforms"),
+    [("web@sha256:1", "web@sha256:1", 1), ("web@sha256:1", "web@sha256:2", 0), ("web:2", "web:2", 0)],
+)
+def test_a_lookup_without_platforms_keeps_only_those_of_the_same_digest(before, image, platforms):
+    task = pb.TaskSpec(container_spec={"image": before}, placement={"platforms": [{"os": "linux"}]})
 
     PinnedImage(image).apply_to(task)
 
