@@ -70,7 +70,7 @@ def previous_node(view: Tables, task: pb.Task) -> str:
         placed = (other for other in slot if other.id != task.id and other.node_id)
         # A node that has rejected the slot would do so again. It counts only if it has the volumes, since
         # rejected tasks soon push the one that ran out of the history.
-        holders = {node.id for name in volume_names(task) for node in holders_of(view, name)}
+        holders = {node.id for name in volume_names(task) for node in _holders(view, task, name)}
         before = [other for other in placed if not cause_of(other) or other.node_id in holders]
         if before:
             return max(
@@ -104,12 +104,22 @@ def _written_on(view: Tables, task: pb.Task) -> str:
     holders = {
         node.id
         for name in own_volumes
-        for node in holders_of(view, name)
+        for node in _holders(view, task, name)
         if not is_superseded(view, name, node)
     }
     if own_volumes and not any(view.nodes.count("volume", name) for name in own_volumes):
         holders = {node.id for node in view.nodes if is_cut(node.description.volumes)}
     return holders.pop() if len(holders) == 1 else ""
+
+
+def _holders(view: Tables, task: pb.Task, name: str) -> list[pb.Node]:
+    """Returns the nodes that have the volume, without those that made it empty and then rejected the slot."""
+    rejecting = {other.node_id for other in view.tasks.find("slot", slot_key(task)) if cause_of(other)}
+    return [
+        node
+        for node in holders_of(view, name)
+        if node.id not in rejecting or name not in node.description.volumes.empty
+    ]
 
 
 def _prepared_on(view: Tables, task: pb.Task) -> str:

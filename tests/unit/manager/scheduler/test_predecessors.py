@@ -236,3 +236,13 @@ def test_a_sticky_replica_stays_on_a_node_that_rejects_it_only_if_its_volume_is_
     node.description.volumes.names.append(reported)
 
     assert previous_node(cluster_store(host("n1"), node, STICKY, rejected, task).view, task) == expected
+
+
+def test_an_empty_volume_keeps_no_replica_on_the_node_that_rejects_it():
+    rejected = a_task(STICKY, 1, node_id="n2", state=pb.TASK_STATE_REJECTED)
+    rejected.status.err = "port is already allocated"
+    task, node = a_waiting_task(STICKY, 1), host("n2")
+    node.description.volumes.names.append(volume().source)
+    node.description.volumes.empty.append(volume().source)
+
+    assert previous_node(cluster_store(host("n1"), node, STICKY, rejected, task).view, task) == ""
