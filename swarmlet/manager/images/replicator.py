@@ -37,6 +37,8 @@ CLEANUP_SECONDS = 60.0
 CHECK_SECONDS = 2.0
 ATTEMPTS_MAX = 3
 """How often a copy for waiting tasks is tried if a node loses its session."""
+RETRY_SECONDS = 10.0
+"""The pause between these attempts, in which a daemon can restart."""
 PAUSE_SECONDS = 0.1
 """Between two comparisons, so that a burst of changes costs one."""
 BACKOFF_SECONDS = 120.0
@@ -119,7 +121,7 @@ class ImageReplicator:
             for _ in range(ATTEMPTS_MAX - 1):
                 with suppress(TransientError):
                     return await self._transfers.copy(name, node_id)
-                await asyncio.sleep(CHECK_SECONDS)
+                await asyncio.sleep(RETRY_SECONDS)
             await self._transfers.copy(name, node_id)
         except SwarmletError as error:
             with suppress(SwarmletError):

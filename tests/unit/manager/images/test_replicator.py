@@ -116,6 +116,7 @@ class Swarm:
 
 @pytest.fixture
 async def swarm(monkeypatch):
+    monkeypatch.setattr(image_replicator, "RETRY_SECONDS", 0.01)
     for name in ("CLEANUP_SECONDS", "CHECK_SECONDS", "PAUSE_SECONDS"):
         monkeypatch.setattr(image_replicator, name, 0.005)
     return Swarm()
@@ -313,8 +314,7 @@ async def test_a_node_that_loses_its_session_once_still_gets_the_image_of_its_ta
     assert not swarm.view.nodes.get("d").spec.labels, "the waiting tasks were rejected"
 
 
-async def test_tasks_are_rejected_if_each_copy_of_their_image_is_interrupted(swarm, monkeypatch):
-    monkeypatch.setattr(image_replicator, "CHECK_SECONDS", 0.01)
+async def test_tasks_are_rejected_if_each_copy_of_their_image_is_interrupted(swarm):
     await swarm.push(1)
     swarm.broken.add(("d", "receive"))
 
