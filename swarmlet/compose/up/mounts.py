@@ -427,7 +427,9 @@ class Mounts:
         )
         was_volume = self._sources.volume_name(source) in self._deployed.folders
         is_volume = was_volume and self._sources.kinds[source] is Kind.FOLDER
-        is_own = (status.st_uid, status.st_gid) == (os.geteuid(), os.getegid())
+        parent = source.parent.stat()
+        own_group = parent.st_gid if parent.st_mode & stat.S_ISGID else os.getegid()
+        is_own = (status.st_uid, status.st_gid) == (os.geteuid(), own_group)
         if deployed is not None and is_volume and has_same_users and is_own:
             return deployed.uid, deployed.gid
         return str(status.st_uid), str(status.st_gid)

@@ -384,12 +384,15 @@ def test_a_permission_that_the_umask_does_not_explain_is_deployed(shop, umask, m
     assert packed(mounting(shop, "./init:/init", deployed=deployed_by(first))) != packed(first)
 
 
-def test_a_volume_gets_the_group_that_its_folder_was_given(shop, monkeypatch):
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_a_volume_gets_the_group_that_its_folder_was_given(shop, monkeypatch, is_inherited):
     first = mounting(shop, "./init:/init", files={"init/a.sql": "create table"})
     container_of(first).configs[0].file.gid = "20"
     gid = (shop / "init").stat().st_gid
     monkeypatch.setattr(os, "getegid", lambda: gid + 1)
+    if is_inherited:
+        shop.chmod(0o2755)
 
     again = mounting(shop, "./init:/init", deployed=deployed_by(first))
 
-    assert container_of(again).configs[0].file.gid == str(gid)
+    assert container_of(again).configs[0].file.gid == ("20" if is_inherited else str(gid))
