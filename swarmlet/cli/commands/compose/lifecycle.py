@@ -64,7 +64,7 @@ def change_state(
     services = project.services(client, name, keys)
     tasks = client.find(pb.Task, stack_filter(name))
     if not keys:
-        services = _without_ended_tools(name, services, tasks)
+        services = _without_ended_tools(name, services, tasks, starts=verb != "stop")
         _warn_of_inactive(name, services)
     named = {service.spec.name for service in services if keys}
     if named and verb == "restart" and not given["no_deps"]:
@@ -132,7 +132,7 @@ def _with_dependents(services: Sequence[pb.Service], stack: str, named: Set[str]
 
 
 def _without_ended_tools(
-    name: str, services: Sequence[pb.Service], tasks: Sequence[pb.Task]
+    name: str, services: Sequence[pb.Service], tasks: Sequence[pb.Task], *, starts: bool
 ) -> list[pb.Service]:
     """Leaves out the services that have exited and whose profile is not enabled, such as a database reset.
 
@@ -145,6 +145,9 @@ def _without_ended_tools(
         inactive = {service_name(name, key) for key in project.read(()).inactive}
     except SwarmletError:
         inactive = {service.spec.name for service in ended if not has_failed_permanently(service, tasks)}
+        if starts and inactive:
+            names = ", ".join(sorted(inactive))
+            warn([f"Leaving out what has completed: {names}. Name a service to run it again"])
     left_out = inactive & {service.spec.name for service in ended}
     return [service for service in services if service.spec.name not in left_out]
 

@@ -186,7 +186,8 @@ async def test_a_finished_service_whose_profile_may_be_off_runs_again_only_if_it
         (operator._directory / "compose.yaml").unlink()
 
     for verb in ("start", "stop", "start", "restart"):
-        assert "seed" not in await compose(operator, verb)
+        is_told = verb != "stop" and not operator.case["has_files"]
+        assert ("has completed: shop_seed" in await compose(operator, verb)) == is_told
     assert task_ids(operator, "shop_seed") == before
     await compose(operator, "start seed")
     assert task_ids(operator, "shop_seed") - before
