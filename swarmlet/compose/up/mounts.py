@@ -427,8 +427,7 @@ class Mounts:
         )
         was_volume = self._sources.volume_name(source) in self._deployed.folders
         is_volume = was_volume and self._sources.kinds[source] is Kind.FOLDER
-        parent = source.parent.stat()
-        own_group = parent.st_gid if parent.st_mode & stat.S_ISGID else os.getegid()
+        own_group = status.st_gid if _inherits_group(source, status) else os.getegid()
         is_own = (status.st_uid, status.st_gid) == (os.geteuid(), own_group)
         if deployed is not None and is_volume and has_same_users and is_own:
             return deployed.uid, deployed.gid
@@ -560,3 +559,11 @@ class Mounts:
 
 def _archive_part_names(name: str, count: int) -> list[str]:
     return [object_name(f"{name}.tgz.{number}of{count}") for number in range(1, count + 1)]
+
+
+def _inherits_group(source: Path, status: os.stat_result) -> bool:
+    """Whether the source has the group of a parent folder with the setgid bit."""
+    if not source.parent.is_dir():
+        return False
+    parent = source.parent.stat()
+    return bool(parent.st_mode & stat.S_ISGID) and parent.st_gid == status.st_gid
