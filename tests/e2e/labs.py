@@ -218,6 +218,11 @@ def running_lab(*options: str, runtime: str = "process", debian: str = "") -> It
         commands.swarmlet("lab", "up", "--runtime", runtime, *options, timeout=2 * COMMAND_TIMEOUT_SECONDS)
         commands.use_live_manager()
         yield commands
+    except AssertionError as error:
+        # A lab that the test itself has started is gone by the time of the report.
+        for title, lines in lab_logs.sections():
+            error.add_note(f"{title}\n{lines}")
+        raise
     finally:
         lab_logs.running.discard(commands.directory)
         if cluster.traces(commands.directory):
