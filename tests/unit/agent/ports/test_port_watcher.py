@@ -51,6 +51,7 @@ def test_a_slow_starter_runs_once_all_its_ports_are_open_also_after_a_restart_of
                 status = manager.statuses[task.id]
                 assert (status.state, status.closed_ports.ports) == (STARTING, [9000])
         async with an_agent(manager, runtime, tmp_path):
+            manager.assign(task, complete=True)
             server.ports.add(9000)
             assert not (await manager.until_state(task, RUNNING)).HasField("closed_ports")
 
