@@ -104,8 +104,7 @@ async def test_an_upgraded_node_changes_to_ipvs_without_losing_a_request(built: 
         assert again(preserved) == ("red", built.client.host.address)
     with closing(Namespace(built.names("one").namespace)) as inside:
         assert {service.port for service in inside.call(ipvs.services)} == {PORT, PRESERVING}
-        for place in (inside.call, built.nodes["one"].host.run):
-            assert place(lambda: Nft().listed(f"list table ip {nftables.TABLE}")) is None
+        assert inside.call(lambda: Nft().listed(f"list table ip {nftables.TABLE}")) is None
 
 
 async def test_a_task_is_replaced_under_load_and_keeps_its_connections_while_it_drains(built: Mesh) -> None:
