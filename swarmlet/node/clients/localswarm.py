@@ -21,6 +21,7 @@ from swarmlet.api.errors import SwarmletError
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.serving.grpc import ControlSource, add_control_to_server, options_of, reporting_errors
+from swarmlet.node.clients.lazydashboard import LazyDashboard
 from swarmlet.node.clients.problems import list_problems
 from swarmlet.node.process.exit_reason import reason_of
 from swarmlet.node.sockets.config_networks import ConfigNetworks
@@ -39,7 +40,7 @@ log = structlog.get_logger(__name__)
 
 
 class LocalNode(Protocol):
-    """The daemon's operations that the local socket serves. They raise SwarmletErrors for the user."""
+    """The node's operations that the local socket serves. They raise SwarmletErrors for the user."""
 
     @property
     def state_dir(self) -> Path: ...
@@ -53,13 +54,12 @@ class LocalNode(Protocol):
     async def join(self, request: pb.SwarmJoinRequest) -> pb.SwarmJoinResponse: ...
     async def leave(self, request: pb.SwarmLeaveRequest) -> pb.SwarmLeaveResponse: ...
     async def unlock(self, request: pb.SwarmUnlockRequest) -> pb.SwarmUnlockResponse: ...
-    async def open_dashboard(self, request: pb.OpenDashboardRequest) -> pb.OpenDashboardResponse: ...
     def backup(self, author: pb.Author) -> AsyncGenerator[pb.BackupResponse, None]: ...
     async def restore(self, requests: AsyncIterator[pb.RestoreRequest]) -> pb.RestoreResponse: ...
 
 
-def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
-    """Builds the LocalSwarm service, whose calls go to `node`."""
+def _servicer(node: LocalNode, dashboard: LazyDashboard) -> control_pb2_grpc.LocalSwarmServicer:
+    """Builds the LocalSwarm service, whose calls go to `node` and its dashboard."""
 
     async def info(_request: pb.SwarmInfoRequest, _context: _Context) -> pb.SwarmInfoResponse:
         return node.info()
@@ -72,7 +72,7 @@ def _servicer(node: LocalNode) -> control_pb2_grpc.LocalSwarmServicer:
 
     async def open_dashboard(request: pb.OpenDashboardRequest, context: Any) -> pb.OpenDashboardResponse:
         request.name = (await _socket_user(context)).name
-        return await _respond(node, node.open_dashboard, request, context)
+        return await _respond(node, dashboard.open, request, context)
 
     async def problems(request: pb.ListProblemsRequest, context: _Context) -> pb.ListProblemsResponse:
         async with reporting_errors(context):
@@ -114,6 +114,7 @@ async def serve_socket(
     path: Path,
     node: LocalNode,
     control: ControlSource,
+    dashboard: LazyDashboard,
     *,
     group: str = "",
     commands: control_pb2_grpc.CommandsServicer | None = None,
@@ -128,7 +129,7 @@ async def serve_socket(
     server = Server()
     # The servicers use only those parts of gRPC's server and contexts that ours have too.
     as_grpc = cast(grpc.aio.Server, server)
-    control_pb2_grpc.add_LocalSwarmServicer_to_server(_servicer(node), as_grpc)
+    control_pb2_grpc.add_LocalSwarmServicer_to_server(_servicer(node, dashboard), as_grpc)
     add_control_to_server(control, as_grpc, _socket_user)
     if commands is not None:
         control_pb2_grpc.add_CommandsServicer_to_server(commands, as_grpc)

@@ -28,6 +28,8 @@ class Daemons:
 
     def __init__(self, directory):
         self.running = {}
+        """The nodes of the daemons that run."""
+        self._daemons = {}
         self.ids = {}
         """The node ids of the hosts that are in the swarm."""
         self._directory, self._port = directory, free_port()
@@ -54,17 +56,19 @@ class Daemons:
             advertise_addr=f"{_UNUSED_HOST}:{self._port}" if is_mistyped else self._addresses[name],
             raft=_RAFT,
         )
-        daemon = self.running[name] = Daemon(config, rng=random.Random())
+        daemon = self._daemons[name] = Daemon(config, rng=random.Random())
+        node = self.running[name] = daemon.node
         await daemon.start()
         # A manager that was away during a rotation needs an earlier key.
         for key in reversed(self._unlock_keys):
-            if daemon.info().local_node_state == pb.LOCAL_NODE_STATE_LOCKED:
+            if node.info().local_node_state == pb.LOCAL_NODE_STATE_LOCKED:
                 with suppress(SwarmletError):
-                    await daemon.unlock(pb.SwarmUnlockRequest(unlock_key=key))
-        return daemon
+                    await node.unlock(pb.SwarmUnlockRequest(unlock_key=key))
+        return node
 
     async def stop(self, name):
-        await self.running.pop(name).stop()
+        del self.running[name]
+        await self._daemons.pop(name).stop()
 
     async def restart(self, name, **options):
         await self.stop(name)
@@ -75,9 +79,7 @@ class Daemons:
         await self.restart(name, is_mistyped=True)
 
         def has_spread():
-            swarms = [
-                daemon.swarm for other, daemon in self.running.items() if other != name and daemon.swarm
-            ]
+            swarms = [node.swarm for other, node in self.running.items() if other != name and node.swarm]
             return all(f"{_UNUSED_HOST}:{self._port}" in swarm.membership.managers for swarm in swarms)
 
         await within(6, has_spread)
@@ -87,12 +89,12 @@ class Daemons:
         leader = await self.until_leader()
         tokens = (await (await self.control()).get_cluster(pb.GetClusterRequest())).cluster.join_tokens
         token = tokens.manager if role == MANAGER else tokens.worker
-        daemon = self.running.get(name) or await self.start(name)
+        node = self.running.get(name) or await self.start(name)
         try:
-            await daemon.join(pb.SwarmJoinRequest(remote_address=leader.address, token=token))
+            await node.join(pb.SwarmJoinRequest(remote_address=leader.address, token=token))
         finally:
-            if daemon.swarm is not None:
-                self.ids[name] = daemon.swarm.identity.node_id
+            if node.swarm is not None:
+                self.ids[name] = node.swarm.identity.node_id
 
     async def set_role(self, name, role, *, force=False):
         control = await self.control()

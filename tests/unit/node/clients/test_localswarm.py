@@ -25,7 +25,7 @@ async def test_socket_is_open_to_its_user_and_the_group_that_was_named(
     group: str, mode: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "socket"
-    server = await serve_socket(path, _NOBODY, _NOBODY, group=group)
+    server = await serve_socket(path, _NOBODY, _NOBODY, _NOBODY, group=group)
     try:
         found = path.stat()
     finally:
@@ -36,7 +36,7 @@ async def test_socket_is_open_to_its_user_and_the_group_that_was_named(
 
 async def test_a_group_that_does_not_exist_is_named(tmp_path: Path) -> None:
     with pytest.raises(FailedPrecondition, match="there is no group nobody-has-this"):
-        await serve_socket(tmp_path / "socket", _NOBODY, _NOBODY, group="nobody-has-this")
+        await serve_socket(tmp_path / "socket", _NOBODY, _NOBODY, _NOBODY, group="nobody-has-this")
 
 
 async def test_a_regular_file_at_the_socket_path_is_refused_and_not_deleted(tmp_path: Path) -> None:
@@ -44,7 +44,7 @@ async def test_a_regular_file_at_the_socket_path_is_refused_and_not_deleted(tmp_
     notes.write_text("mine")
 
     with pytest.raises(FailedPrecondition, match=r"notes is not a socket; choose another .* with --socket"):
-        await serve_socket(notes, _NOBODY, _NOBODY)
+        await serve_socket(notes, _NOBODY, _NOBODY, _NOBODY)
 
     assert notes.read_text() == "mine"
 
@@ -58,7 +58,7 @@ async def test_a_full_disk_is_named(file: str | None, told_file: str, tmp_path: 
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), file)
 
     node: Any = Mock(init=init, state_dir=Path("/var/lib/swarmlet"))
-    server = await serve_socket(tmp_path / "socket", node, _NOBODY)
+    server = await serve_socket(tmp_path / "socket", node, _NOBODY, _NOBODY)
     try:
         async with NodeClient(tmp_path / "socket") as client:
             with pytest.raises(SwarmletError) as refused:
