@@ -7,7 +7,7 @@ A command succeeds when each of its services has reached its `Goal`, changed or 
 3. the tasks that should stop have ended;
 4. its published ports answer on every node.
 
-`Convergence` decides the first three from events, and `cli.wait.progress.ServiceWaiter` adds the last.
+`Convergence` decides the first three from events, and `cli.wait.services.ServiceWaiter` adds the last.
 """
 
 from __future__ import annotations

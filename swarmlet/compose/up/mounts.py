@@ -1,6 +1,6 @@
 """Translates mounts: the project's files are sent as configs, and what tasks write stays in volumes.
 
-`ownership.sources` decides which is which, and `sync.contents` which files of a folder are sent.
+`ownership.sources` decides which is which, and `packing` makes the configs.
 """
 
 from __future__ import annotations
@@ -9,28 +9,24 @@ import os
 import re
 import shlex
 import stat
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
 from swarmlet.api import pb
 from swarmlet.compose.backup_note import backup_note
 from swarmlet.compose.schema import EXTENSION
-from swarmlet.compose.up.changes import FileChanges
 from swarmlet.compose.up.checkout import folders
-from swarmlet.compose.up.checkout.archive import Archive, pack
 from swarmlet.compose.up.checkout.completeness import Use
 from swarmlet.compose.up.checkout.folders import CannotSend
 from swarmlet.compose.up.kinds import LOCAL, Kind, Mount
 from swarmlet.compose.up.loading.reader import Application
-from swarmlet.compose.up.names import object_name, service_name
+from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.ownership.nesting import INNER, SECONDARY, is_pinned
 from swarmlet.compose.up.ownership.proposal import Entry, propose, unsent_in_volume
-from swarmlet.compose.up.ownership.sources import Sources, may_create, slug
-from swarmlet.compose.up.swarm.deployed import MODIFIED_LABEL, SOURCE_LABEL, Deployed
-from swarmlet.compose.up.sync.contents import Contents
-from swarmlet.compose.up.sync.links import stray_link
-from swarmlet.compose.up.sync.single_file import version_to_send
+from swarmlet.compose.up.ownership.sources import Sources, may_create
+from swarmlet.compose.up.packing import Packer
+from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.rules.commands.notices import Notice
 from swarmlet.rules.data.project_files import (
     COPIES_LABEL,
@@ -39,9 +35,6 @@ from swarmlet.rules.data.project_files import (
     FILE_LABEL,
     FOLDER_LABEL,
     INNER_LABEL,
-    PACKED_BYTES_MAX,
-    PART_BYTES,
-    PROJECT_BYTES_MAX,
     data_volumes,
 )
 from swarmlet.rules.data.storage import is_data_path
@@ -73,19 +66,12 @@ class Mounts:
         self._directory = application.origin.directory
         self._services = application.all_services
         self._deployed = deployed
-        self._removes_untracked = removes_untracked
         self._sources = Sources(application, mounts, deployed)
         self._relative = self._sources.relative
         self._data = {path for path, kind in self._sources.kinds.items() if kind is Kind.DATA}
-        self._packed: dict[str, tuple[list[dict[str, Any]], list[folders.Entry]]] = {}
-        self._contents: dict[str, Contents] = {}
-        self._changes: dict[str, FileChanges] = {}
-        self._packed_bytes = 0
-        self._credential_notes: dict[Path, str] = {}
-        """By folder: the note about secrets and private keys in it."""
+        self.packer = Packer(application, self._sources, deployed, removes_untracked=removes_untracked)
         self._home = Path(application.origin.variables.get("HOME", "~"))
         self.volumes: dict[str, Any] = {}
-        self.configs: dict[str, Any] = {}
         self.sources: dict[str, Source] = {}
         """By volume: the path of the project that it stands for."""
         self.copied = [
@@ -96,10 +82,6 @@ class Mounts:
         """For the user: what became of each mount."""
         self.notices: dict[str, list[Notice]] = {}
         """By service: what needs attention."""
-        self.databases: dict[str, set[str]] = {}
-        """By volume: the paths of the databases among the project's files."""
-        self.edited: dict[str, list[Path]] = {}
-        """By config: the paths that differ from the deployed ones, if the config does."""
         self.missing_volumes: dict[str, list[str]] = {}
         """By service: the external volumes that no node has."""
         self.risks: dict[str, list[str]] = {}
@@ -120,7 +102,7 @@ class Mounts:
                 elif source in self._data:
                     service["volumes"].append(self._volume(mount, self._data_labels(name, mount)))
                     result = pinned + self._describe_data(mount)
-                    self._changes[written] = unsent_in_volume(self._sources, source)
+                    self.packer.changes[written] = unsent_in_volume(self._sources, source)
                     self._add_change_notices(name, written)
                     self._note_image_files(name, mount)
                 else:
@@ -209,23 +191,18 @@ class Mounts:
         source = Path(mount["source"])
         volume = self._sources.volume_name(source)
         node = self._deployed.older_holders.get(volume)
-        if node and self._sources.kinds[source] is Kind.FOLDER and self._lacks_archive(source):
+        if node and self._sources.kinds[source] is Kind.FOLDER and self.packer.lacks_archive(source):
             self.risks.setdefault(service, []).append(
                 f"{node} would delete from volume {volume} what was once sent from {self._shown(mount)} and "
                 f"is not sent now, also uploads that git does not track: upgrade Swarmlet on {node} first"
             )
 
-    def _lacks_archive(self, source: Path) -> bool:
-        """Whether the source was sent into a volume, but no service still has the archive of its files."""
-        has_volume = self._sources.volume_name(source) in self._deployed.folders
-        return has_volume and self._relative(source) not in self._deployed.sources
-
     def propose(self) -> list[Entry]:
         """Returns proposed `files` and `data` entries for mounted paths that have no declared owner."""
-        return propose(self._sources, self._changes.values())
+        return propose(self._sources, self.packer.changes.values())
 
     def _add_change_notices(self, service: str, key: str) -> None:
-        self.notices.setdefault(service, []).extend(self._changes[key].notices())
+        self.notices.setdefault(service, []).extend(self.packer.changes[key].notices())
 
     def _backup_note(self, service: str, mount: Mount) -> str:
         """Returns " (no backup)" if the mount needs a backup that no service makes, else ""."""
@@ -385,9 +362,7 @@ class Mounts:
         writers = sorted(name for name, use in uses if not use.get("read_only"))
         hidden = {path for path in (*covered, *self._data) if source in path.parents}
         key = "+".join([self._relative(source), *sorted(map(self._relative, hidden))])
-        if key not in self._packed:
-            self._packed[key] = self._pack(key, source, hidden)
-        parts, entries = self._packed[key]
+        parts, entries = self.packer.pack(key, source, hidden)
         # The owner matters only to a program that writes, or that could not read the files otherwise.
         is_private = is_folder or writers or any(not found.st_mode & stat.S_IROTH for _, found in entries)
         users = [self._services[name].get("user", "") for name in writers or sorted(name for name, _ in uses)]
@@ -404,11 +379,11 @@ class Mounts:
             line = "an empty folder, since it does not exist here"
         if data := sorted(self._relative(path) for path in hidden - self._sources.covered(service, mount)):
             line += f", without the data in {', '.join(data)}"
-        line += self._changes[key].describe()
+        line += self.packer.changes[key].describe()
         self._add_change_notices(service, key)
         if not source.is_file():
             self._note_risk(service, mount)
-        return [{**part, **common} for part in parts], line + self._credential_notes.get(source, "")
+        return [{**part, **common} for part in parts], line + self.packer.credential_notes.get(source, "")
 
     def _default_owner(self, source: Path, status: os.stat_result) -> tuple[str, str]:
         """Returns the uid and gid of the source's files, for services whose `user` has no numbers.
@@ -466,99 +441,6 @@ class Mounts:
                 "is a database, and its latest changes would be lost with the log that SQLite keeps beside "
                 "it: mount a folder for it"
             )
-
-    def _without_secrets(self, entries: list[folders.Entry]) -> list[folders.Entry]:
-        """Leaves out a folder's secret files, unless it is listed: configs are not kept in memory only."""
-        source = entries[0][0]
-        secret, keys = folders.find_credentials(entries[1:])
-        declared = {
-            Path(declaration.get("file", "")) for declaration in self._project.section("secrets").values()
-        }
-        secret |= declared & {path for path, found in entries[1:] if found.st_size}
-        secret -= {path for path in secret if {path, source} & self._sources.chosen.keys()}
-        notes = {"without the secrets in": secret, "WITH the private key in": keys - secret}
-        self._credential_notes[source] = "".join(
-            f", {note} {', '.join(sorted(map(self._relative, paths))[:5])}{', ...' if len(paths) > 5 else ''}"
-            for note, paths in notes.items()
-            if paths
-        )
-        return [entry for entry in entries if entry[0] not in secret]
-
-    def _pack(
-        self, key: str, source: Path, hidden: Set[Path]
-    ) -> tuple[list[dict[str, Any]], list[folders.Entry]]:
-        """Packs the file or folder, and declares its parts as configs. Returns references and entries."""
-        name = f"{self._stack}_file-{slug(key)}"
-        try:
-            if source.is_dir() or not source.exists():
-                data, entries = self._pack_folder(key, name, source, hidden)
-                is_plain, labels = False, {}
-            else:
-                entries = folders.list_entries(source, hidden)
-                file, self._changes[key] = version_to_send(self._sources, self._deployed, source)
-                # A plain config can be inspected. But nodes keep it in memory, perhaps with noexec.
-                is_plain = not file.mode & 0o111 and 0 < len(file.data) <= PART_BYTES
-                data = file.data if is_plain else pack(Archive({source: file._replace(modified_ns=0)}))
-                labels = {MODIFIED_LABEL: str(file.modified_ns)} if file.modified_ns else {}
-            self._packed_bytes += len(data)
-            if self._packed_bytes > PROJECT_BYTES_MAX:
-                raise CannotSend(f"brings the project's files to more than {PROJECT_BYTES_MAX >> 20} MiB")
-        except CannotSend as error:
-            raise CannotSend(
-                f"{error}, and cannot be sent to the nodes. Put it into the image; if it is data, list it "
-                f"below {EXTENSION}.data"
-            ) from None
-        parts = []
-        starts = range(0, len(data), PART_BYTES)
-        for number, start in enumerate(starts, start=1):
-            # With the count in the names, a service that is left out never gets only some new parts.
-            config = object_name(name) if is_plain else _archive_part_names(name, len(starts))[number - 1]
-            self.configs[f"/{config}"] = {
-                "name": config,
-                "labels": {SOURCE_LABEL: self._relative(source), **labels},
-                "content": data[start : start + PART_BYTES].decode(errors="surrogateescape"),
-            }
-            self.edited[config] = self._contents[key].edited if key in self._contents else [source]
-            details = {"mode": file.mode} if is_plain else {"x-archive-part": number}
-            parts.append({"source": f"/{config}", **details})
-        return parts, entries
-
-    def _left_by_down(self, name: str) -> list[bytes]:
-        """Returns the stored archives of that name, which `down` keeps if they have untracked files."""
-        stored = self._deployed.configs
-        candidates = (
-            _archive_part_names(name, count) for count in range(1, PACKED_BYTES_MAX // PART_BYTES + 2)
-        )
-        complete = (names for names in candidates if stored.keys() >= set(names))
-        return [b"".join(stored[part]() for part in names) for names in complete]
-
-    def _pack_folder(
-        self, key: str, name: str, source: Path, hidden: Set[Path]
-    ) -> tuple[bytes, list[folders.Entry]]:
-        """Returns the folder's archive, including deployed files that stay, and its local entries."""
-        is_volume, lacks_archive = self._sources.kinds[source] is Kind.FOLDER, self._lacks_archive(source)
-        deployed = self._deployed.archives.get(self._relative(source), list)()
-        # A volume that was removed takes its files with it.
-        if not deployed and (lacks_archive or not is_volume):
-            deployed = self._left_by_down(name)
-        contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
-        found = contents.list_entries()
-        entries = self._without_secrets(found)
-        if link := stray_link(entries, self._sources.uses(source), self._sources.mounts):
-            raise CannotSend(f"has a link that leads outside of it ({link}), and into no other mount")
-        self._changes[key] = contents.changes
-        contents.note_secrets({path for path, _ in found} - {path for path, _ in entries})
-        entries += folders.missing_folders(entries, hidden & self._sources.kinds.keys())
-        if is_volume:
-            entries = folders.without_scratch(entries)
-        data = contents.pack(entries, lacks_archive=lacks_archive, removes_untracked=self._removes_untracked)
-        volume = self._sources.volume_name(source)
-        self.databases[volume] = {str(path.relative_to(source)) for path in contents.databases}
-        return data, entries
-
-
-def _archive_part_names(name: str, count: int) -> list[str]:
-    return [object_name(f"{name}.tgz.{number}of{count}") for number in range(1, count + 1)]
 
 
 def _inherits_group(source: Path, status: os.stat_result) -> bool:

@@ -126,7 +126,7 @@ def translate(
         "networks": _networks(project),
         "volumes": {**declared, **mounts.volumes},
         "secrets": _used(project, "secrets", rewritten),
-        "configs": {**_used(project, "configs", rewritten), **mounts.configs},
+        "configs": {**_used(project, "configs", rewritten), **mounts.packer.configs},
     }
     project = replace(project, content=content)
     stack = convert(project, name)
@@ -154,12 +154,12 @@ def translate(
         mounts.lines,
         ignored_keys,
         mounts.notices,
-        mounts.databases,
+        mounts.packer.databases,
         mounts.missing_volumes,
         mounts.sources,
         mounts.copied,
         risks=mounts.risks,
-        edited=mounts.edited,
+        edited=mounts.packer.edited,
         checkout_notices=checkout_notices,
         proposal=mounts.propose(),
     )

@@ -17,7 +17,8 @@ from swarmlet.cli.dry_run import check_dry_run_flags, show_preview
 from swarmlet.cli.images.build import build_images
 from swarmlet.cli.images.resolve import put_images, rebuild_warnings
 from swarmlet.cli.output.screen import display_for
-from swarmlet.cli.wait.progress import PendingService, ServiceWaiter, drawing
+from swarmlet.cli.wait.progress import drawing
+from swarmlet.cli.wait.services import PendingService, ServiceWaiter
 from swarmlet.cli.wait.timeout import may_be_left
 from swarmlet.client import attention
 from swarmlet.client.client import Client

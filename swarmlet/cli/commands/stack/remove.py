@@ -11,7 +11,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.cli.output.screen import display_for
-from swarmlet.cli.wait.progress import ServiceEvents
+from swarmlet.cli.wait.services import ServiceEvents
 from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, fail_with
 from swarmlet.client.losses import Warnings, losses_of

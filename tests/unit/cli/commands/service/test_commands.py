@@ -11,7 +11,6 @@ import grpc
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.cli.wait import progress
 from tests.unit.cli.fakes import (
     NODE_IDS,
     SERVICE_ID,
@@ -138,7 +137,7 @@ def test_losing_the_daemon_during_a_wait_reports_a_lost_connection(daemon: FakeD
 def test_a_wait_fails_if_the_manager_has_no_leader(
     daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(progress, "SILENCE_SECONDS", 0.0)
+    monkeypatch.setattr("swarmlet.cli.wait.services.SILENCE_SECONDS", 0.0)
     daemon.watch = [seen(service(replicas=1), snapshot=True)]
     daemon.fail("ReadIndex", *[(grpc.StatusCode.UNAVAILABLE, "the swarm has no leader")] * 1000)
 
