@@ -131,7 +131,7 @@ def test_a_flapping_problem_soon_stays_open(period: int) -> None:
     assert 1 <= len(posts) <= 9 and posts[-1][1] == CRITICAL
 
 
-def test_news_waits_for_a_server_that_is_away() -> None:
+def test_notifications_are_kept_while_the_server_is_unreachable() -> None:
     posts, _ = posts_of(lambda now: [DOWN] * (now < 30), 200, reachable_from=100)
 
     assert posts == [(100, CRITICAL), (101, "resolved")]

@@ -53,7 +53,7 @@ _log = structlog.get_logger(__name__)
 
 
 class _User(NamedTuple):
-    """A task's mount of a folder. The greatest decides which files the folder has."""
+    """A task's mount of a folder. The folder gets the files of the mount that was deployed last."""
 
     deployed_ns: int
     task_id: str

@@ -104,7 +104,7 @@ def test_a_download_that_fails_once_is_repeated(server, tmp_path, monkeypatch, f
     assert download.fetch(server.url, tmp_path).read_bytes() == IMAGE
 
 
-def test_a_server_that_is_away_is_named_without_the_password(server, tmp_path):
+def test_the_error_for_an_unreachable_server_omits_the_password(server, tmp_path):
     server.shutdown()
     server.server_close()
 
