@@ -139,7 +139,7 @@ class SwarmNode:
             known_otherwise=self._known_managers,
         )
         self._runtime = runtime
-        self.routers = Routers(HookRelay(self._link.call_hook))
+        self.routers = Routers(HookRelay(self._link.call_hook), now)
         self.agent = Agent(
             node_id=identity.node_id,
             runtime=runtime,

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import NotFound
 from swarmlet.https.agent.access_log import redacted
 from swarmlet.https.agent.config import TraefikConfig, credentials_in, traefik_config
+from swarmlet.https.agent.expired_certificates import superseded
 from swarmlet.https.agent.hooks import HookRelay
 from swarmlet.https.agent.options import Access, passwords_in
 from swarmlet.https.agent.traffic import RouteKey, RouteTraffic, TrafficMeter, route_traffic
@@ -44,6 +46,8 @@ POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.01, 0.2
 """The agent must poll: Traefik signals neither that it has read a file nor that a request has ended."""
 WRITE_AGAIN_SECONDS = 10.0
 """How long until the file is written again, if the write has failed or the router has not applied it."""
+EXPIRY_CHECK_SECONDS = 10.0
+"""How often the certificates' dates are compared with the clock. One long sleep would miss its steps."""
 FILE_NAME = "routes.yml"
 
 log = structlog.get_logger(__name__)
@@ -56,6 +60,8 @@ class _Router:
     """The marker of the configuration in its file."""
     applied: int = 0
     """The newest version of the endpoint table that the router has loaded."""
+    left_out: set[str] = field(default_factory=set)
+    """The keys of the expired certificates that its newest configuration lacks."""
     instance: Instance | None = None
     """The handle of the running router; None until the router may have clients."""
 
@@ -63,7 +69,10 @@ class _Router:
 class Routers:
     """Implements the agent's `TaskHooks`."""
 
-    def __init__(self, webhooks: HookRelay | None = None) -> None:
+    def __init__(
+        self, webhooks: HookRelay | None = None, now: Callable[[], datetime] = lambda: datetime.now(UTC)
+    ) -> None:
+        self._now = now
         self._webhooks = webhooks
         """Receives the hook calls that arrive at the host names of routes."""
         self._meter = TrafficMeter()
@@ -207,10 +216,10 @@ class Routers:
             )
 
     async def _follow(self, router: _Router, instance: Instance) -> None:
-        """Reconfigures the router for each new endpoint table, until cancelled."""
+        """Reconfigures the router whenever it is outdated, until cancelled."""
         confirmed = ""
         while True:
-            await self._until(lambda: self._version > router.applied)
+            await self._until_outdated(router)
             if not self._has_credentials:
                 await self._recover_credentials(router)
             version, config = self._version, await self._config(router)
@@ -222,6 +231,16 @@ class Routers:
             self._draining = {address: self._draining.get(address, until) for address in config.draining}
             confirmed, router.applied = config.marker, version
             self._notify()
+
+    async def _until_outdated(self, router: _Router) -> None:
+        """Waits for a new endpoint table, or until an expiry changes which certificates the router gets."""
+        while self._version <= router.applied:
+            try:
+                async with asyncio.timeout(EXPIRY_CHECK_SECONDS):
+                    await self._until(lambda: self._version > router.applied)
+            except TimeoutError:
+                if await asyncio.to_thread(superseded, self._certificates, self._now()) != router.left_out:
+                    self.reroute(self._table)
 
     async def _recover_credentials(self, router: _Router) -> None:
         """Reads the credentials from the router's file, for a daemon that has had no leader yet.
@@ -254,10 +273,11 @@ class Routers:
 
     async def _config(self, router: _Router) -> TraefikConfig:
         """Builds the router's Traefik configuration from current endpoints, certificates and passwords."""
+        table, certificates, thumbprint = self._table, self._certificates, self._thumbprint
         access = Access(self._passwords, trusted_proxies_of(router.task), keeps_paths(router.task))
-        return await asyncio.to_thread(
-            traefik_config, self._table, self._certificates, self._thumbprint, access
-        )
+        router.left_out = await asyncio.to_thread(superseded, certificates, self._now())
+        served = {key: pair for key, pair in certificates.items() if key not in router.left_out}
+        return await asyncio.to_thread(traefik_config, table, served, thumbprint, access)
 
     async def _write(self, router: _Router, config: TraefikConfig) -> None:
         """Writes the router's configuration file unless it is current. A failure is only logged."""

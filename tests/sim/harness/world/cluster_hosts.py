@@ -161,7 +161,7 @@ class Daemon:
             rng=random.Random(host.rng.random()),
             boot_id=f"{host.name}-{host.boots}",
             address=host.name,
-            hooks=Routers(),
+            hooks=Routers(now=host.now),
             pipe_output=pipe_dump,
             journal=host.journal,
             measure_memory=host.engine.measure_memory,

@@ -14,6 +14,8 @@ from swarmlet.https.agent.routers import REQUESTS_SECONDS, START_SECONDS, WRITE_
 from swarmlet.runtime.base import TaskFailed
 from swarmlet.runtime.task_files import ROUTER_DIRECTORY, TaskFiles
 from swarmlet.util.task_set import cancel
+from tests.builders import NOW
+from tests.certificates import DAY, a_leaf
 from tests.sim.harness.world.clock import run_virtually
 from tests.unit.https.agent.router_metrics import metrics
 from tests.unit.network.reachability import HERE, THERE, a_table
@@ -91,6 +93,14 @@ def with_certificates(*names, complete=False, **fields):
     return pb.Assignments(complete=complete, router={"certificates": pairs, "thumbprint": "thumb", **fields})
 
 
+def with_leaves(*leaves):
+    pairs = [
+        pb.KeyPair(fingerprint=str(number), chain_pem=leaf.pem, key_pem=leaf.key_pem)
+        for number, leaf in enumerate(leaves)
+    ]
+    return pb.Assignments(complete=True, router={"certificates": pairs})
+
+
 def told():
     made = Routers()
     made.take(with_certificates("first", complete=True), table())
@@ -122,6 +132,23 @@ def test_a_router_starts_with_its_routes_and_follows_routes_and_certificates(tra
             node.take(pb.Assignments(complete=True), table())
             await node.applied()
             assert traefik.credentials() == ([], "")
+
+    run_virtually(story)
+
+
+def test_a_certificate_yields_to_a_valid_one_when_it_expires_without_any_assignment(traefik):
+    async def story():
+        now = Mock(return_value=NOW)
+        node = Routers(now=now)
+        assignments = with_leaves(a_leaf("a.test", "b.test", start=NOW, days=1), a_leaf("a.test", start=NOW))
+        old, new = (pair.chain_pem for pair in assignments.router.certificates)
+        node.take(assignments, table())
+        async with node.running(a_router(), traefik):
+            # The last step is that of a clock that is corrected.
+            for days, chains in ((0, [old, new]), (2, [new]), (100, [old, new]), (2, [new])):
+                now.return_value = NOW + days * DAY
+                await asyncio.sleep(routers.EXPIRY_CHECK_SECONDS + 1)
+                assert traefik.credentials()[0] == sorted(chains)
 
     run_virtually(story)
 
