@@ -10,12 +10,11 @@ from __future__ import annotations
 import asyncio
 import random
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from copy import deepcopy
 from datetime import datetime
 from functools import partial
-from itertools import product
 
 from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
@@ -31,13 +30,14 @@ from swarmlet.control.resources.services import check_references
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
-from swarmlet.rules.data.data_directories import DataDirectory, data_directory
+from swarmlet.rules.data.data_directories import data_directory
 from swarmlet.rules.data.second_server import runs_server
-from swarmlet.rules.data.storage import Storage, data_names, is_on_file_server
+from swarmlet.rules.data.storage import Storage, is_on_file_server
 from swarmlet.rules.data.writers import guarded_mounts, own_storages, rerun_refusal, rerun_warning
 from swarmlet.rules.services.privileges import requested_privileges
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.one_off import one_off_task, override, place
+from swarmlet.store.rival_servers import RivalServers
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -94,9 +94,15 @@ class Runs:
             created_id = task_id
             return self._build_task(view, first, task_id, own_id)
 
+        def check_again(task: pb.Task) -> None:
+            # Replicas wait for the task only since it has a node. One may have been assigned before that.
+            view = self._store.view
+            spec = first.service_spec if first.HasField("service_spec") else RivalServers(view).spec_of(task)
+            _check_only_server(view, first, spec, task)
+
         inputs = (request.input async for request in requests)
         try:
-            async with aclosing(self.run_task(make_task, inputs, first.spec)) as outputs:
+            async with aclosing(self.run_task(make_task, inputs, first.spec, check_again)) as outputs:
                 async for output in outputs:
                     started = True
                     yield output
@@ -118,11 +124,12 @@ class Runs:
         make_task: Callable[[Tables, str], pb.Task],
         inputs: AsyncIterator[pb.ExecInput],
         spec: pb.ExecSpec,
+        before_start: Callable[[pb.Task], None] = lambda _: None,
     ) -> AsyncGenerator[pb.ExecOutput, None]:
         """Runs a task of the kind ONE_OFF_RUN until it ends, or the generator is closed.
 
-        `make_task` gets the state and the task's id; `spec` says which streams are connected. Raises
-        FailedPrecondition if the task cannot start or is lost.
+        `make_task` gets the state and the task's id; `spec` says which streams are connected. `before_start`
+        gets the prepared task, and may raise. Raises FailedPrecondition if the task cannot start or is lost.
         """
         if len(self._served) >= RUNS_MAX:
             raise FailedPrecondition(f"{RUNS_MAX} one-off tasks are running already: try again later")
@@ -131,6 +138,7 @@ class Runs:
         try:
             await self._store.update(lambda tx: tx.create(make_task(tx.view, task_id)))
             task = await self._until_prepared(task_id)
+            before_start(task)
             async with aclosing(self._connect(task, spec, inputs)) as outputs:
                 async for output in outputs:
                     yield output
@@ -167,7 +175,7 @@ class Runs:
             task.slot = replica.slot
             node_id = node_id or replica.node_id
         place(view, service, task, node_id)
-        _check_only_server(view, request, service, task)
+        _check_only_server(view, request, service.spec, task)
         data = own_storages(service.spec) if request.read_only_data else ()
         for mount in container.mounts:
             mount.read_only |= Storage.of(mount) in data
@@ -260,44 +268,24 @@ def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
     return find_named(view.services, newest.service_id), newest
 
 
-def _check_only_server(view: Tables, request: pb.RunTaskRequest, service: pb.Service, task: pb.Task) -> None:
+def _check_only_server(view: Tables, request: pb.RunTaskRequest, spec: pb.ServiceSpec, task: pb.Task) -> None:
     """Raises FailedPrecondition if the one-off task would be a second server on exclusive data."""
-    spec, container = service.spec, task.spec.container_spec
     has_command = bool(request.spec.command or request.entrypoint)
     is_checked_by_client = request.read_only_data or request.accepts_second_writer
     if spec.task_template.placement.single_writer and not has_command:
         is_refused = not (is_checked_by_client and request.HasField("service_spec"))
     else:
+        servers = [other for _, _, rivals in RivalServers(view).of(task) for other in rivals]
         is_database = data_directory(spec.task_template, is_database=bool(spec.backup.database)) is not None
-        is_server = not has_command or runs_server(container, is_database=is_database)
-        servers = (*view.tasks.find("service", service.id), *_other_servers(view, spec, task))
+        if not has_command or runs_server(task.spec.container_spec, is_database=is_database):
+            # A refusal stops no service, so its own replicas count even if the data directory is unknown.
+            servers += view.tasks.find("service", task.service_id)
         node_ids = {other.node_id for other in servers if is_occupying(other)}
         is_remote = any(is_on_file_server(mount, view.nodes) for mount in guarded_mounts(spec, task.spec))
         is_open = bool(node_ids) if is_remote or not task.node_id else task.node_id in node_ids
-        is_refused = is_server and is_open and not is_checked_by_client
+        is_refused = is_open and not is_checked_by_client
     if is_refused and (refusal := rerun_refusal(spec, has_command=has_command)):
         raise FailedPrecondition(refusal)
-
-
-def _other_servers(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> Iterator[pb.Task]:
-    """Yields the tasks, also one-off and of other services, that run a server on the task's database."""
-    own = data_directory(task.spec) or data_directory(spec.task_template)
-    if own is None:
-        return
-    # A backup tool mounts the database's volume too.
-    is_known = runs_server(task.spec.container_spec, is_database=bool(spec.backup.database))
-    for name, index in product(data_names(task, own.mount), ("local_volume", "external_data")):
-        for other in view.tasks.find(index, name):
-            is_own = other.service_id == task.service_id
-            is_server = (is_own or is_known) and runs_server(other.spec.container_spec, is_database=is_own)
-            found = data_directory(other.spec) if is_server else None
-            if found and _place_of(found) == _place_of(own) and name in data_names(other, found.mount):
-                yield other
-
-
-def _place_of(directory: DataDirectory) -> tuple[str, str, str]:
-    """Returns what tells databases in one volume apart."""
-    return directory.mount.volume_options.subpath, directory.path, directory.instance
 
 
 def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Task) -> str:

@@ -1,28 +1,24 @@
-"""Lets a task wait while the server of another service has its data. It never stops a task.
+"""Lets a task wait while a server of another service or of `service run` has its data.
 
 A service has the data while one of its tasks is on the data's node. Between two of its tasks, as in a restart
 or a move of the volume, the service that ran last keeps the data, and failing that the older one.
-`manager.scheduler.exclusive_servers` says which programs exclude each other. One-off tasks have checks of
-their own.
+`store.rival_servers` finds the other servers. A one-off task never waits, since control refuses it instead.
+No task is ever stopped.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
-from swarmlet.manager.scheduler.exclusive_servers import Program
 from swarmlet.rules.data.storage import is_on_file_server
 from swarmlet.rules.data.volumes import describe_claimed, has_mounts
 from swarmlet.rules.data.writers import several_writers_setting
 from swarmlet.rules.nodes.constraints import node_matches
+from swarmlet.store.rival_servers import RivalServers
 from swarmlet.store.tables import Tables
-
-_Revision = tuple[str, int]
-"""A service's id, and a version of its spec."""
 
 
 @dataclass(frozen=True)
@@ -37,8 +33,7 @@ class SecondServers:
     def __init__(self, view: Tables) -> None:
         self._view = view
         self._planned: dict[str, str] = {}
-        self._programs: dict[_Revision, Program] = {}
-        self._users: dict[str, list[list[pb.Task]]] = {}
+        self._rivals = RivalServers(view)
 
     def plan(self, task: pb.Task, node_id: str) -> None:
         """Records that this pass assigns the task to the node."""
@@ -48,36 +43,21 @@ class SecondServers:
         """Returns why the task cannot start on the node yet; None if it can."""
         if task.one_off or not has_mounts(task):
             return None
-        program = self._program(task)
-        for mount, name, directory in program.directories(task):
-            rivals = [
-                other
-                for other in self._rivals(task, name)
-                if self._program(other).opens(other, program, directory)
-            ]
-            if not rivals:
-                continue
+        for mount, name, rivals in self._rivals.of(task):
             node_id = "" if is_on_file_server(mount, self._view.nodes, name) else node.id
             if holders := [other for other in rivals if self._holds(other, node_id, task)]:
                 holder = max(holders, key=is_desired)
-                return self._wait(task, holder, name, is_lasting=is_desired(holder))
+                return self._wait(task, holder, name, is_lasting=is_desired(holder) and not holder.one_off)
             waiting = {other.service_id: other for other in rivals if self._may_come(other, node_id)}
             first = max((task, *waiting.values()), key=lambda other: self._precedence(other, name, node_id))
             if first is not task:
                 return self._wait(task, first, name, is_lasting=False)
         return None
 
-    def _rivals(self, task: pb.Task, name: str) -> Iterator[pb.Task]:
-        """Yields the tasks of other services that mount the data, and whose program excludes the task's."""
-        for tasks in self._users_of(name):
-            if tasks[0].service_id != task.service_id and self._program(task).excludes(
-                self._program(tasks[0])
-            ):
-                yield from tasks
-
     def _holds(self, other: pb.Task, node_id: str, task: pb.Task) -> bool:
         """Whether `task` has to wait because `other` is on the node. An empty `node_id` means any node."""
-        if task.desired_state == pb.TASK_STATE_READY and self._view.services.get(other.service_id) is None:
+        is_removed = not other.one_off and self._view.services.get(other.service_id) is None
+        if task.desired_state == pb.TASK_STATE_READY and is_removed:
             # The task may be prepared meanwhile: the orchestrator starts it after those of removed services.
             return False
         place = self._place_of(other)
@@ -86,7 +66,8 @@ class SecondServers:
     def _may_come(self, task: pb.Task, node_id: str) -> bool:
         """Whether the task, or the one that restarts it, has yet to be assigned, and may get the node."""
         if (
-            self._place_of(task)
+            task.one_off
+            or self._place_of(task)
             or not is_desired_up(task)
             or self._view.services.get(task.service_id) is None
         ):
@@ -103,52 +84,31 @@ class SecondServers:
     def _precedence(self, task: pb.Task, name: str, node_id: str) -> tuple[float, float, int, str]:
         """Ranks the task's service by its last use of the data on the node, then on any, then by its age."""
         here = anywhere = 0.0
-        for tasks in self._users_of(name):
-            for other in tasks if tasks[0].service_id == task.service_id else ():
+        for tasks in self._rivals.users_of(name):
+            for other in tasks if tasks[0].service_id == task.service_id and not tasks[0].one_off else ():
                 used_at = math.inf if is_occupying(other) else other.running_since.ToNanoseconds()
                 anywhere = max(anywhere, used_at)
                 here = max(here, used_at if other.node_id == node_id else 0)
         service = self._view.services.get(task.service_id) or pb.Service()
         return here, anywhere, -service.created_at.ToNanoseconds(), task.service_id
 
-    def _users_of(self, name: str) -> list[list[pb.Task]]:
-        """Returns the tasks, also ended ones, that mount the volume or path, grouped by revision."""
-        if name not in self._users:
-            groups: dict[_Revision, list[pb.Task]] = {}
-            for index in ("local_volume", "external_data"):
-                for task in self._view.tasks.find(index, name):
-                    if not task.one_off:
-                        groups.setdefault((task.service_id, task.spec_version.index), []).append(task)
-            self._users[name] = list(groups.values())
-        return self._users[name]
-
-    def _program(self, task: pb.Task) -> Program:
-        key = task.service_id, task.spec_version.index
-        if key not in self._programs:
-            revisions = self._view.history.revisions_of(task.service_id)
-            is_of_project = any(
-                revision.deployment.is_project or revision.follows_project for revision in revisions
-            )
-            self._programs[key] = Program(self._spec_of(task), task.spec, is_of_project=is_of_project)
-        return self._programs[key]
-
-    def _spec_of(self, task: pb.Task) -> pb.ServiceSpec:
-        service = self._view.services.get(task.service_id)
-        return pb.ServiceSpec(task_template=task.spec) if service is None else service.spec
-
     def _wait(self, task: pb.Task, holder: pb.Task, name: str, *, is_lasting: bool) -> Wait:
         """Describes the wait for `holder`. One that `is_lasting` ends only when a user acts."""
         other = holder.service_name
+        who = f"the one-off task {holder.name}" if holder.one_off else f"service {other}"
         message = (
-            f"waits for service {other} to stop using {describe_claimed(name)}: "
+            f"waits for {who} to stop using {describe_claimed(name)}: "
             "two servers on the same files destroy them"
         )
-        if is_desired_up(holder):
-            can_scale = self._spec_of(holder).mode.HasField("replicated")
+        setting = several_writers_setting(self._rivals.spec_of(task))
+        sharing = f"If the programs are made to share their files, use {setting}"
+        if holder.one_off:
+            message += f". It ends with the command that has started it. {sharing}"
+        elif is_desired_up(holder):
+            can_scale = self._rivals.spec_of(holder).mode.HasField("replicated")
             command = f"scale {other}=0" if can_scale else f"rm {other}"
             message += (
                 f". Give {task.service_name} other data, or remove it. If it is meant to replace {other}, "
-                f'stop that with "swarmlet service {command}". If the programs are made to share '
-                f"their files, use {several_writers_setting(self._spec_of(task))}"
+                f'stop that with "swarmlet service {command}". {sharing}'
             )
         return Wait(message, pb.TaskCause(kind=pb.TASK_CAUSE_KIND_SECOND_SERVER) if is_lasting else None)

@@ -10,12 +10,15 @@ from unittest import mock
 from swarmlet.api.taskstate import is_running
 from swarmlet.cli.commands.service import change
 from tests.sim.harness.operators.member_operator import on_workers, operating
+from tests.sim.harness.operators.terminal import Terminal
 from tests.sim.harness.story import story
 from tests.sim.stories.compose.releases import behave
 from tests.simulated import Behaviour
 
 CREATE = "service create --no-resolve-image --pin-volumes --mount source=data,target=/var/lib/postgresql/data"
 ON_ONE_NODE = "service create --no-resolve-image --constraint node.hostname==w0"
+POSTGRES = "--mount source=data,target=/var/lib/postgresql/data"
+REDIS = "--mount source=data,target=/data"
 EXPORT = "volume-opt=type=nfs,volume-opt=o=addr=nas.invalid,volume-opt=device=:/exports/db"
 BOUND = "volume-opt=type=none,volume-opt=o=bind,volume-opt=device=/srv/db"
 
@@ -162,3 +165,76 @@ async def test_a_backup_tool_runs_beside_the_database(operator):
     behave(operator, lambda task: Behaviour(run_seconds=1))
 
     assert (await operator.run(f"service run tool {operator.case['args']}")).status == 0
+
+
+def start_run(operator, line):
+    """Starts `service run` in a terminal of its own, since a command's end closes its terminal's sockets."""
+    terminal = Terminal(operator.world, operator._directory)
+    return asyncio.create_task(terminal.run("m0", ["service", "run", *line.split()]))
+
+
+def running_replicas(operator):
+    return [task for task in operator._view.tasks if is_running(task) and not task.one_off]
+
+
+@story(
+    on_workers,
+    {"db": f"{POSTGRES} postgres:17", "run": "db", "waits": True},
+    {"db": f"{POSTGRES} postgres:17", "run": "db -- postgres --single", "waits": True},
+    {"db": f"{POSTGRES} own:1", "run": "db -- -c fsync=off", "waits": True},
+    {"db": f"{POSTGRES} own:1 start.sh", "run": "db", "waits": True},
+    {"db": f"{REDIS} redis:7 redis-server", "run": "db -- --appendonly yes", "waits": True},
+    {"db": f"{REDIS} --single-writer redis:7", "run": "db -- --appendonly yes", "waits": True},
+    {"db": f"{POSTGRES} postgres:17", "run": "tool postgres", "waits": True},
+    {"db": f"{POSTGRES} postgres:17", "run": "tool", "waits": False},
+    {"db": f"{POSTGRES} postgres:17", "run": "db -- --version", "waits": False},
+    {"db": f"{POSTGRES} postgres:17", "run": "db -- postgres -D /tmp/other", "waits": False},
+    {"db": f"{POSTGRES} postgres:17", "run": "--env PGDATA=/tmp/other db", "waits": False},
+    {"db": f"{REDIS} redis:7 redis-server", "run": "db -- --dir /tmp", "waits": False},
+    {"db": f"{POSTGRES} --single-writer postgres:17", "run": "db psql", "waits": False},
+    {"db": f"{POSTGRES} --single-writer=false postgres:17", "run": "db", "waits": False},
+    {"db": f"{REDIS} --single-writer app:1", "run": "db -- --migrate", "waits": False},
+)
+async def test_a_replica_waits_only_for_a_one_off_server_on_its_data(operator):
+    await operator.run(f"{ON_ONE_NODE} --name db --replicas 0 {operator.case['db']}")
+    await operator.run(f"{ON_ONE_NODE} --name tool --replicas 0 {POSTGRES} backup:1")
+    behave(operator, lambda task: Behaviour(run_seconds=60) if task.one_off else Behaviour())
+    run = start_run(operator, operator.case["run"])
+    await asyncio.sleep(10)
+
+    await operator.run("service scale --detach db=1")
+    await asyncio.sleep(20)
+
+    assert bool(running_replicas(operator)) != operator.case["waits"]
+    listed = await operator.run("service ps --no-trunc db")
+    assert ("waits for the one-off task" in listed.stdout) == operator.case["waits"]
+    assert (await run).status == 0
+    await asyncio.sleep(15)
+    assert running_replicas(operator)
+
+
+@story(on_workers)
+async def test_a_replica_and_a_one_off_server_that_get_their_node_together_do_not_both_start(operator):
+    await operator.run(f"{ON_ONE_NODE} -d --constraint node.labels.db==1 --name db {POSTGRES} postgres:17")
+    behave(operator, lambda task: Behaviour(run_seconds=60) if task.one_off else Behaviour())
+    run = start_run(operator, "db")
+    await asyncio.sleep(1)
+
+    await operator.run("node update --label-add db=1 w0")
+    await asyncio.sleep(20)
+
+    assert sum(map(is_running, operator._view.tasks)) == 1
+    await run
+
+
+@story(swarm, {"run": "db psql"}, {"run": "tool"})
+async def test_clients_and_tools_run_beside_the_server_and_each_other(operator):
+    await operator.run(f"{CREATE} --name tool --replicas 0 postgres:17 pg_basebackup")
+    behave(operator, lambda task: Behaviour(run_seconds=60))
+    first = start_run(operator, operator.case["run"])
+    await asyncio.sleep(10)
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    second = await operator.run(f"service run {operator.case['run']}")
+
+    assert (second.status, (await first).status) == (0, 0)

@@ -1,48 +1,61 @@
-"""Whether tasks of two services would be two servers on the same files. Pure.
+"""Whether two tasks would be two servers on the same files. Pure.
 
 Services share volumes on purpose, as a database and its backup do. So two of them exclude each other only if
 both are known to need their files alone, or if they run the same program and one of them is. Of a
 database only the data directory counts, since servers share sockets, archives and configuration files.
+
+A one-off task is mostly a client or a tool, whatever its service declares. It counts as a known server, or
+where it starts the program of its own service on a database.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import deepcopy
 from pathlib import PurePosixPath
 
 from swarmlet.api import pb
 from swarmlet.api.labels import STACK_LABEL
-from swarmlet.rules.data.data_directories import DataDirectory, data_directory
-from swarmlet.rules.data.second_server import image_keys, runs_image_default, runs_server, starts_server
+from swarmlet.rules.data.data_directories import DataDirectory, data_directory, database_mounts
+from swarmlet.rules.data.second_server import image_keys, runs_image_default, runs_server, server_command
 from swarmlet.rules.data.storage import Storage, data_mounts, data_names, name_for
 from swarmlet.rules.data.writers import allows_writers, guarded_mounts
 
 
 class Program:
-    """What the tasks of one revision run, and the mounts in which they keep their own files."""
+    """What a revision's tasks or a one-off task run, and the mounts in which they keep their own files."""
 
-    def __init__(self, spec: pb.ServiceSpec, task: pb.TaskSpec, *, is_of_project: bool) -> None:
+    def __init__(self, spec: pb.ServiceSpec, task: pb.Task, *, is_of_project: bool) -> None:
         """`spec` is the service's present one: its `single_writer` changes without new tasks."""
-        container = task.container_spec
+        container = task.spec.container_spec
+        self._service = spec.name
+        self._is_one_off = bool(task.one_off)
         self._images = set(image_keys(container.image))
         self._command = [*container.command, *container.args]
-        self._project = spec.labels.get(STACK_LABEL, "") if is_of_project else ""
-        self._is_single_writer = spec.task_template.placement.single_writer
+        self._project = spec.labels.get(STACK_LABEL, "") if is_of_project and not task.one_off else ""
+        self._is_single_writer = spec.task_template.placement.single_writer and not task.one_off
 
-        self._runs_main = runs_image_default(container) or starts_server(self._command)
-        self._database = data_directory(task, is_database=bool(spec.backup.database))
-        is_server = self._database is not None and (runs_server(container) or bool(spec.backup.database))
+        self._runs_main = runs_server(container, is_database=True)
+        is_database = bool(spec.backup.database)
+        self._database = data_directory(task.spec, is_database=is_database)
+        if task.one_off:
+            own = spec.task_template.container_spec
+            is_database &= self._runs_main or self._command == [*own.command, *own.args]
+            self._database = self._database or _directory_by_image(spec, task.spec)
+        is_server = self._database is not None and (runs_server(container) or is_database)
         # `compose up` sets `single_writer` unasked, also for services that share a volume on purpose.
         self._is_declared = self._is_single_writer and not is_of_project
         self._must_be_alone = is_server or self._is_declared
 
         self._data: list[DataDirectory] = []
         if not allows_writers(spec):
-            mounts = guarded_mounts(spec, task) or data_mounts(task)
+            mounts = [] if task.one_off else guarded_mounts(spec, task.spec) or data_mounts(task.spec)
             self._data = [self._database] if self._database else [DataDirectory(mount) for mount in mounts]
 
     def excludes(self, other: Program) -> bool:
         """Whether the two must not have the same files open."""
+        if self._is_tool_beside(other) or other._is_tool_beside(self):
+            return False
         if self._database and other._database and self._database.instance != other._database.instance:
             return self._is_declared and other._is_declared
         if self._must_be_alone and other._must_be_alone:
@@ -53,6 +66,12 @@ class Program:
         is_one_project = bool(self._project) and self._project == other._project
         has_single_writer = (self._is_single_writer or other._is_single_writer) and not is_one_project
         return has_single_writer or self._has_files_like(other) or other._has_files_like(self)
+
+    def _is_tool_beside(self, other: Program) -> bool:
+        """Whether this is a one-off task that is no server, even if the other has the same command."""
+        if not self._is_one_off or self._must_be_alone:
+            return False
+        return self._service != other._service or (other._is_one_off and not self._runs_main)
 
     def _has_files_like(self, other: Program) -> bool:
         """Whether this is a database, and the other program, of the same image, is one too.
@@ -84,3 +103,18 @@ class Program:
                 directory = PurePosixPath(name, data.mount.volume_options.subpath, data.path)
                 storage = Storage.of(data.mount)._replace(source=str(directory))
                 yield data.mount, name, PurePosixPath(name_for(task, storage))
+
+
+def _directory_by_image(spec: pb.ServiceSpec, task: pb.TaskSpec) -> DataDirectory | None:
+    """Returns the data of a one-off task whose image starts the server, as Redis's does with only flags."""
+    if not runs_image_default(task.container_spec):
+        return None
+    own = spec.task_template.container_spec
+    if server := server_command([*own.command, *own.args]):
+        explicit = deepcopy(task)
+        explicit.container_spec.command.append(server[0])
+        return data_directory(explicit)
+    # Where the mount is known as a database's, `data_directory` has found that the files are elsewhere.
+    is_unplaced = runs_server(task.container_spec) and not database_mounts(task)
+    mounts = guarded_mounts(spec, task) if is_unplaced else []
+    return DataDirectory(mounts[0]) if mounts else None

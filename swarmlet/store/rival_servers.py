@@ -1,0 +1,75 @@
+"""Finds the tasks beside which a task would be a second server on the same files.
+
+The scheduler lets a replica wait for them, and control refuses a `service run`.
+`rules.data.exclusive_servers` says which programs exclude each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmlet.api import pb
+from swarmlet.rules.data.exclusive_servers import Program
+from swarmlet.store.tables import Tables
+
+_ProgramKey = tuple[str, int, str]
+"""A service's id, a version of its spec, and the id of a one-off task, which has a command of its own."""
+
+
+class RivalServers:
+    """Caches what it reads, so it is made for one request or one pass of the scheduler."""
+
+    def __init__(self, view: Tables) -> None:
+        self._view = view
+        self._programs: dict[_ProgramKey, Program] = {}
+        self._users: dict[str, list[list[pb.Task]]] = {}
+
+    def of(self, task: pb.Task) -> Iterator[tuple[pb.Mount, str, list[pb.Task]]]:
+        """Yields each mount with rivals, its data's name, and those tasks, on any node and in any state."""
+        program = self._program(task)
+        for mount, name, directory in program.directories(task):
+            rivals = [
+                other
+                for tasks in self.users_of(name)
+                if self._excludes(task, tasks[0])
+                for other in tasks
+                if self._program(other).opens(other, program, directory)
+            ]
+            if rivals:
+                yield mount, name, rivals
+
+    def users_of(self, name: str) -> list[list[pb.Task]]:
+        """Returns the tasks, also ended ones, that mount the volume or path, grouped by their program."""
+        if name not in self._users:
+            groups: dict[_ProgramKey, list[pb.Task]] = {}
+            for index in ("local_volume", "external_data"):
+                for task in self._view.tasks.find(index, name):
+                    if task.one_off != pb.ONE_OFF_PRE_START:
+                        groups.setdefault(_key_of(task), []).append(task)
+            self._users[name] = list(groups.values())
+        return self._users[name]
+
+    def spec_of(self, task: pb.Task) -> pb.ServiceSpec:
+        """Returns the present spec of the task's service or, without one, what the task knows of it."""
+        if service := self._view.services.get(task.service_id):
+            return service.spec
+        return pb.ServiceSpec(name=task.service_name, labels=task.service_labels, task_template=task.spec)
+
+    def _excludes(self, task: pb.Task, other: pb.Task) -> bool:
+        """Whether the programs exclude each other. The orchestrator keeps a service's replicas apart."""
+        are_siblings = task.service_id == other.service_id and not (task.one_off or other.one_off)
+        return task.id != other.id and not are_siblings and self._program(task).excludes(self._program(other))
+
+    def _program(self, task: pb.Task) -> Program:
+        key = _key_of(task)
+        if key not in self._programs:
+            revisions = self._view.history.revisions_of(task.service_id)
+            is_of_project = any(
+                revision.deployment.is_project or revision.follows_project for revision in revisions
+            )
+            self._programs[key] = Program(self.spec_of(task), task, is_of_project=is_of_project)
+        return self._programs[key]
+
+
+def _key_of(task: pb.Task) -> _ProgramKey:
+    return task.service_id, task.spec_version.index, task.id if task.one_off else ""
