@@ -2218,6 +2218,7 @@ class BackupSnapshot(_message.Message):
     REPLICA_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    DUMPED_ON_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     kind: _builtins.str
@@ -2230,6 +2231,8 @@ class BackupSnapshot(_message.Message):
     node: _builtins.str
     """A hostname; only where several nodes have a copy of the volume."""
     size_bytes: _builtins.int
+    dumped_on: _builtins.str
+    """Of a dump: the hostname of its task's node, in the same case. Unlike `node`, it does not limit restores."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -2244,10 +2247,11 @@ class BackupSnapshot(_message.Message):
         replica: _builtins.int = ...,
         node: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
+        dumped_on: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "kind", b"kind", "node", b"node", "replica", b"replica", "service", b"service", "size_bytes", b"size_bytes", "time", b"time", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "dumped_on", b"dumped_on", "id", b"id", "kind", b"kind", "node", b"node", "replica", b"replica", "service", b"service", "size_bytes", b"size_bytes", "time", b"time", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

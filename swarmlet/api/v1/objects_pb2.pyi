@@ -519,6 +519,7 @@ class BackupStatus(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     SUMMARY_FIELD_NUMBER: _builtins.int
     IS_SKIPPED_FIELD_NUMBER: _builtins.int
+    UNREAD_FIELD_NUMBER: _builtins.int
     runs: _builtins.int
     """The number of runs that have ended, and why the last one has failed."""
     error: _builtins.str
@@ -557,6 +558,10 @@ class BackupStatus(_message.Message):
     def schedule(self) -> _specs_pb2.Schedule:
         """What `next_run` and `due_at` were computed from."""
 
+    @_builtins.property
+    def unread(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of a dump: the data of other replicas that the last successful run did not read, such as "volume data on w1"."""
+
     def __init__(
         self,
         *,
@@ -574,10 +579,11 @@ class BackupStatus(_message.Message):
         repository: _builtins.str = ...,
         summary: _builtins.str = ...,
         is_skipped: _builtins.bool = ...,
+        unread: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "schedule", b"schedule", "started_at", b"started_at", "stopped_until", b"stopped_until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "error", b"error", "is_skipped", b"is_skipped", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "repository", b"repository", "runs", b"runs", "schedule", b"schedule", "size_bytes", b"size_bytes", "started_at", b"started_at", "stopped_until", b"stopped_until", "summary", b"summary", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "error", b"error", "is_skipped", b"is_skipped", "last_success", b"last_success", "next_run", b"next_run", "queued_at", b"queued_at", "repository", b"repository", "runs", b"runs", "schedule", b"schedule", "size_bytes", b"size_bytes", "started_at", b"started_at", "stopped_until", b"stopped_until", "summary", b"summary", "unread", b"unread", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,6 +50,7 @@ def snapshot_of(listed: dict[str, Any]) -> pb.BackupSnapshot | None:
         volume=listed["paths"][0].removeprefix(_VOLUMES) if kind == VOLUME else values.get("volumes", ""),
         replica=int(values["replica"]) if values.get("replica", "").isdecimal() else 0,
         node=values.get("node", ""),
+        dumped_on=values.get("dumped_on", ""),
         size_bytes=listed.get("summary", {}).get("total_bytes_processed", 0),
     )
     snapshot.time.FromJsonString(listed["time"])

@@ -10,7 +10,7 @@ from swarmlet.api.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmlet.api.features import BOUND_VOLUMES_LEVEL
 from swarmlet.api.taskstate import BACKUP_SERVICE, is_desired
 from swarmlet.backups.databases.databases import DATABASES, can_load
-from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES
+from swarmlet.backups.restic.layout import DUMP, FILLED_SUFFIX, TEMPORARY_SUFFIXES, format_time, newest
 from swarmlet.backups.snapshots import is_dump_of, keys_in_dump, other_backups, writers_of, written_keys
 from swarmlet.control.operations.volume_calls import node_with
 from swarmlet.control.operations.volume_companions import with_companions
@@ -26,7 +26,14 @@ from swarmlet.control.references import find_node
 from swarmlet.control.resources.clusters import require_cluster
 from swarmlet.control.resources.volumes import copies_of, key_of
 from swarmlet.placement.fit import model_task, room_for, why_never_fit
-from swarmlet.rules.data.volumes import NAME_LENGTH_MAX, VolumeKey, bound_path, describe_claimed, import_name
+from swarmlet.rules.data.volumes import (
+    NAME_LENGTH_MAX,
+    VolumeKey,
+    bound_path,
+    describe_claimed,
+    import_name,
+    volume_argument,
+)
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import (
     awaited_claims,
@@ -112,7 +119,9 @@ def plan_restore(
     policy = (service or pb.Service()).spec.backup
     node = node or _choose_node(view, keys)
     warnings = list(other_backups(view, snapshot, keys, snapshots))
-    if origin and snapshot.kind == DUMP:
+    if snapshot.dumped_on:
+        warnings += _dump_of_another_node(snapshot, key, view.hostname(node.id), origin, snapshots)
+    elif origin and snapshot.kind == DUMP:
         warnings.append(
             f"a dump has the data of its service's first task, which may not have run on {origin}"
         )
@@ -381,3 +390,26 @@ def _loading_policy(
             f"{', '.join(DATABASES)}, or --command with a command that reads it"
         )
     return policy
+
+
+def _dump_of_another_node(
+    dump: pb.BackupSnapshot,
+    key: VolumeKey,
+    hostname: str,
+    origin: str,
+    snapshots: Sequence[pb.BackupSnapshot],
+) -> list[str]:
+    """Returns a warning unless the dump was made on `origin`, which by default is the restored node.
+
+    The newest dump is right for every member of a cluster, so the node's own older one is only offered.
+    """
+    origin = origin or hostname
+    if dump.dumped_on == origin:
+        return []
+    warning = f"the dump has the data of {dump.dumped_on}, not of {origin}"
+    if own := newest((s for s in snapshots if (s.volume, s.dumped_on) == (dump.volume, origin)), None):
+        flags = f"--node {hostname} --at {format_time(own)}"
+        warning += (
+            f'. For the last dump of {origin}: "swarmlet volume restore {flags} {volume_argument(key)}"'
+        )
+    return [warning]

@@ -12,7 +12,9 @@ from swarmlet.api.taskstate import is_desired_up, is_running
 from swarmlet.backups.databases.databases import dump_command
 from swarmlet.control.agents import TransientError
 from swarmlet.placement.fit import model_task
-from swarmlet.rules.data.volumes import VolumeKey, is_moving, volume_keys
+from swarmlet.rules.data.backup_coverage import makes_dump, needs_backup
+from swarmlet.rules.data.storage import Storage, is_on_file_server, name_for, storages
+from swarmlet.rules.data.volumes import VolumeKey, describe_claimed, is_moving, volume_keys
 from swarmlet.store.one_off import one_off_task
 from swarmlet.store.tables import Tables
 from swarmlet.store.volumes import claim_of, claimed_keys, is_serving, is_superseded
@@ -69,6 +71,23 @@ def dump_task(view: Tables, service: pb.Service) -> pb.Task | None:
     return min(serving, key=lambda task: (task.slot, task.node_id), default=None)
 
 
+def unread_data(view: Tables, service: pb.Service, dumped: pb.Task, now: datetime) -> list[str]:
+    """Describes the data of the service's replicas that neither a dump in that task nor another backup reads.
+
+    Only the user knows whether the replicas are copies of each other, so this does not fail the backup.
+    """
+    tasks = filter(is_desired_up, view.tasks.find("service", service.id))
+    unread = {place for task in tasks for place in _data_places(view, service, task)}
+    unread -= _data_places(view, service, dumped)
+    for saver in view.services if unread else ():
+        if saver.spec.HasField("backup") and not makes_dump(saver.spec.backup):
+            unread -= {(copy.key.name, copy.node_id) for copy in copies_of(view, saver, now)}
+    return sorted(
+        describe_claimed(name) + (f" on {view.hostname(node_id)}" if node_id else "")
+        for name, node_id in unread
+    )
+
+
 def is_in_transition(view: Tables, service: pb.Service, now: datetime) -> bool:
     """Whether a move or the start of a task has to end before the service can be backed up."""
     claims = (claim_of(view, copy.key) for copy in copies_of(view, service, now))
@@ -106,6 +125,19 @@ def check_readable(view: Tables, copy: VolumeCopy) -> None:
         raise FailedPrecondition(f"the copy of the volume {name} on {hostname} is superseded")
     if not copy.is_mounted and name not in node.description.volumes.names:
         raise FailedPrecondition(f"{hostname} has no volume {name}")
+
+
+def _data_places(view: Tables, service: pb.Service, task: pb.Task) -> set[tuple[str, str]]:
+    """Returns the task's volumes and paths that need a backup, each with its node's id unless all have it."""
+    keys = {key.name: key for key in volume_keys(task, service.spec.task_template.placement)}
+    places = set()
+    for mount in task.spec.container_spec.mounts:
+        storage = Storage.of(mount)
+        name = name_for(task, storage)
+        node_id = _node_with(view, task, keys[name]) if name in keys else task.node_id
+        if node_id and storage in storages(task.spec) and needs_backup(service.spec, storage.target):
+            places.add((name, "" if is_on_file_server(mount, view.nodes, name) else node_id))
+    return places
 
 
 def _node_with(view: Tables, task: pb.Task, key: VolumeKey) -> str:

@@ -24,6 +24,7 @@ from swarmlet.backups.scheduled.copies import (
     copies_of,
     dump_task,
     is_in_transition,
+    unread_data,
 )
 from swarmlet.backups.scheduled.stopping import stop_service
 from swarmlet.backups.snapshots import choose_snapshot, dumped_volumes, is_dump_of, keys_in_dump, written_keys
@@ -54,6 +55,7 @@ class Outcome(NamedTuple):
     size_bytes: int = 0
     volumes: Sequence[str] = ()
     summary: str = ""
+    unread: Sequence[str] = ()
 
 
 class _TaskReplaced(TransientError):
@@ -172,9 +174,6 @@ class Operations:
         """Deletes the snapshots that the retention no longer covers; never another swarm's."""
         keep = repository_of(self._view).keep.ListFields() or DEFAULT_RETENTION.ListFields()
         options = [f"--keep-{field.name}={count}" for field, count in keep]
-        # A service's dumps are one series, whichever volumes their tags name. The path has its name.
-        dumps = ["--tag", layout.DUMP, *self._grouping_flags("host,paths")]
-        await self._run(["forget", "--quiet", *dumps, *options])
         await self._run(["forget", "--quiet", "--prune", *self._grouping_flags(), *options])
         return Outcome()
 
@@ -214,9 +213,13 @@ class Operations:
             raise FailedPrecondition(f"Swarmlet on {hostname} is too old for backup commands: upgrade it")
         command = pb.ExecSpec(command=in_shell(dump_command(service.spec.backup)))
         pipe = pb.ExecInput(pipe_from=pb.ExecCall(task_id=task.id, spec=command))
+        unread = unread_data(self._view, service, task, self._now())[:VOLUMES_SHOWN_MAX]
+        # Another node stands in while the first is down. Its dumps must not displace those of the first.
+        is_per_node = any(copy.node_tag for copy in copies_of(self._view, service, self._now()))
+        dumped_on = self._view.hostname(task.node_id) if is_per_node else ""
         try:
             size_bytes = await self._save(
-                layout.tags(layout.DUMP, service=name, volumes=dumped_volumes(service)),
+                layout.tags(layout.DUMP, service=name, volumes=dumped_volumes(service), dumped_on=dumped_on),
                 frames.backup_arguments(layout.dump_path(name)),
                 node_id=task.node_id,
                 inputs=lambda: [pipe],
@@ -226,7 +229,9 @@ class Operations:
             if current is not None and is_desired_up(current):
                 raise
             raise _TaskReplaced(f"{name} was stopped during its backup command") from error
-        return Outcome(size_bytes, [key.name for key in volume_keys(task, task.spec.placement)])
+        return Outcome(
+            size_bytes, [key.name for key in volume_keys(task, task.spec.placement)], unread=unread
+        )
 
     async def _save(self, tags: str, source_args: Sequence[str], **run_options: Any) -> int:
         """Runs `restic backup`, and returns the snapshot's size in bytes."""
@@ -243,12 +248,12 @@ class Operations:
                 await self._run(["tag", "--set", "incomplete", snapshot_id])
             raise
 
-    def _grouping_flags(self, group_by: str = "host,paths,tags") -> list[str]:
+    def _grouping_flags(self) -> list[str]:
         """Returns restic's flags that group this swarm's snapshots.
 
         Without a fixed host, restic would find no earlier snapshot, and read every file again.
         """
-        return ["--host", require_cluster(self._view).id, "--group-by", group_by]
+        return ["--host", require_cluster(self._view).id, "--group-by", "host,paths,tags"]
 
     async def _run(
         self,

@@ -234,6 +234,7 @@ def _record_outcome(
         status.size_bytes = outcome.size_bytes
         status.summary = outcome.summary
         status.volumes[:] = outcome.volumes
+        status.unread[:] = outcome.unread
         status.repository = repository
         status.last_success.FromDatetime(started_at)
         if job.schedule.cron:

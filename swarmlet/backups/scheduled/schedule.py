@@ -94,7 +94,7 @@ def _forget_outcome(tx: Transaction, key: str, repository: str) -> None:
     """Drops what the status says about an earlier repository: the present one lacks those snapshots."""
     with editing_status(tx, key) as status:
         if status.repository == repository:
-            for field in ("repository", "last_success", "size_bytes", "volumes"):
+            for field in ("repository", "last_success", "size_bytes", "volumes", "unread"):
                 status.ClearField(field)
     if key not in CLUSTER_JOBS:
         with editing_status(tx, key + REHEARSAL) as status:

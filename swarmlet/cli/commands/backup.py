@@ -76,12 +76,14 @@ def ls(options: GlobalOptions, args: tuple[str, ...], template: str | None, snap
         service.id: service
         for service in sorted(client.find(pb.Service), key=lambda service: service.spec.name)
     }
-    jobs = backup_jobs(cluster, services.values())
+    jobs = list(backup_jobs(cluster, services.values()))
     write_rows([_job_row(job, services.get(job.key)) for job in jobs], _JOB_HEADERS, template=template)
     if not cluster.spec.backup.repository:
         warn(['the swarm has no backups: see "swarmlet swarm update --backup-to"'], "Warning: ")
     elif cluster.HasField("recovery"):
         warn([SCHEDULES_PAUSED], "Warning: ")
+    for job in jobs:
+        _warn_of_unread(job)
     _warn_of_unsaved(client)
 
 
@@ -154,8 +156,16 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
                 summary = f", {status.summary}" if status.summary else ""
                 size = f" ({format_size(status.size_bytes)}{summary})" if status.size_bytes else ""
                 click.echo(f"{job.title}: done{size}")
+                _warn_of_unread(job)
     if errors:
         raise CliError("\n".join(errors))
+
+
+def _warn_of_unread(job: BackupJob) -> None:
+    """Prints a warning if the job's last dump has left out the data of other replicas."""
+    from swarmlet.rules.data.backup_coverage import unread_warnings
+
+    warn(unread_warnings(job.service, job.status), "Warning: ")
 
 
 def _warn_of_unsaved(client: Client) -> None:
@@ -221,7 +231,8 @@ def _job_row(job: BackupJob, service: pb.Service | None) -> dict[str, str]:
 
 
 def _snapshot_row(snapshot: pb.BackupSnapshot) -> dict[str, str]:
-    notes = [f"replica {snapshot.replica}"] * (snapshot.replica > 1) + [snapshot.node] * bool(snapshot.node)
+    node = snapshot.node or snapshot.dumped_on
+    notes = [f"replica {snapshot.replica}"] * (snapshot.replica > 1) + [node] * bool(node)
     return {
         "ID": snapshot.id[:8],
         "Time": f"{snapshot.time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",

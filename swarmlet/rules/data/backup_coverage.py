@@ -22,6 +22,10 @@ PATH_ADVICE = (
     "Backups do not read bind mounts: keep the data in a named volume, or save a dump with "
     f"--backup-command. The service label {NO_BACKUP_LABEL}=PATH says that the mount at PATH needs none"
 )
+_UNREAD_ADVICE = (
+    "If each replica has data of its own, back up the volumes instead of a dump. If one dump has it all, say "
+    f"so with the service label {NO_BACKUP_LABEL}=PATH, where PATH is the mount's target, and back up again"
+)
 VOLUMES_SHOWN_MAX = 100
 """The maximum number of volumes that the status of a backup lists."""
 _REPLICAS_MAX = 100
@@ -123,6 +127,12 @@ def unsaved_path_warnings(services: Iterable[pb.Service]) -> list[str]:
     unsaved = sorted((service.spec.name, unsaved_paths(service.spec)) for service in services)
     lines = [f"no backup of {describe_paths(paths)} of {service}" for service, paths in unsaved if paths]
     return [*lines[:-1], f"{lines[-1]}.\n{PATH_ADVICE}"] if lines else []
+
+
+def unread_warnings(service: str, status: pb.BackupStatus) -> list[str]:
+    """Returns a warning if the service's last dump has left out the data of other replicas."""
+    text = f"the dump of {service} ran in one replica, and did not read {', '.join(status.unread)}"
+    return [f"{text}.\n{_UNREAD_ADVICE}"] if status.unread else []
 
 
 def inner_volumes(spec: pb.ServiceSpec, task: pb.Task) -> Iterator[tuple[str, str]]:

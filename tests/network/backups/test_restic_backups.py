@@ -232,12 +232,12 @@ def test_dumps_follow_their_volume_when_the_service_is_renamed(site):
     deploy("third", "unrelated")
     assert "has no backup" in lab.swarmlet("volume", "restore", "unrelated", fails=True)
 
-    # Retention counts a service's dumps together, also those with other tags.
+    # The dumps of another volume do not displace those of the first.
     deploy("first", "unrelated")
     site.back_up("first")
     site.back_up("first")
     site.wait_until_idle()
-    assert [row["Volume"] for row in lab.rows("backup", "ls", "first")] == ["unrelated"] * 2
+    assert [row["Volume"] for row in lab.rows("backup", "ls", "first")] == ["renamed", *["unrelated"] * 2]
     assert len(site.snapshots("second")) == 1
 
 

@@ -336,7 +336,7 @@ async def test_a_restore_says_that_a_dump_is_not_of_the_origin(swarm):
 
     result = await swarm.run("volume restore --node w2 --origin w2 data")
 
-    assert "which may not have run on w2" in result.stderr
+    assert "the dump has the data of w0, not of w2" in result.stderr
 
 
 @story(with_backups)
@@ -390,3 +390,62 @@ async def test_volume_inspect_shows_the_current_copy_first_without_a_claim(swarm
     await swarm.run("volume release data")
 
     assert (await swarm.run("volume inspect -f {{.Node}} data")).stdout == "w1\n"
+
+
+@story(with_backups)
+async def test_the_dumps_of_another_volume_do_not_displace_a_volume_s_own(swarm):
+    await swarm.run("swarm update --backup-keep last=1", f"{CREATE} --name db {DATA} {DUMPS} ok:1")
+    swarm.write("db", "data", b"saved")
+    await swarm.run("backup now", f"{UPDATE} --mount-rm /data --mount-add source=trial,target=/data db")
+    await swarm.run("backup now", "backup now", "service rollback db")
+    swarm.write("db", "data", b"damaged")
+
+    await swarm.run("volume restore data")
+
+    assert swarm.read("db", "data") == [b"saved"]
+    assert [list(backup.rows) for backup in swarm.repository.forgotten] == [["trial"]]
+
+
+@story(with_backups)
+async def test_the_dumps_of_another_node_do_not_displace_a_node_s_own(swarm):
+    await swarm.run(
+        "swarm update --backup-keep last=1", f"{CREATE} --name db --mode global {DATA} {DUMPS} ok:1"
+    )
+    swarm.volumes("w0")["data"].data = b"saved"
+    await swarm.run("backup now", f"{UPDATE} --constraint-add node.hostname!=w0 db", "backup now")
+
+    result = await swarm.run("volume restore --node w0 data")
+
+    assert not swarm.repository.forgotten
+    assert "the dump has the data of w1, not of w0" in result.stderr
+    await swarm.run(advice_in(result.stderr))
+    assert swarm.volumes("w0")["data"].data == b"saved"
+
+
+@story(
+    with_backups,
+    {"flags": f"--mode global {DATA}", "unsaved": "volume data on w1, volume data on w2"},
+    {"flags": f"--replicas 2 --replicas-max-per-node 1 --pin-volumes {DATA}", "unsaved": "volume data on w"},
+    {"flags": f"--replicas 2 --pin-volumes=false {DATA}", "unsaved": "volume data on w"},
+    {"flags": "--replicas 2 --mount source=d{{.Task.Slot}},target=/data", "unsaved": "volume d2 on w"},
+    {"flags": "--mode global --mount type=bind,source=/srv/db,target=/data", "unsaved": "path /srv/db on w1"},
+    {"flags": "--mode global --mount type=bind,source=/mnt/nas/db,target=/data", "unsaved": ""},
+    {"flags": f"--replicas 2 --pin-volumes {DATA}", "unsaved": ""},
+    {"flags": f"--mode global {DATA},readonly", "unsaved": ""},
+    {"flags": f"--mode global {DATA} --label swarmlet.no-backup=/data", "unsaved": ""},
+)
+async def test_a_dump_names_the_data_of_other_replicas(swarm):
+    await swarm.run(f"{CREATE} --name db {swarm.case['flags']} {YEARLY} --backup-command dump ok:1")
+    unsaved = swarm.case["unsaved"]
+
+    for line in ("backup now db", "backup now", "backup ls"):
+        warnings = (await swarm.run(line)).stderr
+        assert warnings.count(f"did not read {unsaved}") == bool(unsaved), line
+
+
+@story(with_backups)
+async def test_a_dump_does_not_name_volumes_that_another_service_saves(swarm):
+    await swarm.run(f"{CREATE} --name db --mode global {DATA} {DUMPS} ok:1")
+    await swarm.run(f"{CREATE} --name files --constraint node.hostname==w1 {DATA},readonly {YEARLY} ok:1")
+
+    assert "did not read volume data on w2." in (await swarm.run("backup now db")).stderr

@@ -254,7 +254,7 @@ async def test_first_backup_creates_the_repository_and_is_followed_by_state_and_
         await until(store, lambda: store.view.cluster().backups.prune.runs)
 
     status = store.view.services.by_name("db").backup_status
-    assert restic.calls == ["backup", "init", "backup", "backup", "forget", "forget"]
+    assert restic.calls == ["backup", "init", "backup", "backup", "forget"]
     assert (status.error, status.size_bytes, list(status.volumes)) == ("", 7, ["data"])
 
 
