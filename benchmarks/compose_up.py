@@ -19,10 +19,9 @@ from time import monotonic, time
 from uuid import uuid4
 
 from benchmarks.harness import Report, fresh_lab, run
-from benchmarks.volume_move import SWARMLET, shell
 from swarmlet.api import pb
 from swarmlet.lab.cluster import Lab
-from tests import docker_client
+from tests import debians, docker_client
 from tests.engine.engine import root_file_system
 
 SERVER, LAPTOP = "manager1", "worker1"
@@ -38,6 +37,14 @@ services:
 """
 AT_ONCE = "{parallelism: 0, monitor: 1s}"
 """As Compose updates: with a gap in the service, and without time for a late crash."""
+SWARMLET = f"{debians.python()} -m swarmlet"
+"""The command line on a host."""
+
+
+async def shell(lab: Lab, node: str, script: str) -> str:
+    command, environment = lab.command_on(node, ["sh", "-ec", script])
+    output = await asyncio.to_thread(subprocess.check_output, command, env={**os.environ, **environment})
+    return output.decode().strip()
 
 
 async def timed(folder: Path, environment: Mapping[str, str], script: str) -> float:

@@ -31,11 +31,11 @@ from typing import Any
 
 import docker
 
-from benchmarks.balancers import run_inside
 from benchmarks.datapath_peer import REQUEST_BYTES, in_namespace
 from benchmarks.harness import Board, Report, create, require, run, service_spec
 from benchmarks.overlay_lab import SERVICE_LABEL, create_network, overlay_lab
 from benchmarks.peers.swarm import PeerMissing, fresh_swarm
+from benchmarks.stock_kernel import run_inside
 from swarmlet.lab import hosts
 from tests.engine.engine import root_file_system
 from tests.ipvs.qemu import why_not

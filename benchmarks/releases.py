@@ -20,12 +20,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
 
-from benchmarks.balancers import run_inside
 from benchmarks.harness import Report, run
 from benchmarks.ipvs_datapath import prepare_kernel
 from benchmarks.mesh_clients import RESPONSE_TIMEOUT_SECONDS, asking
 from benchmarks.overlay_lab import PYTHON, container_namespace, inside, overlay_lab, python_mounts
 from benchmarks.peers.swarm import PeerMissing, fresh_swarm
+from benchmarks.stock_kernel import run_inside
 from swarmlet.lab import engines, hosts
 from swarmlet.lab.loadgen import LoadGenerator
 from tests import docker_client, host_files

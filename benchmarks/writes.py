@@ -1,11 +1,8 @@
-"""Durable writes by three managers, beside Docker's swarm mode and etcd on the same machine in the same run.
+"""Durable writes by three managers, beside Docker's swarm mode on the same machine in the same run.
 
-Every system has three members and fresh state. A client is a task of this process on
-the leader's socket: gRPC for Swarmlet and etcd, HTTP for Docker's engine. The systems
-take turns; a figure is the median of the turns, and p99 that of all calls. A write makes
-a config of 200 bytes or 4 KB; etcd, which has no such thing, puts a key of that size.
-
-The peers need root, and Debian's docker.io, iptables, iproute2 and etcd-server.
+Both systems start with fresh state, and take turns. A client is a task of this process on the leader's
+socket, and creates configs of 200 bytes or 4 KB. A rate is the median of the turns, and p99 is that of all
+calls. Docker's side needs root, and Debian's docker.io, iptables and iproute2.
 """
 
 from __future__ import annotations
@@ -23,7 +20,6 @@ from time import perf_counter
 import uvloop
 
 from benchmarks.harness import CALL_TIMEOUT_SECONDS, Report, fresh_lab, run
-from benchmarks.peers.etcd import fresh_etcd
 from benchmarks.peers.swarm import fresh_swarm
 from swarmlet.api import pb
 from swarmlet.transport.ttrpc import frames
@@ -32,7 +28,7 @@ from swarmlet.transport.ttrpc.blocking import CallFailed
 Write = Callable[[str, bytes], Awaitable[None]]
 """A name never used before, and the data."""
 
-OURS, DOCKER, ETCD = "swarmlet", "docker", "etcd"
+OURS, DOCKER = "swarmlet", "docker"
 CREATE_CONFIG = "/swarmlet.v1.Control/CreateConfig"
 RATIO_MIN = 3.0
 SETTLE_SECONDS = 0.3
@@ -44,7 +40,6 @@ class Case:
     size_bytes: int
     writes: int
     """Of one turn."""
-    beside: str
 
     def __str__(self) -> str:
         plural = "s" if self.clients > 1 else ""
@@ -52,11 +47,10 @@ class Case:
 
 
 CASES = (
-    Case(1, 200, 250, DOCKER),
-    Case(8, 200, 800, DOCKER),
-    Case(1, 4096, 250, DOCKER),
-    Case(8, 4096, 800, DOCKER),
-    Case(64, 200, 2000, ETCD),
+    Case(1, 200, 250),
+    Case(8, 200, 800),
+    Case(1, 4096, 250),
+    Case(8, 4096, 800),
 )
 
 
@@ -85,16 +79,14 @@ async def measure(options: argparse.Namespace, report: Report) -> None:
         systems: dict[str, Write] = {OURS: await _swarmlet(stack)}
         with report.unless_missing(DOCKER):
             systems[DOCKER] = await _docker(stack)
-        with report.unless_missing(ETCD):
-            systems[ETCD] = (await stack.enter_async_context(fresh_etcd())).put
-        turns = {(case, each): Turns() for case in CASES for each in (OURS, case.beside) if each in systems}
+        turns = {(case, system): Turns() for case in CASES for system in systems}
         names = (f"w{number}" for number in count())
         for _ in range(options.rounds):
             for case, system in turns:
                 await asyncio.sleep(SETTLE_SECONDS)
                 await _turn(systems[system], case, names, turns[case, system])
     for case in CASES:
-        _print_figures(report, case, turns[case, OURS], turns.get((case, case.beside)))
+        _print_figures(report, case, turns[case, OURS], turns.get((case, DOCKER)))
 
 
 async def _swarmlet(stack: AsyncExitStack) -> Write:
@@ -104,7 +96,7 @@ async def _swarmlet(stack: AsyncExitStack) -> Write:
     stack.callback(lambda: [writer.close() for _, writer in free])
 
     async def write(name: str, data: bytes) -> None:
-        """On connections that stay open, as the other systems' clients do; the lab's client takes threads."""
+        """On connections that stay open, as the other system's clients do; the lab's client takes threads."""
         request = pb.CreateConfigRequest(operation_id=name, spec=pb.ConfigSpec(name=name, data=data))
         reader, writer = free.pop() if free else await asyncio.open_unix_connection(path)
         payload = request.SerializeToString()
@@ -151,19 +143,18 @@ async def _turn(write: Write, case: Case, names: Iterator[str], turns: Turns) ->
 
 
 def _print_figures(report: Report, case: Case, ours: Turns, theirs: Turns | None) -> None:
-    is_target = case.beside == DOCKER
-    for system, turns in ((OURS, ours), (case.beside, theirs)):
+    for system, turns in ((OURS, ours), (DOCKER, theirs)):
         if turns is None:
             continue
         report.figure(f"{case}: {system}", turns.rate, unit="/s")
         report.figure(f"{case}: {system}, p50", turns.p50 * 1e3, unit="ms")
-        bound = theirs.p99 * 1e3 if theirs and is_target and system == OURS else None
+        bound = theirs.p99 * 1e3 if theirs and system == OURS else None
         report.figure(f"{case}: {system}, p99", turns.p99 * 1e3, unit="ms", at_most=bound)
     if theirs is not None:
         report.figure(
-            f"{case}: writes per second, {OURS} / {case.beside}",
+            f"{case}: writes per second, {OURS} / {DOCKER}",
             ours.rate / theirs.rate,
-            at_least=RATIO_MIN if is_target else None,
+            at_least=RATIO_MIN,
         )
 
 

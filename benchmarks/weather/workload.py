@@ -57,7 +57,7 @@ async def restore(cluster: Cluster) -> None:
     """Creates those services again that do not have one container on each node."""
     count = str(len(cluster.nodes))
     flags_by_service = {
-        # As in `benchmarks.node_down`, a replacement starts without a delay.
+        # A replacement starts without a delay.
         REPLICATED: ["--replicas", count, "--restart-delay", "0s"],
         "global": ["--mode", "global"],
         "job": ["--mode", "replicated-job", "--replicas", count],

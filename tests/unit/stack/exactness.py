@@ -1,7 +1,8 @@
 """Checks that a dry run names exactly what deploying then changes, for a stack and random edits of it.
 
 For other stacks than the project's own: `python -m tests.unit.stack.exactness DIRECTORY [SEEDS]`. The
-directory is laid out as for `benchmarks.stacks`.
+directory has the stacks as NUMBER-NAME.yml. The files that one refers to are in files-NUMBER/, with its
+variables in vars.env.
 """
 
 from __future__ import annotations
