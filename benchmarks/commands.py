@@ -17,16 +17,10 @@ from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
 
-from benchmarks.harness import (
-    Board,
-    Report,
-    any_engine,
-    create,
-    fresh_lab,
-    require_program,
-    run,
-    service_spec,
-)
+from benchmarks.harness import Report, any_engine, require_program, run
+from tests.clusters.board import Board
+from tests.clusters.control import create, service_spec
+from tests.clusters.temporary_lab import fresh_lab
 
 PEER = "docker ps"
 SHOWING = ("swarmlet service ls", "swarmlet node ls", "swarmlet, a word completed")

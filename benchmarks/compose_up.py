@@ -18,10 +18,11 @@ from pathlib import Path
 from time import monotonic, time
 from uuid import uuid4
 
-from benchmarks.harness import Report, fresh_lab, run
+from benchmarks.harness import Report, run
 from swarmlet.api import pb
 from swarmlet.lab.cluster import Lab
 from tests import debians, docker_client
+from tests.clusters.temporary_lab import fresh_lab
 from tests.engine.engine import root_file_system
 
 SERVER, LAPTOP = "manager1", "worker1"

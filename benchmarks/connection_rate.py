@@ -22,12 +22,14 @@ from pathlib import Path
 from time import monotonic
 
 from benchmarks import closing_server
-from benchmarks.harness import Board, Report, create, run, service_spec
-from benchmarks.overlay_lab import IMAGE, PYTHON, inside, mount_python, overlay_lab
+from benchmarks.harness import Report, run
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word
 from swarmlet.network.ingress.namespace import Names
 from swarmlet.network.netlink.namespaces import Namespace
+from tests.clusters.board import Board
+from tests.clusters.control import create, service_spec
+from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, mount_python, overlay_lab
 
 PUBLISHED, TARGET = 8080, 80
 CLIENTS = IPv4Network("198.18.0.0/24")

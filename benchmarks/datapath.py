@@ -27,12 +27,14 @@ import docker
 
 from benchmarks import datapath_peer
 from benchmarks.datapath_peer import QUESTION, SERVING, Way
-from benchmarks.harness import Board, Report, create, run, service_spec
-from benchmarks.overlay_lab import IMAGE, container_namespace, create_network, overlay_lab
-from benchmarks.peers.swarm import Host, Swarm, fresh_swarm
+from benchmarks.harness import Report, run
 from swarmlet.api import pb
 from swarmlet.lab import hosts
 from swarmlet.lab.cluster import Lab
+from tests.clusters.board import Board
+from tests.clusters.control import create, create_network, service_spec
+from tests.clusters.docker_swarm import Host, Swarm, fresh_swarm
+from tests.clusters.overlay_lab import IMAGE, container_namespace, overlay_lab
 from tests.engine.engine import root_file_system
 
 PORT = 7000

@@ -21,12 +21,14 @@ from uuid import uuid4
 import docker
 from docker.types import RestartPolicy, ServiceMode
 
-from benchmarks.harness import Report, any_engine, create, fresh_lab, remove, run, service_spec
-from benchmarks.peers.swarm import PeerMissing
+from benchmarks.harness import Report, any_engine, remove, run
 from swarmlet.lab import example
 from swarmlet.lab.cluster import Lab
 from swarmlet.runtime.docker.api.engine import LONG_CALLS_MAX
 from swarmlet.runtime.docker.config import OWNER_LABEL
+from tests.clusters.control import create, service_spec
+from tests.clusters.prerequisites import PeerMissing
+from tests.clusters.temporary_lab import fresh_lab
 
 T = TypeVar("T")
 

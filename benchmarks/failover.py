@@ -26,12 +26,14 @@ from uuid import uuid4
 import aiohttp
 import structlog
 
-from benchmarks.harness import Report, fresh_lab, run, service_spec, until
-from benchmarks.peers.swarm import Refused, Swarm, fresh_swarm
+from benchmarks.harness import Report, run, until
 from swarmlet.api import pb
 from swarmlet.api.errors import AlreadyExists, Conflict, SwarmletError
 from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
+from tests.clusters.control import service_spec
+from tests.clusters.docker_swarm import Refused, Swarm, fresh_swarm
+from tests.clusters.temporary_lab import fresh_lab
 
 WRITES_PER_SERVICE = 25
 CALL_TIMEOUT_SECONDS = 2.0

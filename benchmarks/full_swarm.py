@@ -26,12 +26,13 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from benchmarks.harness import Board, Report, require_program, run
+from benchmarks.harness import Report, require_program, run
 from benchmarks.weather import clusters
 from benchmarks.weather.clusters import Cluster, Node, SwarmletCluster, call
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_ready
 from swarmlet.lab import engines, example
+from tests.clusters.board import Board
 from tests.programs import clients
 from tests.released import sources
 

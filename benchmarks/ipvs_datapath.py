@@ -32,11 +32,14 @@ from typing import Any
 import docker
 
 from benchmarks.datapath_peer import REQUEST_BYTES, in_namespace
-from benchmarks.harness import Board, Report, create, require, run, service_spec
-from benchmarks.overlay_lab import SERVICE_LABEL, create_network, overlay_lab
-from benchmarks.peers.swarm import PeerMissing, fresh_swarm
+from benchmarks.harness import Report, run
 from benchmarks.stock_kernel import run_inside
 from swarmlet.lab import hosts
+from tests.clusters.board import Board
+from tests.clusters.control import create, create_network, service_spec
+from tests.clusters.docker_swarm import fresh_swarm
+from tests.clusters.overlay_lab import SERVICE_LABEL, overlay_lab
+from tests.clusters.prerequisites import PeerMissing, require
 from tests.engine.engine import root_file_system
 from tests.ipvs.qemu import why_not
 

@@ -18,9 +18,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from benchmarks.harness import Report, run
-from benchmarks.peers.swarm import PeerMissing
 from benchmarks.stock_kernel import run_inside
 from swarmlet.api import pb
+from tests.clusters.prerequisites import PeerMissing
 from tests.ipvs.qemu import why_not
 from tests.network.dataplane_host import dataplane_host, network, service, task
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import structlog
 import uvloop
 
-from benchmarks.harness import Report, require, run
+from benchmarks.harness import Report, run
 from swarmlet.api import pb
 from swarmlet.lab import hosts
 from swarmlet.network.netlink.namespaces import Namespace
@@ -25,6 +25,7 @@ from swarmlet.network.path_probes import PathProbes, Source
 from swarmlet.network.reachability import NodePath, Reachability
 from swarmlet.network.table import EndpointTable
 from swarmlet.util.task_set import cancel
+from tests.clusters.prerequisites import require
 from tests.network.namespace_hosts import delete_namespaces, ip_batch
 
 OWN = IPv4Address("10.1.0.1")

@@ -13,11 +13,12 @@ from time import monotonic, process_time
 
 import psutil
 
-from benchmarks.harness import Report, service_spec
+from benchmarks.harness import Report
 from benchmarks.leader import Leader, until
 from swarmlet.api import pb
 from swarmlet.control.control import Control
 from swarmlet.manager.dispatcher.dispatcher import Dispatcher
+from tests.clusters.control import service_spec
 
 FIRST_PORT = 10_000
 UPDATED_REPLICAS = 50

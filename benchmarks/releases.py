@@ -22,23 +22,21 @@ from time import monotonic
 
 from benchmarks.harness import Report, run
 from benchmarks.ipvs_datapath import prepare_kernel
-from benchmarks.mesh_clients import RESPONSE_TIMEOUT_SECONDS, asking
-from benchmarks.overlay_lab import PYTHON, container_namespace, inside, overlay_lab, python_mounts
-from benchmarks.peers.swarm import PeerMissing, fresh_swarm
 from benchmarks.stock_kernel import run_inside
 from swarmlet.lab import engines, hosts
-from swarmlet.lab.loadgen import LoadGenerator
 from tests import docker_client, host_files
+from tests.clusters.docker_swarm import fresh_swarm
+from tests.clusters.mesh_clients import asking
+from tests.clusters.overlay_lab import PYTHON, container_namespace, inside, overlay_lab, python_mounts
+from tests.clusters.prerequisites import PeerMissing
+from tests.clusters.service_commands import IMAGE, REPLICAS, ServiceCommands, until_all_serve
 from tests.engine.engine import root_file_system
 from tests.ipvs.qemu import why_not
 
-IMAGE = "swarmlet.invalid/releases:1"
 APP = str(Path(__file__).with_name("release_app.py"))
-REPLICAS = 3
 TARGET_PORT, FIRST_PUBLISHED_PORT = 8000, 8080
 AFTER_FAILURE_SECONDS = 15.0
 """How long the clients continue after the update to a broken release has returned."""
-TIMEOUT_SECONDS = 1200.0
 QEMU_TIMEOUT_SECONDS = 7200.0
 GUNICORN = ("-m", "gunicorn", "--threads=4", "release_app")
 _PRELOAD = "GUNICORN_CMD_ARGS=--preload"
@@ -63,48 +61,14 @@ RELEASES = {
 SLOW_STARTS = ["listens-late", "accepts-late"]
 
 
-@dataclass
-class Cluster:
-    """A swarm of either product. Both take the same commands."""
+class Cluster(ServiceCommands):
+    """A swarm with a container in whose network namespace the clients run."""
 
-    program: Sequence[str]
-    addresses: Sequence[str]
-    client_namespace: Path = Path()
-
-    async def attempt(self, *words: str) -> tuple[int, str]:
-        """Runs a command, and returns its exit status and output."""
-        process = await asyncio.create_subprocess_exec(
-            *self.program,
-            *words,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
-        )
-        try:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                output, _ = await process.communicate()
-        finally:
-            if process.returncode is None:
-                process.kill()
-        return await process.wait(), output.decode()
-
-    async def command(self, *words: str) -> str:
-        status, output = await self.attempt(*words)
-        if status:
-            raise RuntimeError(f"{' '.join(words)}: {output}")
-        return output
-
-    async def create(self, name: str, *words: str) -> None:
-        common = ("--quiet", "--no-resolve-image", "--network=front", f"--name={name}")
-        await self.command("service", "create", *common, *words)
+    client_namespace: Path
 
     async def create_client(self, hostname: str) -> None:
         await self.command("network", "create", "--driver=overlay", "front")
         await self.create("client", f"--constraint=node.hostname=={hostname}", IMAGE, "sleep", "86400")
-
-    async def running_tasks(self, service: str) -> set[str]:
-        listed = await self.command("service", "ps", "--format={{.ID}} {{.CurrentState}}", service)
-        return {line.split()[0] for line in listed.splitlines() if " Running " in line}
 
 
 @asynccontextmanager
@@ -149,17 +113,6 @@ def mount_flags() -> list[str]:
     return [
         f"--mount=type=bind,source={source},target={target},readonly" for target, source in mounts.items()
     ]
-
-
-async def until_all_serve(urls: Sequence[str], page: str) -> None:
-    """Waits until a request for each replica, through each URL, gets the page."""
-    targets = [*urls] * REPLICAS
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        while True:
-            outcome = await LoadGenerator(targets, rate=1, timeout=RESPONSE_TIMEOUT_SECONDS).once()
-            if outcome.bodies[page] == len(targets):
-                return
-            await asyncio.sleep(1)
 
 
 async def measure_release(cluster: Cluster, name: str, rate: float, report: Report) -> None:

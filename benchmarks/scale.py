@@ -30,14 +30,15 @@ import psutil
 import structlog
 
 from benchmarks import published
-from benchmarks.harness import Report, require_program, run, service_spec
+from benchmarks.harness import Report, require_program, run
 from benchmarks.leader import Leader, until
 from benchmarks.member import Clock
-from benchmarks.peers.swarm import PeerMissing
 from benchmarks.state50 import histogram, shown
 from swarmlet.api import pb
 from swarmlet.control.control import Control
 from swarmlet.node.process import eventloop
+from tests.clusters.control import service_spec
+from tests.clusters.prerequisites import PeerMissing
 
 ASSIGNED_SECONDS_MAX = 30.0
 PLANNED_SECONDS_MAX = 0.020

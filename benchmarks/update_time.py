@@ -17,13 +17,14 @@ import docker
 from docker.types import ContainerSpec, ServiceMode, TaskTemplate, UpdateConfig
 
 from benchmarks.harness import Report, run
-from benchmarks.overlay_lab import overlay_lab
-from benchmarks.peers.swarm import fresh_swarm
-from benchmarks.rolling import PARALLELISM, REPLICAS
+from tests.clusters.docker_swarm import fresh_swarm
+from tests.clusters.overlay_lab import overlay_lab
 from tests.engine.engine import root_file_system
 
 # It ends as soon as it is told to, as a server does.
 COMMAND = ("sh", "-c", "trap exit TERM; sleep 3600 & wait")
+REPLICAS = 6
+PARALLELISM = 2
 MONITOR_NS = 10**9
 POLL_SECONDS = 0.1
 TIMEOUT_SECONDS = 180.0

@@ -10,8 +10,10 @@ import asyncio
 
 import psutil
 
-from benchmarks.harness import Board, Report, create, run, service_spec
-from benchmarks.overlay_lab import IMAGE, create_network, overlay_lab
+from benchmarks.harness import Report, run
+from tests.clusters.board import Board
+from tests.clusters.control import create, create_network, service_spec
+from tests.clusters.overlay_lab import IMAGE, overlay_lab
 
 TASKS = 5
 SETTLE_SECONDS = 6.0

@@ -19,11 +19,13 @@ from time import perf_counter
 
 import uvloop
 
-from benchmarks.harness import CALL_TIMEOUT_SECONDS, Report, fresh_lab, run
-from benchmarks.peers.swarm import fresh_swarm
+from benchmarks.harness import Report, run
 from swarmlet.api import pb
 from swarmlet.transport.ttrpc import frames
 from swarmlet.transport.ttrpc.blocking import CallFailed
+from tests.clusters.control import CALL_TIMEOUT_SECONDS
+from tests.clusters.docker_swarm import fresh_swarm
+from tests.clusters.temporary_lab import fresh_lab
 
 Write = Callable[[str, bytes], Awaitable[None]]
 """A name never used before, and the data."""

@@ -15,11 +15,12 @@ from benchmarks.connections import servers_side
 from benchmarks.connections.clients import LISTENERS, Result
 from benchmarks.connections.rows import ROWS, Row
 from benchmarks.connections.site import Site
-from benchmarks.harness import Report, require, require_program, run
+from benchmarks.harness import Report, require_program, run
 from benchmarks.weather.clusters import Node, SwarmletCluster, swarmlet_cluster
 from swarmlet.lab import hosts
 from swarmlet.lab.cluster import program
 from tests import debians
+from tests.clusters.prerequisites import require
 
 OTHERS = {"lock": servers_side.lock_of_a_dead_worker, "many": servers_side.many_connections}
 HEADING = """| act | clients | longest stall: busy | idle | waiting | still waiting | failed calls | misses |

@@ -16,9 +16,9 @@ from benchmarks.connections import server
 from benchmarks.connections.rows import power_loss
 from benchmarks.connections.site import Site
 from benchmarks.harness import Report
-from benchmarks.overlay_lab import container_namespace
 from benchmarks.weather.clusters import Node, call
 from swarmlet.network.netlink.namespaces import Namespace
+from tests.clusters.overlay_lab import container_namespace
 
 WATCH_SECONDS = 60.0
 CONNECTIONS = 10_000

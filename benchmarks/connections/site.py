@@ -15,10 +15,10 @@ from pathlib import Path
 
 from benchmarks.connections import clients, server
 from benchmarks.connections.clients import Plan, Result
-from benchmarks.overlay_lab import MACHINE_PYTHON, SERVICE_LABEL, inside, python_mounts
 from benchmarks.weather.clusters import CALL_ERRORS, CommandFailed, Node, SwarmletCluster, call, run
 from swarmlet.lab import hosts, router_image
 from tests import debians
+from tests.clusters.overlay_lab import MACHINE_PYTHON, SERVICE_LABEL, inside, python_mounts
 from tests.network import postgres, traefik
 
 IMAGE = "swarmlet.invalid/connections:1"

@@ -18,13 +18,14 @@ from itertools import groupby
 from pathlib import Path
 from typing import TypeVar
 
-from benchmarks.harness import Report, require, require_program, run
+from benchmarks.harness import Report, require_program, run
 from benchmarks.weather import table, traffic, workload
 from benchmarks.weather.clusters import Cluster, docker_cluster, swarmlet_cluster
 from benchmarks.weather.conditions import Row, all_rows
 from benchmarks.weather.trial import Outcome, observe
 from swarmlet.lab.cluster import program
 from tests import debians
+from tests.clusters.prerequisites import require
 from tests.network import postgres
 
 T = TypeVar("T")

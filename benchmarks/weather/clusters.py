@@ -16,11 +16,11 @@ from typing import Any
 
 import aiohttp
 
-from benchmarks.peers.swarm import CALL_TIMEOUT_SECONDS, Refused, Swarm, fresh_swarm
 from swarmlet.api.errors import NotFound
 from swarmlet.lab import cluster, hosts
 from swarmlet.lab.cluster import Lab
 from tests import debians, docker_client
+from tests.clusters.docker_swarm import CALL_TIMEOUT_SECONDS, Refused, Swarm, fresh_swarm
 from tests.network import faults
 
 CALL_ERRORS = (Refused, aiohttp.ClientError, TimeoutError)

@@ -10,10 +10,10 @@ from time import monotonic
 from typing import Literal
 from uuid import uuid4
 
-from benchmarks.peers.swarm import CALL_TIMEOUT_SECONDS
 from benchmarks.weather import workload
 from benchmarks.weather.clusters import CALL_ERRORS, Cluster, Node, call
 from swarmlet.util.task_set import cancel
+from tests.clusters.docker_swarm import CALL_TIMEOUT_SECONDS
 from tests.network import postgres
 
 WRITE_PAUSE_SECONDS = 0.5

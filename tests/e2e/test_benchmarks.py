@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness import STATUS_INCOMPLETE
+STATUS_INCOMPLETE = 3
 
 
 @pytest.mark.slow

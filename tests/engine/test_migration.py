@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.peers.swarm import PeerMissing, fresh_swarm
 from swarmlet.api.networks import PREDEFINED_LABEL
 from tests import docker_client
 from tests.builders import a_network
+from tests.clusters.docker_swarm import fresh_swarm
+from tests.clusters.prerequisites import PeerMissing
 from tests.unit.cli.cluster import Cluster, served
 from tests.unit.control.fakes import make_fixture
 

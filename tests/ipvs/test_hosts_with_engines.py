@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from benchmarks.overlay_lab import SERVICE_LABEL
 from swarmlet.lab import hosts
+from tests.clusters.overlay_lab import SERVICE_LABEL
 from tests.network.https.router_lab import NODES, SHOP, running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]

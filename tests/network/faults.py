@@ -1,6 +1,6 @@
 """Faults that last for a `with` block: cuts, pauses, slow or lossy links, and slow disks.
 
-They work on the hosts of a lab (`switch_of(lab)`) and on those of Docker's swarm in `benchmarks.peers`.
+They work on the hosts of a lab (`switch_of(lab)`) and on those of `tests.clusters.docker_swarm`.
 Only the traffic between hosts suffers: this machine still reaches every host, so a test can watch.
 `slow_syncs` also works in a lab without hosts. Needs root, nftables and strace. Blocking, but brief.
 """

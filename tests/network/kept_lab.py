@@ -14,10 +14,10 @@ from functools import partial
 
 import pytest
 
-from benchmarks.overlay_lab import SERVICE_LABEL, container_namespace
 from swarmlet.lab import hosts
 from swarmlet.network.netlink.namespaces import Namespace
 from swarmlet.network.netlink.sockets import destroy, waiting_sockets
+from tests.clusters.overlay_lab import SERVICE_LABEL, container_namespace
 from tests.e2e.labs import running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import faults, postgres, traefik

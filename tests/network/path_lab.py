@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from benchmarks.overlay_lab import IMAGE, SERVICE_LABEL
+from tests.clusters.overlay_lab import IMAGE, SERVICE_LABEL
 from tests.e2e.labs import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import faults

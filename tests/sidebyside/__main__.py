@@ -17,9 +17,9 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
-from benchmarks.harness import fresh_lab
-from benchmarks.peers.swarm import fresh_swarm
 from tests import debians
+from tests.clusters.docker_swarm import fresh_swarm
+from tests.clusters.temporary_lab import fresh_lab
 from tests.engine.engine import IMAGE, root_file_system
 from tests.sidebyside.compare import Node, Swarm, differences, lines_of
 from tests.sidebyside.reasons import explained, flags_not_tried

@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from benchmarks.port_changes import changing
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import LoadGenerator
+from tests.clusters.port_changes import changing
 from tests.e2e.labs import Commands, web_command
 
 
@@ -60,8 +60,6 @@ def test_a_port_in_host_mode_is_published_where_the_task_is(healthy_lab: Command
 
 
 def test_no_request_is_lost_while_published_ports_change(healthy_lab: Commands) -> None:
-    """`benchmarks.port_changes`, made short."""
-
     async def play() -> None:
         lab = Lab.load(healthy_lab.directory)
         async with changing(lab, seed=7, rate=10, in_containers=False) as service:

@@ -8,12 +8,12 @@ import sys
 
 import pytest
 
-from benchmarks.harness import fresh_lab
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.lab import cluster
 from swarmlet.lab.cluster import Lab
 from tests import debians
+from tests.clusters.temporary_lab import fresh_lab
 from tests.e2e.labs import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.backup_lab import running_site

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.mesh_clients import asking
+from tests.clusters.mesh_clients import asking
 from tests.network.https.router_lab import SHOP, running_site
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]

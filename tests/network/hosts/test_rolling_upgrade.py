@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from benchmarks.harness import Board, fresh_lab
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.lab import cluster, processes
@@ -23,6 +22,8 @@ from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hostinit import Plan
 from swarmlet.lab.loadgen import LoadGenerator
 from tests import debians
+from tests.clusters.board import Board
+from tests.clusters.temporary_lab import fresh_lab
 from tests.e2e.labs import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.released import sources

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.lab import cluster
 from swarmlet.rules.routes.router import ROUTER_NAME
+from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from tests.e2e.labs import running_lab
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network import echo_server, traefik

@@ -13,11 +13,11 @@ from typing import NamedTuple
 import grpc
 import pytest
 
-from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.https.agent.default_certificate import default_certificate
 from swarmlet.lab.hostinit import Plan
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests import debians, host_files
+from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network import site_server
 from tests.network.https.router_lab import NODES, running_site

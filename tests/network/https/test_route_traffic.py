@@ -9,13 +9,13 @@ from contextlib import closing
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.mesh_clients import asking
-from benchmarks.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from swarmlet.lab import router_image
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests import host_files
 from tests.browser import chromium
 from tests.browser.visits import visiting
+from tests.clusters.mesh_clients import asking
+from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, python_mounts
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network import echo_server, traefik
 from tests.network.https.router_lab import NODES, SHOP, running_site

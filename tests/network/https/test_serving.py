@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from benchmarks.mesh_clients import asking
 from tests.browser import chromium
 from tests.browser.visits import visiting
+from tests.clusters.mesh_clients import asking
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network.https.router_lab import SHOP, running_site
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from benchmarks.mesh_clients import asking
-from benchmarks.overlay_lab import PYTHON
 from swarmlet.lab import hosts
 from swarmlet.rules.routes.router import ROUTER_NAME
 from tests.browser import chromium
 from tests.browser.visits import visiting
+from tests.clusters.mesh_clients import asking
+from tests.clusters.overlay_lab import PYTHON
 from tests.e2e.hostdaemons import restart_daemon
 from tests.network import traefik
 from tests.network.https.router_lab import NODES, SHOP, running_site

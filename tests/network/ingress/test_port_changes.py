@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from benchmarks.overlay_lab import overlay_lab
-from benchmarks.port_changes import Changing, changing
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab.client import NodeClient
 from swarmlet.lab.cluster import Lab
 from tests import debians
+from tests.clusters.overlay_lab import overlay_lab
+from tests.clusters.port_changes import Changing, changing
 from tests.engine.engine import EngineMissing, root_file_system
 from tests.network.namespace_hosts import has_ipv6
 

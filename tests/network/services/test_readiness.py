@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from benchmarks.harness import Board
-from benchmarks.overlay_lab import IMAGE, overlay_lab
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.taskstate import is_ready, is_running
 from tests import debians, host_files
+from tests.clusters.board import Board
+from tests.clusters.overlay_lab import IMAGE, overlay_lab
 from tests.e2e.labs import Commands
 from tests.engine.engine import EngineMissing, root_file_system
 

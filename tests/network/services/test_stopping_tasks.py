@@ -5,11 +5,11 @@ import sys
 
 import pytest
 
-from benchmarks.overlay_lab import overlay_lab
-from benchmarks.releases import IMAGE, Cluster, until_all_serve
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab.loadgen import LoadGenerator
 from tests import debians
+from tests.clusters.overlay_lab import overlay_lab
+from tests.clusters.service_commands import IMAGE, ServiceCommands, until_all_serve
 from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.timeout(300)]
@@ -33,7 +33,7 @@ async def cluster():
         pytest.skip(str(reason))
     async with overlay_lab(workers=0, image=IMAGE) as lab:
         (node,) = lab.layout.nodes
-        yield Cluster([sys.executable, "-m", "swarmlet", "-H", node.host], [node.address])
+        yield ServiceCommands([sys.executable, "-m", "swarmlet", "-H", node.host], [node.address])
 
 
 async def test_no_request_fails_when_a_replica_is_removed_and_another_turns_unhealthy(cluster):

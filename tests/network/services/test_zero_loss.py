@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from benchmarks.mesh_clients import asking
-from benchmarks.mesh_updates import FEWER, PUBLISHED, Mesh, mesh
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab.loadgen import Outcome
 from tests import debians
+from tests.clusters.mesh_clients import asking
+from tests.clusters.mesh_updates import FEWER, PUBLISHED, Mesh, mesh
 from tests.engine.engine import EngineMissing, root_file_system
 
 pytestmark = [

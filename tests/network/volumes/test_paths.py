@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness import fresh_lab
 from swarmlet.api.errors import SwarmletError
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.lab import cluster
 from swarmlet.lab.cluster import Lab
 from tests import debians, host_files
+from tests.clusters.temporary_lab import fresh_lab
 from tests.e2e.labs import Commands, running_lab
 from tests.engine.engine import EngineMissing
 from tests.network import postgres

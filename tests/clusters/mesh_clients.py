@@ -1,4 +1,4 @@
-"""Clients of a service in a process of their own: python -m benchmarks.mesh_clients RATE URL...
+"""Clients of a service in a process of their own: python -m tests.clusters.mesh_clients RATE URL...
 
 Half of the requests with a connection each, half with kept ones, until standard input
 ends. Then one line of JSON: what came of either. Run inside of a container's network
@@ -20,7 +20,7 @@ from swarmlet.lab.loadgen import LoadGenerator, Outcome
 
 NEW, KEPT = "new connections", "kept connections"
 RESPONSE_TIMEOUT_SECONDS = 15.0
-"""Who is answered late has lost nothing; how late is what the latencies say."""
+"""Long, so that a late response does not count as a failure."""
 STARTED = b"asking\n"
 
 
@@ -72,7 +72,7 @@ async def asking(
 
 def main() -> None:
     outcomes = asyncio.run(send_request(float(sys.argv[1]), sys.argv[2:]))
-    print(json.dumps({how: vars(outcome) for how, outcome in outcomes.items()}))
+    sys.stdout.write(json.dumps({how: vars(outcome) for how, outcome in outcomes.items()}) + "\n")
 
 
 if __name__ == "__main__":

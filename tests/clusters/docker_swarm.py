@@ -2,7 +2,6 @@
 
 Debian: `apt-get install docker.io iptables iproute2`. The engines are on hosts as those of
 a lab are, on a bridge without a way out; clients speak HTTP to an engine's unix socket.
-The measurements beside Docker Swarm use this.
 """
 
 from __future__ import annotations
@@ -24,16 +23,13 @@ import aiohttp
 from swarmlet.api.errors import SwarmletError
 from swarmlet.lab import hosts, processes, rootfs
 from tests import debians
+from tests.clusters.prerequisites import PeerMissing
 
 ENGINE_TIMEOUT_SECONDS = 60.0
 CALL_TIMEOUT_SECONDS = 30.0
 _POLL_SECONDS = 0.05
 _API = "http://engine"
 _NETWORK = "10.78.0.0/24"
-
-
-class PeerMissing(Exception):
-    """Why a peer, or a tool that a measurement needs, cannot be used here."""
 
 
 class Refused(Exception):

@@ -1,15 +1,11 @@
-"""Requests that fail on the kernel's way while a service of six replicas is updated, scaled and drained.
+"""A service of six replicas on three hosts with engines, which is updated, scaled and drained under load.
 
-Three hosts with an engine each. The service is on an overlay and publishes a port. Four
-clients keep asking: in a container on the overlay through the service's address, and from
-outside through the published port of every host; each with a connection per request and
-with kept ones. A round is a rolling update, a scale from six to three and back, and a
-drain of a node and back. The servers stop as servers should: they finish what they have.
+The service is on an overlay and publishes a port. Clients use its service address from a container, and the
+published port of every host from outside, both with new and with kept connections.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -17,27 +13,23 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Interface
 from pathlib import Path
 from time import monotonic
-from uuid import uuid4
 
-from benchmarks import drained_server
-from benchmarks.harness import Board, Report, change, create, persistently, run, service_spec
-from benchmarks.mesh_clients import asking
-from benchmarks.overlay_lab import (
-    CALL_TIMEOUT_SECONDS,
-    IMAGE,
-    PYTHON,
-    container_namespace,
-    create_network,
-    inside,
-    mount_python,
-    overlay_lab,
-)
-from benchmarks.rolling import PARALLELISM, REPLICAS, Rolling
 from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
-from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.loadgen import Outcome, fetch
+from tests.clusters import drained_server
+from tests.clusters.board import Board
+from tests.clusters.control import (
+    change,
+    create,
+    create_network,
+    service_spec,
+    set_availability,
+)
+from tests.clusters.mesh_clients import asking
+from tests.clusters.overlay_lab import IMAGE, PYTHON, container_namespace, inside, mount_python, overlay_lab
+from tests.clusters.rolling import PARALLELISM, REPLICAS, Rolling
 
 FEWER = 3
 PUBLISHED, PRESERVING, TARGET = 8080, 8081, 80
@@ -92,14 +84,6 @@ class Mesh:
     async def undrain(self, name: str) -> None:
         async with self._told(f"activate {name}"):
             await set_availability(self.lab, name, pb.NODE_AVAILABILITY_ACTIVE)
-
-    async def round(self, name: str) -> None:
-        """All changes once; `name` is the node that is drained."""
-        await self.update()
-        await self.scale(FEWER)
-        await self.scale(REPLICAS)
-        await self.drain(name)
-        await self.undrain(name)
 
     @asynccontextmanager
     async def _told(self, what: str) -> AsyncIterator[None]:
@@ -193,50 +177,3 @@ def _client(network_id: str) -> pb.ServiceSpec:
     spec.task_template.networks.add(target=network_id)
     spec.task_template.placement.constraints.append(f"node.hostname=={CLIENT_NODE}")
     return spec
-
-
-async def set_availability(lab: Lab, name: str, availability: pb.NodeAvailability.ValueType) -> None:
-    operation = f"bench-{uuid4().hex}"
-    node_id = lab.layout.node(name).node_id
-
-    async def call(client: NodeClient) -> None:
-        got = await result_or_raise(client.control.GetNode(pb.GetNodeRequest(reference=node_id), timeout=5.0))
-        spec = got.node.spec
-        spec.availability = availability
-        request = pb.UpdateNodeRequest(
-            operation_id=operation, node_id=node_id, version=got.node.version.index, spec=spec
-        )
-        await result_or_raise(client.control.UpdateNode(request, timeout=CALL_TIMEOUT_SECONDS))
-
-    await persistently(lab, call)
-
-
-async def measure(options: argparse.Namespace, report: Report) -> None:
-    async with mesh() as made:
-        drained = [node.name for node in made.lab.layout.nodes if node.name != CLIENT_NODE]
-        async with made.asked(options.rate) as outcomes:
-            for number in range(options.rounds):
-                await made.round(drained[number % len(drained)])
-        seconds = monotonic() - made.began
-        report.figure("rounds of update, scale 6-3-6, drain and back", options.rounds)
-        total = sum(outcome.total for outcome in outcomes.values())
-        report.figure("requests per second in sum", total / seconds, at_least=options.at_least)
-        for what, outcome in outcomes.items():
-            report.figure(f"{what}: requests", outcome.total, at_least=1)
-            report.figure(f"{what}: failed", outcome.failed, at_most=0)
-            report.figure(f"{what}: p99", outcome.latency(0.99), unit="s")
-            report.rows.extend(("  failed request", example, "", "") for example in outcome.examples)
-        if any(outcome.failed for outcome in outcomes.values()):
-            report.rows.extend(("  change", change, "", "") for change in made.timeline)
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.mesh_updates", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--rate", type=float, default=520.0, help="requests per second, all clients together")
-    parser.add_argument("--at-least", type=float, default=500.0, help="requests per second that count")
-    return run("mesh_updates", measure, parser)
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

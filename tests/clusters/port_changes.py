@@ -1,45 +1,39 @@
-"""Requests that fail while the published ports of a running service change, all the time.
+"""Changes the published ports of a running service under load, and counts the failed requests.
 
-A service with a task on every node publishes up to eight ports: TCP and UDP, ingress and host mode,
-with the client's address kept and without. `swarmlet service update` adds, changes and removes them,
-in an order that a seed gives. Every port is asked on every node from the end of the command that
-publishes it until the one begins that takes it away. With --runtime docker (root) nodes are hosts and
-the kernel publishes; with --runtime process the daemons do. With --ipv6 the hosts are asked at their IPv6
-addresses.
+A global service publishes up to eight ports: TCP and UDP, in ingress and host mode, with and without the
+client's address. `swarmlet service update` adds, changes and removes them in a seeded order. Each port gets
+requests on every node, from the end of the command that publishes it to the start of the one that removes it.
 
-Tasks are replaced for ports in host mode only. While they are, such ports are not asked: each belongs
-to one container.
+Only ports in host mode replace tasks. Such ports get no requests meanwhile: each belongs to one container.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import random
 import sys
-from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import count
-from time import monotonic
 
-from benchmarks import drained_server
-from benchmarks.harness import Board, Report, create, fresh_lab, run, service_spec
-from benchmarks.overlay_lab import IMAGE, PYTHON, inside, mount_python, overlay_lab
 from swarmlet.api import pb
 from swarmlet.lab.cluster import Lab
 from swarmlet.lab.hosts import ipv6_of
 from swarmlet.lab.loadgen import LoadGenerator, Outcome
 from swarmlet.transport.addresses import join_address
+from tests.clusters import drained_server
+from tests.clusters.board import Board
+from tests.clusters.control import create, service_spec
+from tests.clusters.overlay_lab import IMAGE, PYTHON, inside, mount_python
 
 SERVICE = "ported"
 TARGET = 8000
 PORTS_MIN, PORTS_MAX = 3, 8
 FIRST_NUMBER = 20000
 RESPONSE_TIMEOUT_SECONDS = 15.0
-"""Who is answered late has lost nothing."""
+"""Long, so that a late response does not count as a failure."""
 COMMAND_TIMEOUT_SECONDS = 120.0
 HOST_MODE_SHARE = 0.1
 _HEALTHY = ["CMD", "busybox", "wget", "-q", "-O", "/dev/null", f"http://127.0.0.1:{TARGET}/"]
@@ -131,10 +125,8 @@ class Changing:
     ports: dict[Port, LoadGenerator | Datagrams] = field(default_factory=dict)
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     """By kind of port."""
-    changes: Counter[str] = field(default_factory=Counter)
     replaced: int = 0
     """Tasks, by changes of ingress ports."""
-    longest_seconds: float = 0.0
     _numbers: count[int] = field(default_factory=lambda: count(FIRST_NUMBER))
 
     async def change(self) -> None:
@@ -144,7 +136,6 @@ class Changing:
         removed = [self.rng.choice(list(self.ports))] if kind != "add" else []
         added = [self._new_port(removed)] if kind != "remove" else []
         await self.update(removed, added)
-        self.changes[kind] += 1
 
     async def update(self, removed: Sequence[Port], added: Sequence[Port]) -> None:
         on_hosts = [port for port in self.ports if port.mode == "host"]
@@ -152,11 +143,9 @@ class Changing:
         paused = dict.fromkeys([*removed, *(on_hosts if replaces else ())])
         await asyncio.gather(*map(self._leave, paused))
         before = self._tasks()
-        began = monotonic()
         flags = [word for port in removed for word in ("--publish-rm", str(port))]
         flags += [word for port in added for word in ("--publish-add", str(port))]
         await _command(self.lab, "service", "update", "--quiet", *flags, SERVICE)
-        self.longest_seconds = max(self.longest_seconds, monotonic() - began)
         if not replaces:
             self.replaced += len(before - self._tasks())
         desired = [*(port for port in paused if port not in removed), *added]
@@ -262,39 +251,3 @@ async def _command(lab: Lab, *words: str) -> None:
         output, _ = await process.communicate()
     if process.returncode:
         raise RuntimeError(f"swarmlet {' '.join(words)}: {output.decode()}")
-
-
-async def measure(options: argparse.Namespace, report: Report) -> None:
-    in_containers = options.runtime == "docker"
-    lab_of = overlay_lab if in_containers else fresh_lab
-    async with lab_of(managers=1, workers=2) as lab:
-        async with changing(
-            lab,
-            seed=options.seed,
-            rate=options.rate,
-            in_containers=in_containers,
-            versions=[6 if options.ipv6 else 4],
-        ) as made:
-            for _ in range(options.changes):
-                await made.change()
-    report.figure("changes of published ports", sum(made.changes.values()))
-    report.figure("tasks replaced by changes of ingress ports", made.replaced, at_most=0)
-    report.figure("longest command", made.longest_seconds, unit="s")
-    for kind, outcome in sorted(made.outcomes.items()):
-        report.figure(f"{kind}: requests", outcome.total, at_least=1)
-        report.figure(f"{kind}: failed", outcome.failed, at_most=0)
-        report.rows.extend(("  failed request", example, "", "") for example in outcome.examples)
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.port_changes", description=__doc__)
-    parser.add_argument("--changes", type=int, default=200)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--rate", type=float, default=15.0, help="requests per second to each port")
-    parser.add_argument("--runtime", choices=("docker", "process"), default="docker")
-    parser.add_argument("--ipv6", action="store_true", help="needs --runtime docker")
-    return run("port_changes", measure, parser)
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

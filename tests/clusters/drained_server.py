@@ -1,10 +1,10 @@
-"""A web server that loses nobody: told to stop, it finishes what it was asked. Needs nothing but Python.
+"""A web server that finishes its open requests after SIGTERM. Needs nothing but Python.
 
 New connections it refuses from that moment on, as servers do. Datagrams are sent back as they are.
 
 python3 drained_server.py PORT [ADDRESS]
 
-A task's program, not part of the measurements: they mount this file into its container.
+This file is mounted into the task's container.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Three hosts with an engine each, and containers of Python programs on overlays.
 
-What the measurements of the network share. Needs root and what `lab up --hosts` needs.
+Needs root and what `lab up --hosts` needs.
 """
 
 from __future__ import annotations
@@ -12,20 +12,17 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import docker
 
-from benchmarks.harness import fresh_lab, persistently
 from swarmlet.api import pb
-from swarmlet.lab.client import NodeClient, result_or_raise
 from swarmlet.lab.cluster import Lab
 from tests import debians, host_files
+from tests.clusters.temporary_lab import fresh_lab
 from tests.engine.engine import root_file_system
 
 IMAGE = "mesh-test:1"
 SERVICE_LABEL = "com.docker.swarm.service.name"
-CALL_TIMEOUT_SECONDS = 10.0
 MACHINE_PYTHON = str(Path(sys.executable).resolve())
 PYTHON = MACHINE_PYTHON if debians.is_machine() else "/usr/bin/python3"
 """The interpreter of hosts on the default root, also in containers with `python_mounts`."""
@@ -67,21 +64,6 @@ def mount_python(spec: pb.ServiceSpec, program: str) -> None:
         spec.task_template.container_spec.mounts.add(
             type=pb.MOUNT_TYPE_BIND, source=source, target=target, read_only=True
         )
-
-
-async def create_network(lab: Lab, name: str) -> str:
-    """An overlay; returns its id."""
-    request = pb.CreateNetworkRequest(
-        operation_id=f"bench-{uuid4().hex}",
-        spec=pb.NetworkSpec(name=name, driver_configuration=pb.Driver(name="overlay")),
-    )
-
-    async def call(client: NodeClient) -> str:
-        return (
-            await result_or_raise(client.control.CreateNetwork(request, timeout=CALL_TIMEOUT_SECONDS))
-        ).network_id
-
-    return await persistently(lab, call)
 
 
 def container_namespace(lab: Lab, node: str, service: str) -> Path:
