@@ -1,4 +1,4 @@
-"""Many agents in one process, told by its arguments how many; for `scale`.
+"""Runs many real agents in one process, for `scale`. An argument gives their number.
 
 They are real but for their runtime, whose tasks are timers. Each has a certificate of its own.
 """
@@ -111,7 +111,7 @@ class Nodes:
 
 
 class Runtime(SimulatedRuntime):
-    """Passes for another one where its name counts: nodes of runtime "docker" have the overlays."""
+    """Reports another runtime's name, because only nodes with "docker" get overlays."""
 
     def __init__(self, node_id: str, name: str) -> None:
         super().__init__(node_id)

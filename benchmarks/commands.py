@@ -1,4 +1,4 @@
-"""What short commands take, beside those of `docker`, in turns: elapsed, and of processor time.
+"""The elapsed time and the processor time of short commands, beside those of `docker`.
 
 The processor time is that of the program, not of the daemon that it asks.
 """
@@ -25,7 +25,7 @@ from tests.clusters.temporary_lab import fresh_lab
 PEER = "docker ps"
 SHOWING = ("swarmlet service ls", "swarmlet node ls", "swarmlet, a word completed")
 RATIO_MAX = 3.5
-"""Of SHOWING to PEER."""
+"""The target for the time of SHOWING, as a multiple of PEER's."""
 REPLICAS = 3
 
 

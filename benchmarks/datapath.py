@@ -1,4 +1,4 @@
-"""How fast the ways between containers are: kept connections, one stream, and names.
+"""Latency and throughput between containers, and the time of a DNS query.
 
 Hosts of a lab with an engine each, and beside them Docker's swarm on hosts of the same make,
 all on this machine. Between two containers on different hosts: straight to the server's address
@@ -59,7 +59,7 @@ class Ends:
 
 @asynccontextmanager
 async def our_ends(lab: Lab) -> AsyncIterator[tuple[Ends, str]]:
-    """And the address of the server's service."""
+    """Starts both containers on Swarmlet. Also returns the server's service address."""
     async with Board(lab) as board:
         network_id = await create_network(lab, "front")
         ids = {}
@@ -90,7 +90,7 @@ async def our_ends(lab: Lab) -> AsyncIterator[tuple[Ends, str]]:
 
 
 async def dockers_ends(swarm: Swarm, image: bytes) -> Ends:
-    """On an attachable overlay of Docker's."""
+    """Starts both containers on an attachable overlay of Docker's swarm."""
     _, second, third = swarm.hosts
     await swarm.call(
         swarm.hosts[0], "POST", "/networks/create", {"Name": "front", "Driver": "overlay", "Attachable": True}
@@ -101,7 +101,7 @@ async def dockers_ends(swarm: Swarm, image: bytes) -> Ends:
 
 
 def dockers_container(host: Host, name: str, image: bytes) -> tuple[Path, str]:
-    """Runs one that sleeps on the network `front`; returns its network namespace and address. Blocks."""
+    """Runs an idle container on the network `front`; returns its network namespace and address. Blocks."""
     engine: Any = docker.APIClient(host.machine.engine_url, version="auto")
     try:
         repository, _, tag = IMAGE.partition(":")

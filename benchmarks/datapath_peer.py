@@ -31,7 +31,7 @@ from swarmlet.network.netlink.namespaces import enter
 REQUEST_BYTES = 200
 CHUNK_BYTES = 1 << 18
 BURST_BYTES = 1 << 25
-"""After so many of a stream, the server says that it has them."""
+"""The server acknowledges a stream each time it has received this many bytes."""
 RESPONSE_TIMEOUT_SECONDS = 10.0
 IN_A_TURN = 25
 """Requests."""
@@ -104,7 +104,7 @@ def _in_turns(
     opened: Callable[[Way], socket.socket],
     turn: Callable[[socket.socket], float],
 ) -> dict[str, list[float]]:
-    """What the turns of each way said, which had that many seconds each on average."""
+    """Measures the paths in turns, for `seconds` each on average, and returns their samples."""
     sockets = {name: in_namespace(way.namespace, partial(opened, way)) for name, way in ways.items()}
     found: dict[str, list[float]] = {name: [] for name in ways}
     order = list(ways)
@@ -139,7 +139,7 @@ def _connected(way: Way, kind: bytes) -> socket.socket:
 
 
 def _requests(connection: socket.socket) -> float:
-    """Seconds for one, of a few in a row."""
+    """Measures the seconds per request, over a few consecutive ones."""
     request = bytes(REQUEST_BYTES)
     began = time.perf_counter()
     for _ in range(IN_A_TURN):
@@ -151,7 +151,7 @@ def _requests(connection: socket.socket) -> float:
 
 
 def _burst(connection: socket.socket) -> float:
-    """Seconds until the server has it."""
+    """Measures the seconds until the server acknowledges a part of the stream."""
     chunk = bytes(CHUNK_BYTES)
     began = time.perf_counter()
     for _ in range(BURST_BYTES // CHUNK_BYTES):
@@ -168,7 +168,7 @@ def _questioner(way: Way) -> socket.socket:
 
 
 def _questions(asking: socket.socket, window: int) -> float:
-    """Seconds for an answer, with so many questions on their way."""
+    """Measures the seconds per DNS response, with the given number of queries in flight."""
     name = b"".join(bytes([len(label)]) + label.encode() for label in QUESTION.split(".")) + b"\0"
     count = IN_A_TURN * window
     began = time.perf_counter()

@@ -54,7 +54,7 @@ def engine_as_swarm() -> Iterator[Any]:
 
 
 async def until_in_thread(true: Callable[[], bool]) -> None:
-    """Asks the engine until the answer is yes."""
+    """Polls the engine until the condition holds."""
     while True:
         if await asyncio.to_thread(true):
             return
@@ -86,7 +86,7 @@ async def by_docker(client: Any, image: str, replicas: int) -> float:
 
 
 async def by_engine(client: Any, image: str, replicas: int, at_once: int) -> float:
-    """Creates and starts them with no other call, which no manager can beat."""
+    """Creates and starts the containers directly, which is the lower bound for any manager."""
 
     def run_one(_: int) -> str:
         container = client.api.create_container(image, list(COMMAND))
@@ -114,7 +114,7 @@ async def by_swarmlet(lab: Lab, client: Any, image: str, replicas: int) -> float
 
 
 def _containers_of(client: Any, label: str) -> list[Any]:
-    """Ids suffice: asking about each would race with its removal."""
+    """Lists only ids, because inspecting a container would race with its removal."""
     return list(client.api.containers(all=True, filters={"label": label}))
 
 

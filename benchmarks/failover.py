@@ -56,7 +56,7 @@ class Writes:
 
 
 class Writer:
-    """Writes one thing after the other, to whichever manager takes it."""
+    """Sends consecutive writes to any manager that accepts them."""
 
     def __init__(self, lab: Lab, number: int, writes: Writes) -> None:
         self._clients = [NodeClient(node.socket) for node in lab.layout.managers]
@@ -160,7 +160,7 @@ async def _swarm(stack: AsyncExitStack, options: argparse.Namespace, report: Rep
 
 
 def _shares(total: int, parts: int) -> list[int]:
-    """`total` in `parts` parts, as even as can be."""
+    """Splits `total` into `parts` nearly equal numbers."""
     return [total * (n + 1) // parts - total * n // parts for n in range(parts)]
 
 
@@ -185,7 +185,7 @@ async def _kill_ours(lab: Lab, writes: Writes, count: int, rounds: int, pauses: 
 
 
 async def _docker_round(swarm: Swarm) -> float:
-    """As _round, of the peer."""
+    """Like `_round`, for Docker's swarm."""
     await swarm.wait_whole()
     leader = await swarm.leader()
     began = monotonic()

@@ -34,7 +34,7 @@ from tests.clusters.prerequisites import PeerMissing
 from tests.engine.engine import EngineMissing, start_engine
 
 WIDTH = 110
-"""Of the report, in a terminal or not."""
+"""The report's width in columns, also without a terminal."""
 STATUS_MISSED, STATUS_INCOMPLETE = 1, 3
 """Exit statuses: a target was missed; none was, but a part could not be measured."""
 
@@ -137,7 +137,7 @@ def require_program(program: str, *, package: str) -> None:
 
 @contextmanager
 def any_engine() -> Iterator[str]:
-    """Why there is no engine to measure with, or "" while there is: the machine's, or one of our own."""
+    """Uses the machine's engine or starts a private one. Yields "", or the reason why neither works."""
     if containers.engine_responds():
         yield ""
         return
@@ -164,7 +164,7 @@ async def remove(lab: Lab, service_id: str) -> None:
 
 
 async def until(true: Callable[[], bool], *, look_seconds: float, timeout: float = 60.0) -> None:
-    """Looks until something is true that announces itself by no event."""
+    """Polls until a condition holds. Use `Board.until` for one that has an event."""
     async with asyncio.timeout(timeout):
         while True:
             if true():

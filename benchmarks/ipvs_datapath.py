@@ -62,7 +62,7 @@ class Host:
     address: str
     engine_url: str
     pid: int
-    """Of any process there: the host's mounts are private."""
+    """Any process of the host, through which its private mounts are reached."""
 
     def container_namespace(self, service: str) -> str:
         """Returns the path of the network namespace of the service's only container here."""

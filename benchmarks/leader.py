@@ -143,7 +143,7 @@ class Leader(Member):
         await until(lambda: not moves(self._movable_sessions(), self._rng), look_seconds=1.0)
 
     async def lead_anew(self) -> None:
-        """As if another manager had taken over: nothing of what agents were told is known any more."""
+        """Simulates a failover: the leader forgets what it has sent to the agents."""
         former = next(task for task in self._tasks if task.get_name() == "leadership")
         former.cancel()
         await asyncio.gather(former, return_exceptions=True)
@@ -153,11 +153,11 @@ class Leader(Member):
     def agents(
         self, count: int, *, by_grpc: bool, runtime: str
     ) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
-        """So many nodes, all READY, in a process. `by_grpc`: as in the first release."""
+        """Runs `count` Ready agents in one process. `by_grpc`: as in the first release."""
         return self._nodes_in("benchmarks.agents", str(count), LEADER, runtime, dials=not by_grpc)
 
     def light_nodes(self, count: int) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
-        """The same of nodes that only speak the protocol."""
+        """Runs `count` nodes of `lightnodes` in one process."""
         return self._nodes_in("benchmarks.lightnodes", str(count), LEADER, dials=True)
 
     @asynccontextmanager
@@ -197,7 +197,7 @@ async def until(true: Callable[[], bool], *, look_seconds: float = POLL_SECONDS)
 
 
 def _free_port() -> int:
-    """One whose successor, where nodes join, is free as well."""
+    """Finds a free port such that the next one, where nodes join, is free too."""
     while True:
         with socket.socket() as first, socket.socket() as second:
             first.bind(("127.0.0.1", 0))

@@ -1,4 +1,4 @@
-"""Thousands of nodes in one process that say what agents say, and do nothing else; for `scale`.
+"""Thousands of nodes in one process that speak the agents' protocol, but run no tasks; for `scale`.
 
 The leader cannot tell them from others: each has its certificate and connection, takes up what it
 is told, and reports tasks as running and stopped. They know which tasks each of them would still
@@ -33,7 +33,7 @@ from swarmlet.transport.framing import Frames, framed
 
 STARTS_PER_SECOND = 100
 TASK_SECONDS = 0.010
-"""What a task needs to start or to stop."""
+"""The simulated time of a task's start or stop."""
 HEARTBEAT = framed(pb.AgentMessage(heartbeat=pb.Heartbeat()).SerializeToString())
 ASSIGNMENTS_TAG = 0x12
 """The first byte of a ManagerMessage with assignments."""
@@ -109,7 +109,7 @@ class Node(asyncio.Protocol):
             await asyncio.sleep(pause_seconds * self._rng.uniform(0.5, 1.0))
 
     async def _hold_session(self) -> None:
-        """As patient as an agent. Returns when a session that had begun is over."""
+        """Connects with an agent's timeouts. Returns when an established session ends."""
         self._answered, self._begun, self._ended = (self._loop.create_future() for _ in range(3))
         if self._transport is None or self._transport.is_closing():
             self._address = self._address or self._rng.choice(self._addresses)
@@ -312,7 +312,7 @@ def _framed(**message: object) -> bytes:
 
 
 def _varint(data: bytes, position: int) -> tuple[int, int]:
-    """The number there, and what is behind it."""
+    """Decodes the protobuf varint at `position`. Returns its value and the position after it."""
     value = shift = 0
     while True:
         byte = data[position]

@@ -1,4 +1,4 @@
-"""One manager's raft and store in a process of its own, told by lines on its standard input what to do.
+"""One manager's raft and store in a process of its own, which reads commands from its standard input.
 
 Everything is real but the certificates: files, threads, TCP on loopback. Beside it runs
 a clock that notes how late the event loop comes to what is due: the pauses that a
@@ -160,12 +160,12 @@ class Member:
         return {"changes": await self.store.batch(units)}
 
     async def trickle(self, on: bool) -> dict[str, Any]:
-        """A small write now and then, so that there is something that must not wait."""
+        """Makes small periodic writes, which a stall would delay."""
         await self._trickling(on)
         return {}
 
     async def fold(self) -> dict[str, Any]:
-        """A snapshot, and a journal without what it covers."""
+        """Takes a snapshot and compacts the journal."""
         before = self.node.core._snapshot_index
         self.node.configure(pb.RaftConfig(snapshot_interval=1))
         await self._until(lambda: self.node.core._snapshot_index > before)
@@ -188,7 +188,7 @@ class Member:
         return {}
 
     async def lateness(self) -> dict[str, Any]:
-        """Since the last time it was asked for."""
+        """Returns the measurements since the previous call."""
         return dict(self.clock.taken())
 
     async def _trickling(self, on: bool) -> None:

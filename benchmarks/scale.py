@@ -45,7 +45,7 @@ PLANNED_SECONDS_MAX = 0.020
 LATE_SECONDS_MAX = 0.050
 RSS_BYTES_MAX = 1 << 30
 IDLE_SHARE = 0.00005
-"""Of a core, for each node."""
+"""The share of a core for each node."""
 WAITING = (pb.TASK_STATE_NEW, pb.TASK_STATE_PENDING)
 GRACE_SECONDS = 3.0
 """Three heartbeat periods."""
@@ -56,7 +56,7 @@ BASELINE_RATIO_MAX = 0.7
 
 
 def a_spec(number: int, replicas: int) -> pb.ServiceSpec:
-    """As people write them: some with constraints, reservations and preferences."""
+    """Builds a typical service spec. Some have constraints, reservations and preferences."""
     spec = service_spec(f"service{number:03}", ["image:1", "serve"], replicas=replicas)
     template = spec.task_template
     template.container_spec.env.extend(f"SETTING_{i}=value of setting {i}" for i in range(8))
@@ -72,7 +72,7 @@ def a_spec(number: int, replicas: int) -> pb.ServiceSpec:
 
 
 async def create_all(control: Control, services: int, replicas: int) -> None:
-    """By a few users at a time."""
+    """Creates the services, a few at a time."""
     waiting = list(range(services))
 
     async def create_some() -> None:

@@ -28,7 +28,7 @@ from tests.clusters.docker_swarm import fresh_swarm
 from tests.clusters.temporary_lab import fresh_lab
 
 Write = Callable[[str, bytes], Awaitable[None]]
-"""A name never used before, and the data."""
+"""Creates a config from a new name and its data."""
 
 OURS, DOCKER = "swarmlet", "docker"
 CREATE_CONFIG = "/swarmlet.v1.Control/CreateConfig"
@@ -41,7 +41,7 @@ class Case:
     clients: int
     size_bytes: int
     writes: int
-    """Of one turn."""
+    """The number of writes in one turn."""
 
     def __str__(self) -> str:
         plural = "s" if self.clients > 1 else ""
@@ -98,7 +98,7 @@ async def _swarmlet(stack: AsyncExitStack) -> Write:
     stack.callback(lambda: [writer.close() for _, writer in free])
 
     async def write(name: str, data: bytes) -> None:
-        """On connections that stay open, as the other system's clients do; the lab's client takes threads."""
+        """Writes on a kept connection, as Docker's client does. The lab's client would need threads."""
         request = pb.CreateConfigRequest(operation_id=name, spec=pb.ConfigSpec(name=name, data=data))
         reader, writer = free.pop() if free else await asyncio.open_unix_connection(path)
         payload = request.SerializeToString()
