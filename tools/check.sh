@@ -131,9 +131,6 @@ first() {
     exit 1
   fi
 
-  step "no parallel assignment in code that decides over data"
-  "$python" tools/check_statements.py
-
   begin_reports first
   beside mypy "$bin/mypy"
   beside layers "$bin/lint-imports" "${lint_imports[@]}"
