@@ -58,7 +58,7 @@ COVERING = (
     "store",
 )
 """Tests, from tests/unit, that run most of the packages whose coverage is checked."""
-ON_DEMAND = ("deploy", "ipvs", "qemu", "slow", "vagrant", "vm")
+ON_DEMAND = ("deploy", "ipvs", "qemu", "slow", "vagrant")
 """Markers of tests that take many minutes: they run only where `-m` names them."""
 
 # Thousands of tests stay in memory, and Python would search them for garbage again and again.

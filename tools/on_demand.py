@@ -22,7 +22,7 @@ from pathlib import Path
 from threading import Event
 
 ROOT = Path(__file__).resolve().parent.parent
-SUITES = ("slow", "deploy", "ipvs", "vm", "sidebyside", "torture", "twin", "qemu", "vagrant", "longrun")
+SUITES = ("slow", "deploy", "ipvs", "sidebyside", "torture", "twin", "qemu", "vagrant", "longrun")
 COMMANDS = {
     # With Debian's client, which is no newer than its engine.
     "sidebyside": ["env", f"PATH=/usr/bin:{os.environ['PATH']}", sys.executable, "-m", "tests.sidebyside"],

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [slow, deploy, ipvs, vm, qemu, vagrant, sidebyside, torture, twin, longrun]
+        suite: [slow, deploy, ipvs, qemu, vagrant, sidebyside, torture, twin, longrun]
     uses: ./.github/workflows/job.yml
     with:
       command: bash .ci/run --on-demand ${{ matrix.suite }}

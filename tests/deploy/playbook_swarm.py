@@ -34,14 +34,7 @@ def why_not(*programs: str) -> str | None:
 class AnsibleSwarm:
     """The machines of one inventory."""
 
-    def __init__(
-        self,
-        machines: Machines,
-        managers: Sequence[str],
-        workers: Sequence[str] = (),
-        *,
-        own_kernels: bool = False,
-    ) -> None:
+    def __init__(self, machines: Machines, managers: Sequence[str], workers: Sequence[str] = ()) -> None:
         self.machines = machines
         self.names = (*managers, *workers)
         self._inventory = machines.directory / "hosts.json"
@@ -62,7 +55,7 @@ class AnsibleSwarm:
             "swarmlet_address": "{{ ansible_host }}",
             "swarmlet_daemon_flags": ["--metrics-addr={{ ansible_host }}:9323"],
             "swarmlet_find_links": "/srv/wheels",
-            "swarmlet_kernel_settings": own_kernels,
+            "swarmlet_kernel_settings": False,
         }
         self._inventory.write_text(json.dumps({"all": {"children": groups, "vars": settings}}))
 

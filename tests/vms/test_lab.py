@@ -133,6 +133,27 @@ def test_a_restart_of_the_daemon_keeps_the_machine(user, demo):
     user.until_served_by(NODES)
 
 
+def test_installed_kernel_settings_apply_after_a_boot(user, demo):
+    settings = "/proc/sys/net/netfilter/nf_conntrack_max /proc/sys/net/netfilter/nf_conntrack_buckets"
+
+    assert user.on(user.node(), f"cat {settings}").split() == ["1048576", "262144"]
+
+
+def test_installed_daemon_stops_cleanly_and_its_tasks_continue(user, demo):
+    name = next(name for name in NODES if user.on(name, "docker ps -q"))
+    containers = user.on(name, "docker ps -q")
+
+    # With its socket, which would start it again.
+    user.on(name, "systemctl stop swarmlet.socket swarmlet.service")
+    state = user.on(name, "systemctl show --value --property=Result,ActiveState swarmlet")
+    remaining = user.on(name, "docker ps -q")
+    user.run(f"swarmlet lab start {name}")
+
+    assert sorted(state.split()) == ["inactive", "success"]
+    assert remaining == containers
+    user.until_served_by(NODES)
+
+
 def test_a_shutdown_ends_with_the_power_off(user, demo):
     name = user.node()
 
@@ -193,3 +214,23 @@ def test_a_leaking_task_is_killed_at_the_common_limit_and_its_node_stays_ready(u
     assert re.search("The kernel of worker1 has killed .* for lack of memory", printed)
     assert "found" in printed
     assert "down" not in printed.partition("Events of nodes:")[2]
+
+
+def test_installed_as_docker_a_node_reboots_and_uninstall_removes_its_kernel_settings(user, demo):
+    """The last test, because the node leaves the swarm."""
+    name = user.node()
+    swarm_state = f"swarmlet lab exec {name} -- docker info --format '{{{{.Swarm.LocalNodeState}}}}'"
+    settings = "find /etc/sysctl.d /etc/modules-load.d -name '*swarmlet*'"
+
+    output = user.on(name, "swarmlet system install --as-docker --force 2>&1")
+    user.run(f"swarmlet lab shutdown {name}")
+    user.run(f"swarmlet lab start {name}")
+
+    assert "Swarmlet answers at /run/docker.sock" in output and "has no module" not in output
+    user.until(lambda: user.attempt(swarm_state).stdout == "active\n", "docker to reach the swarm")
+    assert user.on(name, settings)
+
+    user.on(name, "swarmlet --timeout 10m swarm leave --force; swarmlet system uninstall")
+
+    assert user.run(swarm_state) == "inactive\n"
+    assert user.on(name, settings) == ""

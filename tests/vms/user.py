@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -60,6 +61,10 @@ class User:
         done = self.attempt(line)
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
         return done.stdout
+
+    def on(self, name: str, script: str) -> str:
+        """Runs a shell script on a machine, and returns its output."""
+        return self.run(f"swarmlet lab exec {name} -- sh -ec {shlex.quote(script)}")
 
     def status(self) -> dict:
         return json.loads(self.run("swarmlet lab status --format json"))
