@@ -1,8 +1,6 @@
 #!/bin/sh
 # What a guest needs only because it is emulated. Vagrant runs it there as root, before Ansible.
 set -eu
-# Otherwise the daemon would compile a manager's code while it joins.
-sed -i '/^compile/d' /etc/pip.conf
 # Otherwise every login would start a service manager.
 loginctl enable-linger vagrant || true
 # A machine that starts a program may not answer for many seconds. sudo finds this before the real command.
@@ -10,7 +8,6 @@ cat >/usr/local/sbin/swarmlet <<'END'
 #!/bin/sh
 case "$1 ${2:-}" in
   "swarm init") set -- --timeout 10m "$@" --dispatcher-heartbeat 20s --election-timeout 10s ;;
-  "swarm join") set -- --timeout 10m "$@" ;;
 esac
 exec /usr/local/bin/swarmlet "$@"
 END
