@@ -230,7 +230,7 @@ def test_installed_as_docker_a_node_reboots_and_uninstall_removes_its_kernel_set
     user.until(lambda: user.attempt(swarm_state).stdout == "active\n", "docker to reach the swarm")
     assert user.on(name, settings)
 
-    user.on(name, "swarmlet --timeout 10m swarm leave --force; swarmlet system uninstall")
+    user.on(name, "swarmlet --timeout 10m swarm leave --force; swarmlet system uninstall --force")
 
     assert user.run(swarm_state) == "inactive\n"
     assert user.on(name, settings) == ""
