@@ -20,14 +20,7 @@ import structlog
 
 from swarmlet.admission import CHECKS
 from swarmlet.api import pb
-from swarmlet.api.errors import (
-    FailedPrecondition,
-    NotLeader,
-    PermissionDenied,
-    SwarmletError,
-    Unavailable,
-    UnknownOutcome,
-)
+from swarmlet.api.errors import FailedPrecondition, PermissionDenied, SwarmletError, Unavailable
 from swarmlet.api.v1 import ca_pb2_grpc, control_pb2_grpc, dispatcher_pb2_grpc, raft_pb2_grpc
 from swarmlet.backups.scheduled.history import recall_backups
 from swarmlet.backups.scheduled.runner import BackupRunner
@@ -37,9 +30,9 @@ from swarmlet.ca.rotation import trusted_roots_pem
 from swarmlet.control.interface import CallOptions, ControlInterface
 from swarmlet.control.membership.certificates import CertificateAuthority
 from swarmlet.control.resources.webhooks import call_as_hook
-from swarmlet.control.serving.forwarding import PAUSE_SECONDS, ForwardingControl
-from swarmlet.control.serving.grpc import add_control_to_server, call, forwarded_author, reporting_errors
-from swarmlet.control.serving.quorum_errors import is_certainly_lost, no_leader
+from swarmlet.control.serving.forwarding import ForwardingControl
+from swarmlet.control.serving.grpc import add_control_to_server, forwarded_author
+from swarmlet.control.serving.quorum_errors import no_leader
 from swarmlet.https.certificates.issuer import default_dependencies, keep_certificates
 from swarmlet.manager.calls.agent_rpc import AgentRpc
 from swarmlet.manager.calls.forwarded_calls import CallsToLeader
@@ -67,6 +60,7 @@ from swarmlet.manager.volumes.mover import run_moves
 from swarmlet.monitoring.notify.notifier import Outage, run_notifier
 from swarmlet.node.backup.state import sealed_state
 from swarmlet.node.config import DaemonConfig
+from swarmlet.node.manager.certificate_service import CertificateService
 from swarmlet.node.manager.extensions import ASSIGNMENT_SOURCES, CONTROLLERS, FullControl
 from swarmlet.node.manager.leader_contact import record_outages
 from swarmlet.node.manager.leaderless_log import log_leaderless
@@ -100,8 +94,6 @@ from swarmlet.transport.tls import caller_host
 from swarmlet.util.task_set import TaskSet, cancel, run_to_completion
 
 FORWARD_SECONDS = 10.0
-JOIN_LEADER_SECONDS = 7.0
-"""How long a joining node's request waits for a leader; a little less than the node itself waits."""
 
 log = structlog.get_logger(__name__)
 
@@ -297,9 +289,14 @@ class Manager:
             ForwardedCallsService(for_agents, self._certificates.renew, self._peer_roles.is_removed), server
         )
         add_control_to_server(self._control_for, server, self._author_of)
-        ca_pb2_grpc.add_CertificatesServicer_to_server(
-            _CertificatesServicer(self._certificates, self._calls_to_leader), server
+        certificates = CertificateService(
+            self._certificates,
+            self.raft,
+            to_leader=self._calls_to_leader,
+            leader_channel=self._leader_channel,
+            no_leader=partial(self.no_leader, is_told_elsewhere=True),
         )
+        ca_pb2_grpc.add_CertificatesServicer_to_server(certificates, server)
         self._ports.push_async_callback(server.stop, grace=0.2)
         try:
             server.add_secure_port(join_address(host, port), server_credentials(self._identity))
@@ -312,7 +309,7 @@ class Manager:
             ) from error
         bootstrap_server = BootstrapServer(
             self._identity,
-            self.issue,
+            certificates.issue_to_joining,
             roots=self._roots,
             admit={
                 PEER_PROTOCOL: self._admit_peer,
@@ -438,38 +435,9 @@ class Manager:
             return None
         return CallsToLeader(self._leader_channel(leader), node_id)
 
-    async def issue(self, request: pb.IssueCertificateRequest, peer_ip: str) -> pb.IssueCertificateResponse:
-        """Issues a certificate to a joining node; forwards the request if another manager leads."""
-        seen = 0
-        with suppress(TimeoutError):
-            async with asyncio.timeout(JOIN_LEADER_SECONDS):
-                while not is_certainly_lost(self.raft):
-                    try:
-                        response = await self._issue_by_leader(request, peer_ip)
-                        response.peer_address = peer_ip
-                        return response
-                    except (NotLeader, Unavailable, UnknownOutcome) as error:
-                        # Safe to repeat, whatever the outcome was: the same key always means the same node.
-                        log.debug("a joining node waits for a leader", peer=peer_ip, reason=error.message)
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(PAUSE_SECONDS):
-                            seen = await self.raft.leadership(seen)
-        raise self.no_leader(is_told_elsewhere=True)
-
     def no_leader(self, *, is_told_elsewhere: bool = False) -> SwarmletError:
         """The error for callers that need a leader while there is none."""
         return no_leader(self.raft, self.store.view, is_uncertain=False, is_told_elsewhere=is_told_elsewhere)
-
-    async def _issue_by_leader(
-        self, request: pb.IssueCertificateRequest, peer_ip: str
-    ) -> pb.IssueCertificateResponse:
-        leader = self.raft.leader
-        if leader is None or leader.node_id == self.raft.node_id:
-            return await self._certificates.issue(request, peer_ip)
-        if not request.advertise_address:
-            request.advertise_address = peer_ip
-        stub = ca_pb2_grpc.CertificatesStub(self._leader_channel(leader))
-        return await call(stub.Issue, request, timeout=JOIN_LEADER_SECONDS)
 
     def _movable_sessions(self) -> dict[str, Sequence[Session]]:
         """Returns the agent sessions that may be rebalanced, by their relay's address ("" if direct)."""
@@ -567,34 +535,3 @@ def _manager_rights(node: pb.Node) -> tuple[object, ...]:
     `manager_status` is removed once the vote is, which completes a demotion.
     """
     return node.spec.role, node.HasField("manager_status")
-
-
-class _CertificatesServicer(ca_pb2_grpc.CertificatesServicer):
-    def __init__(
-        self, authority: CertificateAuthority, to_leader: Callable[[str], CallsToLeader | None]
-    ) -> None:
-        self._authority = authority
-        self._to_leader = to_leader
-
-    async def Issue(  # noqa: N802 - the service's name
-        self, request: pb.IssueCertificateRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> pb.IssueCertificateResponse:
-        async with reporting_errors(context):
-            return await self._authority.issue(request, request.advertise_address)
-
-    async def Renew(  # noqa: N802 - the service's name
-        self, request: pb.RenewCertificateRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> pb.RenewCertificateResponse:
-        async with reporting_errors(context):
-            node = peer_of(context)
-            if leader := self._to_leader(node.node_id):
-                return await leader.renew(request)
-            return await self._authority.renew(node, request.csr_pem)
-
-    async def Withdraw(  # noqa: N802 - the service's name
-        self, request: pb.WithdrawRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> pb.WithdrawResponse:
-        """Removes the entry of the calling node, which has abandoned its join."""
-        async with reporting_errors(context):
-            await self._authority.withdraw(peer_of(context))
-            return pb.WithdrawResponse()
