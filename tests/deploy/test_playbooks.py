@@ -167,7 +167,12 @@ def test_a_machine_that_lost_power_comes_back_by_itself(site: AnsibleSwarm) -> N
     assert site.nodes("node3") == WHOLE
 
 
-def test_a_worker_is_removed_while_a_manager_is_off(site: AnsibleSwarm) -> None:
+def test_a_stopped_worker_is_removed_with_its_rules_while_a_manager_is_off(site: AnsibleSwarm) -> None:
+    rule = ("ufw", "allow", "from", site.machines.address("node4"), "to", "any", "port")
+    for name in ("node2", "node4"):
+        site.machines.run(name, *rule, "2377", "comment", "swarmlet")
+        site.machines.run(name, *rule, "22")
+    site.machines.run("node4", "systemctl", "stop", "swarmlet*")
     site.machines.power_off(["node1"])
     until(lambda: "node1 Down Active manager" in site.nodes("node3"), "node1 is down")
 
@@ -175,6 +180,8 @@ def test_a_worker_is_removed_while_a_manager_is_off(site: AnsibleSwarm) -> None:
 
     site.machines.boot("node1")
     until(lambda: site.nodes("node3") == WHOLE - {"node4 Ready Active worker"}, "the managers are left")
+    for name in ("node2", "node4"):
+        assert re.findall(r"port (\d+)", site.machines.run(name, "ufw", "show", "added")) == ["22"]
 
 
 def test_a_removed_node_is_forgotten_and_leaves_no_file(
@@ -185,3 +192,11 @@ def test_a_removed_node_is_forgotten_and_leaves_no_file(
     assert site.nodes("node1") == {"node1 Ready Active manager", "node2 Ready Active manager"}
     assert traces(site, "node3") == at_first["node3"]
     assert site.containers("node3") == set()
+
+
+def test_a_new_manager_makes_no_swarm_beside_that_of_the_workers(site: AnsibleSwarm) -> None:
+    # Last, since it replaces the inventory.
+    output = AnsibleSwarm(site.machines, ["node3"], ["node2"]).play("site", "--limit", "node3", status=2)
+
+    assert "but these hosts are: node2" in output
+    assert "Swarm: inactive" in site.swarmlet("node3", "system", "info")

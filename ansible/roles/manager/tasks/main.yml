@@ -17,6 +17,31 @@
           No manager that answers is in a swarm, but {{ swarmlet_unsure | join(', ') }} may be, and cannot be
           asked: start it, or take it out of the inventory.
 
+    # If all managers of the inventory are new or reinstalled, only the workers know of the swarm.
+    - name: Ask the workers whether they are in one
+      ansible.builtin.command: swarmlet system info --format json
+      delegate_to: "{{ item }}"
+      loop: "{{ groups['workers'] | default([]) }}"
+      register: manager_workers
+      changed_when: false
+      check_mode: false
+      failed_when: false
+      ignore_unreachable: true
+      ignore_errors: true
+
+    - name: Be sure that no worker is
+      ansible.builtin.assert:
+        that: manager_members == []
+        quiet: true
+        fail_msg: >-
+          No manager of the inventory is in a swarm, but these hosts are: {{ manager_members | join(', ') }}.
+          List a manager of their swarm under "managers", or restore its backup. To start a new swarm, first
+          run "swarmlet swarm leave --force" on them.
+      vars:
+        manager_members: >-
+          {{ manager_workers.results | default([]) | selectattr('stdout', 'defined')
+             | selectattr('stdout', 'search', '"NodeID": ?"[^"]') | map(attribute='item') | list }}
+
     - name: Make the first manager
       # What it prints has a join token in it.
       ansible.builtin.command: >-

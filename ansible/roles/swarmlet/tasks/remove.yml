@@ -1,4 +1,19 @@
 ---
+- name: Read the membership that the node has saved
+  ansible.builtin.command: cat /var/lib/swarmlet/node.json
+  register: swarmlet_saved
+  changed_when: false
+  check_mode: false
+  failed_when: false
+
+# Only the daemon can end its tasks. If it does not start, the others still forget the node.
+- name: Start the daemon of a member
+  ansible.builtin.service:
+    name: swarmlet
+    state: started
+  failed_when: false
+  when: swarmlet_saved.rc == 0
+
 - name: Ask the daemon what it is
   ansible.builtin.command: swarmlet system info --format json
   register: swarmlet_info
@@ -11,16 +26,28 @@
   ansible.builtin.include_tasks: seed.yml
 
 - name: Take the node out of its swarm
-  when: swarmlet_info.rc == 0 and swarmlet_node.Swarm.LocalNodeState != 'inactive'
+  when: swarmlet_node.Swarm.NodeID != ''
   vars:
-    swarmlet_node: "{{ swarmlet_info.stdout | from_json }}"
-    swarmlet_staying: "{{ groups['managers'] | difference(ansible_play_hosts_all) }}"
+    swarmlet_stopped:
+      Swarm:
+        LocalNodeState: stopped
+        NodeID: "{{ swarmlet_saved.stdout | regex_findall('\"node_id\": \"([^\"]+)') | first | default('') }}"
+    swarmlet_node: "{{ swarmlet_info.stdout | from_json if swarmlet_info.rc == 0 else swarmlet_stopped }}"
+    swarmlet_staying: "{{ groups['managers'] | intersect(swarmlet_remaining) }}"
     # Nobody stays when the whole swarm goes, but Ansible wants a host also of a task that it skips.
     swarmlet_witness: >-
       {{ (swarmlet_staying | intersect(swarmlet_answering) or swarmlet_staying) | first | default(inventory_hostname) }}
   block:
-    - name: Have the others go on without it
+    - name: List the nodes that the others know
+      ansible.builtin.command: swarmlet node ls --quiet
+      delegate_to: "{{ swarmlet_witness }}"
+      register: swarmlet_known
+      changed_when: false
+      check_mode: false
       when: swarmlet_staying != []
+
+    - name: Have the others go on without it
+      when: &is_known swarmlet_node.Swarm.NodeID in swarmlet_known.stdout_lines | default([])
       block:
         - name: Move its tasks elsewhere
           ansible.builtin.command: "swarmlet node update --availability drain {{ swarmlet_node.Swarm.NodeID }}"
@@ -29,22 +56,35 @@
 
         - name: Wait until nothing runs there
           ansible.builtin.include_tasks: empty.yml
+          when: swarmlet_node.Swarm.LocalNodeState == 'active'
 
+        # A stopped or locked daemon does not tell its role, and this does nothing to a worker.
         - name: Demote it
           ansible.builtin.command: "swarmlet node demote {{ swarmlet_node.Swarm.NodeID }}"
           delegate_to: "{{ swarmlet_witness }}"
           changed_when: true
-          when: swarmlet_node.Swarm.ControlAvailable
 
     - name: Leave the swarm
       ansible.builtin.command: swarmlet swarm leave --force
       changed_when: true
+      when: swarmlet_info.rc == 0
 
     - name: Have the others forget it
       ansible.builtin.command: "swarmlet node rm --force {{ swarmlet_node.Swarm.NodeID }}"
       delegate_to: "{{ swarmlet_witness }}"
+      register: swarmlet_forgotten
+      until: swarmlet_forgotten.stderr | default('') is not search('member of the raft cluster')
+      retries: "{{ swarmlet_patience_seconds | int // 2 }}"
+      delay: 2
       changed_when: true
-      when: swarmlet_staying != []
+      when: *is_known
+
+- name: Delete the node's ufw rules
+  ansible.builtin.include_tasks: close_ufw.yml
+  loop: "{{ [inventory_hostname] + swarmlet_remaining }}"
+  loop_control:
+    loop_var: swarmlet_ufw_host
+  when: swarmlet_firewall in ['auto', 'ufw']
 
 - name: See whether the release uninstalls itself
   ansible.builtin.include_tasks: installer.yml
