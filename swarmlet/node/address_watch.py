@@ -1,8 +1,8 @@
 """Notices when the host loses the address that this node advertises, for example with a new DHCP lease.
 
-A worker whose address the user did not specify moves to the new one. Any other node reports that it is
-unavailable, since nothing would reach its tasks. An address that was never on the host, such as a router's,
-is ignored.
+A node whose address the user did not specify moves to the new one; a manager does so only if the host has no
+other. Any other node reports that it is unavailable, since nothing would reach its tasks. An address that was
+never on the host, such as a router's, is ignored.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ async def watch_address(
             seen_at = loop.time()
             if swarm is not None:
                 swarm.agent.set_unavailable_reason("")
-        elif swarm.manager is None and (address := await _new_address(swarm.membership, config)):
+        elif address := await _new_address(swarm, config):
             await move(swarm, address)
         elif loop.time() - seen_at >= GONE_SECONDS:
             swarm.agent.set_unavailable_reason(
@@ -100,12 +100,13 @@ def _has_lost_address(swarm: SwarmNode) -> bool:
     return swarm.membership.was_local and not is_alone
 
 
-async def _new_address(membership: Membership, config: DaemonConfig) -> str:
+async def _new_address(swarm: SwarmNode, config: DaemonConfig) -> str:
     """Returns the node's new advertise address; empty if a user chose the old one, or there is no other."""
-    if config.advertise_addr:
-        # It may name an interface, which has no address for a moment.
+    membership = swarm.membership
+    if config.advertise_addr or swarm.manager is not None:
+        # The address that a restart would choose. The flag may name an interface that has none for a moment.
         with suppress(InvalidArgument):
-            address = with_current_address(membership, config).advertise_addr
+            address = (await with_start_address(membership, config)).advertise_addr
             return "" if address == membership.advertise_addr else address
         return ""
     if membership.chosen_beside == "" or not is_unspecified(host_of(listen_address(membership, config))):

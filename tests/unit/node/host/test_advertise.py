@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -159,3 +160,23 @@ async def test_a_node_starts_at_its_hosts_only_address_if_that_reaches_a_manager
     started = await address_watch.with_start_address(replace(BEFORE, was_local=True), config())
 
     assert started.advertise_addr == expected
+
+
+async def test_a_manager_with_a_new_address_moves_once_another_manager_has_booted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    source_towards = AsyncMock(side_effect=["", "", "10.0.0.3"])
+    monkeypatch.setattr("swarmlet.node.host.advertise._host_addresses", lambda: [("eth0", "10.0.0.3")])
+    monkeypatch.setattr(address_watch, "_source_towards", source_towards)
+    monkeypatch.setattr(address_watch, "is_here", lambda host: host == "10.0.0.3")
+    monkeypatch.setattr(address_watch, "CHECK_SECONDS", 0)
+    swarm = Mock(membership=replace(BEFORE, was_local=True))
+    swarm.manager.raft.members = BEFORE.managers
+    move = AsyncMock(side_effect=InterruptedError)
+
+    with pytest.raises(InterruptedError):
+        async with asyncio.timeout(5):
+            await address_watch.watch_address(lambda: swarm, config(), move)
+
+    move.assert_awaited_once_with(swarm, "10.0.0.3:2377")
+    assert source_towards.await_count == 3
