@@ -187,7 +187,11 @@ class Manager:
             is_demoted=self._peer_roles.is_demoted,
         )
         self._keys = KeyReconciler(
-            keystore=keystore, store=self.store, reseal=self.raft.reseal, just_locked=just_locked
+            keystore=keystore,
+            store=self.store,
+            read_barrier=self.control.read_barrier,
+            reseal=self.raft.reseal,
+            just_locked=just_locked,
         )
         self._leader_contact = state.leader_contact
         self._outages: deque[Outage] = deque()

@@ -30,6 +30,8 @@ class KeyReconciler:
 
     keystore: KeyStore
     store: Store
+    read_barrier: Callable[[], Awaitable[None]]
+    """Returns once the store has all that the leader had committed at the call."""
     reseal: Callable[[], Awaitable[None]]
     """Returns once all of raft's files are sealed with the current key."""
     just_locked: Callable[[], None]
@@ -56,8 +58,8 @@ class KeyReconciler:
     async def _reconcile(self) -> None:
         """Rotates the manager's keys if the unlock key has changed, and reseals what older keys sealed."""
         keys = self.keystore.keys
-        cluster = self.store.view.cluster()
-        if cluster is not None and not keys.is_followed(cluster.unlock_key, cluster.version.index):
+        cluster = await self._cluster_to_follow()
+        if cluster is not None and not keys.has_unlock_key(cluster.unlock_key):
             was_locked = keys.locks
             await asyncio.to_thread(keys.follow, cluster.unlock_key, cluster.version.index)
             log.info("the keys of this manager's files were sealed again", locks=keys.locks)
@@ -68,3 +70,17 @@ class KeyReconciler:
             await self.reseal()
             await asyncio.to_thread(self.keystore.reseal_identity)
             await asyncio.to_thread(keys.forget_older)
+
+    async def _cluster_to_follow(self) -> pb.Cluster | None:
+        """Returns the cluster, but no outdated one with another unlock key. Raises SwarmletError.
+
+        A cluster that is older than the keys is usually a state that this manager passes while it catches up.
+        But after a repair, the keys may come from log entries that the swarm has lost. Only the leader can
+        tell the two apart.
+        """
+        keys, cluster = self.keystore.keys, self.store.view.cluster()
+        if cluster is None or keys.has_unlock_key(cluster.unlock_key):
+            return cluster
+        if keys.is_followed(cluster.unlock_key, cluster.version.index):
+            await self.read_barrier()
+        return self.store.view.cluster()

@@ -107,13 +107,17 @@ class ManagerKeys:
         """Whether the keys can only be opened with the unlock key after a restart."""
         return bool(self._unlock_key)
 
+    def has_unlock_key(self, unlock_key: bytes) -> bool:
+        """Whether the file is sealed with this unlock key; for an empty one, whether it is unsealed."""
+        return unlock_key == self._unlock_key
+
     def is_followed(self, unlock_key: bytes, cluster_version: int) -> bool:
         """Whether the keys already match this unlock key of a cluster of this version.
 
         Versions older than the last one followed are ignored: a manager that starts again sees old
         states on its way to the present one.
         """
-        return unlock_key == self._unlock_key or cluster_version <= self._cluster_version
+        return self.has_unlock_key(unlock_key) or cluster_version <= self._cluster_version
 
     def follow(self, unlock_key: bytes, cluster_version: int) -> None:
         """Seals the file with another unlock key, or with none, and adds a new key as the current one.

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import shutil
 import socket
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from swarmlet.ca import unlockkey
 from swarmlet.lab import layout
+from swarmlet.node.state.keys import ManagerKeys
 from swarmlet.transport.bootstrap import PORT_OFFSET
 from tests.e2e.labs import Commands, Daemons
 from tests.e2e.task_processes import sleepers
@@ -67,6 +71,45 @@ def test_a_killed_manager_restarts_locked_and_keeps_its_tasks_when_unlocked(daem
     for path in daemons.nodes["manager1"].directory.rglob("*"):
         reported += path.read_bytes() if path.is_file() else b""
     assert not [text for text in hidden if text.encode() in reported]
+
+
+def test_a_reset_manager_gives_up_an_unlock_key_that_the_others_have_lost(daemons: Daemons) -> None:
+    first, second, third = (daemons.ready(name) for name in ("manager1", "manager2", "manager3"))
+    first.swarmlet("swarm", "init", "--autolock")
+    token = first.swarmlet("swarm", "join-token", "-q", "manager").strip()
+    for node in (second, third):
+        node.swarmlet("swarm", "join", "--token", token, daemons.nodes["manager1"].cluster_address)
+    key, before = unlock_key(first), keys_of(daemons, "manager3")
+    state, copy = daemons.nodes["manager1"].state_dir, daemons.directory / "copy"
+
+    def start(name: str, key: str) -> None:
+        daemons.ready(name).swarmlet("swarm", "unlock", stdin=f"{key}\n")
+
+    stop(daemons, "manager2")
+    stop(daemons, "manager1")
+    shutil.copytree(state, copy, symlinks=True)
+    start("manager1", key)
+    lost = first.swarmlet("swarm", "unlock-key", "--rotate", "-q").strip()
+    third.until(lambda: keys_of(daemons, "manager3") != before, "the rotation")
+    stop(daemons, "manager3")
+    stop(daemons, "manager1")
+    shutil.rmtree(state)
+    copy.rename(state)
+    reset = daemons.nodes["manager3"].state_dir
+
+    third.swarmlet("system", "repair", "--reset", "--state-dir", str(reset), stdin=f"{lost}\n")
+    start("manager1", key)
+    start("manager2", key)
+    start("manager3", lost)
+
+    def opens() -> bool:
+        with suppress(unlockkey.InvalidUnlockKey):
+            node_id = json.loads((reset / "node.json").read_text())["node_id"]
+            return ManagerKeys.load(reset / "keys", node_id, unlock_key=unlockkey.from_text(key)).locks
+        return False
+
+    assert unlock_key(third) == key
+    third.until(opens, "the swarm's key on the reset manager")
 
 
 def test_a_manager_that_was_down_unlocks_with_the_key_it_knew_and_then_with_the_new_one(
