@@ -127,6 +127,9 @@ def read(
     files = [reader.file(source, directory) for source in sources]
     content = reader.together(files)
     content = {**content, "services": _enabled(content.get("services", {}), variables)}
+    for name, error in reader.env_file_errors:
+        if name in content["services"]:
+            findings.add(error)
     project = reader.project(content, files, directory)
     for path, text in unused_in_stack(project.content) if interpolated else ():
         project.warn(path, text)
@@ -186,6 +189,8 @@ class Reader:
     """The documents that any reader of the project has included."""
     extended: dict[Path, File] = field(default_factory=dict)
     env_files: dict[Path, tuple[str, ...]] = field(default_factory=dict)
+    env_file_errors: list[tuple[str, ComposeError]] = field(default_factory=list)
+    """Each with the service that needs the file. Only the merged files tell whether that is enabled."""
 
     @property
     def budget(self) -> Budget:
@@ -324,7 +329,7 @@ class Reader:
         """
         service = dict(without(file.content["services"][name], replaced))
         extended = service.pop("extends", None)
-        service = self._with_files(file, name, service)
+        service = self._with_files(file, name, service, heir=heirs[0][1] if heirs else name)
         if "build" in service:
             service["build"] = with_absolute_paths(service["build"], file.directory)
         if extended is None:
@@ -357,15 +362,19 @@ class Reader:
             self.extended[path] = self.file(source, path.parent)
         return self.extended[path]
 
-    def _with_files(self, file: File, name: str, service: dict[str, Any]) -> dict[str, Any]:
-        """The service with the entries of its env files, and with absolute paths of its mounts."""
+    def _with_files(self, file: File, name: str, service: dict[str, Any], *, heir: str) -> dict[str, Any]:
+        """The service with the entries of its env files, and with absolute paths of its mounts.
+
+        `heir` is the service that it is read for: itself, or one that extends it.
+        """
         for env_file in service.pop("env_file", ()):
             try:
                 entries = self._entries(Path(absolute(file.directory, env_file["path"])))
                 service.setdefault("env_file", []).append(entries)
-            except NoSuchFile as error:
-                if env_file.get("required", True):
-                    self.findings.add(file.document.error(("services", name, "env_file"), str(error)))
+            except ComposeError as error:
+                if env_file.get("required", True) or not isinstance(error, NoSuchFile):
+                    problem = file.document.error(("services", name, "env_file"), str(error))
+                    self.env_file_errors.append((heir, problem))
         if "volumes" in service:
             service["volumes"] = [self._with_source(file, volume) for volume in service["volumes"]]
         return service

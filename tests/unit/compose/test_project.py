@@ -185,6 +185,17 @@ def test_services_of_a_profile_are_there_when_it_is_asked_for() -> None:
     assert [*a_project(text, COMPOSE_PROFILES="prod,test").section("services")] == ["web", "debug"]
 
 
+def test_an_env_file_is_required_only_if_an_enabled_service_uses_it() -> None:
+    text = "services: {web: {image: a}, debug: {image: b, env_file: a.env}}"
+    override = "services: {debug: {profiles: [dev]}}"
+
+    assert [*a_project(text, override).section("services")] == ["web"]
+    with pytest.raises(ComposeError, match=r"a\.env: no such file"):
+        a_project(text, override, COMPOSE_PROFILES="dev")
+    with pytest.raises(ComposeError, match=r"a\.env: no such file"):
+        a_project(text.replace("image: a", "extends: debug"), override)
+
+
 def test_what_a_stack_has_no_use_for_is_named_in_one_warning() -> None:
     text = """
     x-note: ours

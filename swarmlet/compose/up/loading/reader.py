@@ -119,7 +119,7 @@ class _Reader(Reader):
         paths = {key: [self._absolute_path(file, entry) for entry in lists[key]] for key in lists}
         return {**owner, EXTENSION: {**owner[EXTENSION], **paths}}
 
-    def _with_files(self, file: File, name: str, service: dict[str, Any]) -> dict[str, Any]:
+    def _with_files(self, file: File, name: str, service: dict[str, Any], *, heir: str) -> dict[str, Any]:
         """The service with absolute paths. Its env files are read once it is known to be deployed."""
         if "env_file" in service:
             service["env_file"] = [
