@@ -33,7 +33,7 @@ from swarmlet.rules.data.project_files import (
 )
 
 _END = bytes(2 * tarfile.BLOCKSIZE)
-_NO_DATA = frozenset({".git", BYTECODE, RECORD})
+_NO_DATA = frozenset({BYTECODE, RECORD})
 
 _Entry = tuple[tarfile.TarInfo, IO[bytes] | None]
 ReadPart = Callable[[str], AbstractContextManager[IO[bytes]]]
@@ -230,7 +230,7 @@ def _without_project_files(
     for member, found in entries:
         path, content = PurePosixPath(member.name), found
         missing.discard(path)
-        if _is_left_out(path, files):
+        if _is_left_out(path, files) or _is_checkout_metadata(member, files):
             continue
         if member.isdir() and path in former:
             # Git removes a folder with its last file, so this one waits for a file that is brought.
@@ -265,8 +265,18 @@ def _is_changed_by_commit(path: PurePosixPath, files: ProjectFiles) -> bool:
 
 
 def _is_left_out(path: PurePosixPath, files: ProjectFiles) -> bool:
-    """Whether the path is excluded: git's metadata, bytecode, the record, or hidden by another mount."""
+    """Whether the path is excluded: bytecode, the record, or hidden by another mount."""
     return not (_NO_DATA.isdisjoint(path.parts) and files.covered.isdisjoint(_with_parents(path)))
+
+
+def _is_checkout_metadata(member: tarfile.TarInfo, files: ProjectFiles) -> bool:
+    """Whether the entry is in the folder's own `.git`, or is the file that links a submodule to the checkout.
+
+    A repository further down is data, such as a wiki's history or a plugin that the application has cloned.
+    """
+    path = PurePosixPath(member.name)
+    is_submodule_link = path.name == ".git" and member.isreg() and path.parent in files.members
+    return path.parts[:1] == (".git",) or is_submodule_link
 
 
 def _pop_deferred_folders(

@@ -143,6 +143,18 @@ def test_an_imported_folder_keeps_files_changed_on_the_server_and_updates_the_re
     assert folder.report("site").is_written and not folder.report("site").conflicts
 
 
+def test_a_repository_among_the_data_is_imported_without_the_project_s_own(tmp_path):
+    commit(tmp_path, {"site/theme/style": "1"})
+    server = Server([a_container("web", ("/opt/shop/site", "/site"))])
+    (item,) = discovered(tmp_path, 'volumes: ["./site:/site"]', server).items
+    own = {".git/": "", ".git/HEAD": "main", "theme/.git": "gitdir: ../.git/modules/theme"}
+    data = {"wiki/.git/": "", "wiki/.git/HEAD": "main", "wiki/skin/.git": "gitdir: ../.git/modules/skin"}
+
+    _, contents = repacked({"./": "", **own, **data}, item.files)
+
+    assert contents.digests.keys() == {".", RECORD, "wiki/.git", "wiki/.git/HEAD", "wiki/skin/.git"}
+
+
 def tree(folder):
     """As `engine_archive` takes it."""
     paths = sorted(path for path in folder.rglob("*") if path.name != RECORD and ".git" not in path.parts)
