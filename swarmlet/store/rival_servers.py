@@ -71,5 +71,10 @@ class RivalServers:
         return self._programs[key]
 
 
+def describe_server(task: pb.Task) -> str:
+    """Names what a user has to stop to end the task."""
+    return f"the one-off task {task.name}" if task.one_off else f"service {task.service_name}"
+
+
 def _key_of(task: pb.Task) -> _ProgramKey:
     return task.service_id, task.spec_version.index, task.id if task.one_off else ""

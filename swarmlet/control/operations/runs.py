@@ -33,11 +33,18 @@ from swarmlet.control.validation.service_spec import fill_defaults, validate_ser
 from swarmlet.rules.data.data_directories import data_directory
 from swarmlet.rules.data.second_server import runs_server
 from swarmlet.rules.data.storage import Storage, is_on_file_server
-from swarmlet.rules.data.writers import guarded_mounts, own_storages, rerun_refusal, rerun_warning
+from swarmlet.rules.data.volumes import describe_claimed
+from swarmlet.rules.data.writers import (
+    guarded_mounts,
+    own_storages,
+    rerun_refusal,
+    rerun_warning,
+    several_writers_setting,
+)
 from swarmlet.rules.services.privileges import requested_privileges
 from swarmlet.rules.tasks.slot_tasks import slot_order
 from swarmlet.store.one_off import one_off_task, override, place
-from swarmlet.store.rival_servers import RivalServers
+from swarmlet.store.rival_servers import RivalServers, describe_server
 from swarmlet.store.store import Store
 from swarmlet.store.tables import Tables
 from swarmlet.store.transaction import Transaction
@@ -99,6 +106,8 @@ class Runs:
             view = self._store.view
             spec = first.service_spec if first.HasField("service_spec") else RivalServers(view).spec_of(task)
             _check_only_server(view, first, spec, task)
+            if not first.accepts_second_writer:
+                _check_no_rival(view, spec, task)
 
         inputs = (request.input async for request in requests)
         try:
@@ -269,23 +278,36 @@ def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
 
 
 def _check_only_server(view: Tables, request: pb.RunTaskRequest, spec: pb.ServiceSpec, task: pb.Task) -> None:
-    """Raises FailedPrecondition if the one-off task would be a second server on exclusive data."""
+    """Raises FailedPrecondition if the one-off task would be a second server beside its own service."""
     has_command = bool(request.spec.command or request.entrypoint)
     is_checked_by_client = request.read_only_data or request.accepts_second_writer
     if spec.task_template.placement.single_writer and not has_command:
         is_refused = not (is_checked_by_client and request.HasField("service_spec"))
     else:
-        servers = [other for _, _, rivals in RivalServers(view).of(task) for other in rivals]
         is_database = data_directory(spec.task_template, is_database=bool(spec.backup.database)) is not None
-        if not has_command or runs_server(task.spec.container_spec, is_database=is_database):
-            # A refusal stops no service, so its own replicas count even if the data directory is unknown.
-            servers += view.tasks.find("service", task.service_id)
-        node_ids = {other.node_id for other in servers if is_occupying(other)}
+        is_server = not has_command or runs_server(task.spec.container_spec, is_database=is_database)
+        # A refusal stops no service, so its own replicas count even if the data directory is unknown.
+        node_ids = {t.node_id for t in view.tasks.find("service", task.service_id) if is_occupying(t)}
         is_remote = any(is_on_file_server(mount, view.nodes) for mount in guarded_mounts(spec, task.spec))
         is_open = bool(node_ids) if is_remote or not task.node_id else task.node_id in node_ids
-        is_refused = is_open and not is_checked_by_client
+        is_refused = is_server and is_open and not is_checked_by_client
     if is_refused and (refusal := rerun_refusal(spec, has_command=has_command)):
         raise FailedPrecondition(refusal)
+
+
+def _check_no_rival(view: Tables, spec: pb.ServiceSpec, task: pb.Task) -> None:
+    """Raises FailedPrecondition if any other server has the data of the prepared task.
+
+    Only by now is the task's node known, and that node has reported the end of the previous run.
+    """
+    for mount, name, rivals in RivalServers(view).of(task):
+        for other in filter(is_occupying, rivals):
+            if other.node_id == task.node_id or is_on_file_server(mount, view.nodes, name):
+                raise FailedPrecondition(
+                    f"{describe_server(other)} uses {describe_claimed(name)}, and this command would start a "
+                    "second server there: stop the first one. If the programs are made to share their files, "
+                    f"use {several_writers_setting(spec)}"
+                )
 
 
 def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Task) -> str:

@@ -17,7 +17,7 @@ from swarmlet.rules.data.storage import is_on_file_server
 from swarmlet.rules.data.volumes import describe_claimed, has_mounts
 from swarmlet.rules.data.writers import several_writers_setting
 from swarmlet.rules.nodes.constraints import node_matches
-from swarmlet.store.rival_servers import RivalServers
+from swarmlet.store.rival_servers import RivalServers, describe_server
 from swarmlet.store.tables import Tables
 
 
@@ -95,9 +95,8 @@ class SecondServers:
     def _wait(self, task: pb.Task, holder: pb.Task, name: str, *, is_lasting: bool) -> Wait:
         """Describes the wait for `holder`. One that `is_lasting` ends only when a user acts."""
         other = holder.service_name
-        who = f"the one-off task {holder.name}" if holder.one_off else f"service {other}"
         message = (
-            f"waits for {who} to stop using {describe_claimed(name)}: "
+            f"waits for {describe_server(holder)} to stop using {describe_claimed(name)}: "
             "two servers on the same files destroy them"
         )
         setting = several_writers_setting(self._rivals.spec_of(task))

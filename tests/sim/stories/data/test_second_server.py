@@ -137,7 +137,7 @@ async def test_a_one_off_task_starts_no_server_beside_an_earlier_one(operator):
 
     second = await operator.run("service run db")
 
-    assert second.status and "a second time" in second.stderr
+    assert second.status and "the one-off task db." in second.stderr
     await first
     await asyncio.sleep(60)
     assert (await operator.run("service run db")).status == 0
@@ -238,3 +238,40 @@ async def test_clients_and_tools_run_beside_the_server_and_each_other(operator):
     second = await operator.run(f"service run {operator.case['run']}")
 
     assert (second.status, (await first).status) == (0, 0)
+
+
+@story(on_workers, {"node": "w1", "status": 0}, {"node": "w0", "status": 1})
+async def test_a_one_off_server_minds_only_the_servers_on_its_own_node(operator):
+    rest = "--mount type=bind,source=/srv/db,target=/var/lib/postgresql/data postgres:17"
+    await operator.run(f"{ON_ONE_NODE} --name db {rest}")
+    create = ON_ONE_NODE.replace("w0", operator.case["node"])
+    await operator.run(f"{create} --name standby --replicas 0 {rest}")
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    result = await operator.run("service run standby postgres --single")
+
+    assert min(result.status, 1) == operator.case["status"], result.stderr
+
+
+@story(swarm, {"pause": 0}, {"pause": 10})
+async def test_one_off_servers_run_one_after_the_other(operator):
+    await operator.run("service scale db=0")
+    await asyncio.sleep(15)
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    for _ in range(5):
+        result = await operator.run("service run db postgres --single")
+        assert result.status == 0, result.stderr
+        await asyncio.sleep(operator.case["pause"])
+
+
+@story(swarm, {"target": "/mnt"}, {"target": "/var/lib/postgresql/data"})
+async def test_a_service_that_is_no_database_starts_no_second_server(operator):
+    target = operator.case["target"]
+    create = CREATE.replace("/var/lib/postgresql/data", target)
+    await operator.run(f"{create} --name tool --replicas 0 postgres:17 sleep 1d")
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    refused = await operator.run(f"service run tool postgres -D {target}")
+
+    assert refused.status and "second server" in refused.stderr
