@@ -24,7 +24,7 @@ _SERVER_IMAGES = re.compile(
 )
 """Images whose own command starts such a server."""
 _INFORMATION_FLAGS = frozenset(("--help", "-?", "--version", "-V", "--print-defaults", "--describe-config"))
-"""With one of these, the entrypoints of those images open no data."""
+"""With one of these, the servers and the entrypoints of those images open no data."""
 _WRAPPERS = re.compile(r"(ba|da|a)?sh|exec|env|nohup|nice|sudo|tini|dumb-init|.*entrypoint.*|-.*|\w+=.*")
 _USER_SWITCHES = ("gosu", "su-exec", "su", "runuser", "setuidgid", "-u")
 """The word after one of these is a user name, which often equals the name of the server's program."""
@@ -58,7 +58,7 @@ def starts_server(words: Sequence[str]) -> bool:
 def server_command(words: Sequence[str]) -> list[str]:
     """Returns the name and arguments of the last database server that a command line starts; else empty."""
     servers = [command for command in _commands(words) if _SERVERS.fullmatch(command[0])]
-    return servers[-1] if servers else []
+    return next(filter(_INFORMATION_FLAGS.isdisjoint, reversed(servers)), [])
 
 
 def runs_image_default(container: pb.ContainerSpec) -> bool:

@@ -275,3 +275,11 @@ async def test_a_service_that_is_no_database_starts_no_second_server(operator):
     refused = await operator.run(f"service run tool postgres -D {target}")
 
     assert refused.status and "second server" in refused.stderr
+
+
+@story(swarm, {"args": "postgres --version"}, {"args": "-- --version"})
+async def test_asking_for_the_version_starts_no_server(operator):
+    await operator.run(f"{CREATE} --name next --replicas 0 postgres:18")
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    assert (await operator.run(f"service run next {operator.case['args']}")).status == 0
