@@ -30,7 +30,6 @@ from swarmlet.control.resources.services import check_references
 from swarmlet.control.validation.admission import AdmissionChecks
 from swarmlet.control.validation.privileges import check_allowed, check_privileges
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
-from swarmlet.rules.data.data_directories import data_directory
 from swarmlet.rules.data.second_server import runs_server
 from swarmlet.rules.data.storage import Storage, is_on_file_server
 from swarmlet.rules.data.volumes import describe_claimed
@@ -284,7 +283,7 @@ def _check_only_server(view: Tables, request: pb.RunTaskRequest, spec: pb.Servic
     if spec.task_template.placement.single_writer and not has_command:
         is_refused = not (is_checked_by_client and request.HasField("service_spec"))
     else:
-        is_database = data_directory(spec.task_template, is_database=bool(spec.backup.database)) is not None
+        is_database = bool(spec.backup.database)
         is_server = not has_command or runs_server(task.spec.container_spec, is_database=is_database)
         # A refusal stops no service, so its own replicas count even if the data directory is unknown.
         node_ids = {t.node_id for t in view.tasks.find("service", task.service_id) if is_occupying(t)}

@@ -283,3 +283,11 @@ async def test_asking_for_the_version_starts_no_server(operator):
     behave(operator, lambda task: Behaviour(run_seconds=1))
 
     assert (await operator.run(f"service run next {operator.case['args']}")).status == 0
+
+
+@story(swarm, {"args": "-- --stanza=main backup"}, {"args": "backup --stanza=main"})
+async def test_a_backup_tool_runs_beside_its_own_daemon(operator):
+    await operator.run(f"{CREATE} --name tool pgbackrest:2 server")
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+    result = await operator.run(f"service run tool {operator.case['args']}")
+    assert result.status == 0, result.stderr
