@@ -60,12 +60,19 @@ class Program:
             return self._is_declared and other._is_declared
         if self._must_be_alone and other._must_be_alone:
             return True
+        if self._is_server_of(other) or other._is_server_of(self):
+            return True
         has_same_command = self._command == other._command or (self._runs_main and other._runs_main)
         if not has_same_command or self._images.isdisjoint(other._images):
             return False
         is_one_project = bool(self._project) and self._project == other._project
         has_single_writer = (self._is_single_writer or other._is_single_writer) and not is_one_project
         return has_single_writer or self._has_files_like(other) or other._has_files_like(self)
+
+    def _is_server_of(self, other: Program) -> bool:
+        """Whether this is a one-off server, and the other a replica of its service, by whatever command."""
+        is_replica = self._service == other._service and not other._is_one_off
+        return self._is_one_off and self._must_be_alone and is_replica and other._database is not None
 
     def _is_tool_beside(self, other: Program) -> bool:
         """Whether this is a one-off task that is no server, even if the other has the same command."""

@@ -183,6 +183,7 @@ def running_replicas(operator):
     {"db": f"{POSTGRES} postgres:17", "run": "db -- postgres --single", "waits": True},
     {"db": f"{POSTGRES} own:1", "run": "db -- -c fsync=off", "waits": True},
     {"db": f"{POSTGRES} own:1 start.sh", "run": "db", "waits": True},
+    {"db": f"{POSTGRES} postgres:17 start.sh", "run": "db postgres --single", "waits": True},
     {"db": f"{REDIS} redis:7 redis-server", "run": "db -- --appendonly yes", "waits": True},
     {"db": f"{REDIS} --single-writer redis:7", "run": "db -- --appendonly yes", "waits": True},
     {"db": f"{POSTGRES} postgres:17", "run": "tool postgres", "waits": True},
