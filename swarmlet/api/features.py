@@ -93,6 +93,8 @@ MEASURED_MEMORY_LEVEL = 9
 BOUND_VOLUMES_LEVEL = 10
 """Nodes of this level restore a volume whose driver options bind a folder."""
 VOLUME_DIFFERENCES_LEVEL = 10
+RIVAL_RUNS_LEVEL = 10
+"""Leaders of this level run a single writer's `service_spec` without `accepts_second_writer`."""
 
 
 class VersionTooOld(FailedPrecondition):

@@ -278,10 +278,13 @@ def _find(view: Tables, reference: str) -> tuple[pb.Service, pb.Task | None]:
 
 def _check_only_server(view: Tables, request: pb.RunTaskRequest, spec: pb.ServiceSpec, task: pb.Task) -> None:
     """Raises FailedPrecondition if the one-off task would be a second server beside its own service."""
+    if request.HasField("service_spec"):
+        # The replicas may have other data than this spec. The client has compared them.
+        return
     has_command = bool(request.spec.command or request.entrypoint)
     is_checked_by_client = request.read_only_data or request.accepts_second_writer
     if spec.task_template.placement.single_writer and not has_command:
-        is_refused = not (is_checked_by_client and request.HasField("service_spec"))
+        is_refused = True
     else:
         is_database = bool(spec.backup.database)
         is_server = not has_command or runs_server(task.spec.container_spec, is_database=is_database)
@@ -314,7 +317,7 @@ def _second_writer_warning(view: Tables, request: pb.RunTaskRequest, task: pb.Ta
     service = view.services.get(task.service_id)
     if service is None or request.spec.command or request.entrypoint or request.accepts_second_writer:
         return ""
-    is_beside = not request.read_only_data and any(
+    is_beside = not (request.read_only_data or request.HasField("service_spec")) and any(
         t.node_id == task.node_id and is_occupying(t) for t in view.tasks.find("service", service.id)
     )
     return rerun_warning(service.spec) if is_beside else ""

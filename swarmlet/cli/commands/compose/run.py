@@ -13,7 +13,7 @@ from typing import Any
 
 from swarmlet.api import pb
 from swarmlet.api.errors import SwarmletError
-from swarmlet.api.features import PROJECT_FOLDERS_LEVEL, RUN_SPECS_LEVEL, require_feature
+from swarmlet.api.features import PROJECT_FOLDERS_LEVEL, RIVAL_RUNS_LEVEL, RUN_SPECS_LEVEL, require_feature
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import is_terminal
 from swarmlet.cli.commands.compose import project
@@ -293,7 +293,8 @@ def _protect_data(
     ]
     rival = next((writer for writer in writers if starts_second_server(request, spec, writer)), None)
     if rival is None or is_allowed:
-        request.accepts_second_writer = True
+        # The leader looks for one-off servers, and for those of other projects.
+        request.accepts_second_writer = is_allowed or allows_writers(spec) or level < RIVAL_RUNS_LEVEL
         if not request.spec.command and not request.entrypoint:
             # Managers below level 6 want a command for a single writer.
             request.spec.command.extend(spec.task_template.container_spec.args)

@@ -12,7 +12,7 @@ from swarmlet.cli.commands.service import change
 from tests.sim.harness.operators.member_operator import on_workers, operating
 from tests.sim.harness.operators.terminal import Terminal
 from tests.sim.harness.story import story
-from tests.sim.stories.compose.releases import behave
+from tests.sim.stories.compose.releases import behave, compose, service, up
 from tests.simulated import Behaviour
 
 CREATE = "service create --no-resolve-image --pin-volumes --mount source=data,target=/var/lib/postgresql/data"
@@ -292,3 +292,29 @@ async def test_a_backup_tool_runs_beside_its_own_daemon(operator):
     behave(operator, lambda task: Behaviour(run_seconds=1))
     result = await operator.run(f"service run tool {operator.case['args']}")
     assert result.status == 0, result.stderr
+
+
+@story(
+    on_workers,
+    {"rival": "service", "run": "db", "status": 1},
+    {"rival": "one-off", "run": "db", "status": 1},
+    {"rival": "service", "run": "db psql", "status": 0},
+    {"rival": "service", "run": "--allow-data-loss db", "status": 0},
+    {"rival": "", "run": "db", "status": 0},
+)
+async def test_compose_run_starts_no_server_beside_one_that_is_no_replica_of_its_project(operator):
+    await up(operator, "--pull=never", db=service("postgres:17", volumes=["data:/var/lib/postgresql/data"]))
+    await compose(operator, "stop")
+    behave(operator, lambda task: Behaviour(run_seconds=60) if task.one_off else Behaviour())
+    runs = [start_run(operator, "shop_db postgres")] if operator.case["rival"] == "one-off" else []
+    if operator.case["rival"] == "service":
+        await operator.run(f"{CREATE.replace('=data', '=shop_data')} --name other postgres:17")
+    await asyncio.sleep(10)
+    assert len(running(operator)) == bool(operator.case["rival"])
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    project = f"compose -f {operator._directory}/compose.yaml -p shop"
+    result = await operator.run(f"{project} run --interactive=false --pull=never {operator.case['run']}")
+
+    await asyncio.gather(*runs)
+    assert min(result.status, 1) == ("second server" in result.stderr) == operator.case["status"]
