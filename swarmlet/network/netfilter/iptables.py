@@ -52,8 +52,12 @@ class Iptables:
         """`hook`: the built-in chain that jumps to ours, before everything else in it.
 
         `behind`: another program's chain. If `hook` jumps to it, our jump comes directly after that one.
+        If it exists without that jump, as after a reload of the firewall, our chain begins with one.
         `ahead_of`: other programs' chains. If a jump to one gets in front of ours, `settle` moves ours up.
         """
+        self._behind = behind
+        self._bypassed: dict[str, set[str]] = {}
+        """By variant: the tables that have the chain `behind`, but no jump to it in `hook`."""
         self._earlier_jump = f"-A {hook} -j {behind}" if behind else None
         self._later_jumps = {f"-A {hook} -j {other}" for other in ahead_of}
         self._rules_ahead: dict[str, dict[str, int]] = {}
@@ -153,6 +157,8 @@ class Iptables:
             table, hook, chain = self._locate_chain(name)
             # This line creates our chain, or empties an existing one.
             lines += [f"*{table}", f":{chain} - [0:0]", *self._jump_deletions(name, current)]
+            if hook == self._hook and table in self._bypassed.get(variant, ()):
+                lines.append(f"-A {chain} -j {self._behind}")
             lines += [f"-A {chain} {rule}" for rule in desired.rules]
             ahead = self._rules_ahead.get(variant, {}).get(table, 0) if hook == self._hook else 0
             lines += [f"-I {hook} {ahead + 1} {desired.condition} -j {chain}", "COMMIT"]
@@ -173,10 +179,15 @@ class Iptables:
         """Returns our rules from iptables-save, and notes where our jump belongs and whether it is there."""
         found = set()
         hooked: dict[str, list[str]] = defaultdict(list)
+        bypassed = self._bypassed[variant] = set()
         table = ""
         for line in _run([f"{variant}-save"], "").splitlines():
             if line.startswith("*"):
                 table = line[1:]
+            elif line.startswith(f":{self._behind} "):
+                bypassed.add(table)
+            elif line == self._earlier_jump:
+                bypassed.discard(table)
             elif self._ours.match(line):
                 found.add(f"{table} {line}")
             if line.startswith(f"-A {self._hook} "):
@@ -187,8 +198,10 @@ class Iptables:
             ahead = others.index(self._earlier_jump) + 1 if self._earlier_jump in others else 0
             if ahead:
                 self._rules_ahead[variant][table] = ahead
+            has_own_jump = f"{table} -A {self._chain} -j {self._behind}" in found
             for index in (index for index, rule in enumerate(rules) if self._ours.match(rule)):
                 self._is_misplaced |= index < ahead or not self._later_jumps.isdisjoint(rules[ahead:index])
+                self._is_misplaced |= has_own_jump != (table in bypassed)
         return frozenset(found)
 
     def _restore(self, variant: str, text: str) -> None:

@@ -175,3 +175,25 @@ def test_a_jump_keeps_its_place_among_those_of_a_program_that_starts_later(
         settled = node.run(rule_state)
         node.run(lambda: iptables.settle(tables))
         assert node.run(rule_state) == settled
+
+
+def test_our_chain_jumps_to_the_earlier_chain_while_the_hook_does_not() -> None:
+    iptables, tables = Iptables("OURS", behind="USER"), {"nat": Rules("", ["-j ACCEPT"])}
+    steps = {
+        "-N USER": ["USER", "ACCEPT"],
+        "-I OUTPUT -j USER": ["ACCEPT"],
+        "-F OUTPUT": ["USER", "ACCEPT"],
+    }
+    with segment("node") as made:
+        node = made.hosts["node"]
+        node.run(lambda: iptables.settle(tables))
+        for change, expected in steps.items():
+            command = ["iptables", "-t", "nat", *change.split()]
+            node.run(lambda command=command: subprocess.run(command, check=True))
+
+            node.run(lambda: iptables.settle(tables))
+
+            assert re.findall(r"-A OURS -j (\w+)", saved(node)) == expected
+            settled = node.run(rule_state)
+            node.run(lambda: iptables.settle(tables))
+            assert node.run(rule_state) == settled
