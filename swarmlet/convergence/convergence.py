@@ -231,10 +231,10 @@ class Convergence:
     def _await_stopping(self, status: ConvergenceStatus, now: float) -> None:
         """Keeps the wait going while tasks that should stop have not ended, and lists them in the status.
 
-        Beside replicas that serve, they are awaited only after a change, and only until the timeout: a worker
-        may have hours to finish its job.
+        Beside replicas that serve, they are awaited only if this change has stopped them, and only until the
+        timeout: a worker may have hours to finish its job.
         """
-        tasks = self._tasks.values() if self._goal.is_changed or not status.total else ()
+        tasks = (task for task in self._tasks.values() if not status.total or self._goal.precedes(task))
         status.stopping = [task for task in tasks if is_end_awaited(status.service, task, self._nodes)]
         if status.stopping and not self._has_stopped_tasks:
             self._has_stopped_tasks, self._progress_at = True, now
@@ -356,6 +356,11 @@ class Convergence:
         hostname = "" if task.slot else self._hostname(task.node_id)
         slot = Slot(self._name_of(task), task, slot_tasks.phase, hostname)
         failed = history.unresolved_failures(slot_tasks)
+        must_complete = self._goal.must_complete or is_job(service.spec.mode)
+        if history.is_recycling(slot, failed) and not must_complete:
+            slot.is_up = slot.is_settled = True
+            history.record_trouble(now, is_troubled=False, is_failing=False)
+            return slot
         history.record_crash(failed)
         self._set_monitor_times(service, slot, failed, now)
 
@@ -367,7 +372,6 @@ class Convergence:
             history.record_steady(slot, failed)
         else:
             self._set_trouble(slot, failed)
-        must_complete = self._goal.must_complete or is_job(service.spec.mode)
         slot.is_up = slot.is_done or (is_serving and not must_complete and not slot.trouble)
         _extend_monitor_after_crash(service, slot, history)
         slot.is_settled = slot.is_up and is_steady and slot.left_seconds <= 0

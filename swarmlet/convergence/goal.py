@@ -63,6 +63,10 @@ class Goal:
         has_revision_to_run = service.gate.HasField("stable") or not is_held_back(service)
         return self.accepts_pause and status == self.service.update_status and has_revision_to_run
 
+    def precedes(self, task: pb.Task) -> bool:
+        """Whether the command has changed the service, and the task was written with that change or later."""
+        return self.is_changed and task.version.index >= self.service.version.index
+
     def is_superseded(self, service: pb.Service) -> bool:
         """Whether a later change has replaced the release that the command asked for."""
         is_later = service.spec_version.index > self.service.spec_version.index

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import is_terminal
+from swarmlet.api.taskstate import has_closed_port, is_terminal
 from swarmlet.convergence.results import Slot
-from swarmlet.rules.tasks.slot_tasks import SlotTasks, slot_order
+from swarmlet.rules.tasks.slot_tasks import Phase, SlotTasks, slot_order
 
 CRASH_LOOP_SECONDS = 30.0
 """After a crash within this time, the slot's next task must run for longer than the crashed one did."""
@@ -27,6 +27,8 @@ class SlotHistory:
     steady_task_id: str = ""
     """The last task that was seen running beyond the monitor time."""
     steady_seconds: float = 0
+    has_served: bool = False
+    """Whether that task was ready for connections."""
     crashed_after_seconds: float = 0
     """How long the last steady task had run when it crashed."""
     forgiven: set[str] = field(default_factory=set)
@@ -43,6 +45,15 @@ class SlotHistory:
         recent = (task for task in slot_tasks.failures if not stopped or slot_order(task) > max(stopped))
         return [task for task in recent if task.id not in self.forgiven]
 
+    def is_recycling(self, slot: Slot, failed: list[pb.Task]) -> bool:
+        """Whether a task has served steadily, and the slot has since only restarted after exits with 0.
+
+        Queue workers do that after a number of jobs. Several of them may never be steady at the same time.
+        """
+        states = {task.status.state for task in failed}
+        is_restarted = slot.phase is not Phase.GIVEN_UP and not slot.task.status.err
+        return self.has_served and is_restarted and states == {pb.TASK_STATE_COMPLETE}
+
     def record_crash(self, failed: list[pb.Task]) -> None:
         """Records how long the last steady task ran, if it failed within CRASH_LOOP_SECONDS."""
         ran_briefly = self.steady_seconds < CRASH_LOOP_SECONDS
@@ -53,6 +64,7 @@ class SlotHistory:
         """Records that the slot's task has completed or run stably, so the `failed` tasks no longer count."""
         self.forgiven.update(task.id for task in failed)
         self.steady_task_id, self.steady_seconds = slot.task.id, slot.running_seconds
+        self.has_served = not has_closed_port(slot.task)
 
     def record_trouble(self, now: float, *, is_troubled: bool, is_failing: bool) -> None:
         """Starts the slot's wait timeout if it has an error or is too slow (`is_troubled`); else clears it.

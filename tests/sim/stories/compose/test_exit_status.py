@@ -319,3 +319,25 @@ async def test_create_succeeds_if_the_service_is_scaled_during_the_wait(operator
     await run(operator, "service scale -d web=2")
 
     await creating
+
+
+@story(on_workers)
+async def test_a_command_does_not_wait_for_a_task_that_an_earlier_one_has_stopped(operator):
+    await run(operator, f"{CREATE} --replicas 2 --stop-grace-period 10m slowstop:1")
+    await run(operator, "service scale --detach web=1")
+    await asyncio.sleep(10)
+
+    output = await run(operator, "service update --label-add a=1 web")
+
+    assert "to stop" not in output
+    assert sum(map(is_occupying, operator._view.tasks)) == 2
+
+
+@story(on_workers, {"services": 6, "replicas": 1}, {"services": 1, "replicas": 6})
+async def test_up_ends_although_workers_keep_exiting_with_0_at_different_times(operator):
+    starts = list(range(0, 18, 3))
+    behave(operator, lambda _: Behaviour(start_seconds=starts.pop() if starts else 0, run_seconds=11))
+    worker = service("ok:1", operator.case["replicas"], restart="always")
+
+    async with asyncio.timeout(60):
+        await up(operator, **{f"worker{number}": worker for number in range(operator.case["services"])})
