@@ -78,7 +78,8 @@ class Program:
         """Whether this is a one-off task that is no server, even if the other has the same command."""
         if not self._is_one_off or self._must_be_alone:
             return False
-        return self._service != other._service or (other._is_one_off and not self._runs_main)
+        repeats_main = self._runs_main and self._command == other._command
+        return self._service != other._service or (other._is_one_off and not repeats_main)
 
     def _has_files_like(self, other: Program) -> bool:
         """Whether this is a database, and the other program, of the same image, is one too.

@@ -318,3 +318,17 @@ async def test_compose_run_starts_no_server_beside_one_that_is_no_replica_of_its
 
     await asyncio.gather(*runs)
     assert min(result.status, 1) == ("second server" in result.stderr) == operator.case["status"]
+
+
+@story(on_workers, {"args": "-- --stanza=main info", "status": 0}, {"args": "", "status": 1})
+async def test_two_runs_of_an_unknown_image_exclude_each_other_only_with_the_same_command(operator):
+    await operator.run(f"{ON_ONE_NODE} --name tool --replicas 0 {POSTGRES} own:1")
+    behave(operator, lambda task: Behaviour(run_seconds=60))
+    first = start_run(operator, "tool")
+    await asyncio.sleep(10)
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    second = await operator.run(f"service run tool {operator.case['args']}")
+
+    await first
+    assert min(second.status, 1) == operator.case["status"], second.stderr
