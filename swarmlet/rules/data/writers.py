@@ -188,14 +188,16 @@ def rerun_refusal(spec: pb.ServiceSpec, *, has_command: bool) -> str:
     names = {mount.source for mount in guarded_mounts(spec, spec.task_template)}
     if not names:
         return ""
+    sharing = f"If the program is made to share its files, use {several_writers_setting(spec)}"
     if has_command:
         return (
             f"{_describe_owner(spec, names)}, and this command would start a second server there: use "
-            f'"swarmlet service exec", or first stop the service'
+            f'"swarmlet service exec", or first stop the service. {sharing}'
         )
     return (
         f"{_describe_owner(spec, names)}, and without a command this "
-        f'would start its program a second time: give one, as in "swarmlet service run {spec.name} sh"'
+        f'would start its program a second time: give one, as in "swarmlet service run {spec.name} sh". '
+        f"{sharing}"
     )
 
 

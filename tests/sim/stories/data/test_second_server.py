@@ -332,3 +332,14 @@ async def test_two_runs_of_an_unknown_image_exclude_each_other_only_with_the_sam
 
     await first
     assert min(second.status, 1) == operator.case["status"], second.stderr
+
+
+@story(swarm, {"run": "db"}, {"run": "db postgres"})
+async def test_a_refusal_beside_the_own_replica_names_a_flag_that_lifts_it(operator):
+    line = f"service run {operator.case['run']}"
+    assert "--single-writer=false" in (await operator.run(line)).stderr
+
+    await operator.run("service update --single-writer=false db")
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    assert (await operator.run(line)).status == 0
