@@ -14,6 +14,7 @@ from string import Template
 from typing import NamedTuple
 
 from swarmlet.api import pb
+from swarmlet.rules.data.project_files import is_folder
 from swarmlet.rules.data.second_server import runs_image_default, server_command, starts_server
 from swarmlet.rules.data.storage import Storage, data_mounts
 
@@ -93,7 +94,14 @@ def data_directory(task: pb.TaskSpec, *, is_database: bool = False) -> DataDirec
     candidates = database_mounts(task, is_database=is_database)
     if not candidates:
         return None
-    container = task.container_spec
+    fallback = DataDirectory(candidates[0]) if is_database and len(candidates) == 1 else None
+    return _directory_in(task.container_spec, candidates, fallback)
+
+
+def _directory_in(
+    container: pb.ContainerSpec, candidates: Sequence[pb.Mount], fallback: DataDirectory | None = None
+) -> DataDirectory | None:
+    """Returns the data directory if the settings place it in one of the mounts; else `fallback`."""
     if command := server_command([*container.command, *container.args]):
         layouts = [layout for layout in _LAYOUTS if re.fullmatch(layout.programs, command[0])]
         args = command[1:]
@@ -111,14 +119,14 @@ def data_directory(task: pb.TaskSpec, *, is_database: bool = False) -> DataDirec
             if layout is _RABBITMQ and not (instance := _rabbitmq_node(container)):
                 return None
             return DataDirectory(mount, posixpath.relpath(path, mount.target), instance)
-    return DataDirectory(candidates[0]) if is_database and len(candidates) == 1 else None
+    return fallback
 
 
 def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.Mount]:
     """Returns the volumes and paths that may have a database's files.
 
     These are the mounts at an official image's data directory or at PGDATA. If a database server has no such
-    mount, all its `data_mounts` count.
+    mount, all its `data_mounts` count, and a project's folder with its data directory.
     """
     container = task.container_spec
     written = [mount for mount in container.mounts if mount.source and not mount.read_only]
@@ -134,7 +142,10 @@ def database_mounts(task: pb.TaskSpec, *, is_database: bool = False) -> list[pb.
     if found := [mount for mount in written if has_files(PurePosixPath(mount.target))]:
         return found
     is_server = is_database or starts_server([*container.command, *container.args])
-    return data_mounts(task) if is_server else []
+    if not is_server:
+        return []
+    in_folder = _directory_in(container, list(filter(is_folder, written)))
+    return [in_folder.mount, *data_mounts(task)] if in_folder else data_mounts(task)
 
 
 def _default_path(layout: _Layout, container: pb.ContainerSpec) -> str:

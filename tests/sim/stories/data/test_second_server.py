@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
+import subprocess
 from contextlib import asynccontextmanager
 from unittest import mock
 
 from swarmlet.api.taskstate import is_running
 from swarmlet.cli.commands.service import change
-from tests.sim.harness.operators.member_operator import on_workers, operating
+from tests.sim.harness.operators.member_operator import MemberEngine, on_workers, operating
 from tests.sim.harness.operators.terminal import Terminal
 from tests.sim.harness.story import story
 from tests.sim.stories.compose.releases import behave, compose, service, up
@@ -343,3 +345,42 @@ async def test_a_refusal_beside_the_own_replica_names_a_flag_that_lifts_it(opera
     behave(operator, lambda task: Behaviour(run_seconds=1))
 
     assert (await operator.run(line)).status == 0
+
+
+@asynccontextmanager
+async def keeping_folders(name, directory, **case):
+    describe = MemberEngine.describe
+
+    async def describe_as_docker(engine):
+        description = await describe(engine)
+        description.engine.runtime, description.volumes.keeps_folders = "docker", True
+        return description
+
+    with mock.patch.object(MemberEngine, "describe", describe_as_docker):
+        async with on_workers(name, directory, **case) as operator:
+            yield operator
+
+
+@story(
+    keeping_folders,
+    {"mount": "data:/data", "read_only": True},
+    {"mount": "./redis:/data", "read_only": True},
+    {"mount": "./redis:/etc/redis", "read_only": False},
+)
+async def test_compose_run_protects_a_data_directory_that_also_has_files_of_the_project(operator):
+    directory = operator._directory
+    (directory / "redis").mkdir()
+    (directory / "redis/redis.conf").write_text("appendonly yes")
+    for line in ("init", "add redis", "-c user.name=a -c user.email=a@example.org commit -m redis"):
+        subprocess.run(["git", *line.split()], cwd=directory, check=True)  # noqa: ASYNC221
+    db = {"image": "redis:7", "command": "redis-server redis.conf", "volumes": [operator.case["mount"]]}
+    (directory / "compose.yaml").write_text(json.dumps({"services": {"db": db}, "volumes": {"data": {}}}))
+    project = f"compose -f {directory}/compose.yaml -p shop"
+    await operator.run(f"{project} up --detach --pull=never")
+    await asyncio.sleep(20)
+    assert running(operator) == ["shop_db"]
+    behave(operator, lambda task: Behaviour(run_seconds=1))
+
+    result = await operator.run(f"{project} run --interactive=false --pull=never db")
+
+    assert (result.status, "Read-only" in result.stderr) == (0, operator.case["read_only"]), result.stderr
