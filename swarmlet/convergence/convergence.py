@@ -356,11 +356,6 @@ class Convergence:
         hostname = "" if task.slot else self._hostname(task.node_id)
         slot = Slot(self._name_of(task), task, slot_tasks.phase, hostname)
         failed = history.unresolved_failures(slot_tasks)
-        must_complete = self._goal.must_complete or is_job(service.spec.mode)
-        if history.is_recycling(slot, failed) and not must_complete:
-            slot.is_up = slot.is_settled = True
-            history.record_trouble(now, is_troubled=False, is_failing=False)
-            return slot
         history.record_crash(failed)
         self._set_monitor_times(service, slot, failed, now)
 
@@ -368,8 +363,12 @@ class Convergence:
         awaits_port = is_port_awaited(service, task, slot.running_seconds)
         is_serving = is_running_healthy(task) and not awaits_port
         is_steady = slot.is_done or (is_serving and slot.left_seconds <= 0)
+        must_complete = self._goal.must_complete or is_job(service.spec.mode)
         if is_steady:
             history.record_steady(slot, failed)
+        elif history.is_recycling(slot, failed) and not must_complete:
+            slot.is_up = slot.is_settled = True
+            return slot
         else:
             self._set_trouble(slot, failed)
         slot.is_up = slot.is_done or (is_serving and not must_complete and not slot.trouble)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from swarmlet.api import pb
-from swarmlet.api.taskstate import has_closed_port, is_terminal
+from swarmlet.api.taskstate import is_terminal
 from swarmlet.convergence.results import Slot
 from swarmlet.rules.tasks.slot_tasks import Phase, SlotTasks, slot_order
 
@@ -27,8 +27,8 @@ class SlotHistory:
     steady_task_id: str = ""
     """The last task that was seen running beyond the monitor time."""
     steady_seconds: float = 0
-    has_served: bool = False
-    """Whether that task was ready for connections."""
+    has_recycled: bool = False
+    """Whether a steady task has exited with 0, and the next one has become steady too."""
     crashed_after_seconds: float = 0
     """How long the last steady task had run when it crashed."""
     forgiven: set[str] = field(default_factory=set)
@@ -46,25 +46,25 @@ class SlotHistory:
         return [task for task in recent if task.id not in self.forgiven]
 
     def is_recycling(self, slot: Slot, failed: list[pb.Task]) -> bool:
-        """Whether a task has served steadily, and the slot has since only restarted after exits with 0.
+        """Whether the slot is only restarting after a clean exit, from which it has recovered before.
 
-        Queue workers do that after a number of jobs. Several of them may never be steady at the same time.
+        Queue workers exit after a number of jobs. Several of them may never be steady at the same time.
         """
-        states = {task.status.state for task in failed}
         is_restarted = slot.phase is not Phase.GIVEN_UP and not slot.task.status.err
-        return self.has_served and is_restarted and states == {pb.TASK_STATE_COMPLETE}
+        return self.has_recycled and is_restarted and self._is_clean_exit(failed)
 
     def record_crash(self, failed: list[pb.Task]) -> None:
         """Records how long the last steady task ran, if it failed within CRASH_LOOP_SECONDS."""
         ran_briefly = self.steady_seconds < CRASH_LOOP_SECONDS
-        if ran_briefly and any(task.id == self.steady_task_id for task in failed):
+        has_ended = any(task.id == self.steady_task_id for task in failed)
+        if ran_briefly and has_ended and not self._is_clean_exit(failed):
             self.crashed_after_seconds = self.steady_seconds
 
     def record_steady(self, slot: Slot, failed: list[pb.Task]) -> None:
         """Records that the slot's task has completed or run stably, so the `failed` tasks no longer count."""
+        self.has_recycled |= self._is_clean_exit(failed)
         self.forgiven.update(task.id for task in failed)
         self.steady_task_id, self.steady_seconds = slot.task.id, slot.running_seconds
-        self.has_served = not has_closed_port(slot.task)
 
     def record_trouble(self, now: float, *, is_troubled: bool, is_failing: bool) -> None:
         """Starts the slot's wait timeout if it has an error or is too slow (`is_troubled`); else clears it.
@@ -87,3 +87,8 @@ class SlotHistory:
             return False
         self.best_rank, self.best_since = rank, now
         return True
+
+    def _is_clean_exit(self, failed: list[pb.Task]) -> bool:
+        """Whether the only failure is that the last steady task has exited with 0."""
+        ends = [(task.id, task.status.state) for task in failed]
+        return ends == [(self.steady_task_id, pb.TASK_STATE_COMPLETE)]

@@ -341,3 +341,13 @@ async def test_up_ends_although_workers_keep_exiting_with_0_at_different_times(o
 
     async with asyncio.timeout(60):
         await up(operator, **{f"worker{number}": worker for number in range(operator.case["services"])})
+
+
+@story(on_workers, *({"later": later, "code": code} for later in ("unhealthy", "exits") for code in (0, 1)))
+async def test_up_fails_if_a_service_ends_and_never_serves_again(operator):
+    first, slow = [Behaviour(run_seconds=8, exit_code=operator.case["code"])], Behaviour(start_seconds=40)
+    unhealthy = Behaviour(start_seconds=60, fail_start="unhealthy container")
+    later = unhealthy if operator.case["later"] == "unhealthy" else Behaviour(run_seconds=0.1)
+    behave(operator, lambda task: slow if "slow" in task.service_name else first.pop() if first else later)
+
+    await up(operator, status=1, web=service("ok:1", restart="always"), slow=service("ok:1"))
