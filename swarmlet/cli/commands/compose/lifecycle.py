@@ -53,11 +53,12 @@ def change_state(
     given: Mapping[str, Any],
     work: CommandRecord | None = None,
     *,
-    reruns_migrations: bool = True,
+    are_dependencies: bool = False,
 ) -> None:
     """Stops, starts or restarts the project's services, as `verb` says, in dependency order.
 
-    Without `reruns_migrations`, starting a named migration that has ended only reports how it ended.
+    A dependency that has ended is started again only if it has failed, and is no migration.
+    `are_dependencies`: that also holds for `keys`, which the user has not named.
     """
     name, cluster = project.name(), cluster_of(client)
     histories = result_of(read_histories(cluster, name))
@@ -96,9 +97,11 @@ def change_state(
                 errors.append(idle)
             else:
                 warn([idle])
-        elif verb == "start" and is_over and has_tasks and (reruns_migrations or not history.runs_once):
-            spec.task_template.force_update += 1
-            starting.append(spec)
+        elif verb == "start" and is_over and has_tasks:
+            is_requested = not are_dependencies and (not named or spec.name in named)
+            if is_requested or (has_failed_permanently(history.service, tasks) and not history.runs_once):
+                spec.task_template.force_update += 1
+                starting.append(spec)
         elif verb == "stop" and (mode.HasField("autoscale") or not spec.mode.HasField("replicated")):
             errors.append(f"service {spec.name} has no fixed number of replicas. {how_to_stop(spec)}")
             continue

@@ -248,7 +248,7 @@ def _start(
 def _start_stopped(client: Client, keys: Sequence[str], flags: Mapping[str, Any]) -> None:
     """Starts deployed dependencies with the images that they have, and runs no migration again."""
     flags = {flag: value for flag, value in flags.items() if flag != "resolve_image"}
-    change_state(client, "start", keys, flags, reruns_migrations=False)
+    change_state(client, "start", keys, flags, are_dependencies=True)
 
 
 def _is_awaited(service: pb.Service) -> bool:

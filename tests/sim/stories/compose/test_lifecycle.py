@@ -191,3 +191,17 @@ async def test_a_finished_service_whose_profile_may_be_off_runs_again_only_if_it
     assert task_ids(operator, "shop_seed") == before
     await compose(operator, "start seed")
     assert task_ids(operator, "shop_seed") - before
+
+
+@story(on_workers, {"command": "run --interactive=false --pull=never web true"}, {"command": "start web"})
+async def test_a_dependency_that_has_completed_does_not_run_again(operator):
+    behave(operator, lambda t: Behaviour(run_seconds=8) if t.one_off or "seed" in t.service_name else None)
+    seed, web = service("ok:1", restart="no"), service("ok:1", depends_on=["seed"])
+    await up(operator, "--pull=never", seed=seed, web=web)
+    await asyncio.sleep(20)
+    await compose(operator, "stop web")
+    before = task_ids(operator, "shop_seed")
+
+    await compose(operator, operator.case["command"])
+
+    assert task_ids(operator, "shop_seed") == before
