@@ -95,7 +95,9 @@ def plan_restore(
     snapshots: Sequence[pb.BackupSnapshot] = (),
 ) -> RestorePlan:
     """Plans the restore of a volume from its own backup. `snapshots` are all that the swarm has."""
-    service = _source_service(view, snapshot)
+    # A dump belongs both to its maker and to a service that has taken over the maker's former volumes.
+    loaders = (writer for writer in writers_of(view, key) if is_dump_of(view, snapshot, writer))
+    service = next(loaders, None) or _source_service(view, snapshot)
     keys = [key]
     if snapshot.kind == DUMP:
         if service is None:
@@ -208,20 +210,27 @@ def candidates(view: Tables, key: VolumeKey, service: pb.Service | None = None) 
     return nodes
 
 
+def why_not_in_place(view: Tables, key: VolumeKey, node: pb.Node) -> str:
+    """Returns why the node cannot put data into the volume with its driver options; empty if it can."""
+    options = driver_options(view, key.name, node.id)
+    if options and not bound_path(options):
+        return (
+            f"volume {key.name} cannot be restored in place, because its driver options bind no "
+            f'folder: "swarmlet volume restore --into NAME {key.name}" fills a new volume instead'
+        )
+    if options and node.description.feature_level < BOUND_VOLUMES_LEVEL:
+        return (
+            f"Swarmlet on {view.hostname(node.id)} is too old to restore volume {key.name}, "
+            "which binds a folder: upgrade it"
+        )
+    return ""
+
+
 def check_options(view: Tables, plan: RestorePlan) -> None:
-    """Raises FailedPrecondition if the node cannot put data into a volume with its driver options."""
+    """Raises FailedPrecondition if a volume of the plan cannot be restored in place."""
     for key in plan.keys:
-        options = driver_options(view, key.name, plan.node.id)
-        if options and not bound_path(options):
-            raise FailedPrecondition(
-                f"volume {key.name} cannot be restored in place, because its driver options bind no "
-                f'folder: "swarmlet volume restore --into NAME {key.name}" fills a new volume instead'
-            )
-        if options and plan.node.description.feature_level < BOUND_VOLUMES_LEVEL:
-            raise FailedPrecondition(
-                f"Swarmlet on {view.hostname(plan.node.id)} is too old to restore volume {key.name}, "
-                "which binds a folder: upgrade it"
-            )
+        if reason := why_not_in_place(view, key, plan.node):
+            raise FailedPrecondition(reason)
 
 
 def check_tasks_follow(view: Tables, plan: RestorePlan) -> None:

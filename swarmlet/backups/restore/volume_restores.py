@@ -135,7 +135,6 @@ class Restores:
         view = self.store.view
         nodes = sorted(candidates(view, key), key=lambda node: (home is None or node.id != home.id, node.id))
         plan = replace(plan_restore(view, key, snapshot, nodes[0], "", snapshots), suffix=SCRATCH_SUFFIX)
-        check_options(view, plan)
         # Nobody waits for a rehearsal, so it leaves the services more of their disk.
         needed_bytes = max(await self._needed_bytes(plan), 2 * snapshot.size_bytes + SPARE_BYTES)
         unnamed: set[str] = set()

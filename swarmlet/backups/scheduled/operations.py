@@ -17,6 +17,7 @@ from swarmlet.backups.databases.databases import dump_command, in_shell
 from swarmlet.backups.jobs import DEFAULT_RETENTION
 from swarmlet.backups.repository import INCOMPLETE, LOCKED, NO_REPOSITORY, Restic, ResticError
 from swarmlet.backups.restic import frames, layout
+from swarmlet.backups.restore.restore_plans import why_not_in_place
 from swarmlet.backups.restore.volume_restores import Restores
 from swarmlet.backups.scheduled.copies import (
     VolumeCopy,
@@ -107,18 +108,20 @@ class Operations:
             raise FailedPrecondition(misplaced[0])
         if not copies:
             raise FailedPrecondition(f"{name} has no named local volume that its dump could be loaded into")
-        size_bytes = 0
+        size_bytes, caveat = 0, ""
         for copy in copies:
             home = self._view.nodes.get(copy.node_id)
+            if home is not None:
+                caveat = caveat or why_not_in_place(self._view, copy.key, home)
             for snapshot in _snapshots_to_test(self._view, service, copy, listed):
                 loaded = await self._restores.rehearse(snapshot, copy.key, home, listed)
                 size_bytes += snapshot.size_bytes
         if not policy.database:
-            return Outcome(size_bytes)
+            return Outcome(size_bytes, summary=caveat)
         summary = f"tables: {loaded.tables}, rows: {loaded.rows}"
         if not loaded.rows:
             raise FailedPrecondition(f"the newest dump holds no data ({summary})")
-        return Outcome(size_bytes, summary=summary)
+        return Outcome(size_bytes, summary=f"{summary}; {caveat}" if caveat else summary)
 
     async def _back_up_data(self, service: pb.Service, deadline: datetime, saved: SavedCopies) -> Outcome:
         """Backs up the service's dump, or else its volumes, for which its policy may stop it first."""

@@ -153,9 +153,9 @@ def _run(client: Client, request: pb.StartBackupRequest, *, detach: bool) -> Non
             if status.error or not status.runs:
                 errors.append(f"{job.title} failed: {status.error or 'it was turned off meanwhile'}")
             else:
-                summary = f", {status.summary}" if status.summary else ""
-                size = f" ({format_size(status.size_bytes)}{summary})" if status.size_bytes else ""
-                click.echo(f"{job.title}: done{size}")
+                size = format_size(status.size_bytes) if status.size_bytes else ""
+                details = ", ".join(filter(None, (size, status.summary)))
+                click.echo(f"{job.title}: done ({details})" if details else f"{job.title}: done")
                 _warn_of_unread(job)
     if errors:
         raise CliError("\n".join(errors))

@@ -449,3 +449,26 @@ async def test_a_dump_does_not_name_volumes_that_another_service_saves(swarm):
     await swarm.run(f"{CREATE} --name files --constraint node.hostname==w1 {DATA},readonly {YEARLY} ok:1")
 
     assert "did not read volume data on w2." in (await swarm.run("backup now db")).stderr
+
+
+@story(with_backups)
+async def test_a_dump_fills_its_service_s_new_volume_and_spares_the_service_that_has_the_old_one(swarm):
+    await swarm.run(f"{CREATE} --name db {DATA} {DUMPS} ok:1")
+    swarm.write("db", "data", b"saved")
+    await swarm.run("backup now", f"{UPDATE} --mount-rm /data --mount-add source=next,target=/data db")
+    await swarm.run(f"{CREATE} --name legacy {DATA} {DUMPS} ok:1")
+    swarm.write("legacy", "data", b"newer")
+
+    await swarm.run("volume restore next")
+
+    assert swarm.read("legacy", "data") == [b"newer"]
+
+
+@story(with_backups)
+async def test_verify_tests_the_backup_of_a_device_and_says_that_it_needs_another_volume(swarm):
+    device = "volume-opt=type=ext4,volume-opt=device=/dev/example"
+    await swarm.run(f"{CREATE} --name db {DATA},{device} {YEARLY} ok:1")
+    swarm.write("db", "data", b"saved")
+    await swarm.run("backup now")
+
+    assert "cannot be restored in place" in (await swarm.run("backup verify db")).stdout

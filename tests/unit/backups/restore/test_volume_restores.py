@@ -187,14 +187,12 @@ async def test_a_restore_that_fails_leaves_the_data_as_it_was(failing):
     assert swarm.disks["a"] == {"uploads": "present"}
 
 
-async def test_a_volume_on_a_device_fails_its_restore_test_and_its_restore_before_anything_is_filled():
+async def test_a_volume_on_a_device_fails_its_restore_before_anything_is_filled():
     service = a_site()
     driver = service.spec.task_template.container_spec.mounts[0].volume_options.driver_config
     driver.options.update(type="ext4", device="/dev/example")
     swarm = Swarm(service)
 
-    with pytest.raises(FailedPrecondition, match="cannot be restored in place"):
-        await swarm.restores.rehearse(FILES, UPLOADS, None)
     with pytest.raises(FailedPrecondition, match="cannot be restored in place"):
         await swarm.restore()
 
