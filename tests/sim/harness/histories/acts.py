@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from swarmlet.api import pb
-from tests.sim.harness.histories.operator import SHARED_NETWORK, STACK, HistoryOperator
+from tests.sim.harness.histories.operator import SHARED_NETWORK, STACK, WAIT_SECONDS, HistoryOperator
 from tests.sim.harness.histories.settings import BAD, GOOD, MIGRATION, PORT, SECRET, TRAITS, Settings, is_good
 
 LABELLED = "node.labels.zone==a"
@@ -176,6 +176,31 @@ async def release_other(operator: HistoryOperator, key: str, quality: str, main:
     await operator.change("file", operator.main, **_image(operator, main))
 
 
+def _is_at_full_strength(operator: HistoryOperator) -> bool:
+    if not _is_server(operator):
+        return False
+    service, now = operator.services[operator.main], operator.record.before
+    is_complete = now.has_room(service.settings) and len(service.serving) == now.placeable(service.settings)
+    return service.is_settled and is_complete and bool(service.serving)
+
+
+@act(
+    lambda operator: _is_at_full_strength(operator) and not _main(operator).has("pre_start"),
+    quality=(GOOD, "crash"),
+)
+async def overtaken_release(operator: HistoryOperator, quality: str) -> None:
+    """A colleague releases another image during the wait. That release is the act's aim."""
+    name, record = operator.name(operator.main), operator.record
+    line = f"service update --wait-timeout {WAIT_SECONDS}s --image {operator.build(quality)} {name}"
+    aim = replace(_main(operator), image=operator.build(GOOD))
+    record.kind, record.aims, record.is_detached = "update", {operator.main: [aim]}, True
+    waiting = asyncio.ensure_future(operator.run(line))
+    await asyncio.sleep(1)
+    await operator.release_as_colleague(name, aim.image)
+    record.overtaken_status = await waiting
+    record.at_exit, operator.repeat = operator.look(), None
+
+
 @act(_has_files)
 async def redeploy(operator: HistoryOperator) -> None:
     await operator.change("file", operator.main)
@@ -271,6 +296,23 @@ async def start(operator: HistoryOperator) -> None:
     key = operator.main
     aim = replace(_main(operator), replicas=operator.past.services[key].stopped_replicas)
     await operator.command("scale", f"compose -p {STACK} start WAIT {key}", {key: [aim]})
+
+
+@act(
+    lambda operator: (
+        _is_project(operator)
+        and _is_at_full_strength(operator)
+        and _main(operator).has("no_restart", "on_failure")
+    )
+)
+async def start_exited(operator: HistoryOperator) -> None:
+    """All containers end in a way that their policy does not restart, and the user starts the service."""
+    key, settings = operator.main, _main(operator)
+    operator.note(f"all containers of {key} exit")
+    for run in operator.services[key].running:
+        operator.world.hosts[run.node].engine.end_task(run.task.id, int(settings.has("no_restart")))
+    await asyncio.sleep(3)
+    await operator.command("restart", f"compose -p {STACK} start WAIT {key}", {key: [settings]})
 
 
 @act(_is_project, key=lambda operator: ["", *operator.services])

@@ -257,6 +257,20 @@ def success_means_the_wanted_containers(record: Record) -> Verdicts:
 
 
 @check
+def overtaken_release_fails(record: Record) -> Verdicts:
+    if record.overtaken_status is not None:
+        yield bool(record.overtaken_status), "status 0"
+
+
+@check
+def success_of_a_restart_means_a_new_container(record: Record) -> Verdicts:
+    if record.has_succeeded and record.kind == "restart" and not record.is_disturbed:
+        for key, service in _servers(record.at_exit):
+            if key in record.aims and record.at_exit.placeable(service.settings):
+                yield bool(record.started(service)), _describe(key, service)
+
+
+@check
 def success_means_completed_jobs(record: Record) -> Verdicts:
     for key, service in record.at_exit.services.items() if record.has_succeeded else ():
         has_work = key == MIGRATION or record.at_exit.placeable(service.settings)

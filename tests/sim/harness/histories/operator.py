@@ -18,7 +18,7 @@ from tests.sim.harness.histories.past import Past
 from tests.sim.harness.histories.records import Record, Service, Snapshot
 from tests.sim.harness.histories.settings import SECRET, Settings
 from tests.sim.harness.operators.operator_base import Operator
-from tests.sim.harness.world.clusterworld import ClusterWorld
+from tests.sim.harness.world.clusterworld import ClusterWorld, run_in
 from tests.sim.harness.world.registry import digest
 
 STACK = "shop"
@@ -116,6 +116,16 @@ class HistoryOperator(Operator):
         present = self.services[key].settings
         line = f"service update WAIT {present.update_flags(changes)} {self.name(key)}"
         await self.command("update", line, {key: [replace(present, **changes)]})
+
+    async def release_as_colleague(self, name: str, image: str) -> None:
+        """Uses the API, because the terminal runs one command at a time."""
+        self.note(f"a colleague releases {image}")
+        service, leader = self._view.services.by_name(name), self.world.leader()
+        request = pb.UpdateServiceRequest(
+            service_id=service.id, version=service.version.index, spec=service.spec
+        )
+        request.spec.task_template.container_spec.image = f"{image}@{self.world.registry.digests[image]}"
+        await run_in(leader.listener.process, lambda: leader.control.update_service(request))
 
     async def deploy(self) -> None:
         aims: dict[str, list[Settings]] = {key: [] for key in self.services}

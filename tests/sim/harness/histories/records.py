@@ -112,6 +112,8 @@ class Record:
     needs: dict[str, set[str]] = field(default_factory=dict)
     """All dependencies of each service: in the files of a deployment, or else as deployed."""
     status: int = 0
+    overtaken_status: int | None = None
+    """That of a command which was waiting for the release that this act has replaced."""
     is_detached: bool = False
     accepts_pause: bool = False
     """Whether the command asks for no new containers, so that an earlier failure is not its own."""
