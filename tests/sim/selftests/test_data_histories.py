@@ -8,13 +8,20 @@ import pytest
 
 from swarmlet.backups import snapshots
 from swarmlet.backups.scheduled.runner import BackupRunner
+from swarmlet.control.operations import volume_companions, volume_moves
+from swarmlet.manager.scheduler import predecessors
 from tests.sim.harness.runs.dataruns import data_schedule
 from tests.sim.harness.runs.schedule import Step
 from tests.sim.harness.runs.search import play
 
 BACK_UP = ("back_up", {"service": "db"})
 RESTORE = ("restore", {"volume": "data", "back": 0, "node": ""})
+MOVE_STOPPED = ("move_stopped", {"volume": "data"})
 LOSE_FIRST_REPLICA = ("lose_node", {"volume": "data-1", "is_backup_due": True})
+
+
+def choose(name):
+    return "choose", {"name": name}
 
 
 def create(layout):
@@ -44,6 +51,26 @@ def test_a_drawn_history_passes(seed):
             mock.patch.object(BackupRunner, "_remember_retry", lambda *_: None),
             [create("replicas"), LOSE_FIRST_REPLICA, ("return_node", {"retries": 3})],
             "retention keeps the requested backups",
+        ),
+        (
+            mock.patch.object(volume_moves, "idle_tasks", lambda *_: []),
+            [choose("constraint"), create("one volume"), ("remove_unused_labels", {}), MOVE_STOPPED],
+            "service runs afterwards",
+        ),
+        (
+            mock.patch.object(volume_companions, "idle_tasks", lambda *_: []),
+            [create("two volumes"), MOVE_STOPPED],
+            "service runs afterwards",
+        ),
+        (
+            mock.patch.object(predecessors, "_written_on", lambda *_: ""),
+            [
+                choose("unpinned"),
+                choose("sticky"),
+                create("one volume"),
+                ("stop_and_start", {"volume": "data"}),
+            ],
+            "service reads its rows",
         ),
     ],
 )

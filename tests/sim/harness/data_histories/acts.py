@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -74,7 +75,7 @@ def _source(model: Model, volume: str, back: int) -> tuple[Backup, str]:
     return backup, f"--at {backup.time:%Y-%m-%dT%H:%M:%SZ}" if back else ""
 
 
-@act(lambda model: combinations(not model.layout, name=["unpinned", "constraint", "reserves"]))
+@act(lambda model: combinations(not model.layout, name=["unpinned", "sticky", "constraint", "reserves"]))
 async def choose(operator: RowOperator, name: str) -> None:
     operator.model.choices.add(name)
 
@@ -110,6 +111,7 @@ async def _create_database(operator: RowOperator) -> None:
     for volume in model.replicas["db.1"]:
         flags.append("--mount source=" + volume.replace("1", "{{.Task.Slot}}") + f",target=/{volume}")
     flags += ["--pin-volumes"] * ("unpinned" not in model.choices)
+    flags += ["--sticky-volumes"] * ({"unpinned", "sticky"} <= model.choices)
     flags += [f"--constraint {CONSTRAINT}"] * ("constraint" in model.choices)
     flags += [_most_of_a_node(operator)] * ("reserves" in model.choices)
     await operator.run(f"{CREATE} --name db {' '.join(flags)} ok:1")
@@ -250,12 +252,64 @@ async def cancel_move(operator: RowOperator, volume: str, after: float) -> None:
         await operator.run(f"volume move --cancel {volume}", may_fail=True)
 
 
+def _may_stop(model: Model) -> bool:
+    """Whether the database would get its place back."""
+    return model.are_nodes_active and not model.has_rival
+
+
+@asynccontextmanager
+async def _stopped(operator: RowOperator) -> AsyncIterator[None]:
+    await operator.run("service scale --wait-timeout 20s db=0")
+    await asyncio.sleep(3)
+    yield
+    await operator.run(f"service scale --wait-timeout 20s db={len(LAYOUTS[operator.model.layout])}")
+
+
+@act(lambda model: combinations(_may_stop(model), volume=model.rows))
+async def stop_and_start(operator: RowOperator, volume: str) -> None:
+    """Meanwhile the volume's node becomes the busiest, so that nothing but the data leads back to it."""
+    home = operator.home(volume)
+    async with _stopped(operator):
+        await operator.run(f"{CREATE} --name busy --replicas 2 --constraint node.hostname=={home} ok:1")
+        await asyncio.sleep(1)
+    await operator.run("service rm busy")
+
+
+@act(lambda model: combinations(_may_stop(model) and len(model.workers) > 1, volume=model.rows))
+async def move_stopped(operator: RowOperator, volume: str) -> None:
+    if not (node := _other_node(operator, volume)):
+        return
+    await _remove_former_copies(operator, node)
+    async with _stopped(operator):
+        line = f"volume move {WAIT} {volume} {node}"
+        has_moved = await operator.run(line, may_fail=operator.model.may_refuse(node))
+        if has_moved and f"cannot run on {node}" in operator.last_stderr:
+            # For a stopped service this is only a warning, which the user heeds.
+            await operator.run(f"node update --label-add db=yes {node}")
+            operator.model.unlabelled.discard(node)
+    if has_moved:
+        _check_node(operator, volume, node)
+
+
+@act(lambda model: combinations(_may_stop(model) and model.saved_by("db") == list(model.rows) == ["data"]))
+async def try_empty_volume(operator: RowOperator) -> None:
+    """Runs the database on a new volume for as many backups as are kept, and returns to its data."""
+    update = f"service update --no-resolve-image {WAIT} --mount-add target=/data,source="
+    trial = f"trial{next(operator.numbers)}"
+    operator.model.unused_rows[trial] = b""
+    await operator.run(f"{update}{trial} db")
+    for _ in range(operator.model.kept_count):
+        await operator.run("backup now db")
+    await operator.run(f"{update}data db")
+    await back_up(operator, "")
+
+
 @act(lambda model: combinations(model.are_nodes_active))
 async def release(operator: RowOperator) -> None:
     await operator.run(f"service update --no-resolve-image {WAIT} --image ok:{next(operator.numbers)} db")
 
 
-@act(lambda model: combinations(model.are_nodes_active and not model.has_rival))
+@act(lambda model: combinations(_may_stop(model)))
 async def create_again(operator: RowOperator) -> None:
     await operator.run("service rm db")
     await asyncio.sleep(3)

@@ -42,6 +42,8 @@ class Model:
     """For each service, "live", "stop", "dump" or "off"."""
     kept_count: int = 3
     rows: Rows = field(default_factory=dict)
+    unused_rows: Rows = field(default_factory=dict)
+    """Those of the volumes that no service mounts any more."""
     backups: list[Backup] = field(default_factory=list)
     """Those in the repository, oldest first."""
     requested: list[Backup] = field(default_factory=list)

@@ -42,6 +42,7 @@ class RowOperator(Operator):
         self.counts = Counter({f"check {name}": 0 for name in CHECKS})
         self.numbers = itertools.count(1)
         self.file = self._directory / "file"
+        self.last_stderr = ""
         self._rows_before: Rows = {}
 
     def close(self) -> None:
@@ -50,6 +51,7 @@ class RowOperator(Operator):
     async def run(self, line: str, *, may_fail: bool = False) -> bool:
         """Runs a command, and returns whether it has succeeded."""
         result = await self._run(*shlex.split(line))
+        self.last_stderr = result.stderr
         # A restore or a move then waits in vain for the service's other replica, whose node is lost.
         is_done = re.search(r"^Volume \S+ (has the restored data|is) on ", result.stdout, re.MULTILINE)
         lacks_replica = self.model.layout == "replicas" and self.model.unreachable
@@ -108,7 +110,7 @@ class RowOperator(Operator):
     def _check_repository(self) -> None:
         model, repository = self.model, self.repository
         for backup in repository.saved:
-            states = (self._rows_before, model.rows)
+            states = (self._rows_before, model.rows, model.unused_rows)
             is_whole = any(backup.rows.items() <= rows.items() for rows in states)
             self.judge("backup has all rows", is_whole, f"{backup}, not {model.rows}")
         model.add(repository.saved)
