@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 from swarmlet.api import pb
 from swarmlet.runtime import procfs
-from swarmlet.runtime.process.controller import ProcessController
-from swarmlet.runtime.process.runtime import ProcessRuntime
+from swarmlet.runtime.process.runtime import ProcessController, ProcessRuntime
 from tests.unit.runtime.builders import RESOURCES, no_progress
 
 Daemon = Callable[[], ProcessRuntime]

@@ -20,8 +20,8 @@ from swarmlet.api import pb
 from swarmlet.runtime import early_checks, procfs
 from swarmlet.runtime.base import Runtime, TaskFailed, TaskInterrupted, TaskRejected
 from swarmlet.runtime.process import runtime as process
-from swarmlet.runtime.process.controller import ProcessController
 from swarmlet.runtime.process.logs import LogClock
+from swarmlet.runtime.process.runtime import ProcessController
 from swarmlet.runtime.process.supervisor import Program, run_briefly
 from tests.unit.runtime.builders import RESOURCES, eventually, make_task, no_progress
 from tests.unit.runtime.processes import Daemon, exit_code_of, is_running, output_of, pid_of, started
@@ -596,7 +596,7 @@ async def test_health_checks_go_on_although_the_daemon_could_once_open_no_files(
             raise outcomes.pop()
         return await run_briefly(*arguments)
 
-    monkeypatch.setattr("swarmlet.runtime.process.controller.run_briefly", run_once_in_vain)
+    monkeypatch.setattr(process, "run_briefly", run_once_in_vain)
     check = pb.HealthConfig(test=["CMD", "true"], interval_ns=10_000_000)
 
     async with asyncio.timeout(10):
