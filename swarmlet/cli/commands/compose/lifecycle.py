@@ -57,7 +57,7 @@ def change_state(
 ) -> None:
     """Stops, starts or restarts the project's services, as `verb` says, in dependency order.
 
-    A dependency that has ended is started again only if it has failed, and is no migration.
+    A dependency that has ended is started again only if it is a server or has failed, and is no migration.
     `are_dependencies`: that also holds for `keys`, which the user has not named.
     """
     name, cluster = project.name(), cluster_of(client)
@@ -99,7 +99,8 @@ def change_state(
                 warn([idle])
         elif verb == "start" and is_over and has_tasks:
             is_requested = not are_dependencies and (not named or spec.name in named)
-            if is_requested or (has_failed_permanently(history.service, tasks) and not history.runs_once):
+            is_needed = _is_server(spec) or has_failed_permanently(history.service, tasks)
+            if is_requested or (is_needed and not history.runs_once):
                 spec.task_template.force_update += 1
                 starting.append(spec)
         elif verb == "stop" and (mode.HasField("autoscale") or not spec.mode.HasField("replicated")):
@@ -119,6 +120,12 @@ def change_state(
     if translation is not None:
         warn_of_stale_files(client, starting, translation)
     fail_with(errors)
+
+
+def _is_server(spec: pb.ServiceSpec) -> bool:
+    """Whether the service declares a health check, a port or a route, so that its exit completes no work."""
+    has_check = spec.task_template.container_spec.healthcheck.test[:1] not in ([], ["NONE"])
+    return bool(has_check or spec.endpoint_spec.ports or spec.endpoint_spec.routes)
 
 
 def _with_dependents(services: Sequence[pb.Service], stack: str, named: Set[str]) -> list[pb.Service]:

@@ -205,3 +205,15 @@ async def test_a_dependency_that_has_completed_does_not_run_again(operator):
     await compose(operator, operator.case["command"])
 
     assert task_ids(operator, "shop_seed") == before
+
+
+@story(on_workers, {"code": 1}, {"code": 0})
+async def test_start_brings_up_a_database_that_must_be_healthy(operator):
+    first = [Behaviour(run_seconds=40, exit_code=operator.case["code"])]
+    behave(operator, lambda t: first.pop() if first and "db" in t.service_name else None)
+    db = service("ok:1", restart="no", healthcheck={"test": ["CMD", "true"]})
+    await up(operator, db=db, web=service("ok:1", depends_on={"db": {"condition": "service_healthy"}}))
+    await compose(operator, "stop web")
+    await asyncio.sleep(60)
+    output = await compose(operator, "start web")
+    assert images(operator, "shop_db"), output
