@@ -103,10 +103,10 @@ def test_an_unfinished_playbook_upgrade_blocks_upgrades_of_other_nodes(cluster, 
 
 
 def test_command_and_playbook_refuse_a_downgrade_unless_it_is_allowed(cluster, hosts, step):
-    hosts.set_version("two", "0.10.0")
+    hosts.set_version("two", "0.100.0")
 
-    assert "two has the newer version 0.10.0" in cluster.run(*UPGRADE).stderr and hosts.restarted == []
-    assert "two has the newer version 0.10.0" in step(*plan_of())
+    assert "two has the newer version 0.100.0" in cluster.run(*UPGRADE).stderr and hosts.restarted == []
+    assert "two has the newer version 0.100.0" in step(*plan_of())
     assert json.loads(step(*plan_of(may_downgrade=True))) == IN_ORDER
     assert cluster.run(*UPGRADE, "--force").exit_code == 0
 

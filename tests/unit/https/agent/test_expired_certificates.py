@@ -13,8 +13,8 @@ from tests.certificates import DAY, a_leaf
 from tests.engine.engine import EngineMissing
 from tests.freeport import free_port
 from tests.network import traefik
-from tests.unit.https.agent.test_router_requests import running
-from tests.unit.https.agent.test_routers import a_router, table, with_leaves
+from tests.unit.https.agent.builders import a_router, table, with_leaves
+from tests.unit.https.agent.servers import running
 
 
 def shown(port, host):
@@ -27,6 +27,7 @@ def shown(port, host):
         return x509.load_der_x509_certificate(connection.getpeercert(binary_form=True))
 
 
+@pytest.mark.integration
 async def test_an_expired_certificate_hides_no_valid_one(tmp_path):
     try:
         program = traefik.program()

@@ -7,10 +7,7 @@ import re
 import shutil
 import socket
 import ssl
-import subprocess
 import threading
-import time
-from contextlib import contextmanager
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 
@@ -27,6 +24,7 @@ from swarmlet.rules.routes.router import CONFIG_DIRECTORY
 from tests.engine.engine import EngineMissing
 from tests.freeport import free_port
 from tests.network import traefik
+from tests.unit.https.agent.servers import running
 
 PASSWORDS = {"users": "ada:{SHA}4JlqN8E9RMOwYHSTnUP6N1m9MsE="}
 ADA = {"Authorization": "Basic YWRhOmZpcnN0"}
@@ -109,25 +107,6 @@ class Router:
             return self.get(*request, connection=connection)
         finally:
             connection.close()
-
-
-@contextmanager
-def running(words, is_ready):
-    with subprocess.Popen(words) as process:
-        try:
-            deadline = time.monotonic() + 60
-            while True:
-                try:
-                    if is_ready():
-                        break
-                except ConnectionError:
-                    pass
-                assert process.poll() is None
-                assert time.monotonic() < deadline
-                time.sleep(0.05)
-            yield
-        finally:
-            process.kill()
 
 
 def a_service(name, *routes, addresses=("127.0.0.1",)):

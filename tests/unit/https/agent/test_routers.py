@@ -17,8 +17,9 @@ from swarmlet.util.task_set import cancel
 from tests.builders import NOW
 from tests.certificates import DAY, a_leaf
 from tests.sim.harness.world.clock import run_virtually
+from tests.unit.https.agent.builders import a_router, table, with_leaves
 from tests.unit.https.agent.router_metrics import metrics
-from tests.unit.network.reachability import HERE, THERE, a_table
+from tests.unit.network.reachability import HERE, THERE
 
 
 class Traefik:
@@ -78,27 +79,9 @@ def traefik(monkeypatch, tmp_path):
     return traefik
 
 
-def a_router(state=pb.TASK_STATE_STARTING):
-    return pb.Task(id="router", endpoint={"spec": {"is_router": True}}, status={"state": state})
-
-
-def table(there=pb.ENDPOINT_STATE_ACTIVE):
-    made = a_table(ingress=True)
-    made.services[0].endpoints[1].state = there
-    return made
-
-
 def with_certificates(*names, complete=False, **fields):
     pairs = [pb.KeyPair(fingerprint=name, chain_pem=name, key_pem=b"key") for name in names]
     return pb.Assignments(complete=complete, router={"certificates": pairs, "thumbprint": "thumb", **fields})
-
-
-def with_leaves(*leaves):
-    pairs = [
-        pb.KeyPair(fingerprint=str(number), chain_pem=leaf.pem, key_pem=leaf.key_pem)
-        for number, leaf in enumerate(leaves)
-    ]
-    return pb.Assignments(complete=True, router={"certificates": pairs})
 
 
 def told():
