@@ -134,6 +134,6 @@ def test_the_machine_serves_again_after_a_power_loss(host: Host) -> None:
 
 
 def test_destroy_removes_the_machine(host: Host) -> None:
-    shell(host, on_page("vagrant destroy"))
+    shell(host, on_page("vagrant destroy -f"))
 
     assert shell(host, "virsh list --all --name").split() == []
