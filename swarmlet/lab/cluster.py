@@ -121,11 +121,13 @@ class Lab(ClusterView):
         await asyncio.to_thread(self.backend.stop_containers, self.layout.node(name))
         await self._signal_and_wait(await asyncio.to_thread(self._engine_pids, name), signal.SIGTERM)
         if self.layout.runtime == "process":
+            pids = await asyncio.to_thread(self._task_pids, name)
+            # Frozen meanwhile, or a program could exit with its child before it gets its own signal.
+            processes.send(pids, signal.SIGSTOP)
+            processes.send(pids, signal.SIGTERM)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TASK_STOP_SECONDS):
-                    await self._signal_and_wait(
-                        await asyncio.to_thread(self._task_pids, name), signal.SIGTERM
-                    )
+                    await self._signal_and_wait(pids, signal.SIGCONT)
         await self.kill(name)
 
     async def _running_daemon(self, name: str) -> frozenset[int]:

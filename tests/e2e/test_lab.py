@@ -8,13 +8,14 @@ import re
 import signal
 import socket
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
 from swarmlet.api.errors import SwarmletError
 from swarmlet.cli.delegation import ran
-from swarmlet.lab import cluster, example, layout, partitions, processes
+from swarmlet.lab import cluster, example, layout, partitions, power, processes
 from tests.e2e.labs import Commands, running_lab
 
 
@@ -333,3 +334,21 @@ async def test_a_node_that_starts_too_slowly_is_named_and_nothing_is_left(tmp_pa
         await cluster.up(tmp_path / "lab", managers=1, workers=0, runtime="process")
 
     assert cluster.traces(tmp_path / "lab") == []
+
+
+async def test_a_stop_reaches_a_program_even_if_its_child_is_signalled_first(short_tmp, monkeypatch):
+    send = processes.send
+
+    def send_slowly(pids, number):
+        for pid in sorted(pids, reverse=True):
+            send([pid], number)
+            time.sleep(0.05)
+
+    with running_lab("--managers", "1") as lab:
+        log = short_tmp / "log"
+        lab.create("db", "db", "sh", "-c", SAVING, str(log))
+        monkeypatch.setattr(processes, "send", send_slowly)
+
+        await power.stop(cluster.Lab.load(lab.directory))
+
+        assert log.read_text().split()[-1] == "saved"
