@@ -20,6 +20,7 @@ from swarmlet.transport.addresses import split_address
 from swarmlet.transport.authorization import Peer, peer_from_certificate
 from swarmlet.transport.bootstrap import PEER_PROTOCOL, tls_ports
 from swarmlet.transport.tls import caller_host, client_context, first_connected
+from swarmlet.util.sockets import create_transport
 
 SILENT_SECONDS = 3
 """How long the other machine may leave data unacknowledged, or keepalive probes unanswered."""
@@ -49,12 +50,9 @@ class Dialer:
         """
         host, port = split_address(address)
         seconds_max = PEER_CONNECT_SECONDS if self._protocol == PEER_PROTOCOL else CONNECT_SECONDS
-        transport, _ = await asyncio.get_running_loop().create_connection(
-            protocol,
-            sock=await first_connected(host, tls_ports(port), seconds_max=seconds_max),
-            ssl=self._context(),
-            server_hostname=peer,
-        )
+        context = self._context()
+        sock = await first_connected(host, tls_ports(port), seconds_max=seconds_max)
+        transport = await create_transport(sock, protocol, ssl=context, server_hostname=peer)
         _keep_alive(transport)
         return transport
 

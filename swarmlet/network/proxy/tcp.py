@@ -20,6 +20,7 @@ from typing import Any, ClassVar, cast
 import structlog
 
 from swarmlet.network.proxy.backends import Backend, BackendPool
+from swarmlet.util.sockets import create_transport
 
 CONNECT_SECONDS = 1.0
 """For one attempt. A backend whose node is gone does not answer at all."""
@@ -209,7 +210,7 @@ class ClientConnection(asyncio.Protocol):
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
                 sock = await self._open(backend)
-            await _create_transport(sock, upstream)
+            await create_transport(sock, lambda: upstream)
         except OSError as error:
             if isinstance(error, TimeoutError) and self._pool.dialer is not None:
                 # No refusal: without the proxy, the client would have sent its first packet again.
@@ -349,18 +350,6 @@ async def _connect_socket(sock: socket.socket, host: str, port: int) -> socket.s
         sock.close()
         raise
     return sock
-
-
-async def _create_transport(sock: socket.socket, protocol: asyncio.Protocol) -> None:
-    """Hands a connected socket over to the event loop, which alone closes it."""
-    loop = asyncio.get_running_loop()
-    try:
-        await loop.create_connection(lambda: protocol, sock=sock)
-    finally:
-        # uvloop closes the descriptor itself, and does not detach `sock` if that happens during the call.
-        # The garbage collector would close the number again, when another file has it.
-        if not isinstance(loop, asyncio.BaseEventLoop):
-            sock.detach()
 
 
 def _set_up(transport: asyncio.Transport) -> None:

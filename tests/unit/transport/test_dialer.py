@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import cast
+from unittest.mock import AsyncMock
 
 import pytest
+import uvloop
 
 from swarmlet.api.errors import InvalidArgument
 from swarmlet.ca.identity import Identity
@@ -212,3 +215,16 @@ async def test_managers_connect_during_and_after_a_root_rotation() -> None:
 async def test_a_malformed_address_is_an_invalid_argument() -> None:
     with pytest.raises(InvalidArgument):
         await Dialer(partial(CLUSTER.manager, "m2"))("m1", "not an address", Recorder)
+
+
+def test_a_socket_that_is_reset_before_the_handshake_is_closed_only_once(monkeypatch):
+    # A killed manager resets the connections that it has not accepted yet.
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        sock = socket.create_connection(server.getsockname())
+    monkeypatch.setattr("swarmlet.transport.dialer.first_connected", AsyncMock(return_value=sock))
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner, pytest.raises(ConnectionError):
+        runner.run(Dialer(lambda: SERVER)("peer", "127.0.0.1:2377", asyncio.Protocol))
+
+    # Otherwise the garbage collector would close whichever file has that number by then.
+    assert sock.detach() == -1
