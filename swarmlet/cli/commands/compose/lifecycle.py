@@ -32,6 +32,7 @@ from swarmlet.client.requests import stack_filter, warn
 from swarmlet.client.stack_client import cluster_of, result_of
 from swarmlet.client.terminal import one_line
 from swarmlet.client.work import CommandRecord
+from swarmlet.compose.convert import HEALTHY
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.service import restarting_dependencies
 from swarmlet.compose.up.swarm.deployed import untracked_sources
@@ -99,10 +100,12 @@ def change_state(
                 warn([idle])
         elif verb == "start" and is_over and has_tasks:
             is_requested = not are_dependencies and (not named or spec.name in named)
-            is_needed = _is_server(spec) or has_failed_permanently(history.service, tasks)
-            if is_requested or (is_needed and not history.runs_once):
+            has_failed = has_failed_permanently(history.service, tasks)
+            if is_requested or (not history.runs_once and (has_failed or _is_server(spec, name))):
                 spec.task_template.force_update += 1
                 starting.append(spec)
+            elif not are_dependencies:
+                _warn_of_completed([spec.name])
         elif verb == "stop" and (mode.HasField("autoscale") or not spec.mode.HasField("replicated")):
             errors.append(f"service {spec.name} has no fixed number of replicas. {how_to_stop(spec)}")
             continue
@@ -122,10 +125,26 @@ def change_state(
     fail_with(errors)
 
 
-def _is_server(spec: pb.ServiceSpec) -> bool:
-    """Whether the service declares a health check, a port or a route, so that its exit completes no work."""
-    has_check = spec.task_template.container_spec.healthcheck.test[:1] not in ([], ["NONE"])
-    return bool(has_check or spec.endpoint_spec.ports or spec.endpoint_spec.routes)
+def _is_server(spec: pb.ServiceSpec, stack: str) -> bool:
+    """Whether the service publishes a port or a route, or the files make another one wait for its health.
+
+    A health check alone proves nothing, because a seed often shares the application's.
+    """
+    if spec.endpoint_spec.ports or spec.endpoint_spec.routes:
+        return True
+    try:
+        application = project.read(())
+    except SwarmletError:
+        return False
+    return any(
+        service_name(stack, key) == spec.name and dependency.get("condition") == HEALTHY
+        for service in {**application.inactive, **application.project.section("services")}.values()
+        for key, dependency in service.get("depends_on", {}).items()
+    )
+
+
+def _warn_of_completed(names: Iterable[str]) -> None:
+    warn([f"Leaving out what has completed: {', '.join(sorted(names))}. Name a service to run it again"])
 
 
 def _with_dependents(services: Sequence[pb.Service], stack: str, named: Set[str]) -> list[pb.Service]:
@@ -156,8 +175,7 @@ def _without_ended_tools(
     except SwarmletError:
         inactive = {service.spec.name for service in ended if not has_failed_permanently(service, tasks)}
         if starts and inactive:
-            names = ", ".join(sorted(inactive))
-            warn([f"Leaving out what has completed: {names}. Name a service to run it again"])
+            _warn_of_completed(inactive)
     left_out = inactive & {service.spec.name for service in ended}
     return [service for service in services if service.spec.name not in left_out]
 

@@ -195,10 +195,11 @@ async def test_a_finished_service_whose_profile_may_be_off_runs_again_only_if_it
 
 @story(on_workers, {"command": "run --interactive=false --pull=never web true"}, {"command": "start web"})
 async def test_a_dependency_that_has_completed_does_not_run_again(operator):
-    behave(operator, lambda t: Behaviour(run_seconds=8) if t.one_off or "seed" in t.service_name else None)
-    seed, web = service("ok:1", restart="no"), service("ok:1", depends_on=["seed"])
-    await up(operator, "--pull=never", seed=seed, web=web)
-    await asyncio.sleep(20)
+    behave(operator, lambda t: Behaviour(run_seconds=40) if t.one_off or "seed" in t.service_name else None)
+    # A seed often shares the application's settings, with its health check.
+    seed = service("ok:1", restart="no", healthcheck={"test": ["CMD", "true"]})
+    await up(operator, "--pull=never", seed=seed, web=service("ok:1", depends_on=["seed"]))
+    await asyncio.sleep(60)
     await compose(operator, "stop web")
     before = task_ids(operator, "shop_seed")
 
@@ -217,3 +218,17 @@ async def test_start_brings_up_a_database_that_must_be_healthy(operator):
     await asyncio.sleep(60)
     output = await compose(operator, "start web")
     assert images(operator, "shop_db"), output
+
+
+@story(on_workers)
+async def test_start_names_a_dependency_that_it_leaves_down(operator):
+    first = [Behaviour(run_seconds=40)]
+    behave(operator, lambda t: first.pop() if first and "db" in t.service_name else None)
+    await up(operator, db=service("ok:1", restart="no"), web=service("ok:1", depends_on=["db"]))
+    await compose(operator, "stop web")
+    await asyncio.sleep(60)
+
+    assert "Leaving out what has completed: shop_db" in await compose(operator, "start web")
+
+    await compose(operator, "start db")
+    assert images(operator, "shop_db")
