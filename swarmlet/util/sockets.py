@@ -13,7 +13,7 @@ async def create_transport(
 ) -> asyncio.Transport:
     """Returns a transport for the socket, which only the event loop closes from now on, also after a failure.
 
-    `options` are those of `loop.create_connection`.
+    `protocol` must not raise. `options` are those of `loop.create_connection`.
     """
     loop = asyncio.get_running_loop()
     try:
