@@ -128,7 +128,9 @@ class Iptables:
         """Removes the chains from these tables. Returns what was there. Idempotent."""
         there = self.read()
         self._tables = None
-        for variant, current in (self._present or {}).items():
+        for variant, listed in (self._present or {}).items():
+            # `iptables` is another name for one of the other variants, so the rules may be gone by now.
+            current = listed and self._saved(variant)
             if not current:
                 continue
             text = []

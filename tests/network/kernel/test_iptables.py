@@ -80,6 +80,18 @@ def test_a_new_daemon_replaces_leftover_rules(caller: Host, monkeypatch: pytest.
     assert saved(caller).count("-j OURS") == 1
 
 
+def test_a_new_daemon_removes_leftover_rules_before_its_first_write(
+    caller: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caller.run(lambda: Iptables("OURS").write(pings(FIRST)))
+    monkeypatch.setattr(Iptables, "_variant", None)
+
+    removed = caller.run(lambda: Iptables("OURS").remove(["nat"]))
+
+    assert destinations(removed) == [FIRST]
+    assert "OURS" not in saved(caller)
+
+
 def test_rules_of_others_stay(caller: Host) -> None:
     theirs = ["iptables", "-t", "nat", "-A", "OUTPUT", "-d", "192.0.2.1", "-j", "ACCEPT"]
     caller.run(lambda: subprocess.run(theirs, check=True))
