@@ -431,7 +431,9 @@ def _service_names(table: EndpointTable, service_id: str) -> dict[str, list[tupl
     ingress_id = table.ingress_id
     found: dict[str, list[tuple[str, str]]] = defaultdict(list)
     for service in table.services:
-        if service_id in ("", service.service_id):
+        # The managers judge only the names of services, and a container's may be longer than DNS allows.
+        is_standalone = service.service_id.startswith(networks.STANDALONE_PREFIX)
+        if service_id in ("", service.service_id) and not is_standalone:
             for network in service.networks:
                 if network.network_id != ingress_id:
                     name = service.service_name

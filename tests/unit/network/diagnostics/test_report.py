@@ -8,6 +8,7 @@ import random
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 from unittest.mock import AsyncMock
@@ -17,7 +18,7 @@ from dnslib import QTYPE, RR, A, DNSRecord
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmlet.api import pb
+from swarmlet.api import networks, pb
 from swarmlet.api.errors import NotFound
 from swarmlet.network.diagnostics import probes
 from swarmlet.network.diagnostics import report as network_report
@@ -121,6 +122,9 @@ class Kernel:
     async def resolve(
         self, sock: object, server: str, names: Sequence[str], rng: random.Random
     ) -> Mapping[str, Any]:
+        for name in names:
+            # Raises for a name that does not fit into a query.
+            DNSRecord.question(name)
         if server == network_report.ENGINES_RESOLVER and not self.engine_responds:
             return dict.fromkeys(names, "no answer")
         return {name: self.names.get(name, []) for name in names}
@@ -141,6 +145,7 @@ async def report_of(
     monkeypatch: pytest.MonkeyPatch,
     faults: Drift | None = None,
     has_ipv6: bool = False,
+    table: EndpointTable | None = None,
     **requested: Any,
 ) -> pb.NetworkReport:
     monkeypatch.setattr(probes, "echo", kernel.echo)
@@ -153,7 +158,7 @@ async def report_of(
         pb.NetworkExamination(network_ids=["n1"], **requested),
         node_id="here",
         address=IPv4Address("192.0.2.1"),
-        table=a_table(has_ipv6=has_ipv6),
+        table=table or a_table(has_ipv6=has_ipv6),
         faults=faults or Drift(),
         containers=[ProbeSource(run, {"n1": OWN}, addresses6={"n1": OWN6} if has_ipv6 else {})],
         rng=random.Random(3),
@@ -227,6 +232,20 @@ async def test_the_names_of_the_examined_service_are_resolved_from_its_container
         ("tasks.web", "web-id", [str(OWN)]),
     ]
     assert not of_another.names
+
+
+async def test_a_standalone_container_whose_name_is_too_long_for_dns_does_not_fail_the_report(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    standalone = pb.ServiceEndpoints(service_id=f"{networks.STANDALONE_PREFIX}there/1", service_name="c" * 64)
+    standalone.networks.add(network_id="n1")
+    table = a_table()
+
+    report = await report_of(
+        Kernel({}), monkeypatch, table=replace(table, services=[standalone, *table.services])
+    )
+
+    assert [probe.name for probe in report.names] == ["web", "tasks.web"]
 
 
 async def test_a_dns_error_names_the_resolver_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
