@@ -44,7 +44,6 @@ NARROWED_MAX = 4
 """How many of the nodes that lose large packets are probed with smaller ones."""
 NARROW_STEP_BYTES = 10
 NARROW_BYTES_MIN = 576
-ENGINES_RESOLVER = "127.0.0.11"
 _LOST_INTERFACE = "attachment"
 
 _DRIFT_MESSAGES = {
@@ -452,7 +451,7 @@ async def _query_in(
         log.debug("cannot send DNS queries from a container", error=str(error))
         return []
     with sock:
-        reported = await probes.resolve(sock, ENGINES_RESOLVER, names, rng)
+        reported = await probes.resolve(sock, networks.ENGINE_RESOLVER, names, rng)
         if all(isinstance(response, str) for response in reported.values()):
             behind = await probes.resolve(sock, networks.RESOLVER_ADDRESS, names[:1], rng)
             node_resolver_works = not isinstance(behind[names[0]], str)

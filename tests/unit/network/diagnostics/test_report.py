@@ -21,7 +21,6 @@ from hypothesis import strategies as st
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import NotFound
 from swarmlet.network.diagnostics import probes
-from swarmlet.network.diagnostics import report as network_report
 from swarmlet.network.diagnostics.report import PAIRS_MAX, Drift, ProbeSource, choose_pairs, diagnose
 from swarmlet.network.netlink import underlay
 from swarmlet.network.overlay_spec import Difference
@@ -125,7 +124,7 @@ class Kernel:
         for name in names:
             # Raises for a name that does not fit into a query.
             DNSRecord.question(name)
-        if server == network_report.ENGINES_RESOLVER and not self.engine_responds:
+        if server == networks.ENGINE_RESOLVER and not self.engine_responds:
             return dict.fromkeys(names, "no answer")
         return {name: self.names.get(name, []) for name in names}
 
