@@ -125,7 +125,8 @@ async def read_facts(view: Tables, network_ids: Sequence[str], service_id: str =
                 residents[NetworkIP(standalone.network_id, _without_prefix_length(address))] = AddressOwner(
                     name, node.id, names=names
                 )
-    for network in found:
+    # A container looks a name up on all of its networks, not only on those that are diagnosed.
+    for network in list(view.networks) if network_ids else found:
         async for task in cooperatively(view.tasks.find("network", network.id)):
             is_running = taskstate.is_running(task) and not task.one_off
             resident = AddressOwner(task.name, task.node_id, task.service_id, task.service_name, is_running)

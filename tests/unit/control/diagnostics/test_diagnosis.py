@@ -108,6 +108,32 @@ async def test_facts_hold_the_addresses_of_tasks_ingress_and_standalone_containe
     assert facts.services[WEB.id].virtual_ips == {"10.0.0.2"}
 
 
+@pytest.mark.parametrize(("answer", "kinds"), [("10.0.1.2", []), ("10.0.1.99", ["stale-name"])])
+async def test_a_name_may_lead_to_an_alias_on_a_network_that_is_not_diagnosed(
+    answer: str, kinds: list[str]
+) -> None:
+    back = a_network("shop_default", id="net-back")
+    shared, own = a_service("db", id="shared-db"), a_service("shop_db", id="own-db")
+    own.spec.task_template.networks.add(target=back.id, aliases=["db"])
+    own.endpoint.virtual_ips.add(network_id=back.id, addr="10.0.1.2/24")
+    tasks = [a_task(service, node_id="one") for service in (WEB, shared, own)]
+    tasks[0].networks_attachments.add(network=FRONT, addresses=["10.0.0.3/24"])
+    tasks[0].networks_attachments.add(network=back, addresses=["10.0.1.3/24"])
+    tasks[1].networks_attachments.add(network=FRONT, addresses=["10.0.0.4/24"])
+    tasks[2].networks_attachments.add(network=back, addresses=["10.0.1.4/24"])
+    fixture = make_fixture(FRONT, LOCAL, back, a_node("alpha", id="one"), WEB, shared, own, *tasks)
+    response = pb.NodeNetworkReport(node_id="one")
+    response.report.networks.add(network_id=FRONT.id, addresses=["10.0.0.3", "10.0.0.4"])
+    response.report.names.add(
+        network_id=FRONT.id, from_address="10.0.0.3", service_id=shared.id, name="db", addresses=[answer]
+    )
+    fixture.reports.reports = [response]
+
+    *_, last = await diagnosed(fixture, "front")
+
+    assert [finding.kind for finding in last.diagnosis.findings] == kinds
+
+
 async def test_only_the_leader_collects_reports() -> None:
     fixture = make_fixture(FRONT)
     fixture.consensus.elect("another")
