@@ -76,6 +76,9 @@ def scope_of(view: Tables, reference: str) -> Scope:
     """
     if not reference:
         return Scope(tuple(n.id for n in view.networks if not networks.is_node_local(n)))
+    if view.services.by_name(reference) is not None and view.networks.by_name(reference) is None:
+        # A name such as "db" may also be the beginning of a network's id.
+        return _scope_of_service(view, reference)
     try:
         network = find_named(view.networks, reference)
     except NotFound:

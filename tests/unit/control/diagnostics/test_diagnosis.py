@@ -42,6 +42,12 @@ def test_a_network_or_service_reference_resolves_to_its_overlay_networks(
     assert scope_of(make_store(FRONT, INGRESS, LOCAL, WEB).view, reference) == scope
 
 
+def test_a_services_name_wins_over_the_beginning_of_a_networks_id() -> None:
+    view = make_store(FRONT, LOCAL, a_network("other", id="web4k1"), WEB).view
+
+    assert scope_of(view, "web") == Scope(("net-front",), "service-web")
+
+
 @pytest.mark.parametrize(
     ("reference", "error", "text"),
     [
