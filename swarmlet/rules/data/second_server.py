@@ -9,6 +9,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import is_pushed
@@ -91,6 +92,10 @@ def _is_server_image(image: str) -> bool:
 
 def _commands(words: Sequence[str]) -> Iterator[list[str]]:
     """Yields the name and arguments of each program that a command line or its shell script starts."""
+    flags = list(takewhile(lambda word: word.startswith("-"), words))
+    if flags and re.match(r"--\w", flags[-1]):
+        # These are options of the image's own program, and the next word is a value: "--db-host postgres".
+        return
     # A command substitution is one word of the command around it.
     script = re.sub(r"\$\([^()]*\)", "$", " ".join(words).replace("\\\n", " "))
     for command in re.split(r"[;&|\n(]", script):

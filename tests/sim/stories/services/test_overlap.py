@@ -174,6 +174,17 @@ async def test_a_database_on_a_file_server_waits_until_its_lost_node_is_removed(
     assert await operator.world.until(lambda: operator.running(), 30)
 
 
+@story(on_workers, {"flags": f"{NFS},target=/uploads"})
+async def test_a_client_whose_option_names_a_database_is_replaced_when_its_node_is_lost(operator):
+    await create_on_w0(operator)
+    assert (await operator.run("service update --args '--db-host postgres' app")).status == 0
+    before = running_ids(operator)
+
+    await lose_w0(operator)
+
+    assert running_ids(operator) > before
+
+
 @story(on_workers, {"flags": ON_SHARE})
 async def test_a_database_that_waits_for_its_node_starts_when_it_may_have_two_writers(operator):
     await create_on_w0(operator)

@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from swarmlet.api import pb
-from swarmlet.rules.data.second_server import starts_second_server
+from swarmlet.rules.data.second_server import starts_second_server, starts_server
 
 
 def a_spec(name, image, args=""):
@@ -46,3 +46,19 @@ def test_the_command_line_decides_whether_a_one_off_task_is_a_second_server(line
 )
 def test_image_and_arguments_decide_whether_another_service_is_a_second_server(image, args, is_server):
     assert starts_second_server(a_request(""), a_spec("tool", image, args), a_spec("db", "db:1")) == is_server
+
+
+@pytest.mark.parametrize(
+    ("line", "is_server"),
+    [
+        ("--db-host postgres", False),
+        ("-v --url postgres://db/postgres", False),
+        ("--config /etc/elasticsearch", False),
+        ("-c 'exec redis-server'", True),
+        ("--login -c redis-server", True),
+        ("-- mysqld", True),
+        ("dumb-init --single-child mysqld", True),
+    ],
+)
+def test_the_value_of_an_option_for_the_images_entrypoint_is_no_server(line, is_server):
+    assert starts_server(shlex.split(line)) == is_server
