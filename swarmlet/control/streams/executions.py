@@ -90,7 +90,8 @@ def running_task(view: Tables, reference: str) -> pb.Task:
     if not tasks:
         raise FailedPrecondition(f"no task of {reference} is running")
     # A task that is not healthy yet, or is being replaced, is used only if there is no other.
-    return min(tasks, key=lambda t: (-t.status.state, t.desired_state, t.slot, t.node_id))
+    # The latter comes last: on a lost node it keeps the state Running, and cannot be reached.
+    return min(tasks, key=lambda t: (t.desired_state, -t.status.state, t.slot, t.node_id))
 
 
 def _named_task(view: Tables, reference: str) -> pb.Task:

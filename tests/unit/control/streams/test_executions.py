@@ -53,6 +53,23 @@ async def test_a_command_goes_to_a_running_task(reference: str, task_id: str, no
     assert [message.stdin for message in fixture.agents.inputs] == [b"in"]
 
 
+@pytest.mark.parametrize("reference", ["web", "web.1"])
+async def test_a_command_goes_to_a_starting_successor_and_not_to_a_lost_node(reference: str) -> None:
+    web = a_service("web", id="w")
+    fixture = make_fixture(
+        web,
+        a_node("one", id="n1", state=pb.NODE_STATE_DOWN),
+        a_node("two", id="n2"),
+        a_task(web, slot=1, id="lost", node_id="n1", desired=pb.TASK_STATE_SHUTDOWN),
+        a_task(web, slot=1, id="successor", node_id="n2", state=pb.TASK_STATE_STARTING),
+    )
+    fixture.agents.answers = {node_id: [pb.AgentAnswer(exec=pb.ExecOutput())] for node_id in ("n1", "n2")}
+
+    _ = [output async for output in fixture.control.exec(requests(reference))]
+
+    assert [call.exec.task_id for _, call in fixture.agents.asked] == ["successor"]
+
+
 @pytest.mark.parametrize(
     ("reference", "error", "text"),
     [
