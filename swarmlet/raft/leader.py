@@ -72,6 +72,8 @@ class LeaderRole(Elections):
             return
         self._learners[member.node_id] = member.address
         node = member.node_id
+        # A former member has stated an address when it asked for votes, and may have moved since.
+        self._contacts.pop(node, None)
         if node not in self.match_index:
             self.next_index[node] = self.last_index + 1
             self.match_index[node] = 0

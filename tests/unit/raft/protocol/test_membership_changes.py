@@ -56,6 +56,16 @@ def test_a_new_manager_becomes_a_voter_as_soon_as_it_has_caught_up(leader):
     assert leader.core.match_index == {"n1": 6, "n3": 6, "n4": 6}
 
 
+def test_a_demoted_manager_that_has_moved_is_promoted_at_its_new_address(leader):
+    leader.call(leader.node.remove_member("n3")).result()
+    leader.hear("n3", sender_address="n3", request_vote={"pre_vote": True})
+    assert leader.take("removed", "n3")
+
+    leader.call(leader.node.add_member(member("n3", "moved")))
+
+    assert leader.peer_changes[-1]["n3"] == "moved"
+
+
 @pytest.mark.parametrize(
     ("connects", "seconds", "reason"),
     [(False, 10, "cannot reach the new manager at there"), (True, 45, "brought up to date within 45 s")],
