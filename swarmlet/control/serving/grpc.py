@@ -84,6 +84,10 @@ async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R, 
             yield response
     except grpc.aio.AioRpcError as error:
         raise error_of(error) from error
+    except asyncio.CancelledError:
+        # gRPC also raises it for the calls of a channel that is closed, as after a certificate's renewal.
+        raise_if_cancelled()
+        raise ConnectionLost("the connection was closed") from None
     finally:
         if isinstance(responses, grpc.aio.Call):
             responses.cancel()

@@ -237,6 +237,17 @@ async def test_a_connection_that_breaks_during_a_call_raises_connection_lost() -
             await requested
 
 
+async def test_a_stream_whose_channel_is_closed_raises_connection_lost() -> None:
+    async with serving(make_fixture().control) as address, grpc.aio.insecure_channel(address) as channel:
+        responses = stream(control_pb2_grpc.ControlStub(channel).Watch, pb.WatchRequest())
+        await anext(responses)
+
+        await channel.close()
+
+        with pytest.raises(ConnectionLost):
+            await anext(responses)
+
+
 async def test_no_answer_in_time_is_an_unknown_outcome() -> None:
     async with connected(Hanging()) as stub:
         with pytest.raises(UnknownOutcome):
