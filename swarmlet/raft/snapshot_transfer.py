@@ -99,7 +99,8 @@ class SnapshotManager:
                 log.exception("cannot write a snapshot", retry_seconds=RETRY_SECONDS)
             self._not_before = asyncio.get_running_loop().time() + RETRY_SECONDS
         else:
-            self.on_core(lambda: self.core.finish_snapshot(covered.last_index))
+            # Until then the core considers a snapshot due, so `_taking` must last.
+            await self._in_round(lambda: self.core.finish_snapshot(covered.last_index))
         finally:
             self._taking = None
 

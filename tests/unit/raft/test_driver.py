@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -14,6 +15,7 @@ from swarmlet.raft.state import DATA, NOOP
 from swarmlet.raft.waiters import Waiters
 from tests.sim.harness.world.disks import Disk, DiskFiles
 from tests.unit.raft.driven_node import (
+    SETTINGS,
     built,
     confirms,
     confirms_no_entry,
@@ -555,3 +557,16 @@ def test_a_disk_error_stops_the_node_with_the_cause(follower):
         str(follower.running.exception()) == "raft stopped: this manager cannot write its log: No space left"
     )
     assert follower.sent == []
+
+
+def test_a_snapshot_that_is_finished_during_a_sync_is_not_taken_again():
+    with leading(settings=replace(SETTINGS, snapshot_entries=20)) as n2:
+        n2.sync_seconds = 1 / 64
+        n2.machine.snapshot = mock.Mock(wraps=n2.machine.snapshot)
+
+        for _ in range(30):
+            n2.call(n2.node.propose(b"write"))
+            n2.wait(1 / 128)
+        n2.wait(1.0)
+
+        assert n2.machine.snapshot.call_count == 1
