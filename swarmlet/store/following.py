@@ -14,7 +14,7 @@ from typing import Final
 from swarmlet.api import pb
 from swarmlet.api.updatestate import PAUSED
 from swarmlet.registry.reference import followed_tag, have_same_registry
-from swarmlet.rules.services.updates import stored_templates
+from swarmlet.rules.services.updates import last_good_spec, stored_templates
 from swarmlet.store.authors import controller, current_author
 from swarmlet.store.tables import Tables
 
@@ -59,11 +59,11 @@ def next_check(tag: pb.FollowedTag, interval: timedelta) -> datetime:
 def is_busy(service: pb.Service) -> bool:
     """Whether a new digest has to wait for the service's update.
 
-    An update that a broken image has paused does not delay the next image, which probably fixes it.
+    An update or rollback that a broken image has paused does not delay the next one, which probably fixes it.
     """
     state = service.update_status.state
     if state in PAUSED:
-        return _without_image(service.spec) != _without_image(service.previous_spec)
+        return _without_image(service.spec) != _without_image(last_good_spec(service))
     return state not in _ENDED
 
 

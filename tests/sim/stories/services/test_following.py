@@ -15,6 +15,7 @@ from tests.sim.harness.scenario import Scenario
 from tests.sim.harness.story import story
 from tests.sim.harness.world.registry import digest
 from tests.sim.harness.world.users import SECOND, a_spec
+from tests.simulated import Behaviour
 
 TAG = "ok:1"
 SECRET = bytes(32)
@@ -194,6 +195,39 @@ async def test_the_next_image_fixes_an_update_that_a_broken_one_has_paused(stage
     stage.world.registry.digests[TAG] = digest(3)
 
     await until_running(stage, service_id, digest(3))
+
+
+@story()
+async def test_the_next_image_fixes_an_automatic_rollback_that_has_paused(stage: Scenario) -> None:
+    service_id = await following(stage, on_failure=pb.FAILURE_ACTION_ROLLBACK, monitor_seconds=5.0)
+
+    def after_migration(task):
+        is_fixed = task.spec.container_spec.image.endswith(digest(3))
+        return Behaviour() if is_fixed else Behaviour(run_seconds=1.0, exit_code=1)
+
+    for host in stage.world.hosts.values():
+        host.engine.behaviour = after_migration
+    stage.world.registry.digests[TAG] = digest(2)
+    await stage.until(
+        lambda: stage.service(service_id).update_status.state == pb.UPDATE_STATE_ROLLBACK_PAUSED
+    )
+
+    stage.world.registry.digests[TAG] = digest(3)
+
+    await until_running(stage, service_id, digest(3))
+
+
+@story()
+async def test_the_next_image_fixes_a_first_deployment_whose_pre_start_has_failed(stage: Scenario) -> None:
+    broken = stage.world.registry.digests[TAG] = digest(1, is_broken=True)
+    spec = a_spec("web", 2, image=f"{TAG}@{broken}", pre_start_seconds=5.0)
+    spec.follow_image_ns = 10 * SECOND
+    service_id = await stage.begin_service(spec)
+    await stage.until(lambda: stage.service(service_id).update_status.state == pb.UPDATE_STATE_PAUSED)
+
+    stage.world.registry.digests[TAG] = digest(2)
+
+    await until_running(stage, service_id, digest(2))
 
 
 @story()
