@@ -92,8 +92,9 @@ def _may_follow(view: Tables, task: pb.Task, claim: pb.VolumeClaim, placement: p
     is_excluded = node is not None and not node_matches(placement.constraints, node)
     if claim.spec.released or is_excluded:
         return False
-    siblings = sum(use.service == task.service_name for use in claim.uses)
-    is_full = 0 < placement.max_replicas <= siblings
+    # A slot has a use for each target at which it has ever mounted the path.
+    siblings = {use.slot for use in claim.uses if use.service == task.service_name}
+    is_full = 0 < placement.max_replicas <= len(siblings)
     return not is_full
 
 

@@ -148,6 +148,21 @@ async def test_services_and_replicas_that_are_kept_apart_each_have_their_own_pat
     assert slots() == before
 
 
+@story(database, {"mount": "data"})
+async def test_an_added_replica_joins_the_data_of_a_path_that_was_mounted_at_another_target_before(user):
+    def web(target, replicas):
+        service = tool(volume=f"/srv/web:{target}", replicas=replicas, placement={"max_replicas_per_node": 2})
+        return {"web": {**service, "x-swarmlet": {"single_writer": False}}}
+
+    await user.up(others=web("/files", 1))
+    await user.up(others=web("/uploads", 1))
+    (home,) = nodes_of(user, "shop_web")
+
+    await user.up(others=web("/uploads", 2))
+
+    assert nodes_of(user, "shop_web") == [home, home]
+
+
 @story(database, {"mount": "data", "by_stack": True})
 async def test_replicas_that_run_on_several_nodes_stay_there_when_they_are_pinned(user):
     others = {"web": tool(replicas=3)}
