@@ -13,6 +13,7 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_running
 from swarmlet.rules.routes.spec import target_ports
 from swarmlet.rules.services.revision import revision_digest
+from swarmlet.rules.services.updates import last_good_spec
 
 STALL_SECONDS = 120.0
 """How long an update waits for a new task's ports before it is listed as stalled."""
@@ -103,11 +104,14 @@ def expected_ports(service: pb.Service, endpoint: pb.EndpointSpec) -> pb.Expecte
         return pb.ExpectedPorts()
     known, digest = service.known_ports, revision_digest(service.spec)
     targets = published_ports(endpoint)
+    earlier_targets = published_ports(last_good_spec(service).endpoint_spec)
     required = targets.intersection(known.listening)
     callable_ports = set(known.listening) - targets - set(target_ports(endpoint.routes))
     for old in (port for port in known.published if port.target_port not in targets):
         new = {port.target_port for port in _tcp_ports(endpoint) if port.published_port == old.published_port}
-        if len(new) == 1:
+        # Ports whose numbers the swarm chooses all have 0 here, so only a new target can be the same port.
+        is_other_port = not old.published_port and new <= earlier_targets
+        if len(new) == 1 and not is_other_port:
             required |= new
             callable_ports.discard(old.target_port)
     callers = [caller for caller in _callers_of(service) if caller.port in callable_ports]

@@ -647,3 +647,12 @@ async def test_a_port_is_not_expected_once_its_route_is_removed(site):
 
     tasks = [task for task in site.operator.running() if task.service_name == "web"]
     assert list(map(is_ready, tasks)) == [True, True], await site.output("service ps --no-trunc web")
+
+
+@story(site, {"flags": "-p 8000:80 -p 8443:443"}, {"flags": "-p 80 -p 443"})
+async def test_an_unused_port_is_not_expected_in_place_of_one_that_is_no_longer_published(site):
+    await site.create(site.case["flags"])
+
+    result = await site.update("web:1", "--publish-rm 80 --wait-timeout 30s")
+
+    assert result.status == 0, result.stderr
