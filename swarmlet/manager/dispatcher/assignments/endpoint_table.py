@@ -13,7 +13,6 @@ from collections.abc import Collection, Mapping
 from enum import IntEnum
 
 from swarmlet.api import pb
-from swarmlet.manager.dispatcher.assignments import standalone_containers
 from swarmlet.manager.dispatcher.assignments.broadcast_log import BroadcastLog, part
 from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_of, endpoints_of, is_ingress
 from swarmlet.store.tables import Tables
@@ -54,13 +53,6 @@ class ClusterEndpointTable:
         """Returns the networks whose nodes receive the service's entry; empty if it is broadcast."""
         entry = self._entries.get(service_id)
         return () if entry is None or entry.networks is None else entry.networks
-
-    def shares_network(self, view: Tables, service_id: str, node_id: str) -> bool:
-        """Whether the node is on a network of the service. False if the service's entry is broadcast."""
-        return any(
-            standalone_containers.is_on(view, node_id, network_id)
-            for network_id in self.networks_of(service_id)
-        )
 
     def services_on(self, network_id: str) -> Collection[str]:
         """The services on the network, except those whose entries are broadcast."""

@@ -256,7 +256,8 @@ class NetworkAssignments:
         parts = []
         table = self._source.table
         for service_id in service_ids:
-            if table.shares_network(self._source.store.view, service_id, self._node_id):
+            # The store may have the node on further networks, but only changes on these reach the session.
+            if not self.on.isdisjoint(table.networks_of(service_id)):
                 knows = self._takes_changes and service_id in self._services
                 self._services.add(service_id)
                 parts.append(table.deltas_of(service_id, since if knows else 0))

@@ -14,7 +14,7 @@ from swarmlet.manager.dispatcher.assignments.endpoints import endpoint_facts, en
 from swarmlet.manager.dispatcher.assignments.networks import NetworkAssignments
 from swarmlet.store.store import Store, Transaction
 from swarmlet.store.tables import T
-from tests.builders import a_node, a_service, make_store
+from tests.builders import a_node, a_service, a_task, make_store
 from tests.unit.manager.dispatcher.fakes import (
     FakeAgent,
     a_published_service,
@@ -403,4 +403,38 @@ async def test_an_address_that_a_host_gains_is_sent_to_the_nodes() -> None:
         await _change(store, node, lambda changed: changed.description.host_addresses.append("10.1.0.1"))
 
         await agent.until(lambda: "10.1.0.1" in agent.nodes[node.id].other_addresses)
+        await agent.close()
+
+
+async def test_a_node_with_a_pending_global_task_misses_no_change_of_a_service() -> None:
+    node, other = a_node("node"), a_node("other")
+    front, back = an_overlay(), an_overlay("back")
+    api, web = a_service_on(front, name="api"), a_service_on(front)
+    api.spec.task_template.networks.add(target=back.id)
+    old, new = (an_attached_task(api, other.id, front, slot=slot) for slot in (1, 2))
+    first, second = (an_attached_task(web, node.id, front, slot=slot) for slot in (3, 4))
+    pending = an_attached_task(a_service_on(back, name="global"), node.id, back, state=pb.TASK_STATE_PENDING)
+    unallocated = a_task(a_service(), id=pending.id, node_id=node.id, state=pb.TASK_STATE_NEW)
+    store = make_store(node, other, front, back, api, web, old, first, unallocated)
+
+    def allocate(task: pb.Task) -> None:
+        task.status.state = pb.TASK_STATE_PENDING
+        task.networks_attachments.extend(pending.networks_attachments)
+
+    async with leading(store) as dispatcher:
+        agent = await FakeAgent(dispatcher, node.id).connect()
+        await _change(store, unallocated, allocate)
+        await change_task(store, first.id, state=pb.TASK_STATE_SHUTDOWN)
+        await agent.until(lambda: front.id not in agent.networks)
+        await store.update(lambda tx: tx.create(new))
+        await change_task(store, old.id, state=pb.TASK_STATE_SHUTDOWN)
+        published = a_published_service()
+        published.id = published.spec.name = "site"
+        await store.update(lambda tx: tx.create(published))
+        await agent.until(lambda: published.id in agent.services)
+
+        await store.update(lambda tx: tx.create(second))
+        await agent.until(lambda: second.id in agent.tasks)
+
+        assert agent.endpoint_states(api.id) == {new.id: ACTIVE}
         await agent.close()
