@@ -26,6 +26,7 @@ from swarmlet.manager.allocator.requirements import (
     check_networks,
     check_virtual_ips,
     is_allocated,
+    is_allocated_for,
     make_ready,
     take_virtual_ips,
 )
@@ -119,7 +120,8 @@ class Allocator:
                     others=list(dict.fromkeys(("room", attachment.network.id) for attachment in held))
                 )
             case ("ports", _):
-                return ReconcilePlan(others=[("service", s.id) for s in view.services if not has_ports(s)])
+                lacking = (s for s in view.services if not has_ports(s, s.spec.endpoint_spec))
+                return ReconcilePlan(others=[("service", service.id) for service in lacking])
             case ("subnets", _):
                 return ReconcilePlan(
                     others=[("network", n.id) for n in view.networks if not networks.is_allocated(n)]
@@ -195,7 +197,9 @@ def _plan_service(view: Tables, service_id: str, now: datetime) -> list[Edit]:
         assigned_ports(service, [other for other in view.services if other.id != service.id])
         check_virtual_ips(view, service)
     except AllocationError as failure:
-        return _plan_failure(view, failure, waiting, now)
+        earlier = [task for task in waiting if is_allocated_for(view, service, task)]
+        blocked = [task for task in waiting if not is_allocated_for(view, service, task)]
+        return [*_plan_tasks(view, earlier, now), *_plan_failure(view, failure, blocked, now)]
     cleared = [_set_task_error(task.id, "") for task in waiting if task.status.err]
     return [_allocate_service(service.id), *cleared]
 
@@ -364,7 +368,7 @@ def _allocate_task(tx: Transaction, task_id: str, now: datetime) -> None:
     if task is None or task.status.state != pb.TASK_STATE_NEW:
         return
     service = tx.get(pb.Service, task.service_id) or _placeholder_service(task.service_id)
-    if service is None or not is_allocated(tx.view, service):
+    if service is None or not is_allocated_for(tx.view, service, task):
         return
     try:
         with tx.edit(task) as changed:

@@ -21,11 +21,9 @@ _Port = tuple[int, int]
 """(protocol, published port)"""
 
 
-def has_ports(service: pb.Service) -> bool:
-    """Whether the service's ports are allocated for its present endpoint spec."""
-    return service.endpoint.spec == service.spec.endpoint_spec and len(service.endpoint.ports) == len(
-        service.spec.endpoint_spec.ports
-    )
+def has_ports(service: pb.Service, spec: pb.EndpointSpec) -> bool:
+    """Whether the service's ports are allocated for this endpoint spec."""
+    return service.endpoint.spec == spec and len(service.endpoint.ports) == len(spec.ports)
 
 
 def assigned_ports(service: pb.Service, others: list[pb.Service]) -> list[pb.PortConfig]:

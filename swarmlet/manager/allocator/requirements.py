@@ -22,11 +22,23 @@ ALLOCATED_MESSAGE = "pending task scheduling"
 
 
 def is_allocated(view: Tables, service: pb.Service) -> bool:
-    """Whether the service has its ports and virtual IPs; until then its tasks wait."""
-    if not has_ports(service):
+    """Whether the service has the ports and virtual IPs of its present spec."""
+    return _is_allocated_as(view, service, service.spec.task_template, service.spec.endpoint_spec)
+
+
+def is_allocated_for(view: Tables, service: pb.Service, task: pb.Task) -> bool:
+    """Whether the service has the ports and virtual IPs of its present spec, or still those of the task's.
+
+    Until then the task waits. So an update that cannot be allocated holds back no earlier revision's task.
+    """
+    return is_allocated(view, service) or _is_allocated_as(view, service, task.spec, task.endpoint.spec)
+
+
+def _is_allocated_as(view: Tables, service: pb.Service, spec: pb.TaskSpec, endpoint: pb.EndpointSpec) -> bool:
+    if not has_ports(service, endpoint):
         return False
     try:
-        desired = {(network.id, family) for network, family in _virtual_ip_networks(view, service)}
+        desired = {(network.id, family) for network, family in _virtual_ip_networks(view, spec, endpoint)}
     except AllocationError:
         return False
     return desired == _virtual_ips(service).keys()
@@ -34,21 +46,21 @@ def is_allocated(view: Tables, service: pb.Service) -> bool:
 
 def check_virtual_ips(view: Tables, service: pb.Service) -> None:
     """Raises AllocationError if a virtual IP that the service lacks cannot be assigned."""
-    held = _virtual_ips(service)
-    for network, family in _virtual_ip_networks(view, service):
+    held, spec = _virtual_ips(service), service.spec
+    for network, family in _virtual_ip_networks(view, spec.task_template, spec.endpoint_spec):
         if (network.id, family) not in held:
             addresses.check_capacity(view, network, [family])
 
 
 def take_virtual_ips(tx: Transaction, service: pb.Service) -> list[pb.VirtualIP]:
     """The service's virtual IPs, with new ones for those missing; IPv4 first. Raises AllocationError."""
-    held = _virtual_ips(service)
+    held, spec = _virtual_ips(service), service.spec
     return [
         held.get((network.id, family))
         or pb.VirtualIP(
             network_id=network.id, addr=addresses.take_virtual_ip(tx, network.id, family, service.spec.name)
         )
-        for network, family in _virtual_ip_networks(tx.view, service)
+        for network, family in _virtual_ip_networks(tx.view, spec.task_template, spec.endpoint_spec)
     ]
 
 
@@ -57,17 +69,18 @@ def _virtual_ips(service: pb.Service) -> dict[tuple[str, int], pb.VirtualIP]:
     return {(vip.network_id, 6 if ":" in vip.addr else 4): vip for vip in service.endpoint.virtual_ips}
 
 
-def _virtual_ip_networks(view: Tables, service: pb.Service) -> Iterator[tuple[pb.Network, int]]:
-    """The networks on which the service is to have a virtual IP, and of which family."""
-    endpoint = service.spec.endpoint_spec
+def _virtual_ip_networks(
+    view: Tables, spec: pb.TaskSpec, endpoint: pb.EndpointSpec
+) -> Iterator[tuple[pb.Network, int]]:
+    """The networks on which a service with these specs is to have a virtual IP, and of which family."""
     if endpoint.mode != pb.ENDPOINT_MODE_DNSRR:
-        for network, _ in _networks_of(view, service.spec.task_template.networks, endpoint):
+        for network, _ in _networks_of(view, spec.networks, endpoint):
             if not networks.is_node_local(network):
                 yield from ((network, family) for family in addresses.families_of(network))
 
 
 def make_ready(tx: Transaction, service: pb.Service, task: pb.Task, now: datetime) -> None:
-    """Takes a NEW task of an allocated service to PENDING.
+    """Takes a NEW task to PENDING, once its service is allocated for it.
 
     Raises AllocationError, with the task unchanged.
     """

@@ -1,4 +1,4 @@
-"""The virtual IP of a service that is created again, and published ports that are refused."""
+"""Virtual IPs of services that are created again or meet a full network, and ports that are refused."""
 
 from __future__ import annotations
 
@@ -68,3 +68,29 @@ async def test_refused_ports_name_the_remedy(operator):
         result = await operator.run(f"{CREATE} -d {flags} ok:1")
 
         assert result.status == 1 and remedy in result.stderr
+
+
+async def web_beside_a_full_network(operator):
+    await output(operator, "network create -d overlay --subnet 10.9.0.0/29 back")
+    await output(operator, "service create --no-resolve-image --name fill --network back --replicas 4 ok:1")
+    await output(operator, "service create --no-resolve-image --name web --replicas 2 ok:1")
+
+
+async def fail_to_update_web(operator, flags):
+    await operator.run(f"service update --no-resolve-image {flags} web")
+    assert "paused" in await output(operator, "service inspect --format {{.UpdateStatus.State}} web")
+
+
+async def replicas_of_web(operator):
+    await asyncio.sleep(60)
+    return (await output(operator, "service ls --filter name=web --format {{.Replicas}}")).split()[0]
+
+
+@story(swarm)
+async def test_replicas_of_the_last_good_revision_do_not_wait_for_the_network_of_a_failed_update(operator):
+    await web_beside_a_full_network(operator)
+    await fail_to_update_web(operator, "--network-add back --publish-add 81:80")
+
+    await output(operator, "service scale -d web=3")
+
+    assert await replicas_of_web(operator) == "3/3"
