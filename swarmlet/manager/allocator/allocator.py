@@ -261,14 +261,12 @@ def _users(view: Tables, network_id: str) -> Iterator[Key]:
 
 
 def _waiting_for(view: Tables, network_id: str) -> Iterator[Key]:
-    """Yields the keys that wait for an address on the network.
+    """Yields the keys that may wait for an address on the network.
 
-    A service without tasks gets its virtual IP once it has tasks.
+    Any NEW task may, since its service may need a virtual IP on a network that the task is not on. A service
+    without tasks gets its virtual IP once it has tasks.
     """
-    for task in view.tasks.find("state", pb.TASK_STATE_NEW):
-        is_user = any(attachment.target == network_id for attachment in task.spec.networks)
-        if is_user or networks.needs_ingress(task.endpoint.spec):
-            yield "service", task.service_id
+    yield from (("service", task.service_id) for task in view.tasks.find("state", pb.TASK_STATE_NEW))
     yield "shares", network_id
 
 

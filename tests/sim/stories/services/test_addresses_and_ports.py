@@ -94,3 +94,19 @@ async def test_replicas_of_the_last_good_revision_do_not_wait_for_the_network_of
     await output(operator, "service scale -d web=3")
 
     assert await replicas_of_web(operator) == "3/3"
+
+
+@story(swarm)
+async def test_a_replica_that_waits_for_its_services_virtual_ip_starts_once_there_is_room(operator):
+    await web_beside_a_full_network(operator)
+    await output(operator, "network create -d overlay front")
+    await fail_to_update_web(
+        operator, "--network-add front --image early:1 --update-monitor 10s --update-order start-first"
+    )
+    await fail_to_update_web(operator, "--network-add back --image ok:2")
+    await output(operator, "service scale -d web=3")
+    await asyncio.sleep(10)
+
+    await output(operator, "service rm fill")
+
+    assert await replicas_of_web(operator) == "3/3"
