@@ -13,7 +13,7 @@ from datetime import datetime
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_global, is_job
-from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying
+from swarmlet.api.taskstate import is_desired, is_desired_up, is_occupying, is_running
 from swarmlet.control.validation.import_guard import saved_import_guard
 from swarmlet.manager.orchestrator.tasks import NodeFit, node_fit_of
 from swarmlet.manager.preview.change import ProposedChange, is_stopped
@@ -29,7 +29,7 @@ from swarmlet.rules.nodes.departure import takes_tasks
 from swarmlet.rules.tasks.slot_tasks import slot_of
 from swarmlet.rules.tasks.task_changes import Slot, task_changes
 from swarmlet.store.tables import StoredObject, Tables
-from swarmlet.store.volumes import ignores_claims
+from swarmlet.store.volumes import awaited_claims, ignores_claims
 
 SLOTS_MAX = 500
 """Of one replicated service in a trial, besides one on each further node. Its other replicas are alike."""
@@ -231,7 +231,7 @@ class LossTrial(Trial):
         for task in (*changes.kept, *changes.replaced):
             slot = slot_of(task)
             is_on_changed_node = task.node_id in change.nodes or task.node_id in change.removed_nodes
-            if task.id in outdated:
+            if task.id in outdated or (spec.name in change.specs and self._is_led_away(task)):
                 outcome.successor_ids[slot] = self.replace_task(service, task, rollout.order)
             elif is_desired_up(task) and task.status.state < pb.TASK_STATE_ASSIGNED:
                 # The change may give a node to a task that has been waiting for one.
@@ -241,6 +241,15 @@ class LossTrial(Trial):
                 outcome.ended.add(slot)
                 outcome.successor_ids[slot] = self.add_task(service, slot)
             yield
+
+    def _is_led_away(self, task: pb.Task) -> bool:
+        """Whether the change binds the task's slot to another node, as a new limit per node can.
+
+        That replaces no task. But the slot leaves its data at its next restart, which nobody previews.
+        """
+        if not is_running(task) or awaited_claims(self.before, task, task.node_id):
+            return False
+        return bool(awaited_claims(self.view, task, task.node_id))
 
     def _has_to_leave(self, task: pb.Task, misfits: set[str]) -> bool:
         service = self.view.services.get(task.service_id)

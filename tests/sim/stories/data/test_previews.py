@@ -111,3 +111,23 @@ async def test_a_drain_says_that_a_budget_will_hold_it_up(operator):
     output = result.stdout + result.stderr
     assert len(operator.running()) == 1
     assert "keeps running on w0" in output and "stays down" not in output, output
+
+
+@story(on_workers, {"limit": 0}, {"limit": 2})
+async def test_replicas_with_a_volume_each_are_not_sent_to_one_by_a_new_limit_per_node(operator):
+    await run(operator, up(operator, db=db("db", replicas=3, placement={"max_replicas_per_node": 1})))
+    await asyncio.sleep(20)
+    placement = {"max_replicas_per_node": operator.case["limit"]}
+
+    result = await operator.run(up(operator, db=db("db", replicas=3, placement=placement)))
+
+    assert result.status and "without its volume" in result.stderr, result.stdout + result.stderr
+
+
+@story(on_workers)
+async def test_a_sole_replica_may_get_and_lose_a_limit_per_node(operator):
+    for limit in (0, 1, 0):
+        said = await run(operator, up(operator, db=db("db", placement={"max_replicas_per_node": limit})))
+        await asyncio.sleep(20)
+
+        assert "its volume" not in said
