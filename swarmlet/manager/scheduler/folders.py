@@ -51,13 +51,11 @@ def preferred_node(view: Tables, task: pb.Task) -> str:
         return ""
     if has_replicas(view, task) and not task.one_off:
         # Replicas are spread, but first over the nodes on which the folder has data.
-        used = {
-            replica.node_id
-            for replica in view.tasks.find("service", task.service_id)
-            if is_desired_up(replica)
-        }
-        free = sorted(set(written) - used) if not last.node_id else []
-        return free[task.slot - 1] if task.slot <= len(free) else last.node_id
+        placed = [t for t in view.tasks.find("service", task.service_id) if t.node_id and is_desired_up(t)]
+        free = sorted(set(written) - {replica.node_id for replica in placed}) if not last.node_id else []
+        # Lower slots that have no node yet choose first.
+        turn = task.slot - 1 - len({replica.slot for replica in placed if replica.slot < task.slot})
+        return free[turn] if turn < len(free) else last.node_id
     users = (user for name in names for user in view.tasks.find("local_volume", name) if is_desired_up(user))
     ids = (*written, last.node_id, *sorted(user.node_id for user in users))
     nodes = filter(None, map(view.nodes.get, ids))

@@ -171,3 +171,14 @@ def test_a_node_that_cannot_keep_folders_gets_no_task_with_one(cluster):
     start(cluster, a_sharer(on="a"))
 
     assert "no writable folders on 1 node: they need a Docker Engine" in wait_error(cluster, "web")
+
+
+@pytest.mark.parametrize("other", ["b", "c"])
+def test_an_added_replica_gets_the_free_node_with_data(cluster, other):
+    report(cluster, "a", other, is_written=True)
+    start(cluster, a_sharer(replicas=1))
+
+    cluster.update_service(replicas=2)
+    cluster.run(30)
+
+    assert sorted(places(cluster, "web")) == ["a", other]
