@@ -25,7 +25,7 @@ import structlog
 
 from swarmlet.agent.grpc_session import GrpcSession, StreamRequired, translate
 from swarmlet.agent.link import LinkSession
-from swarmlet.agent.stream_session import StreamSession
+from swarmlet.agent.stream_session import SESSION_ENDED, StreamSession
 from swarmlet.agent.watched_session import Silence, WatchedSession
 from swarmlet.api import pb
 from swarmlet.api.errors import NotLeader, SwarmletError, Unavailable
@@ -34,7 +34,7 @@ from swarmlet.ca.root import MANAGER_NAME
 from swarmlet.transport.addresses import split_address
 from swarmlet.transport.bootstrap import AGENT_PROTOCOL
 from swarmlet.transport.dialer import CONNECT_SECONDS, has_negotiated
-from swarmlet.transport.grpc_streams import CallStatus, in_background, sending
+from swarmlet.transport.grpc_streams import CallStatus, in_background, raise_if_cancelled, sending
 from swarmlet.transport.tls import connected
 from swarmlet.util.task_set import TaskSet
 
@@ -170,19 +170,11 @@ class ManagerClient:
 
     async def report_networks(self, report: pb.NetworkReport) -> None:
         """Sends the result of a network diagnosis to a manager. Raises SwarmletError."""
-        try:
-            async with self._dispatcher() as dispatcher:
-                await dispatcher.ReportNetworks(report, timeout=REPORT_SECONDS, wait_for_ready=True)
-        except grpc.aio.AioRpcError as error:
-            raise translate(error) from error
+        await self._call("ReportNetworks", report)
 
     async def call_hook(self, call: pb.HookCall) -> None:
         """Forwards a call of a service's webhook to the leader. Raises SwarmletError."""
-        try:
-            async with self._dispatcher() as dispatcher:
-                await dispatcher.CallHook(call, timeout=REPORT_SECONDS, wait_for_ready=True)
-        except grpc.aio.AioRpcError as error:
-            raise translate(error) from error
+        await self._call("CallHook", call)
 
     async def answer(
         self, responses: AsyncIterator[pb.AgentAnswer], take: Callable[[pb.ExecInput], Awaitable[None]]
@@ -197,6 +189,18 @@ class ManagerClient:
             call = dispatcher.Answer(wait_for_ready=True)
             async with sending(call, responses), in_background(call, listen()):
                 await _until_ended(call)
+
+    async def _call(self, rpc: str, request: object) -> None:
+        """Makes a unary call outside the session. Raises SwarmletError."""
+        try:
+            async with self._dispatcher() as dispatcher:
+                await getattr(dispatcher, rpc)(request, timeout=REPORT_SECONDS, wait_for_ready=True)
+        except grpc.aio.AioRpcError as error:
+            raise translate(error) from error
+        except asyncio.CancelledError:
+            # gRPC also raises it when the end of the session closes the channel.
+            raise_if_cancelled()
+            raise Unavailable(SESSION_ENDED) from None
 
     @asynccontextmanager
     async def _dispatcher(self) -> AsyncGenerator[Any, None]:

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import random
+import socket
 from contextlib import asynccontextmanager, nullcontext
 from unittest.mock import AsyncMock
 
@@ -221,6 +222,21 @@ async def test_calls_fail_without_a_session_and_sessions_fail_without_a_manager_
         await link.call_hook(pb.HookCall())
     with pytest.raises(Unavailable, match="no manager's address"):
         await link.session().__aenter__()
+
+
+async def test_a_hook_that_waits_for_a_manager_fails_as_unavailable_when_the_session_ends():
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed_port.getsockname()[1]}"
+        link = ManagerClient([address], channel=grpc.aio.insecure_channel, rng=random.Random(1))
+
+        async with link.session():
+            call = asyncio.create_task(link.call_hook(pb.HookCall()))
+            await asyncio.sleep(0)
+        await asyncio.wait([call])
+        await link.close()
+
+    assert not call.cancelled() and isinstance(call.exception(), Unavailable)
 
 
 def with_stream(dial):
