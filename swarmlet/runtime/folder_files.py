@@ -60,14 +60,17 @@ class Folder:
         self._directory = directory
         self._staging = directory.with_name("swarmlet-staging")
         self._lock = threading.Lock()
-        self._verified_ns = 0
-        """Files that have not changed since then are known to be the project's."""
+        self._verified_ns: dict[int, int] = {}
+        """Files that have not changed since then are known to be the project's.
+
+        By the directory's inode: a restore puts another in its place, whose files may be older.
+        """
 
     def report(self, name: str) -> pb.ProjectFolder:
         """Says whether tasks have written to the folder; a folder that cannot be read counts as written."""
         report = pb.ProjectFolder(name=name, is_written=True)
         with self._lock, suppress(OSError, RecursionError), _open_dir(self._directory) as root:
-            record, began_ns = _read_record(root), time.time_ns()
+            record, began_ns, inode = _read_record(root), time.time_ns(), os.fstat(root).st_ino
             report.has_files = record.has_files
             report.conflicts.extend(path[-200:] for path in record.conflicts[:CONFLICTS_MAX])
             report.unrecorded.extend(path[-200:] for path in record.unrecorded[:CONFLICTS_MAX])
@@ -78,12 +81,12 @@ class Folder:
             for parent, entry, path, found in _files(root):
                 if path_key(path) in mount_points and not found.st_size:
                     continue
-                is_verified = found.st_ctime_ns < self._verified_ns
+                is_verified = found.st_ctime_ns < self._verified_ns.get(inode, 0)
                 if path_key(path) not in keys or not (
                     is_verified or _fingerprint(parent, entry, path) in own
                 ):
                     return report
-            report.is_written, self._verified_ns = False, began_ns - _CLOCK_TICK_NS
+            report.is_written, self._verified_ns = False, {inode: began_ns - _CLOCK_TICK_NS}
         return report
 
     def brief_report(self, name: str) -> pb.ProjectFolder:

@@ -205,6 +205,21 @@ def test_bytecode_modes_empty_folders_and_mount_points_are_no_data(volume):
     assert volume.report().is_written
 
 
+def test_a_restored_change_of_a_project_s_file_is_data(volume, tmp_path, monkeypatch):
+    """A restore fills another volume, and later renames its directory over that of the unwritten folder."""
+    monkeypatch.setattr(folder_files, "_CLOCK_TICK_NS", 0)
+    filled = Volume(tmp_path / "filled")
+    filled.lay({"db": "seed"})
+    write(filled.data, {"db": "rows"})
+    volume.lay({"db": "seed"})
+    assert not volume.report().is_written
+
+    volume.data.rename(tmp_path / "kept")
+    filled.data.rename(volume.data)
+
+    assert volume.report().is_written
+
+
 @pytest.mark.parametrize("then", [FIRST, SECOND], ids=["rolled back", "repeated"])
 @pytest.mark.parametrize("steps", range(12))
 def test_an_update_interrupted_at_any_step_is_repaired_by_the_next_one(volume, monkeypatch, steps, then):
