@@ -117,7 +117,7 @@ class ProjectFolders:
         mounts = [mount for mount in local_mounts(task.spec) if mount.source in directories]
         folders = list(filter(is_folder, mounts))
         kept = self._kept_directory(task)
-        if mounts:
+        if directories:
             self._mounted[task.id] = directories
         inner = inner_mounts(mounts, directories)
         if mounts and not container["State"]["Running"]:

@@ -1,5 +1,6 @@
 """The files and owners that a project's folder has after tasks have started and ended."""
 
+import asyncio
 import os
 import tarfile
 from unittest import mock
@@ -10,10 +11,13 @@ from swarmlet.api import pb
 from swarmlet.rules.data.project_files import DATA_VOLUMES_LABEL, FOLDER_LABEL
 from swarmlet.runtime import folder_files
 from swarmlet.runtime.docker.info import Confinement
+from swarmlet.runtime.docker.volumes import project_folders
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.project_folders import ProjectFolders
 from swarmlet.runtime.task_files import TaskFiles
+from swarmlet.util.task_set import cancel
 from tests.unit.compose.up.temporary_projects import write
+from tests.unit.runtime.builders import eventually
 
 pytestmark = [
     pytest.mark.root,
@@ -107,3 +111,28 @@ async def test_a_start_keeps_the_owners_of_subfolders_in_a_data_folder(tmp_path)
     await node.start(node.task("web", 20))
 
     assert (node.data / "uploads").stat().st_uid == 33
+
+
+@pytest.mark.parametrize("source", ["data-1", "data-{{.Task.Slot}}"])
+async def test_a_volume_is_no_longer_empty_once_its_running_task_has_written(tmp_path, monkeypatch, source):
+    monkeypatch.setattr(project_folders, "pause_after", lambda _: 0.01)
+    volume = {"Name": "data-1", "Driver": "local", "Mountpoint": str(tmp_path)}
+    engine = mock.AsyncMock(**{"call_long.return_value": {"Volumes": [volume]}})
+    inventory = Inventory(engine)
+    folders = ProjectFolders(engine, inventory, TaskFiles("node"), mock.AsyncMock())
+    task = pb.Task(id="t", slot=1)
+    task.spec.container_spec.mounts.add(type=pb.MOUNT_TYPE_VOLUME, source=source, target="/data")
+    mount = {**volume, "Source": str(tmp_path), "Destination": "/data"}
+    await folders.start(task, {"State": {"Running": False}, "Mounts": [mount]})
+    await inventory.refresh()
+    assert (await inventory.current()).empty == ["data-1"]
+
+    async def has_data():
+        return not (await inventory.current()).empty
+
+    (tmp_path / "rows").touch()
+    watching = asyncio.create_task(folders.watch())
+    try:
+        await eventually(has_data)
+    finally:
+        await cancel(watching)
