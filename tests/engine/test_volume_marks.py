@@ -1,6 +1,8 @@
 """The node itself keeps tasks off a superseded copy, whatever the swarm's state says."""
 
 import asyncio
+import io
+import tarfile
 import uuid
 
 import pytest
@@ -78,3 +80,20 @@ async def test_data_is_put_in_place_while_the_container_that_wrote_it_is_being_r
 
     await removal
     assert await run(runtime, data, "cat /v/rows") == "new"
+
+
+async def test_a_prune_of_volumes_spares_an_import_that_is_under_way(daemon):
+    runtime, name, archive = daemon(), f"data-{uuid.uuid4().hex[:8]}", io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.addfile(tarfile.TarInfo("rows"))
+
+    async def inputs():
+        yield pb.ExecInput(stdin=archive.getvalue()[:512])
+        await runtime.prune(pb.PruneOptions(volumes=True))
+        yield pb.ExecInput(stdin=archive.getvalue()[512:])
+        yield pb.ExecInput(stdin_closed=True)
+
+    answers = [answer async for answer in runtime.volume_call(pb.VolumeCall(name=name, receive={}), inputs())]
+
+    assert answers[-1].is_done
+    assert await run(runtime, name, "busybox ls /v") == "rows"

@@ -22,7 +22,7 @@ from swarmlet.runtime.docker.cgroup_usage import read_usage, without_cache
 from swarmlet.runtime.docker.config import task_id_of
 from swarmlet.runtime.docker.ended_containers import EndedContainers
 from swarmlet.runtime.docker.images.cleanup import ImageCleanup
-from swarmlet.runtime.docker.volumes.volume_files import is_pinned
+from swarmlet.runtime.docker.volumes.volume_files import STAGING_LABEL, is_pinned
 
 _log = structlog.get_logger(__name__)
 _reader = ThreadPoolExecutor(1, "usage")
@@ -255,8 +255,9 @@ async def _prune_volumes(engine: Engine, options: pb.PruneOptions, pruned: pb.No
     """
     for volume in (await engine.call_long(APIClient.df)).get("Volumes") or ():
         usage = volume.get("UsageData") or {}
-        is_unused = usage.get("RefCount") == 0 and ANONYMOUS.fullmatch(volume["Name"])
-        is_selected = is_unused and _matches_labels(volume.get("Labels") or {}, options)
+        labels = volume.get("Labels") or {}
+        is_unused = usage.get("RefCount") == 0 and STAGING_LABEL not in labels
+        is_selected = is_unused and ANONYMOUS.fullmatch(volume["Name"]) and _matches_labels(labels, options)
         # No container uses the volume of a pinned service between two tasks, or while it is stopped.
         if not is_selected or await asyncio.to_thread(is_pinned, volume):
             continue

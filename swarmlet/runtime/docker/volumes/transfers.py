@@ -35,11 +35,8 @@ from swarmlet.runtime.docker.volumes.checks import (
 )
 from swarmlet.runtime.docker.volumes.inventory import Inventory
 from swarmlet.runtime.docker.volumes.unnamed_volumes import UnnamedVolumes
-from swarmlet.runtime.docker.volumes.volume_files import IMPORT_LABEL, MOVE_LABEL
+from swarmlet.runtime.docker.volumes.volume_files import IMPORT_LABEL, MOVE_LABEL, STAGING_LABEL
 from swarmlet.util.task_set import run_to_completion
-
-STAGING_LABEL = "io.swarmlet.staging"
-"""On a volume that an import fills; the node's id."""
 
 _log = structlog.get_logger(__name__)
 
