@@ -233,7 +233,7 @@ def memory_directories() -> list[Path]:
 def is_in_memory(path: Path) -> bool:
     """Whether files there are only in memory. In some containers, /dev/shm is an ordinary directory."""
     kind, depth = "", -1
-    for mount in _MOUNTS.read_text().splitlines():
+    for mount in _MOUNTS.read_text(errors="replace").splitlines():
         _, place, found, *_ = mount.split()
         # Blanks and backslashes of a path are written as three octal digits.
         mounted_at = Path(re.sub(r"\\(\d{3})", lambda match: chr(int(match[1], 8)), place))

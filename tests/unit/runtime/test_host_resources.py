@@ -147,6 +147,16 @@ tmpfs /dev tmpfs rw 0 0
     assert is_in_memory(Path("/dev/shm"))
 
 
+def test_a_mount_point_whose_name_is_not_utf_8_hides_no_tmpfs(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    mounts = tmp_path / "mounts"
+    mounts.write_bytes(b"tmpfs /dev/shm tmpfs rw 0 0\n/dev/sdb1 /media/Donn\xe9es vfat rw 0 0\n")
+    monkeypatch.setattr(task_files, "_MOUNTS", mounts)
+
+    assert is_in_memory(Path("/dev/shm"))
+
+
 def test_without_a_tmpfs_the_task_is_rejected_and_no_secret_is_written(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
