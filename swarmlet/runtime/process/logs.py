@@ -21,6 +21,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator
 from concurrent.futures import Executor
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -56,29 +57,27 @@ class LogClock:
         for stream, name in LOG_FILES.items():
             path = self._directory / name
             try:
-                status = path.stat()
+                status = self.record_size(stream, path)
             except FileNotFoundError:
                 continue
-            self.record_size(stream, status)
             if status.st_blocks * 512 > bytes_max:
                 _drop_older_half(path, status.st_size, bytes_max // 2)
 
-    def record_size(self, stream: int, status: os.stat_result) -> None:
-        """Records a file's size from its `status`."""
+    def record_size(self, stream: int, log: Path | int) -> os.stat_result:
+        """Records the size of the file with this path or descriptor, and returns its status."""
         with self._lock:
-            notes = self._known()
+            # Under the lock: a size that is recorded after a larger one means that the file was emptied.
+            status, notes = os.stat(log), self._known()  # noqa: PTH116 - it may be a descriptor
             if not _add(notes[stream], status.st_size, status.st_mtime):
-                return
+                return status
             is_long = len(notes[stream]) > _NOTES_MAX
             if is_long:
                 del notes[stream][: _NOTES_MAX // 2 : 2]
-            try:
-                with (self._directory / _TIMES).open("w" if is_long else "a") as file:
-                    written = notes if is_long else {stream: notes[stream][-1:]}
-                    file.writelines(f"{s} {size} {time!r}\n" for s in written for size, time in written[s])
-            except OSError:
-                # Removed with the task, or the disk is full: the log must be read and limited all the same.
-                return
+            # Removed with the task, or the disk is full: the log must be read and limited all the same.
+            with suppress(OSError), (self._directory / _TIMES).open("w" if is_long else "a") as file:
+                written = notes if is_long else {stream: notes[stream][-1:]}
+                file.writelines(f"{s} {size} {time!r}\n" for s in written for size, time in written[s])
+        return status
 
     def time_of(self, stream: int, line_start: int) -> datetime:
         """The time of a line that starts at this offset, by the recorded sizes."""
@@ -128,8 +127,7 @@ class LogFile:
         except FileNotFoundError:
             return
         with file:
-            status = os.fstat(file.fileno())
-            self._clock.record_size(self._stream, status)
+            status = self._clock.record_size(self._stream, file.fileno())
             if status.st_size < self._offset:
                 self._offset, self._rest = 0, b""
             first = self._first_byte(file.fileno(), status.st_size)

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -52,6 +53,27 @@ async def test_streams_are_merged_by_time(tmp_path: Path) -> None:
         (b"b", pb.LOG_STREAM_STDERR),
         (b"c", pb.LOG_STREAM_STDOUT),
     ]
+
+
+async def test_lines_keep_their_time_if_two_readers_overtake_each_other(tmp_path: Path) -> None:
+    log, clock, lock = tmp_path / "stdout.log", LogClock(tmp_path), threading.Lock()
+    write(log, "old\n")
+    clock.note()
+    write(log, "new\n", NOON + timedelta(hours=1))
+
+    class Overtaken:
+        def __enter__(self) -> None:
+            clock._lock = lock
+            write(log, "newer\n", NOON + timedelta(hours=2))
+            clock.note()
+
+        def __exit__(self, *_: object) -> None:
+            pass
+
+    clock._lock = Overtaken()  # type: ignore[assignment]
+    records = await read(tmp_path, clock=clock)
+
+    assert records[0].timestamp == NOON
 
 
 async def test_only_the_requested_stream_is_returned(tmp_path: Path) -> None:
