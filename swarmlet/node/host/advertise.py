@@ -56,7 +56,9 @@ def advertise_address(requested: str, listen_addr: str) -> str:
 
 def requested_listen_address(requested: str, config: DaemonConfig) -> str:
     """The IP:PORT for the --listen-addr of a command, which may name an interface. Raises InvalidArgument."""
-    _, port = split_address(config.listen_addr)
+    host, port = split_address(config.listen_addr)
+    if port_only := re.fullmatch(r":([0-9]{1,5})", requested):
+        requested = join_address(host, int(port_only[1]))
     try:
         host, port = split_address(requested, port)
         ipaddress.ip_address(host)

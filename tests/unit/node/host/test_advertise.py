@@ -18,6 +18,7 @@ from swarmlet.node.host.advertise import (
     check_data_path,
     exposure_warnings,
     nat_warnings,
+    requested_listen_address,
     with_current_address,
     with_data_path,
 )
@@ -34,6 +35,11 @@ def test_an_address_without_a_port_gets_that_of_the_listener() -> None:
     assert advertise_address("10.0.0.9", "0.0.0.0:2400") == "10.0.0.9:2400"
     assert advertise_address("", "10.0.0.9:2400") == "10.0.0.9:2400"
     assert advertise_address("lo", "0.0.0.0:2400") == "127.0.0.1:2400"
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.9", "[::]"])
+def test_a_listen_address_that_is_only_a_port_gets_the_host_of_the_daemon(host: str) -> None:
+    assert requested_listen_address(":4545", config(listen=f"{host}:2377")) == f"{host}:4545"
 
 
 def test_an_interface_may_have_a_port_and_a_colon_in_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
