@@ -90,18 +90,20 @@ def _certificate_provider(config: DaemonConfig, owner: Owner, names: tuple[str, 
     signed: Certificate | None = None
     signed_at = datetime.min.replace(tzinfo=UTC)
     signed_by = b""
+    signed_for: list[str] = []
 
     async def current() -> Certificate:
-        nonlocal signed, signed_at, signed_by
+        nonlocal signed, signed_at, signed_by, signed_for
         if config.dashboard_cert:
             return await asyncio.to_thread(_load_certificate, config.dashboard_cert, config.dashboard_key)
         now, cluster = datetime.now(UTC), _cluster(owner)
         root = signed_by if cluster is None else cluster.root_ca.certificate_pem
-        if signed is None or root != signed_by or not signed_at <= now <= signed_at + PAGES_LIFETIME / 2:
-            # Only the event loop may read the daemon's state.
-            known = [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names]
+        # Only the event loop may read the daemon's state.
+        known = [*filter(None, [owner.hostname, "localhost", "127.0.0.1", owner.info().node_addr, *names])]
+        is_fresh = signed_at <= now <= signed_at + PAGES_LIFETIME / 2
+        if signed is None or root != signed_by or not is_fresh or not set(known) <= set(signed_for):
             signed, signed_at = await asyncio.to_thread(_sign_certificate, cluster, known, now), now
-            signed_by = b"" if cluster is None else root
+            signed_by, signed_for = b"" if cluster is None else root, known
         return signed
 
     return current
@@ -114,5 +116,5 @@ def _sign_certificate(cluster: pb.Cluster | None, names: list[str], now: datetim
         root = RootCA.create(now)
     else:
         root = RootCA(cluster.root_ca.certificate_pem, cluster.root_ca.private_key_pem)
-    chain, key = root.sign_pages([*dict.fromkeys(filter(None, names))], now)
+    chain, key = root.sign_pages([*dict.fromkeys(names)], now)
     return Certificate(chain, key, is_provisional=cluster is None)

@@ -26,10 +26,11 @@ ROOT = RootCA.create(datetime.now(UTC))
 class Owner:
     swarm: Any = None
     hostname: str = "one"
+    address: str = "192.0.2.7"
 
     def info(self) -> pb.SwarmInfoResponse:
         asyncio.get_running_loop()  # The daemon's needs it too.
-        return pb.SwarmInfoResponse(node_addr="192.0.2.7")
+        return pb.SwarmInfoResponse(node_addr=self.address)
 
 
 def a_manager(root: RootCA = ROOT) -> Any:
@@ -74,6 +75,20 @@ async def test_the_swarm_ca_signs_one_certificate_for_all_names_and_again_after_
     rotated = RootCA.create(datetime.now(UTC))
     owner.swarm = a_manager(rotated)
     assert (await current()).chain_pem.endswith(rotated.certificate_pem)
+
+
+async def test_the_certificate_names_the_new_address_of_a_manager_that_has_moved(
+    config: DaemonConfig, tmp_path: Path
+) -> None:
+    owner = Owner(a_manager())
+    current = dashboard_setup._certificate_provider(config, owner, config.dashboard_names)
+    before = await current()
+    owner.swarm, owner.address = None, ""
+    assert await current() is before
+
+    owner.swarm, owner.address = a_manager(), "192.0.2.8"
+
+    assert "192.0.2.8" in names_in((await current()).chain_pem, tmp_path)
 
 
 async def test_a_user_supplied_certificate_is_served_and_its_names_are_accepted(
