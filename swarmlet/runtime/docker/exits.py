@@ -38,6 +38,9 @@ async def raise_for_end(engine: Engine, container: Container) -> None:
     ):
         # After a power loss the engine makes up an exit code.
         raise TaskInterrupted(exit_message(0 if reason == _POWER_LOSS else code, reason), code)
+    if not container.is_watched:
+        with suppress(SwarmletError):
+            container.signals |= await engine.recent_signals(container.id)
     # Other signals, such as SIGHUP, do not ask for an end.
     if signal_number(container.stop_signal) in container.signals:
         raise TaskInterrupted(exit_message(code, "stopped by its engine, or with `docker stop`"), code)

@@ -12,7 +12,7 @@ from swarmlet.api.errors import NotLeader
 from swarmlet.node import stopping
 from swarmlet.runtime.docker.api.engine import CALLS_MAX
 from tests.builders import a_network
-from tests.fake_engine.engine import Refusal
+from tests.fake_engine.engine import Refusal, Request
 from tests.fake_engine.node import SECRETS, node, on_a_node
 
 __all__ = ["node"]
@@ -274,3 +274,14 @@ async def test_kills_that_hang_delay_no_other_task(node):
     other = node.add("other")
 
     assert await node.until(lambda: node.state(other) == RUNNING, 5)
+
+
+@on_a_node
+async def test_a_task_that_was_stopped_by_hand_while_the_daemon_was_away_has_not_completed(node):
+    task = await node.run()
+
+    node.crash()
+    await node.engine.serve(Request("POST", f"/containers/{node.program(task).container['Id']}/stop"))
+
+    assert await node.until(lambda: node.state(task) > RUNNING)
+    assert (node.state(task), node.statuses[task.id].interrupted) == (FAILED, True)
