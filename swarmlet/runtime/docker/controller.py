@@ -153,6 +153,7 @@ class DockerController(Controller):
                     container = await self._create(endpoints)
                 await self._runtime.inspect(container)
             else:
+                container.may_run = not self._is_replaceable
                 await self._restore_files()
             self._renewed = await self._runtime.unnamed_volumes.record(self._task, container.inspected)
             if len(endpoints) > 1:

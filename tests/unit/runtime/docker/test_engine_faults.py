@@ -285,3 +285,14 @@ async def test_a_task_that_was_stopped_by_hand_while_the_daemon_was_away_has_not
 
     assert await node.until(lambda: node.state(task) > RUNNING)
     assert (node.state(task), node.statuses[task.id].interrupted) == (FAILED, True)
+
+
+@on_a_node
+async def test_a_prepared_container_that_is_started_by_hand_is_stopped_by_the_next_daemon_too(node):
+    task = await node.run(desired=pb.TASK_STATE_READY)
+    node.reboot()
+    await node.sleep(10)
+
+    await node.engine.serve(Request("POST", f"/containers/{node.program(task).container['Id']}/start"))
+
+    assert await node.until(lambda: not node.program(task).runs)
