@@ -85,7 +85,8 @@ class DockerController(Controller):
         self._progress = progress
         self._signals = Signals(runtime, task)
         self._shielded: asyncio.Task[Any] | None = None
-        self._renewed = inside_project_files(task)
+        reported_before = {volume.target for volume in task.status.container_status.unnamed_volumes}
+        self._renewed = inside_project_files(task) - reported_before
         """The targets of unnamed volumes that are not passed on."""
         self._image_fingerprint = task.status.container_status.image_fingerprint
         self._files: list[TaskFile] = []

@@ -4,6 +4,7 @@ import asyncio
 from copy import deepcopy
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from swarmlet.api import networks, pb
 from swarmlet.api.errors import NotLeader
 from swarmlet.node import stopping
 from swarmlet.runtime.docker.api.engine import CALLS_MAX
+from swarmlet.runtime.docker.volumes import unnamed_volumes
 from tests.builders import a_network
 from tests.fake_engine.engine import Refusal, Request
 from tests.fake_engine.node import SECRETS, node, on_a_node
@@ -296,3 +298,40 @@ async def test_a_prepared_container_that_is_started_by_hand_is_stopped_by_the_ne
     await node.engine.serve(Request("POST", f"/containers/{node.program(task).container['Id']}/start"))
 
     assert await node.until(lambda: not node.program(task).runs)
+
+
+@on_a_node
+async def test_the_next_daemon_reports_the_same_anonymous_volumes_in_a_projects_folder(node, tmp_path):
+    names = {"/app/node_modules": "1" * 64, "/app/uploads": "2" * 64}
+    for name in names.values():
+        (tmp_path / name / "_data").mkdir(parents=True)
+    (tmp_path / names["/app/node_modules"] / "_data" / "library").touch()
+    mounts = [
+        {
+            "Name": name,
+            "Destination": target,
+            "Source": f"{tmp_path}/{name}/_data",
+            "Driver": "local",
+            "RW": True,
+        }
+        for target, name in names.items()
+    ]
+
+    async def serve(request):
+        response = await node.engine.serve(request)
+        if request.path == "/containers/create":
+            node.engine.containers[response["Id"]]["Mounts"] = mounts
+        return response
+
+    def reported():
+        return [volume.target for volume in node.statuses[task.id].container_status.unnamed_volumes]
+
+    node.transport.serve = serve
+    with mock.patch.object(unnamed_volumes, "archive_targets", return_value={"/app"}):
+        task = await node.run(mounts=[{"type": pb.MOUNT_TYPE_VOLUME, "target": target} for target in names])
+        assert reported() == ["/app/uploads"]
+
+        node.crash()
+        await node.sleep(10)
+
+    assert reported() == ["/app/uploads"]
