@@ -118,7 +118,9 @@ class ImageCleanup:
         before = await self._engine.image_id(image)
         rollback_id = None
         if task.HasField("rollback_image"):
-            rollback_id = task.rollback_image and await self._engine.image_id(task.rollback_image)
+            # The new release may be meant to replace a damaged image.
+            with suppress(EngineRefused):
+                rollback_id = task.rollback_image and await self._engine.image_id(task.rollback_image)
         if rollback_id:
             # Before room is made for the new image.
             self._records.used_by(task.service_id, before or rollback_id, rollback_id)

@@ -147,7 +147,10 @@ class PushedImages:
         for image_id in (entry["Id"] for entry in listed):
             if image_id in self._layers:
                 layers[image_id] = self._layers[image_id]
-            elif image := await self._engine.find(APIClient.inspect_image, image_id):
+                continue
+            # An image that is damaged, or gone by now, has no layers to offer.
+            with suppress(EngineRefused):
+                image = await self._engine.call(APIClient.inspect_image, image_id)
                 layers[image_id] = image["RootFS"].get("Layers") or []
         self._layers = layers
         shared = (takewhile(bool, map(str.__eq__, diff_ids, other)) for other in layers.values())

@@ -335,3 +335,45 @@ async def test_the_next_daemon_reports_the_same_anonymous_volumes_in_a_projects_
         await node.sleep(10)
 
     assert reported() == ["/app/uploads"]
+
+
+def damage_image(node, name):
+    """Lists an image that cannot be inspected, as after a power loss during its pull."""
+
+    async def serve(request):
+        if request.path == f"/images/{name}/json":
+            raise Refusal(500, "readlink overlay2: invalid argument")
+        return [{"Id": name}] if request.path == "/images/json" else await node.engine.serve(request)
+
+    node.transport.serve = serve
+
+
+@on_a_node
+async def test_a_new_release_starts_although_the_image_of_its_rollback_is_damaged(node):
+    node.runtime.cleanup.load(node.directory / "images.json")
+    damage_image(node, "old")
+
+    with mock.patch.object(node, "send_tasks"):
+        task = node.add()
+    task.rollback_image = "old"
+    node.send_tasks()
+
+    assert await node.until(lambda: node.state(task) >= RUNNING)
+    assert node.state(task) == RUNNING, node.statuses[task.id].err
+
+
+@on_a_node
+async def test_a_push_is_not_refused_because_another_image_is_damaged(node):
+    damage_image(node, "old")
+
+    async def serve(request, serve_others=node.transport.serve):
+        if request.path == "/images/new/json":
+            raise Refusal(404, "No such image")
+        return await serve_others(request)
+
+    node.transport.serve = serve
+    call = pb.ImageCall(name="new", inspect={"diff_ids": ["layer"]})
+
+    answers = [answer async for answer in node.runtime.image_call(call, None)]
+
+    assert answers[-1].is_done
