@@ -297,7 +297,7 @@ def replace(
     if service is None or current is None or is_unseen(service):
         return
     if is_held_back(service):
-        if is_canary and service.gate != context.service.gate:
+        if is_canary and context.clock.service(service).gate != context.service.gate:
             return
         keep_revision = not is_canary and Revision(service, tx.view.nodes.get).is_outdated(current)
     elif context.service.update_status.state == pb.UPDATE_STATE_PAUSED and context.revision.is_outdated(

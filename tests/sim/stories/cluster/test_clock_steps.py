@@ -14,9 +14,11 @@ from swarmlet.api import pb
 from swarmlet.api.taskstate import is_desired_up
 from swarmlet.manager import leader_clock
 from swarmlet.rules.tasks.slot_tasks import age_order
+from tests.sim.harness.operators.member_operator import on_workers
 from tests.sim.harness.scenario import Scenario, cluster
 from tests.sim.harness.story import story
 from tests.sim.harness.world.users import a_spec
+from tests.sim.stories.services.updates import WAITING_CREATE, WAITING_UPDATE, containers, run_all
 
 SECOND = 10**9
 BOTH_WAYS = ({"seconds": 600}, {"seconds": -600})
@@ -123,6 +125,26 @@ async def test_a_clock_step_does_not_change_the_canary_wait(s: Stepping) -> None
 
     assert s.state(service_id) == pb.UPDATE_STATE_HELD
     await s.stage.until_updated(service_id, 15.0)
+
+
+@story(on_workers, {"seconds": 5}, {"seconds": -5})
+async def test_a_new_secret_reaches_all_replicas_of_an_update_held_since_before_a_step(operator) -> None:
+    await run_all(
+        operator,
+        "secret create key FILE",
+        f"{WAITING_CREATE} --replicas 3 --secret key --update-canary 1 ok:1",
+        f"{WAITING_UPDATE} --image ok:2 web",
+    )
+    before = {task.id for task in containers(operator)}
+    await asyncio.sleep(30.0)
+    for name in operator.world.hosts:
+        operator.world.jump(name, timedelta(seconds=operator.case["seconds"]))
+    await asyncio.sleep(30.0)
+
+    await run_all(operator, "secret update --detach key FILE")
+
+    assert await operator.world.until(lambda: len({t.id for t in containers(operator)} - before) == 3, 120)
+    assert len(containers(operator, "ok:2")) == 1
 
 
 @story(stepping, *BOTH_WAYS)
