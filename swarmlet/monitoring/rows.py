@@ -200,7 +200,7 @@ def service_row(service: pb.Service) -> Row:
         "skippedAt": 0 if skipped is None else skipped.timestamp(),
         "follows": followed_tag(spec),
         "canaryWaits": bool(spec.canary.wait_ns),
-        "autoscale": service.autoscale_status.message,
+        "autoscale": service.autoscale_status.message if spec.mode.replicated.HasField("autoscale") else "",
         "hasBackup": service.backup_status.HasField("last_success"),
         "needsBackup": sorted(data_volumes(service)),
         "backup": _backup_status_row(service) if spec.HasField("backup") else None,
