@@ -231,6 +231,9 @@ class _Comparison:
         constraint = f"the constraint node.hostname=={host} keeps it with its data"
         if not self._fits(data.node_id) and self.name in self.trial.change.specs:
             return f"keep constraints that {host} meets"
+        had_own_node = self.former.task_template.placement.max_replicas == 1 and len(self.outcome.slots) > 1
+        if had_own_node and self.placement.max_replicas != 1:
+            return "keep the limit of one replica per node, which gives each its own volume"
         if node.spec.availability != pb.NODE_AVAILABILITY_ACTIVE and node.id not in self.trial.change.nodes:
             return f'{host} takes no tasks: first run "swarmlet node update --availability active {host}"'
         account = self.trial.node_set.accounts.get(data.node_id)

@@ -122,6 +122,7 @@ async def test_replicas_with_a_volume_each_are_not_sent_to_one_by_a_new_limit_pe
     result = await operator.run(up(operator, db=db("db", replicas=3, placement=placement)))
 
     assert result.status and "without its volume" in result.stderr, result.stdout + result.stderr
+    assert "keep the limit of one replica per node" in " ".join(result.stderr.split()), result.stderr
 
 
 @story(on_workers)
