@@ -30,7 +30,8 @@ from swarmlet.client.options import GlobalOptions
 # Both scripts take the source and the destination, and run in the task or locally.
 # Only the source's name is unpacked.
 # A file that is mounted by itself cannot be replaced, only rewritten.
-_PACK = 'cd -- "$(dirname -- "$1")" && tar cf - "./$(basename -- "$1")"'
+# With a CDPATH, cd may enter another folder, and prints its name into the archive.
+_PACK = 'CDPATH= cd -- "$(dirname -- "$1")" && tar cf - "./$(basename -- "$1")"'
 _UNPACK = """name=$(basename -- "$1")
 if [ "$name" = . ]; then mkdir -p -- "$2" && exec tar xof - -C "$2"; fi
 if [ -d "$2" ]; then exec tar xof - -C "$2" "./$name"; fi

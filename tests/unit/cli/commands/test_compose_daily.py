@@ -214,6 +214,24 @@ def test_cp_makes_no_setuid_or_setgid_file(shop, monkeypatch):
     assert (Path("copy").stat().st_mode & 0o6100, Path("copy").read_text()) == (0o100, "data")
 
 
+def test_cp_takes_a_relative_path_from_the_current_folder_whatever_cdpath_says(shop, monkeypatch):
+    write(Path(), {"conf/app.ini": "mine", "projects/conf/app.ini": "another project's"})
+    monkeypatch.setenv("CDPATH", str(Path("projects").absolute()))
+    monkeypatch.setattr(tasks, "_running", lambda *_: ["task"])
+    copied = []
+
+    def receive_archive(_connection, file):
+        with tarfile.open(fileobj=file) as archive:
+            copied.append(archive.extractfile("./app.ini").read())
+        return 0
+
+    monkeypatch.setattr(tasks.Connection, "run", receive_archive)
+
+    result = shop.run("compose", "cp", "conf/app.ini", "web:/etc")
+
+    assert (result.stderr, copied) == ("", [b"mine"])
+
+
 def test_run_takes_volumes_but_writes_nothing_to_this_computer(shop, requests):
     Path("seed.sql").write_text("rows")
 
