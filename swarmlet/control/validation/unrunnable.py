@@ -11,14 +11,11 @@ from collections.abc import Iterator
 
 from swarmlet.api import networks, pb
 from swarmlet.api.errors import InvalidArgument
+from swarmlet.api.ulimits import ULIMITS
 from swarmlet.rules.tasks.stop_settings import is_signal
 from swarmlet.store.tables import Tables
 from swarmlet.transport.addresses import is_ip_address
 
-_ULIMITS = frozenset(
-    {"as", "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue"}
-    | {"nice", "nofile", "nproc", "rss", "rtprio", "rttime", "sigpending", "stack"}
-)
 _NAMESPACED_SYSCTLS = (
     "net.",
     "fs.mqueue.",
@@ -66,7 +63,7 @@ def _obstacles(view: Tables, spec: pb.ServiceSpec) -> Iterator[str]:
     if abs(container.oom_score_adj) > _OOM_SCORE_MAX:
         yield f"invalid oom-score-adj {container.oom_score_adj}: Must be between -1000 and 1000"
     for ulimit in container.ulimits:
-        if ulimit.name.lower() not in _ULIMITS:
+        if ulimit.name.lower() not in ULIMITS:
             yield f"invalid ulimit type: {ulimit.name}"
         elif ulimit.hard != -1 and (ulimit.soft > ulimit.hard or ulimit.soft == -1):
             yield f"invalid ulimit {ulimit.name}: the soft limit must not be above the hard limit"

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import ipaddress
 import re
-import resource
 from collections.abc import Callable
 from pathlib import Path
 
 from swarmlet.api import pb
 from swarmlet.api.enum_names import by_word, word_of
+from swarmlet.api.ulimits import ULIMITS
 from swarmlet.cli.values import parse_bool, parse_bytes, parse_fields, parse_positive_duration, parse_uint
 from swarmlet.util.fields import LONG_SYNTAX, parse_pair
 
@@ -231,8 +231,7 @@ def parse_ulimit(text: str) -> pb.Ulimit:
     soft, colon, hard = values.partition(":")
     if not equals or not name:
         raise ValueError(f"invalid ulimit argument: {text}")
-    # The only ulimit for which Python has no name.
-    if name != "locks" and not hasattr(resource, f"RLIMIT_{name.upper()}"):
+    if name.lower() not in ULIMITS:
         raise ValueError(f"invalid ulimit type: {name}")
     if not re.fullmatch(r"-?\d+", soft) or (colon and not re.fullmatch(r"-?\d+", hard)):
         raise ValueError(f"invalid ulimit value: {values}")

@@ -617,3 +617,11 @@ def test_the_long_form_of_publish_takes_ranges_as_the_short_one_does(long: str, 
     assert parse_port(f"{long},protocol=udp,mode=host") == expected
     with pytest.raises(ValueError, match="2 published ports for 3 target ports"):
         parse_port("published=8000-8001,target=80-82")
+
+
+def test_a_ulimit_of_linux_is_accepted_on_a_mac(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("resource.RLIMIT_RTPRIO", raising=False)
+
+    container = sent(daemon, "--ulimit", "rtprio=99", "nginx")["TaskTemplate"]["ContainerSpec"]
+
+    assert container["Ulimits"] == [{"Name": "rtprio", "Hard": 99, "Soft": 99}]
