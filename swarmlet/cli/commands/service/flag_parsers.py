@@ -8,6 +8,7 @@ as they are: `client.requests` and control put ids in their place.
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -49,7 +50,7 @@ def _set_mount_field(mount: pb.Mount, field: str) -> None:
             )
         mount.type = _MOUNT_TYPES[value.lower()]
     elif key in ("source", "src"):
-        mount.source = str(Path(value).absolute()) if value.startswith(".") else value
+        mount.source = os.path.normpath(Path(value).absolute()) if value.startswith(".") else value
     elif key in ("target", "dst", "destination"):
         mount.target = value
     elif key in ("readonly", "ro"):

@@ -625,3 +625,9 @@ def test_a_ulimit_of_linux_is_accepted_on_a_mac(daemon: FakeDaemon, monkeypatch:
     container = sent(daemon, "--ulimit", "rtprio=99", "nginx")["TaskTemplate"]["ContainerSpec"]
 
     assert container["Ulimits"] == [{"Name": "rtprio", "Hard": 99, "Soft": 99}]
+
+
+def test_a_mount_of_a_sibling_folder_does_not_need_the_current_one_on_the_node(daemon: FakeDaemon) -> None:
+    spec = sent(daemon, "--mount", "type=bind,src=../data,dst=/data", "nginx")
+
+    assert spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] == str(Path.cwd().parent / "data")
