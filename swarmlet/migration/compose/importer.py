@@ -23,7 +23,7 @@ from swarmlet.migration.compose.discovery import is_running, is_task, writers
 from swarmlet.migration.compose.old_server import OldServer
 from swarmlet.migration.compose.placement import Placed, Swarm
 from swarmlet.rules.commands.notices import Notice
-from swarmlet.rules.data.volumes import describe_claimed, import_name, is_path
+from swarmlet.rules.data.volumes import describe_claimed, import_name, is_path, volume_argument
 from swarmlet.util.plurals import counted
 from swarmlet.util.quantities import format_size
 
@@ -168,7 +168,8 @@ class Importer:
         for kept in result.kept:
             _say(f"  Its former data is kept in {describe_claimed(kept.name)}")
             if not is_path(kept.name):
-                _say(f"  To return to it: swarmlet volume restore --from {kept.name} {item.name}")
+                volume = volume_argument(placed.key)
+                _say(f"  To return to it: swarmlet volume restore --from {kept.name} {volume}")
                 _say(f"  To remove it:    swarmlet volume rm --node {kept.hostname} {kept.name}")
         attention.warn(result.warnings)
 

@@ -101,19 +101,21 @@ def restore(options: GlobalOptions, /, args: tuple[str, ...], **given: Any) -> N
     else:
         responses = _load_responses(client, request, given)
     result = _follow(client, responses)
+    # With --into, the replica is that of the backup, not of the volume that was replaced.
+    replica = 0 if given["into"] else request.replica
     try:
         if not result.is_unanswered:
             wait_for_users(client, result.service_ids, timeout=given["wait_timeout"], quiet=given["quiet"])
     except BaseException:
-        _print_result(result, is_serving=False)
+        _print_result(result, replica, is_serving=False)
         raise
-    _conclude(result)
+    _conclude(result, replica)
 
 
 def restore_volume(client: Client, request: pb.RestoreVolumeRequest) -> pb.RestoreVolumeResponse:
     """Restores a volume from a backup, prints the progress, and returns the result. Raises CliError."""
     result = _follow(client, _restore_responses(client, request))
-    _conclude(result)
+    _conclude(result, request.replica)
     return result
 
 
@@ -264,14 +266,14 @@ def _describe_data(name: str, move: pb.VolumeMove | None, hostname: str) -> str:
     return f"Volume {name} has the restored data, on {hostname}. Any former data is kept {former}."
 
 
-def _conclude(result: pb.RestoreVolumeResponse) -> None:
+def _conclude(result: pb.RestoreVolumeResponse, replica: int) -> None:
     """Prints a restore's result. Raises CliError if the database does not respond on the restored data."""
-    _print_result(result, is_serving=not result.is_unanswered)
+    _print_result(result, replica, is_serving=not result.is_unanswered)
     if result.is_unanswered:
         raise CliError('the database does not answer on the restored data: see "swarmlet service logs"')
 
 
-def _print_result(result: pb.RestoreVolumeResponse, *, is_serving: bool) -> None:
+def _print_result(result: pb.RestoreVolumeResponse, replica: int, *, is_serving: bool) -> None:
     for name in result.volumes:
         if is_serving:
             click.echo(f"Volume {name} is restored on {result.hostname}.")
@@ -282,7 +284,7 @@ def _print_result(result: pb.RestoreVolumeResponse, *, is_serving: bool) -> None
     for copy in result.kept:
         if copy.is_current:
             click.echo(f"The former data is kept in {copy.name} on {copy.hostname}.")
-            click.echo(f"  To return to it: swarmlet volume {_return_command(copy, result)}")
+            click.echo(f"  To return to it: swarmlet volume {_return_command(copy, result, replica)}")
             if result.snapshot.kind == "dump" and not result.service_ids:
                 click.echo("    If the image has changed, first deploy the former one, without a task.")
         else:
@@ -290,10 +292,13 @@ def _print_result(result: pb.RestoreVolumeResponse, *, is_serving: bool) -> None
         click.echo(f"  To remove it:    swarmlet volume rm --node {copy.hostname} {copy.name}")
 
 
-def _return_command(copy: pb.Volume, result: pb.RestoreVolumeResponse) -> str:
+def _return_command(copy: pb.Volume, result: pb.RestoreVolumeResponse, replica: int) -> str:
     """Returns the `volume` subcommand that undoes the restore by switching back to the kept copy."""
+    from swarmlet.rules.data.volumes import SHARED, VolumeKey, volume_argument
+
+    replica = replica or SHARED
     if copy.name in result.volumes:
-        return f"claim --force {copy.name} {copy.hostname}"
+        return f"claim --force {volume_argument(VolumeKey(copy.name, replica))} {copy.hostname}"
     shortened = copy.name.rpartition(".")[0]
     name = min((volume for volume in result.volumes if volume.startswith(shortened)), key=len)
-    return f"restore --from {copy.name} {name}"
+    return f"restore --from {copy.name} {volume_argument(VolumeKey(name, replica))}"

@@ -96,6 +96,25 @@ async def test_a_restore_on_another_node_takes_an_unpinned_service_along(swarm):
     assert swarm.read("web", "data") == [b"damaged"]
 
 
+@story(with_backups, {"node": "same"}, {"node": "other"})
+async def test_the_advice_to_undo_a_replica_s_restore_brings_its_former_data_back(swarm):
+    apart = "--replicas 2 --replicas-max-per-node 1 --pin-volumes"
+    await swarm.run(f"{CREATE} --name web {apart} {DATA} {YEARLY} ok:1")
+    swarm.write("web", "data", b"saved")
+    await swarm.run("backup now web")
+    swarm.write("web", "data", b"newer")
+    (free,) = {"w0", "w1", "w2"} - set(swarm.nodes("web"))
+    flag = f"--node {free}" if swarm.case["node"] == "other" else ""
+    result = await swarm.run(f"volume restore --replica 2 {flag} data")
+    assert sorted(swarm.read("web", "data")) == [b"newer", b"saved"]
+
+    await swarm.run(result.stdout.partition("To return to it: swarmlet ")[2].splitlines()[0])
+    await asyncio.sleep(10)
+
+    assert swarm.read("web", "data") == [b"newer", b"newer"]
+    assert sorted(claim.spec.replica for claim in swarm.view.volume_claims) == [1, 2]
+
+
 @story(with_backups, {"cause": "paused"}, {"cause": "other-node"})
 async def test_a_restore_that_would_split_a_service_s_volumes_is_refused_with_advice_that_works(swarm):
     is_paused = swarm.case["cause"] == "paused"
