@@ -63,9 +63,8 @@ def ls(options: GlobalOptions, filters: tuple[str, ...], template: str | None, q
         write_rows([{"ID": name} for name in sorted({copy.name for copy in volumes})], _HEADERS, quiet=True)
         return
     # Engines are slow to measure volumes, so sizes are queried only if they are shown.
-    is_counted = (
-        volumes and not options.stale and (template in (None, "table", "json") or "Size" in str(template))
-    )
+    has_sizes = template in (None, "", "table", "json", "{{json .}}") or "Size" in str(template)
+    is_counted = volumes and has_sizes and not options.stale
     sizes = _sizes(client) if is_counted else {}
     backups = _backups(client, volumes)
     copies = Counter(copy.name for copy in volumes)

@@ -1,8 +1,11 @@
 """What `volume ls` says of a volume's copies."""
 
+import json
+
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.cli.commands.volume import group
 from swarmlet.rules.data.volumes import VolumeKey
 from tests.builders import a_node, a_service, a_task
 
@@ -33,3 +36,12 @@ def test_a_volume_is_current_only_if_it_is_used_or_chosen_among_copies(cluster):
     listed = cluster.run("volume", "ls", "--format", "{{.Name}} {{.Node}} [{{.Copy}}]").stdout
 
     assert listed.splitlines() == ["left one []", "twice one [current]", "twice two []", "used one [current]"]
+
+
+@pytest.mark.parametrize("template", ["json", "{{json .}}"])
+def test_both_spellings_of_json_have_the_sizes(cluster, monkeypatch, template):
+    monkeypatch.setattr(group, "_sizes", lambda _client: {("one", "used"): 2000})
+
+    listed = cluster.run("volume", "ls", "--format", template).stdout
+
+    assert json.loads(listed.splitlines()[-1])["Size"] == "2kB"
