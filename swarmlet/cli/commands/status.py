@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from swarmlet.cli.framework.command import Command
+from swarmlet.cli.framework.command import BoolFlag, Command
 from swarmlet.cli.framework.flags import template_flag
 from swarmlet.cli.output.formatting import echo_rendered
 from swarmlet.client import pb
@@ -27,9 +27,7 @@ _NOT_CURRENT = "This is the last state that this manager knows; no leader has co
 
 
 @click.command("status", cls=Command)
-@click.option(
-    "-a", "--all", "shows_all", is_flag=True, help="Show every problem in full, not just one screen"
-)
+@BoolFlag.option("-a", "--all", "shows_all", help="Show every problem in full, not just one screen")
 @template_flag
 @click.pass_context
 def status(ctx: click.Context, template: str | None, *, shows_all: bool) -> None:

@@ -428,3 +428,15 @@ def test_registry_credentials_are_sent_only_when_asked(daemon: FakeDaemon, tmp_p
     assert without == b""
     assert json.loads(base64.urlsafe_b64decode(created))["password"] == "secret"
     assert updated == created
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [("status --all=false", "shows_all"), ("service history web --no-trunc=false", "no_trunc")],
+)
+def test_a_switch_that_is_set_to_false_is_off(line: str, name: str) -> None:
+    command, words = cli, line.split()
+    while isinstance(command, Group):
+        command = command.get_command(click.Context(command), words.pop(0))
+
+    assert command.make_context("swarmlet", words).params[name] is False

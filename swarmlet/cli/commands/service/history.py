@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from swarmlet.cli.framework.command import Command, Flag
+from swarmlet.cli.framework.command import BoolFlag, Command, Flag
 from swarmlet.cli.framework.completion import names
 from swarmlet.cli.output.formatting import echo, write_rows
 from swarmlet.cli.values import familiar_image, human_duration, parse_uint
@@ -37,7 +37,7 @@ _UNKNOWN = "unknown"
 
 @click.command("history", cls=Command, usage="[OPTIONS] SERVICE", completes=names("services"))
 @click.option("--format", "template", metavar="string", help="'table', 'json' or a Go template")
-@click.option("--no-trunc", is_flag=True, help="Do not truncate output")
+@BoolFlag.option("--no-trunc", help="Do not truncate output")
 @click.option("--revision", type=Flag("uint", parse_uint), help="Show this revision in detail")
 @click.pass_obj
 def history(
