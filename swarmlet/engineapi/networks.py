@@ -154,11 +154,24 @@ async def inspect(request: web.Request) -> web.StreamResponse:
 
 async def _find_local(request: web.Request) -> dict[str, Any] | None:
     """Returns the engine's network that the request names; None if there is none, or the engine is down."""
-    engine = engine_or_none(request)
+    engine, reference, local = engine_or_none(request), request.match_info["id"], None
     if engine is not None:
         with contextlib.suppress(Unavailable):
-            return await find_local(engine, request.match_info["id"])
-    return None
+            local = await find_local(engine, reference)
+    if local is None or reference in (local["Name"], local["Id"]):
+        return local
+    # A name such as "db" may also begin an id. As in Docker, the name wins.
+    control = node_of(request).control(CallOptions(may_be_stale=True))
+    return None if await _swarm_has_name(control, reference) else local
+
+
+async def _swarm_has_name(control: ControlInterface, name: str) -> bool:
+    """Whether the swarm is known to have a network of exactly this name, which is not predefined."""
+    try:
+        found = (await control.get_network(pb.GetNetworkRequest(reference=name))).network
+    except (FailedPrecondition, InvalidArgument, NotFound, Unavailable):
+        return False
+    return found.spec.name == name and not networks.is_predefined(found)
 
 
 async def _known_local_network(engine: Engine, reference: str) -> dict[str, Any]:
@@ -214,10 +227,8 @@ async def create(request: web.Request) -> web.StreamResponse:
 async def _create_local(request: web.Request, engine: Engine, given: dict[str, Any]) -> web.StreamResponse:
     """Creates a network on the engine, unless the engine or the swarm has one of that name."""
     if name := str(given.get("name") or ""):
-        with contextlib.suppress(FailedPrecondition, NotFound, Unavailable):
-            found = (await control_of(request).get_network(pb.GetNetworkRequest(reference=name))).network
-            if found.spec.name == name and not networks.is_predefined(found):
-                raise _name_conflict(name)
+        if await _swarm_has_name(control_of(request), name):
+            raise _name_conflict(name)
         if version_of(request) >= _NAMES_ARE_UNIQUE_SINCE:
             # Older engines check for duplicates only with this field, which newer clients leave out.
             given["checkduplicate"] = True

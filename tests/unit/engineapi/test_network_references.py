@@ -1,0 +1,32 @@
+"""Which network a name or a part of an id stands for, among those of the swarm and of the engine."""
+
+import pytest
+
+from tests.builders import a_network
+from tests.mockengine import mock_engine
+from tests.unit.engineapi.api import an_api
+
+OWN = {"Name": "mine", "Id": "db" + "0" * 62, "Driver": "bridge", "Scope": "local", "Labels": {}}
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with mock_engine(tmp_path / "engine.sock") as engine:
+        engine.answers["GET /networks/db"] = lambda request: request.say(200, OWN)
+        engine.answers["DELETE /networks/db"] = lambda request: request.say(204, b"")
+        yield engine
+
+
+async def test_the_name_of_a_swarm_network_wins_over_the_start_of_an_engine_networks_id(engine):
+    async with an_api(a_network("db"), runtime="docker", engine_url=engine.url) as api:
+        inspected = await api.get("/networks/db")
+        await api.send_request("DELETE", "/networks/db")
+
+        assert not any(request.startswith("DELETE") for request in engine.asked)
+        assert inspected["Name"] == "db"
+        assert await api.get("/networks") == []
+
+
+async def test_an_engine_network_is_found_by_the_start_of_its_id(engine):
+    async with an_api(a_network("front"), runtime="docker", engine_url=engine.url) as api:
+        assert await api.get("/networks/db") == OWN
