@@ -125,16 +125,13 @@ def drop_swarm_network_id(endpoint: object) -> None:
 
 
 async def to_engine_filters(engine: Engine, filters: dict[str, list[str]]) -> dict[str, list[str]]:
-    """Filters with the ids of local networks instead of the swarm's, which the engine does not know."""
-    if not any(map(SWARM_ID.fullmatch, filters.get("network", ()))):
+    """Adds the ids of local networks to filters by the swarm's ids, which may be short, as in Docker."""
+    references = tuple(filters.get("network", ()))
+    if not references:
         return filters
-    local_networks = {
-        network_id: local_network_id
-        for local_network_id, network_id in (await local_network_ids(engine)).items()
-    }
-    return filters | {
-        "network": [local_networks.get(reference, reference) for reference in filters["network"]]
-    }
+    ids = await local_network_ids(engine)
+    local_ids = [local_id for local_id, network_id in ids.items() if network_id.startswith(references)]
+    return filters | {"network": [*references, *local_ids]}
 
 
 async def await_local_network(engine: Engine, network_id: str) -> dict[str, Any] | None:

@@ -1,5 +1,7 @@
 """Which network a name or a part of an id stands for, among those of the swarm and of the engine."""
 
+import json
+
 import pytest
 
 from tests.builders import a_network
@@ -30,3 +32,17 @@ async def test_the_name_of_a_swarm_network_wins_over_the_start_of_an_engine_netw
 async def test_an_engine_network_is_found_by_the_start_of_its_id(engine):
     async with an_api(a_network("front"), runtime="docker", engine_url=engine.url) as api:
         assert await api.get("/networks/db") == OWN
+
+
+async def test_containers_are_filtered_by_the_short_id_of_a_swarm_network(engine):
+    front = a_network("front")
+    local_network = {"Name": "front", "Id": "e" * 64, "Labels": {"io.swarmlet.network": front.id}}
+    engine.answers["GET /networks"] = lambda request: request.say(200, [local_network])
+    engine.answers["GET /containers/json"] = lambda request: request.say(
+        200, [{"Id": "c1"}] if local_network["Id"] in request.path else []
+    )
+
+    async with an_api(front, runtime="docker", engine_url=engine.url) as api:
+        listed = await api.get("/containers/json", filters=json.dumps({"network": [front.id[:12]]}))
+
+    assert listed == [{"Id": "c1"}]
