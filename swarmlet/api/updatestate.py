@@ -29,6 +29,12 @@ def is_rolling_back(service: pb.Service) -> bool:
     return service.update_status.state == pb.UPDATE_STATE_ROLLBACK_STARTED
 
 
+def tolerates(config: pb.UpdateConfig, failed_share: float) -> bool:
+    """Whether this share of failed tasks is within the failure ratio."""
+    # The ratio is stored in single precision, in which 0.04 is less than 1/25. Round the share alike.
+    return pb.UpdateConfig(max_failure_ratio=failed_share).max_failure_ratio <= config.max_failure_ratio
+
+
 def still_paused_warning(service: pb.Service) -> str:
     """Returns the warning that a change updates no task, as the update or rollback stays paused."""
     name = service.spec.name

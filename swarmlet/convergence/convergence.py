@@ -22,7 +22,7 @@ from swarmlet.api import pb
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
 from swarmlet.api.taskstate import awaits_ports, is_desired, is_running, is_running_healthy, is_terminal
-from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back
+from swarmlet.api.updatestate import PAUSED, ROLLED_BACK, is_rolling_back, tolerates
 from swarmlet.convergence.global_nodes import exclusion_reason, has_matching_node, keeps_tasks, why_none
 from swarmlet.convergence.goal import (
     ROLLING,
@@ -493,11 +493,11 @@ class Convergence:
 
     def _is_tolerated(self, status: ConvergenceStatus) -> bool:
         """Whether no more tasks fail than the update's configuration tolerates."""
-        ratio = status.service.spec.update_config.max_failure_ratio
-        if not self._has_rolled or not ratio or not status.total or len(status.slots) < status.total:
+        config = status.service.spec.update_config
+        if not (self._has_rolled and config.max_failure_ratio and 0 < status.total <= len(status.slots)):
             return False
         failing = sum(not slot.is_settled for slot in status.slots.values())
-        return failing / status.total <= ratio and all(
+        return tolerates(config, failing / status.total) and all(
             slot.is_settled or slot.trouble for slot in status.slots.values()
         )
 

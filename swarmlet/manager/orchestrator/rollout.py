@@ -17,6 +17,7 @@ from itertools import islice
 
 from swarmlet.api import pb
 from swarmlet.api.taskstate import has_closed_port, is_ready, is_running, is_unhealthy
+from swarmlet.api.updatestate import tolerates
 from swarmlet.manager.orchestrator import first_batch, gate
 from swarmlet.manager.orchestrator.context import PlanContext
 from swarmlet.manager.orchestrator.replacement import Handover, handover_of
@@ -332,7 +333,7 @@ def _stop_on_failure(context: PlanContext, slots: list[SlotUpdate], plan: Reconc
         return False
     failures = [slot.failed for slot in slots if slot.failed is not None]
     involved = sum(slot.is_replaced or slot.progress is not Progress.DONE for slot in slots)
-    if not failures or len(failures) / max(involved, 1) <= config.max_failure_ratio:
+    if not failures or tolerates(config, len(failures) / max(involved, 1)):
         return False
     task = max(failures, key=age_order)
     failure = updates.TaskFailed(

@@ -204,6 +204,18 @@ def test_an_update_may_tolerate_failures() -> None:
     assert watched.see(tolerant, after=5)
 
 
+def test_failures_that_equal_the_failure_ratio_end_the_wait() -> None:
+    watched = Watched(version=6, revision=2)
+    tolerant = updating(pb.UPDATE_STATE_UPDATING)
+    tolerant.spec.mode.replicated.replicas = 25
+    tolerant.spec.update_config.max_failure_ratio = 0.04
+    running = (task(slot, revision=2, image="nginx:2") for slot in range(2, 26))
+    watched.see(tolerant, task(1, FAILED, identifier="a", revision=2, image="nginx:2"), *running)
+    tolerant.update_status.state = pb.UPDATE_STATE_COMPLETED
+
+    assert watched.see(tolerant, after=5)
+
+
 # ---- failed
 
 

@@ -314,6 +314,14 @@ def test_the_failure_ratio_is_of_the_slots_that_the_update_replaces(tasks, ratio
     assert (state.status.state == PAUSED) == pauses
 
 
+def test_failures_that_equal_the_failure_ratio_are_tolerated():
+    service = web(25, update_config={"max_failure_ratio": 0.04})
+
+    state = after_rollout_plan(service, gone(), crashed(), *map(old, range(2, 26)))
+
+    assert state.status.state != PAUSED
+
+
 @pytest.mark.parametrize(
     ("state", "action", "expected"),
     [
