@@ -49,9 +49,7 @@ _flags = together(
     FLAGS,
     BoolFlag.option("-i", "--interactive", default=True, help="Keep STDIN open (default true)"),
     BoolFlag.option("-T", "--no-tty", "--no-TTY", "no_tty", help="No pseudo-TTY, also at a terminal"),
-    BoolFlag.option(
-        "-t", "--tty", hidden=True, help="Accepted as in Compose: a terminal gets a TTY by default"
-    ),
+    BoolFlag.option("-t", "--tty", default=None, hidden=True, help="A terminal gets a TTY by default"),
 )
 
 
@@ -149,7 +147,8 @@ def cp(options: GlobalOptions, /, args: tuple[str, ...], index: int | None) -> N
 def _with_tty(given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the flags with "tty" resolved: on by default at a terminal, and off with --no-tty."""
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
-    return {**given, "tty": (given["tty"] or is_terminal) and not given["no_tty"]}
+    has_tty = is_terminal if given["tty"] is None else given["tty"]
+    return {**given, "tty": has_tty and not given["no_tty"]}
 
 
 def _running(client: Client, key: str, index: int | None) -> list[str]:

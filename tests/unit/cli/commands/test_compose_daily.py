@@ -5,6 +5,7 @@ import io
 import subprocess
 import tarfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -104,6 +105,16 @@ def test_exec_needs_a_running_replica(shop, requests):
     assert [(each.spec.command, each.spec.stdin, each.spec.tty) for each in requests] == [
         (["ls", "-l"], True, False)
     ]
+
+
+@pytest.mark.parametrize(("flags", "has_tty"), [([], True), (["--tty=false"], False), (["-T"], False)])
+def test_exec_at_a_terminal_gets_a_tty_unless_a_flag_turns_it_off(monkeypatch, flags, has_tty):
+    terminal = SimpleNamespace(isatty=lambda: True)
+    monkeypatch.setattr(tasks, "sys", SimpleNamespace(stdin=terminal, stdout=terminal))
+
+    given = tasks.exec_command.make_context("exec", [*flags, "web", "ls"]).params
+
+    assert tasks._with_tty(given)["tty"] is has_tty
 
 
 def test_down_deletes_only_the_projects_own_volumes_and_only_when_allowed(shop):
