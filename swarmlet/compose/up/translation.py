@@ -40,6 +40,7 @@ from swarmlet.compose.up.service import (
 )
 from swarmlet.compose.up.swarm.deployed import Deployed
 from swarmlet.compose.validation import validate
+from swarmlet.registry.reference import with_tag
 from swarmlet.rules.commands.notices import Notice
 
 _NOT_LOOKED_UP_AGAIN = ("missing", "if_not_present", "build")
@@ -208,15 +209,25 @@ def _builds(application: Application, keys: Iterable[str]) -> dict[str, dict[str
     }
     # The build of a profile, such as one for development, must not replace an image unasked.
     builders = {
-        images[key]: key for key in reversed(builds) if key in active or "profiles" not in all_services[key]
+        with_tag(images[key]): key
+        for key in reversed(builds)
+        if key in active or "profiles" not in all_services[key]
     }
     needed, pending = {}, [*keys]
+    of_steps = [image for key in pending for image in _step_images(active.get(key, {}))]
+    pending += (builders[image] for image in of_steps if image in builders)
     for name in pending:
-        key = name if name in builds else builders.get(images.get(name, ""), "")
+        key = name if name in builds else builders.get(with_tag(images.get(name, "")), "")
         if key and key not in needed:
             needed[key] = builds[key]
             pending += service_contexts(builds[key]).values()
     return needed
+
+
+def _step_images(service: Mapping[str, Any]) -> list[str]:
+    """Returns the images that the service's `pre_start` steps name, each with its tag."""
+    steps = service.get("pre_start") or service.get(EXTENSION, {}).get("pre_start", ())
+    return [with_tag(step["image"]) for step in steps if step.get("image")]
 
 
 def _file_uses(project: Project) -> Iterator[Use]:

@@ -167,6 +167,27 @@ def test_up_of_one_service_runs_the_builds_that_it_needs(cluster, monkeypatch, k
         assert seen["tool"]["additional_contexts"] == {"common": "docker-image://shop-base"}
 
 
+@pytest.mark.parametrize(
+    "web",
+    [
+        "{image: web, pre_start: [{image: app}]}",
+        "{image: web, x-swarmlet: {pre_start: [{command: check}, {image: 'app:latest'}]}}",
+        "{image: 'app:latest'}",
+    ],
+)
+def test_up_of_one_service_builds_every_image_that_it_names(cluster, monkeypatch, web):
+    write(Path(), {"compose.yaml": f"name: shop\nservices: {{web: {web}, app: {{build: ., image: app}}}}"})
+    built = []
+    monkeypatch.setattr(
+        "swarmlet.cli.commands.stack.deploy.build_images",
+        lambda _client, stack, _given: built.extend(stack.builds) or set(),
+    )
+
+    result = cluster.run("compose", "up", "--dry-run", "web")
+
+    assert built == ["app"], result.output
+
+
 def test_completion_offers_the_services_of_the_files(cluster):
     write(Path(), {"compose.yaml": SHOP})
     line = {"_SWARMLET_COMPLETE": "bash_complete", "COMP_WORDS": "swarmlet compose exec w", "COMP_CWORD": "3"}
