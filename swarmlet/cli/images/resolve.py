@@ -89,6 +89,7 @@ def put_images(
         for image in filter(None, (before[spec.name], kept.get(spec.name) or lookups[spec.name].found)):
             image.apply_to(spec.task_template)
         spec.task_template.container_spec.pull_auth = lookups[spec.name].login
+    _share_builds_with_steps(specs)
     return {name: lookup.found for name, lookup in lookups.items()}
 
 
@@ -201,6 +202,14 @@ def _retry_with_own_logins(lookups: Collection[Lookup]) -> None:
                 "add --with-registry-auth so that they can pull it"
             )
         lookup.found = lookup.found.after_retry(found)
+
+
+def _share_builds_with_steps(specs: Collection[pb.ServiceSpec]) -> None:
+    """Gives each pre_start step the pushed image that a service keeps under the name in the step."""
+    running = ((spec.labels[IMAGE_LABEL], spec.task_template.container_spec.image) for spec in specs)
+    builds = {with_tag(named): image for named, image in running if is_pushed(image)}
+    for step in (step for spec in specs for step in spec.pre_start.steps):
+        step.image = builds.get(step.image, step.image)
 
 
 def _is_for_containers(client: Client) -> bool:

@@ -1,5 +1,6 @@
 """What commands say about pushed images that the swarm knows, has lost, or never had."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from swarmlet.api import pb
 from swarmlet.api.pushed_images import pushed_name
 from swarmlet.cli.commands.swarm.recovery import _wait_for_services
+from swarmlet.cli.images import build
 from swarmlet.cli.images.push import node_platforms
 from swarmlet.client.options import GlobalOptions
 
@@ -61,6 +63,27 @@ def test_a_deployment_keeps_a_pushed_image_only_as_a_build_of_the_files(cluster,
     cluster.run(*up)
 
     assert cluster.service("shop_web").spec.task_template.container_spec.image == expected
+
+
+def test_a_deployment_without_a_build_keeps_the_built_image_of_a_step(cluster, tmp_path, monkeypatch):
+    file = tmp_path / "compose.yaml"
+    file.write_text(
+        "services: {app: {image: shop, build: .}, "
+        "web: {image: nginx, pre_start: [{image: shop}, {image: 'shop:2'}]}}"
+    )
+    monkeypatch.setattr(build, "run_docker", lambda *_, **__: SimpleNamespace(returncode=0, stdout=b""))
+    monkeypatch.setattr(build, "node_platforms", lambda _: ["linux/arm64"])
+    monkeypatch.setattr(build, "saved_image", nullcontext)
+    monkeypatch.setattr(build, "usable_variants", lambda *_: [])
+    monkeypatch.setattr(build, "spec_of", lambda *_: pb.PushedImageSpec(name=NAME, variants=VARIANTS))
+    deploy = ("stack", "deploy", "--detach", "--quiet", "-c", str(file), "shop")
+    built = cluster.run(*deploy, "--build")
+    assert built.exit_code == 0, built.output
+
+    assert cluster.run(*deploy, "--resolve-image=changed").exit_code == 0
+
+    assert cluster.service("shop_app").spec.task_template.container_spec.image == NAME
+    assert [step.image for step in cluster.service("shop_web").spec.pre_start.steps] == [NAME, "shop:2"]
 
 
 @pytest.mark.parametrize(
