@@ -8,6 +8,7 @@ default tables do not need it.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -68,7 +69,7 @@ FUNCTIONS: Functions = {
     "split": lambda text, separator: text.split(separator),
     "lower": lambda text: text.lower(),
     "upper": lambda text: text.upper(),
-    "title": lambda text: text.title(),
+    "title": lambda text: re.sub(r"\b\w", lambda first: first[0].upper(), text),
     "pad": _pad,
     "truncate": lambda text, length: text[:length],
 }

@@ -26,6 +26,7 @@ def render(text: str, **fields: Any) -> str:
     [
         ("{{.Name}}: {{.Count}}", "web: 3"),
         ("{{upper .Name}}", "WEB"),
+        ('{{title "shop_web k8s-myAPI"}}', "Shop_web K8s-MyAPI"),
         ("{{.Name | upper | lower}}", "web"),
         ("{{json .Tags}}", '["a","b"]'),
         ('{{join .Tags ", "}}', "a, b"),
