@@ -95,18 +95,13 @@ def heal(lab_id: str, name: str) -> None:
 
 def heal_all(lab_id: str) -> None:
     """Removes all of the lab's packet filter rules; does nothing for a user who cannot cut nodes."""
-    if os.geteuid() == 0 and shutil.which("nft"):
+    if _list_table(lab_id):
         _delete_table(lab_id)
 
 
 def cut_nodes(lab_id: str) -> frozenset[str]:
     """Names of the nodes that are cut; empty for a user who may not read the rules."""
-    if os.geteuid() != 0 or not shutil.which("nft"):
-        return frozenset()
-    shown = subprocess.run(
-        ["nft", "list", "table", "inet", table(lab_id)], capture_output=True, text=True, check=False
-    )
-    return frozenset(re.findall(r"chain (\w+)_out \{", shown.stdout))
+    return frozenset(re.findall(r"chain (\w+)_out \{", _list_table(lab_id)))
 
 
 def require_cut() -> None:
@@ -157,6 +152,14 @@ def _cgroup2_mount_point() -> Path | None:
         if kind == "cgroup2" and Path(where).is_relative_to(_CGROUP_ROOT):
             return Path(where)
     return None
+
+
+def _list_table(lab_id: str) -> str:
+    """Returns the lab's rules; empty if it has none, or if they cannot be read, as by root in a container."""
+    if os.geteuid() != 0 or not shutil.which("nft"):
+        return ""
+    command = ["nft", "list", "table", "inet", table(lab_id)]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
 def _delete_table(lab_id: str) -> None:

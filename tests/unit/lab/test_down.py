@@ -1,8 +1,11 @@
-"""`lab down` also removes the tasks' secrets, which are outside the lab's directory."""
+"""`lab down` and what a lab has outside its directory: the tasks' secrets, and the packet filter's rules."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
+
+import pytest
 
 from swarmlet.api import pb
 from swarmlet.lab import cluster, layout
@@ -58,3 +61,19 @@ def test_secrets_are_gone_with_a_lab_that_lost_its_layout(tmp_path: Path) -> Non
     cluster.down(lab.directory)
 
     assert not secret.parent.parent.exists()
+
+
+def test_root_removes_a_lab_in_a_container_that_may_not_use_the_packet_filter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node_id = an_id("node")
+    lab, _ = _lab_with_secret(tmp_path, node_id, node_id)
+    nft = tmp_path / "nft"
+    nft.write_text("#!/bin/sh\necho 'Operation not permitted' >&2; exit 1\n")
+    nft.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+
+    cluster.down(lab.directory)
+
+    assert not lab.directory.exists()
