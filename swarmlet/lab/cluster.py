@@ -44,6 +44,7 @@ from swarmlet.lab.view import AlreadyRunning, ClusterView
 from swarmlet.runtime import tmpfs_owner
 from swarmlet.runtime.engine_address import engine_url
 from swarmlet.runtime.task_files import TaskFiles
+from swarmlet.transport.addresses import is_ip_address
 from swarmlet.util.files import make_directory
 from swarmlet.util.task_set import cancel
 
@@ -95,6 +96,8 @@ class Lab(ClusterView):
         if await asyncio.to_thread(lambda: self.backend.is_fully_running(node, self.daemon_pids(name))):
             raise AlreadyRunning(f"{name} is running already")
         if address:
+            if not is_ip_address(address):
+                raise InvalidArgument(f"{address} is not an IP address")
             for other in self.layout.nodes:
                 if other is not node and other.address == address:
                     raise InvalidArgument(f"{address} is the address of {other.name}; choose another")

@@ -175,7 +175,7 @@ def make_mounts(directory: Path, shares_disk: bool) -> None:
     A new sysfs hides the control groups that are mounted below the old one.
     """
     # Otherwise, the machine's mounts below /run, mainly namespaces, would live as long as this host.
-    for line in reversed(Path("/proc/self/mountinfo").read_text().splitlines()):
+    for line in reversed(Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()):
         where = line.split()[4].encode().decode("unicode_escape")
         if where.startswith("/run/"):
             mounts.unmount(where)

@@ -205,8 +205,15 @@ def default_directory() -> Path:
 
 
 def exists(directory: Path) -> bool:
-    """Whether the directory has a lab's layout file."""
-    return (directory / _LAYOUT_FILE).exists()
+    """Whether the directory has a lab's layout file, and not another program's file of that name."""
+    try:
+        load(directory)
+    except NotFound:
+        return False
+    except FailedPrecondition:
+        # A lab makes its lock before its layout.
+        return (directory / "lock").exists()
+    return True
 
 
 def load(directory: Path) -> Layout:

@@ -147,7 +147,7 @@ def rules(lab_id: str, name: str, group: Path, mark: int, container_addresses: I
 
 
 def _cgroup2_mount_point() -> Path | None:
-    for line in Path("/proc/self/mounts").read_text().splitlines():
+    for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines():
         _, where, kind, *_ = line.split()
         if kind == "cgroup2" and Path(where).is_relative_to(_CGROUP_ROOT):
             return Path(where)

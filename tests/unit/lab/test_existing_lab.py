@@ -87,6 +87,36 @@ def test_a_node_cannot_move_to_the_address_of_another(place):
     assert layout.load(made.directory) == made
 
 
+def test_a_mistyped_address_is_not_kept(place):
+    made = stopped_lab(place)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(cluster.Lab, "_spawn")
+        result = run(made.directory, "start", "worker1", "--address", "127.0.0.300")
+
+    assert "127.0.0.300 is not an IP address" in str(result.exception)
+    assert layout.load(made.directory) == made
+
+
+def test_a_folder_with_another_programs_lab_json_is_no_lab(place):
+    (place / "lab.json").write_text('{"experiment": 1}')
+    (place / "images").mkdir()
+
+    up, down = run(place, "up", "--runtime", "process"), run(place, "down")
+
+    assert sorted(path.name for path in place.iterdir()) == ["images", "lab.json"]
+    assert "holds no lab" in str(up.exception)
+    assert "no lab in" in str(down.exception)
+
+
+def test_down_clears_a_lab_whose_layout_is_damaged(place):
+    made = stopped_lab(place)
+    (made.directory / "lab.json").write_text("")
+
+    assert run(made.directory, "down").exit_code == 0
+    assert not made.directory.exists()
+
+
 def test_a_node_that_has_joined_again_is_known_by_its_new_id(place, monkeypatch):
     made, killed = stopped_lab(place, "docker"), []
     worker = made.node("worker1")
