@@ -265,8 +265,7 @@ class Reader:
         }
         for kind in {"secrets", "configs"} & content.keys():
             content[kind] = {
-                name: _with_absolute_path(file.directory, "file", found)
-                for name, found in content[kind].items()
+                name: self._with_absolute_path(file, "file", found) for name, found in content[kind].items()
             }
         for number, include in enumerate(includes):
             try:
@@ -429,7 +428,14 @@ class Reader:
             self.findings.relative_mounts.add(source)
         if source.startswith("~") and "HOME" in self.variables:
             return {**volume, "source": self.variables["HOME"] + source[1:]}
-        return _with_absolute_path(file.directory, "source", volume)
+        return self._with_absolute_path(file, "source", volume)
+
+    def _with_absolute_path(self, file: File, key: str, found: dict[str, Any]) -> dict[str, Any]:
+        return {**found, key: self._absolute_path(file, found[key])} if key in found else found
+
+    def _absolute_path(self, file: File, path: str) -> str:
+        """Resolves a path that the file names. Unlike Compose, Docker's client does not expand `~` here."""
+        return absolute(file.directory, path)
 
 
 def without(content: Any, replaced: Set[KeyPath], path: KeyPath = ()) -> Any:
@@ -467,10 +473,6 @@ def _size(value: Any) -> tuple[int, int]:
         elif isinstance(item, list | tuple):
             pending += item
     return values, characters
-
-
-def _with_absolute_path(directory: Path, key: str, found: dict[str, Any]) -> dict[str, Any]:
-    return {**found, key: absolute(directory, found[key])} if key in found else found
 
 
 def absolute(directory: Path, path: str) -> str:

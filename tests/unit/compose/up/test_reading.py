@@ -10,7 +10,7 @@ from swarmlet.cli.root import cli
 from swarmlet.compose.up.loading.schema import split_words
 from swarmlet.compose.yaml_loader import ComposeError
 from tests.docker_client import PROGRAMS
-from tests.unit.compose.up.temporary_projects import an_application, write
+from tests.unit.compose.up.temporary_projects import an_application, translated, write
 
 COMPOSE = PROGRAMS / "docker-compose"
 WEB = "services: {web: {image: web}}"
@@ -186,3 +186,18 @@ def test_naming_a_service_selects_its_dependencies_and_enables_its_profile(tmp_p
 )
 def test_commands_are_split_as_by_compose(text, words):
     assert split_words(text) == words
+
+
+def test_files_of_secrets_and_configs_may_be_in_the_home_folder(tmp_path):
+    text = """
+        services: {web: {build: {secrets: [npm]}, secrets: [npm], configs: [site]}}
+        secrets: {npm: {file: ~/.npmrc}}
+        configs: {site: {file: ~/site.conf}}
+    """
+    files = {"../home/.npmrc": "token", "../home/site.conf": "listen"}
+    home = tmp_path / "home"
+
+    stack = translated(tmp_path / "shop", text, files, variables={"HOME": str(home)}).stack
+
+    assert [spec.data for spec in (*stack.secrets, *stack.configs)] == [b"token", b"listen"]
+    assert stack.builds["web"]["secrets"] == [{"source": "npm", "file": str(home / ".npmrc")}]
