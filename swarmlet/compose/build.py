@@ -8,6 +8,8 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from swarmlet.api.errors import InvalidArgument
+
 _TEXTS: Final = {"target": "target", "network": "network", "shm_size": "shm-size", "isolation": "isolation"}
 _LISTS: Final = {
     "tags": "tag",
@@ -38,7 +40,7 @@ def build_arguments(build: Mapping[str, Any], image: str, platform: str) -> list
 
     Build arguments are passed with their values. In the environment they would change what Docker's client
     does, and buildx overwrites `DEBUG` there. `provenance` and `sbom` are left out: attestations are stored
-    in registries, not in engines.
+    in registries, not in engines. Raises InvalidArgument for a secret that has no data on this computer.
     """
     return [f"--tag={image}", f"--platform={platform}", *_build_flags(build), "--", build["context"]]
 
@@ -64,6 +66,11 @@ def _build_flags(build: Mapping[str, Any]) -> Iterator[str]:
             else f"--ulimit={name}={limit}"
         )
     for secret in build.get("secrets", ()):
+        if not secret.keys() & {"file", "environment"}:
+            raise InvalidArgument(
+                f"build secret {secret['source']} must be declared below the top-level secrets, "
+                "with a file or an environment"
+            )
         source = f"src={secret['file']}" if "file" in secret else f"env={secret['environment']}"
         yield "--secret=" + _csv_line(f"id={secret.get('target') or secret['source']}", source)
 

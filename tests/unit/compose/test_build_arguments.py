@@ -1,6 +1,10 @@
 """A `build` section as the arguments of `docker build`."""
 
+import pytest
+
+from swarmlet.api.errors import InvalidArgument
 from swarmlet.compose.build import build_arguments
+from tests.unit.compose.up.temporary_projects import translated
 
 
 def test_a_dockerfile_is_relative_to_its_context():
@@ -30,3 +34,11 @@ def test_users_text_stays_within_its_argument():
         *("--tag=shop", "--platform=linux/arm64", "--file=-", "--build-arg=TEXT=--push a,b", "--no-cache"),
         *("--ssh=default", '--secret=id=key,"src=/a,env=HOME"', "--secret=id=b,env=C", "--", "/src"),
     ]
+
+
+@pytest.mark.parametrize("declarations", ["", "secrets: {npm: {external: true}}"])
+def test_a_secret_that_the_build_cannot_read_is_named(tmp_path, declarations):
+    stack = translated(tmp_path, f"services: {{web: {{build: {{secrets: [npm]}}}}}}\n{declarations}").stack
+
+    with pytest.raises(InvalidArgument, match="build secret npm must be declared"):
+        build_arguments(stack.builds["web"], "shop", "linux/amd64")
