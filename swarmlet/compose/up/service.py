@@ -113,11 +113,12 @@ def as_stack_service(
         "-job"
     ):
         deploy["labels"] = {**deploy.get("labels", {}), RESTART_WITH_LABEL: ",".join(others)}
-    service["environment"] = {
-        # Compose has no templates.
-        key: value and value.replace("{{", '{{"{{"}}')
-        for key, value in service.get("environment", {}).items()
-    }
+    for owner in (service, *service.get("pre_start", ()), *extension.get("pre_start", ())):
+        owner["environment"] = {
+            # Compose has no templates.
+            key: value and value.replace("{{", '{{"{{"}}')
+            for key, value in owner.get("environment", {}).items()
+        }
     for kind in ("configs", "secrets"):
         unique = {
             reference.get("target") or reference["source"]: reference for reference in service.get(kind, ())

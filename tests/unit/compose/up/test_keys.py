@@ -122,6 +122,14 @@ def test_braces_in_a_variable_are_no_template(tmp_path):
     ]
 
 
+@pytest.mark.parametrize("keys", ["pre_start: STEPS", "x-swarmlet: {pre_start: STEPS}"])
+def test_braces_in_a_variable_of_a_pre_start_step_are_no_template(tmp_path, keys):
+    spec = web(tmp_path, keys.replace("STEPS", "[{command: migrate, environment: {A: '{{name}}'}}]"))
+    container = pb.ContainerSpec(env=spec.pre_start.steps[0].env)
+
+    assert expand_container_spec(container, context_for(pb.Task(), "", pb.Platform())).env == ["A={{name}}"]
+
+
 def test_services_have_the_names_and_the_order_that_compose_gives_them(tmp_path):
     text = """
         services:
