@@ -235,8 +235,12 @@ def complete_spec(project: Project, name: str, spec: pb.ServiceSpec, original: M
     for mount in spec.task_template.container_spec.mounts:
         _set_mount_options(written.get(mount.target or None, {}), mount, project.findings.ignored)
     for entry in original.get("volumes", ()):
-        is_sent = entry["type"] == "bind" and written.get(entry.get("target"), {}).get("type") != "bind"
+        kept = written.get(entry.get("target"), {})
+        is_sent = entry["type"] == "bind" and kept.get("type") != "bind"
         project.findings.ignored.update(_lost_bind_options(entry) if is_sent else ())
+        # A volume that binds a folder of the project becomes a mount of that whole folder.
+        if "subpath" in entry.get("volume", {}).keys() - kept.get("volume", {}).keys():
+            project.findings.ignored.add("volumes.volume.subpath")
     _set_rollout(service, spec)
 
 

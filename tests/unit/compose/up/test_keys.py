@@ -214,3 +214,14 @@ def test_login_service_is_that_of_the_project_also_when_it_is_not_deployed_now(t
     (route,) = translated(tmp_path, text, selected=selected).stack.services["web"].endpoint_spec.routes
 
     assert route.options.forward_auth == pb.ForwardAuth(service="shop_auth", port=81, path="/check")
+
+
+@pytest.mark.parametrize(("device", "ignored"), [("./data", ["volumes.volume.subpath"]), ("/srv/data", [])])
+def test_the_subpath_of_a_volume_that_binds_a_folder_of_the_project_is_named_as_ignored(
+    tmp_path, device, ignored
+):
+    mount = "{type: volume, source: v, target: /a, volume: {subpath: a}}"
+    volume = f"{{driver_opts: {{type: none, o: bind, device: {device}}}}}"
+    text = f"services: {{web: {{image: web, volumes: [{mount}]}}}}\nvolumes: {{v: {volume}}}"
+
+    assert translated(tmp_path, text).ignored == ignored
