@@ -115,14 +115,18 @@ class Packer:
         )
         return [entry for entry in entries if entry[0] not in secret]
 
-    def _left_by_down(self, name: str) -> list[bytes]:
-        """Returns the stored archives of that name, which `down` keeps if they have untracked files."""
+    def _left_by_down(self, name: str, source: Path) -> list[bytes]:
+        """Returns the source's stored archives, which `down` keeps if they have untracked files.
+
+        They have that name, unless the mounts inside the source have changed since.
+        """
         stored = self._deployed.configs
         candidates = (
             _archive_part_names(name, count) for count in range(1, PACKED_BYTES_MAX // PART_BYTES + 2)
         )
-        complete = (names for names in candidates if stored.keys() >= set(names))
-        return [b"".join(stored[part]() for part in names) for names in complete]
+        complete = [names for names in candidates if stored.keys() >= set(names)]
+        found = complete or [self._deployed.config_names.get(self._relative(source), [])]
+        return [b"".join(stored[part]() for part in names) for names in found if names]
 
     def _pack_folder(
         self, key: str, name: str, source: Path, hidden: Set[Path]
@@ -132,7 +136,7 @@ class Packer:
         deployed = self._deployed.archives.get(self._relative(source), list)()
         # A volume that was removed takes its files with it.
         if not deployed and (lacks_archive or not is_volume):
-            deployed = self._left_by_down(name)
+            deployed = self._left_by_down(name, source)
         contents = self._contents[key] = Contents(self._sources, source, hidden, deployed)
         found = contents.list_entries()
         entries = self._without_secrets(found)

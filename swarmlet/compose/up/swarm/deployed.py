@@ -38,6 +38,8 @@ class Deployed:
     """By source: a function that reads the archives that services use."""
     configs: Mapping[str, Callable[[], bytes]] = field(default_factory=dict)
     """By name: a function that reads a mount's config, even one that is unused, as after `down`."""
+    config_names: Mapping[str, list[str]] = field(default_factory=dict)
+    """By source, its keys in `configs`."""
     file_obstacle: str = ""
     """Like `obstacle`, for writable files."""
     remote_volumes: Set[str] | None = frozenset()
@@ -99,6 +101,7 @@ def find_deployed(
         file_obstacle=_obstacle(nodes, feature_level, SAVED_FILES_LEVEL),
         remote_volumes=_remote_volumes(nodes),
         configs={c.spec.name: partial(read_config, c.id) for c in configs if SOURCE_LABEL in c.spec.labels},
+        config_names={source: [part.spec.name for part in parts] for source, parts in stored.items()},
         older_holders={
             copy.name: node.description.hostname
             for node in nodes

@@ -168,6 +168,17 @@ def test_an_archive_after_down_lists_tracked_files_and_starts_a_generation_that_
     assert first.generation == second.generation != ""
 
 
+@pytest.mark.parametrize("added", [(), ("/srv/cache:/d/cache",)])
+def test_the_untracked_files_that_down_has_kept_return_also_beside_a_new_inner_mount(shop, added):
+    commit(shop, {".gitignore": ".env", "d/code": "1", "d/.env": "e"})
+    running = deployed_by(mounting(shop, "./d:/d:ro"))
+    after_down = replace(running, sources={}, archives={}, targets={})
+
+    translation = mounting(clone(shop), "./d:/d:ro", *added, deployed=after_down)
+
+    assert sent(translation) == {"code": b"1", ".env": b"e"}
+
+
 def test_a_node_that_would_delete_unknown_files_after_down_stops_the_deployment(shop):
     after_down = replace(deployed_folder(), older_holders={"shop_dir-d": "old1"})
     translation = mounting(shop, "./d:/d", files={"d/a": ""}, deployed=after_down)
