@@ -111,6 +111,8 @@ def _prepare(
     translation.check_volumes([key, *dependencies], allows_loss=given["allow_data_loss"])
     if not given["allow_data_loss"]:
         _refuse_forgotten_data(client, stack, [key, *dependencies], swarm)
+        if application.all_services[key].get("volumes_from"):
+            _refuse_anonymous_volumes(key, stack, swarm)
     attention.add(translation.notices_of([key, *dependencies]))
     claims = plan_claims(
         stack.services.values(),
@@ -181,6 +183,28 @@ def _refuse_forgotten_data(client: Client, stack: Stack, keys: Sequence[str], sw
         cluster, new = cluster_of(client), with_only(stack, missing)
         losses = result_of(losses_of_plan(cluster, make_plan(new, result_of(read_state(cluster, new)))))
         refuse_data_loss((loss for loss in losses if loss.kind == pb.LOSS_KIND_EMPTY_VOLUME), ALLOW_FLAG)
+
+
+def _refuse_anonymous_volumes(key: str, stack: Stack, swarm: Swarm) -> None:
+    """Raises CliError if `volumes_from` would give the task an empty volume for another service's data.
+
+    An anonymous volume gets a name once it is shared, so not while the sharing service's profile is off.
+    """
+    shared = {mount.source for mount in stack.services[key].task_template.container_spec.mounts} - {""}
+    named = {
+        (spec.name, mount.target)
+        for spec in stack.services.values()
+        for mount in spec.task_template.container_spec.mounts
+        if mount.source in shared
+    }
+    for spec in (service.spec for service in swarm.services):
+        for mount in spec.task_template.container_spec.mounts:
+            if mount.type == pb.MOUNT_TYPE_VOLUME and not mount.source and (spec.name, mount.target) in named:
+                raise CliError(
+                    f"{key} cannot share the anonymous volume of {spec.name} at {mount.target}, and would "
+                    'get an empty one. Give the volume a name in the files: "swarmlet compose up" then says '
+                    f"how to keep its data. To run all the same, use {ALLOW_FLAG}"
+                )
 
 
 def _apply_flags(key: str, given: Mapping[str, Any], application: Application) -> None:

@@ -285,7 +285,7 @@ class _Comparison:
                 return self._risk_of_other_data(data, name, node_id)
         gets = f"would get {new} at" if new is not None else "would have no mount at"
         whose = f" of service {self.former.name}" if self.is_renamed else ""
-        old = f"a {data}" if data.is_unnamed else data
+        old = f"an {data}" if data.is_unnamed else data
         text = f"service {self.name} {gets} {data.target}, without the data in {old}{whose}"
         text += f", which {COPIED_EARLY}" if fit else ""
         if new is not None:

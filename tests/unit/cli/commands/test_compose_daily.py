@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import json
 import subprocess
 import tarfile
 from pathlib import Path
@@ -70,6 +71,27 @@ def test_run_gets_the_data_read_only_only_if_it_starts_the_running_server_again(
     assert [each.read_only_data for each in requests] == [True, False, False, False]
     assert "a second server beside shop_db: volume shop_dir-state" in beside.stderr
     assert requests[3].spec.command == ["serve"]
+
+
+@pytest.mark.parametrize(
+    ("mount", "flags", "runs"),
+    [("/data", [], False), ("/data", ["--allow-data-loss"], True), ("own:/data", [], True)],
+)
+def test_run_takes_no_empty_volume_for_the_anonymous_one_of_volumes_from(
+    cluster, requests, mount, flags, runs
+):
+    services = {
+        "db": {"image": "db", "volumes": [mount]},
+        "backup": {"image": "tar", "profiles": ["tools"], "volumes_from": ["db"]},
+    }
+    content = {"name": "shop", "services": services, "volumes": {"own": {}}}
+    write(Path(), {"compose.yaml": json.dumps(content)})
+    assert cluster.run("compose", "up").exit_code == 0
+
+    result = cluster.run("compose", "run", *flags, "backup", "tar")
+
+    assert len(requests) == runs, result.output
+    assert ("anonymous volume of shop_db at /data" in result.stderr) is not runs
 
 
 def test_run_names_the_files_that_the_node_has_not_updated(shop, monkeypatch):
