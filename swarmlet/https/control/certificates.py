@@ -75,7 +75,7 @@ class RouteCertificates(ControlBase):
                 raise FailedPrecondition(
                     f'{request.name} is your own certificate: replace it with "swarmlet certificate add"'
                 )
-            if current.spec.automatic and not _served_by(transaction.view, current):
+            if current.spec.automatic and current.HasField("unused_since"):
                 raise FailedPrecondition(f"certificate {request.name} serves no route")
             if current.spec.source == pb.CERTIFICATE_SOURCE_ACME:
                 check_not_paused(transaction.view)

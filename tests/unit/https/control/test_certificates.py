@@ -97,11 +97,21 @@ async def test_a_renewal_is_due_at_once_also_after_a_failure(certificate):
     assert (shown.renew_at.seconds, shown.HasField("failure")) == (NOW.timestamp(), False)
 
 
+async def test_a_name_s_own_order_can_be_retried_while_a_wildcard_still_serves_it():
+    wildcard = a_certificate(spec=ORDERED, days_left=10, unreachable="it has no DNS provider")
+    wildcard.id, wildcard.spec.name = "wildcard", "*.example.com"
+    fixture = fixture_with(wildcard, failed(60, rate_limited=False))
+
+    await renew(fixture)
+
+    assert not fixture.control.store.view.certificates.by_name(SHOP).HasField("failure")
+
+
 @pytest.mark.parametrize(
     ("certificate", "swarm", "reason"),
     [
         (a_certificate(spec={"source": pb.CERTIFICATE_SOURCE_USER}), {}, "your own certificate"),
-        (a_certificate(spec=ORDERED), {"hosts": ["other.test"]}, "serves no route"),
+        (a_certificate(spec=ORDERED, unused_since={}), {"hosts": ["other.test"]}, "serves no route"),
         (a_certificate(spec=ORDERED), {"recovery": {}}, "paused"),
         (failed(60), {}, "too many orders; the next attempt is at 2026-01-02 03:05 UTC"),
     ],
