@@ -100,7 +100,8 @@ def choose_snapshot(
             raise (NotFound if request.origin else InvalidArgument)(
                 f"volume {key.name} has backups only of {', '.join(origins)}: choose one with --origin"
             )
-        chosen = newest([snapshot for snapshot in found if snapshot.node == origin], at)
+        found = [snapshot for snapshot in found if snapshot.node == origin]
+        chosen = newest(found, at)
     if chosen is None:
         raise NotFound(f"volume {key.name} has no backup{_no_backup_hint(view, key, snapshots, found)}")
     return chosen

@@ -3,6 +3,7 @@
 import pytest
 
 from swarmlet.api import pb
+from swarmlet.api.errors import NotFound
 from swarmlet.backups.restore.restore_plans import plan_restore
 from swarmlet.backups.snapshots import choose_snapshot, choose_source
 from swarmlet.rules.data.volumes import VolumeKey
@@ -86,3 +87,12 @@ def test_a_dump_stands_for_a_known_database_s_directory_although_another_service
     )
 
     assert (data.snapshot.id, logs.keys) == ("dump", [VolumeKey("logs"), VolumeKey("data")])
+
+
+def test_a_time_before_a_node_s_backups_names_the_oldest_backup_of_that_node():
+    untagged, tagged = files_of("data", 10), files_of("data", 30)
+    tagged.node = "a"
+    request = pb.RestoreVolumeRequest(name="data", origin="a", at={"seconds": 20})
+
+    with pytest.raises(NotFound, match="its oldest is of 1970-01-01 00:00:30"):
+        choose_source(make_store().view, [untagged, tagged], request)
