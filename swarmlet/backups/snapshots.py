@@ -116,7 +116,7 @@ def keys_in_dump(
     several volumes, it does not stand for one whose files another service backs up, such as uploads. That
     also holds while that service's backups are turned off. It always stands for a known database's directory.
     """
-    keys = written_keys(service)
+    keys = written_keys(view, service)
     if len(keys) == 1 and can_load(service.spec.backup):
         return keys
     saved_apart = saved_as_files(other for other in view.services if other.id != service.id)
@@ -186,7 +186,11 @@ def _no_backup_hint(
     """Returns the end of the error "volume has no backup", with the likely reason; may be empty."""
     if found:
         return _too_recent(found)
-    volumes = [volume.name for volume in written_keys(view.services.by_name(key.name) or pb.Service())]
+    for other in (other for service in view.services for other in written_keys(view, service)):
+        if other.name == key.name and other != key and _snapshots_of_volume(view, other, snapshots):
+            command = f"swarmlet volume restore {volume_argument(other)}"
+            return f' of replica {key.replica}. For that of replica {other.replica}, run "{command}"'
+    volumes = [volume.name for volume in written_keys(view, view.services.by_name(key.name) or pb.Service())]
     if volumes and key.name not in volumes:
         return f". That is the name of a service: name its volume, {' or '.join(volumes)}"
     removed = {s.service for s in snapshots if s.kind == DUMP and view.services.by_name(s.service) is None}
@@ -194,11 +198,17 @@ def _no_backup_hint(
     return f" (a dump of {names} is found only once that service exists)" if removed else ""
 
 
-def written_keys(service: pb.Service) -> list[VolumeKey]:
-    """Returns the local volumes that the service's first replica writes to."""
+def written_keys(view: Tables, service: pb.Service) -> list[VolumeKey]:
+    """Returns the local volumes that the first replica writes to. Scaling down may have removed slot 1."""
+    tasks = view.tasks.find("service", service.id)
+    slots = (task.slot for task in tasks if not task.one_off and task.desired_state != pb.TASK_STATE_REMOVE)
+    return _written_in_slot(service, min(slots, default=0) or 1)
+
+
+def _written_in_slot(service: pb.Service, slot: int) -> list[VolumeKey]:
     template = service.spec.task_template
     task = pb.Task(
-        slot=1, service_id=service.id, service_name=service.spec.name, service_labels=service.spec.labels
+        slot=slot, service_id=service.id, service_name=service.spec.name, service_labels=service.spec.labels
     )
     task.spec.container_spec.mounts.extend(
         mount for mount in local_mounts(template) if not (mount.read_only or is_folder(mount))
@@ -207,12 +217,12 @@ def written_keys(service: pb.Service) -> list[VolumeKey]:
 
 
 def writers_of(view: Tables, key: VolumeKey) -> list[pb.Service]:
-    return [service for service in view.services if key in written_keys(service)]
+    return [service for service in view.services if key in written_keys(view, service)]
 
 
 def dumped_volumes(service: pb.Service) -> str:
     """Returns the names of the service's volumes, as its dumps record them."""
-    return "+".join(sorted(key.name for key in written_keys(service)))
+    return "+".join(sorted(key.name for key in _written_in_slot(service, 1)))
 
 
 def is_dump_of(view: Tables, snapshot: pb.BackupSnapshot, service: pb.Service) -> bool:

@@ -138,7 +138,7 @@ def plan_load(
     source_service = _source_service(view, snapshot)
     writers = writers_of(view, key)
     if snapshot.id:
-        _check_not_original(key, snapshot, source_service)
+        _check_not_original(view, key, snapshot, source_service)
     is_claimed = claim_of(view, key) is not None or not any(map(_is_global, writers))
     _check_node_is_known(key, node, is_claimed=is_claimed)
     if snapshot.kind != DUMP:
@@ -150,7 +150,7 @@ def plan_load(
         )
     # A dump is loaded by a database. That is the target's own service if it has one, and else the original's
     # program, started on the new volume.
-    originals = written_keys(source_service) if source_service is not None else []
+    originals = written_keys(view, source_service) if source_service is not None else []
     if writers:
         service = _loading_service(key, writers)
         keys = _filled_together(view, service, key, ())
@@ -324,8 +324,10 @@ def _filled_together(
     view: Tables, service: pb.Service, key: VolumeKey, snapshots: Sequence[pb.BackupSnapshot]
 ) -> list[VolumeKey]:
     """Returns the volumes that a dump replaces: `key`, and its others that only this service writes to."""
-    shared = {volume for other in view.services if other.id != service.id for volume in written_keys(other)}
-    dumped = keys_in_dump(view, service, snapshots) or written_keys(service)
+    shared = {
+        volume for other in view.services if other.id != service.id for volume in written_keys(view, other)
+    }
+    dumped = keys_in_dump(view, service, snapshots) or written_keys(view, service)
     return [key, *(volume for volume in dumped if volume != key and volume not in shared)]
 
 
@@ -346,7 +348,7 @@ def _target_key(view: Tables, name: str) -> VolumeKey:
     if name.endswith(TEMPORARY_SUFFIXES):
         raise InvalidArgument(f"names that end like {name} are for the scratch volumes of restores")
     if service is not None and not (writers_of(view, key) or copies_of(view, name)):
-        keys = written_keys(service)
+        keys = written_keys(view, service)
         if not keys:
             raise FailedPrecondition(
                 f"service {name} writes to no named local volume that could get the data"
@@ -359,11 +361,11 @@ def _target_key(view: Tables, name: str) -> VolumeKey:
 
 
 def _check_not_original(
-    key: VolumeKey, snapshot: pb.BackupSnapshot, source_service: pb.Service | None
+    view: Tables, key: VolumeKey, snapshot: pb.BackupSnapshot, source_service: pb.Service | None
 ) -> None:
     """Raises InvalidArgument if the target is the original, which a user of `--into` expects to stay."""
     if snapshot.kind == DUMP:
-        is_original = source_service is not None and key in written_keys(source_service)
+        is_original = source_service is not None and key in written_keys(view, source_service)
     else:
         is_original = key.name == snapshot.volume
     if is_original:

@@ -102,7 +102,7 @@ class Operations:
         listed = await self._restic.snapshots("--host", require_cluster(self._view).id)
         copies = copies_of(self._view, service, self._now())
         if dump_command(policy):
-            keys = keys_in_dump(self._view, service, listed) or written_keys(service)
+            keys = keys_in_dump(self._view, service, listed) or written_keys(self._view, service)
             copies = [copy for copy in copies if copy.key in keys][:1]
         elif misplaced := await self._restores.misplaced_data(service):
             raise FailedPrecondition(misplaced[0])

@@ -491,3 +491,20 @@ async def test_verify_tests_the_backup_of_a_device_and_says_that_it_needs_anothe
     await swarm.run("backup now")
 
     assert "cannot be restored in place" in (await swarm.run("backup verify db")).stdout
+
+
+@story(with_backups)
+async def test_a_dump_is_restored_into_the_replica_that_is_left_after_scaling_down(swarm):
+    apart = "--replicas 2 --replicas-max-per-node 1 --pin-volumes"
+    await swarm.run(f"{CREATE} --name db {apart} {DATA} {DUMPS} ok:1")
+    swarm.world.crash(next(task.node_id for task in swarm.operator.running() if task.slot == 1))
+    await asyncio.sleep(60)
+    await swarm.run("service scale db=1")
+    swarm.write("db", "data", b"saved")
+    await swarm.run("backup now db", "backup verify db")
+    swarm.write("db", "data", b"damaged")
+
+    refused = await swarm.operator.run("volume restore data")
+    await swarm.run(advice_in(refused.stderr))
+
+    assert swarm.read("db", "data") == [b"saved"]
