@@ -18,7 +18,11 @@ from swarmlet.client.client import Client
 from swarmlet.client.errors import CliError, failures_of
 from swarmlet.client.registry_auth import registry_auth
 from swarmlet.client.requests import kind_of, warn
-from swarmlet.control.validation.network_spec import fill_network_defaults, validate_network_spec
+from swarmlet.control.validation.network_spec import (
+    check_overlay_options,
+    fill_network_defaults,
+    validate_network_spec,
+)
 from swarmlet.control.validation.secret_config_spec import validate_payload_spec
 from swarmlet.control.validation.service_settings import check_settings
 from swarmlet.control.validation.service_spec import fill_defaults, validate_service_spec
@@ -102,6 +106,7 @@ def refusals(specs: Specs) -> Iterator[Refusal]:
             if isinstance(spec, pb.NetworkSpec):
                 fill_network_defaults(spec)
                 validate_network_spec(spec)
+                check_overlay_options(spec)
             elif isinstance(spec, pb.ConfigSpec):
                 validate_payload_spec(spec)
             elif isinstance(spec, pb.ServiceSpec):

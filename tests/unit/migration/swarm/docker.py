@@ -42,6 +42,19 @@ def a_docker_service(name, *mounts, replicas=1, **placement):
     }
 
 
+def a_docker_network(name, subnet="10.0.1.0/24", **options):
+    return {
+        "Id": f"id{name}",
+        "Name": name,
+        "Scope": "swarm",
+        "Driver": "overlay",
+        "Ingress": False,
+        "IPAM": {"Config": [{"Subnet": subnet}]},
+        "Options": options,
+        "Labels": None,
+    }
+
+
 def a_docker_task(service, hostname, slot=1, second=0):
     return {
         "ServiceID": service,
@@ -90,7 +103,7 @@ class Docker:
             is_drained = node["Spec"]["Availability"] == "drain"
             return [] if is_drained and path == "/containers/json" else self.answers.get((host, path), [])
         if path == "/networks":
-            return []
+            return deepcopy(self.swarm.networks) if host in self.members else []
         if path == "/swarm":
             return {"Spec": {}}
         if path == "/swarm/leave":

@@ -12,6 +12,7 @@ from swarmlet.provision import enroll
 from tests.unit.cli.provisioning import Interrupted
 from tests.unit.migration.swarm.commands import IMPORT, MOVE, claims, docker, refusal, succeed
 from tests.unit.migration.swarm.docker import (
+    a_docker_network,
     a_docker_node,
     a_docker_task,
 )
@@ -76,6 +77,19 @@ def test_the_only_host_stays_if_a_secret_cannot_be_read(servers, docker, single)
     docker.swarm.secrets[0]["Spec"]["Templating"] = {"Name": "golang"}
 
     assert "could not be imported afterwards" in servers.run(single).output and docker.members == {"host3"}
+
+
+@pytest.mark.parametrize(("option", "members"), [("encrypted", set()), ("encrypt", {"host3"})])
+def test_the_only_host_leaves_only_if_its_networks_can_be_created(servers, docker, single, option, members):
+    docker.swarm.networks.append(a_docker_network("back", **{option: "true"}))
+
+    preview = servers.run("swarm import --dry-run ssh://root@10.0.0.3")
+    done = servers.run(single)
+
+    assert docker.members == members
+    for result in (preview, done):
+        assert result.exit_code == len(members)
+        assert ('network back: unknown option "encrypt"' in result.output) == bool(members)
 
 
 def test_the_first_host_stays_if_its_context_is_taken(servers, docker, single):
