@@ -71,7 +71,11 @@ def create_missing(client: Client, specs: Specs, *, with_registry_auth: bool) ->
     for kind in (pb.Network, pb.Secret, pb.Config):
         listed: Iterable[Any] = client.find(kind)
         ids |= {(kind_of(kind), stored.spec.name): stored.id for stored in listed}
-    return errors + failures_of(create, missing(specs.services, client.find(pb.Service)))
+    # The swarm chooses the lowest free port, which a service that comes later may name.
+    services = sorted(
+        specs.services, key=lambda spec: any(not port.published_port for port in spec.endpoint_spec.ports)
+    )
+    return errors + failures_of(create, missing(services, client.find(pb.Service)))
 
 
 def missing(desired: Iterable[Spec], current: Iterable[Any]) -> Iterator[Spec]:

@@ -6,9 +6,11 @@ import pytest
 
 from swarmlet.api import pb
 from swarmlet.client import contexts
+from swarmlet.manager.allocator.ports import assigned_ports
 from swarmlet.migration.swarm import move
 from swarmlet.migration.swarm.importer import awaited_hosts
 from swarmlet.provision import enroll
+from swarmlet.store.store import Transaction
 from tests.unit.cli.provisioning import Interrupted
 from tests.unit.migration.swarm.commands import IMPORT, MOVE, claims, docker, refusal, succeed
 from tests.unit.migration.swarm.docker import (
@@ -106,6 +108,26 @@ def test_a_dry_run_changes_nothing(servers, docker):
         "Would claim volume data on host1" in output and "- service files gets node.hostname!=host1" in output
     )
     assert not servers.cluster.versions() and not claims(servers)
+
+
+def test_a_port_that_the_swarm_chooses_is_none_that_another_service_names(servers, docker, monkeypatch):
+    db, _, web = docker.swarm.services
+    db["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80}]}
+    web["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80, "PublishedPort": 30000}]}
+    create = Transaction.create
+
+    def create_with_ports(transaction, new):
+        """Does the allocator's work, which is done before a command can create the next service."""
+        if isinstance(new, pb.Service):
+            new.endpoint.ports.extend(assigned_ports(new, list(transaction.view.services)))
+        return create(transaction, new)
+
+    monkeypatch.setattr(Transaction, "create", create_with_ports)
+
+    succeed(servers, IMPORT)
+
+    ports = [servers.cluster.service(name).endpoint.ports[0].published_port for name in ("db", "web")]
+    assert ports == [30001, 30000]
 
 
 def test_a_claim_follows_data_that_docker_has_moved_since_the_import(servers, docker):
