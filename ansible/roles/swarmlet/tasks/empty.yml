@@ -12,7 +12,7 @@
   delegate_to: "{{ swarmlet_witness }}"
   register: swarmlet_left
   until: swarmlet_left.stdout is not search('(?m)^(?!swarmlet-router[.])[^ ]+ (Running|Starting|Ready|Preparing)')
-  retries: "{{ swarmlet_patience_seconds // 2 }}"
+  retries: "{{ swarmlet_patience_seconds | int // 2 }}"
   delay: 2
   changed_when: false
   when: not ansible_check_mode
