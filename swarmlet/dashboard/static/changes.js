@@ -269,7 +269,9 @@ function Dialog({ asked }) {
   const [losses, setLosses] = useState([]);
   useEffect(() => setLosses([]), [values]);
   useEffect(() => dialog.current.showModal(), []);
-  const close = () => (open.value = null);
+  // A change continues after its dialog is closed, and another dialog may be open when it ends.
+  const isOpen = () => open.value === asked;
+  const close = () => isOpen() && (open.value = null);
   const line = commandLine(...asked.command(values));
 
   async function submit(event) {
@@ -285,10 +287,11 @@ function Dialog({ asked }) {
         return;
       }
       const warnings = answer.warnings.filter((text) => !losses.includes(text));
+      if (isOpen()) asked.then?.();
       close();
       tell([`${asked.goesOn ? "Begun" : "Done"}: ${line}`, ...warnings].join("\n"), warnings.length > 0);
-      asked.then?.();
     } catch (refused) {
+      if (!isOpen()) return tell(`Failed: ${line}\n${refused.message}`, true);
       setError(refused.message);
       setBusy(false);
     }

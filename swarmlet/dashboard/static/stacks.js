@@ -1,6 +1,6 @@
 // Stacks, and what services use: networks, secrets and configs.
 
-import { html, useEffect, useState } from "./vendor/preact.js";
+import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import { all, ask, me, named, nameOf, problemOf } from "./state.js";
 import { Ago, byName, configFacts, count, Facts, Filter, go, href, matches, Missing, Page, Services, State, Table, useQuery, usersOf, volumes } from "./parts.js";
 import { Command, commandLine, Do, mayChange, remove, rollBackStack, tell } from "./changes.js";
@@ -81,17 +81,21 @@ function Editor({ name }) {
       (refused) => setError(refused.message),
     );
   }, [name]);
+  // A deployment continues after the editor is left.
+  const isOpen = useRef(true);
+  useEffect(() => () => (isOpen.current = false), []);
+  const fail = ({ message }) => (isOpen.current ? setError(message) : tell(`The edit of ${name} has failed: ${message}`, true));
   const attempt = (work) => {
     setError("");
     setBusy(true);
-    return work.catch((refused) => setError(refused.message)).finally(() => setBusy(false));
+    return work.catch(fail).finally(() => setBusy(false));
   };
   const review = () => attempt(ask("/api/plan", { id: name, base, file }).then(setPlan));
   const deploy = () =>
     attempt(
       ask("/api/act", { do: "stack deploy", id: name, base, file, seen: plan.seen }).then(({ warnings }) => {
         tell([`${name} was changed`, ...warnings].join("\n"), warnings.length > 0);
-        go(href("stacks", name));
+        if (isOpen.current) go(href("stacks", name));
       }),
     );
   const save = `data:text/yaml;charset=utf-8,${encodeURIComponent(file)}`;
