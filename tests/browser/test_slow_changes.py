@@ -12,6 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import FailedPrecondition
 from swarmlet.api.features import FEATURE_LEVEL
 from swarmlet.api.labels import STACK_LABEL
+from swarmlet.dashboard import stacks
 from tests.browser.chromium import Browser, Page
 from tests.browser.visits import following
 from tests.builders import a_cluster, a_node, a_service
@@ -80,3 +81,23 @@ async def test_a_deployment_that_fails_after_its_editor_was_left_says_so(page: P
     is_due.set()
 
     await page.sees(FAILURE, seconds=5)
+
+
+async def test_a_file_stays_as_it_is_while_its_difference_is_computed(page: Page, monkeypatch) -> None:
+    is_pinning, is_pinned = asyncio.Event(), asyncio.Event()
+
+    async def pin_image(*_: object) -> list[str]:
+        is_pinning.set()
+        await is_pinned.wait()
+        return []
+
+    monkeypatch.setattr(stacks, "pin_image", pin_image)
+    await edit_the_image(page)
+    await page.click("Show the difference")
+    await is_pinning.wait()
+
+    await page.click("Compose file")
+    await page.type("unseen")
+    is_pinned.set()
+
+    assert "unseen" not in await page.until("document.querySelector('a[download]')?.href")

@@ -111,7 +111,7 @@ function Editor({ name }) {
           <div class="actions"><button onClick=${() => setPlan(null)}>Back to the file</button>
             <a class="button" href=${save} download="${name}.yml">Save ${name}.yml</a>
             <button class="primary" onClick=${deploy} disabled=${busy || !plan.changes.length}>${busy ? "Deploying…" : "Deploy"}</button></div></section>`
-      : html`<textarea class="file" aria-label="Compose file" spellcheck=${false} value=${file} disabled=${base === null}
+      : html`<textarea class="file" aria-label="Compose file" spellcheck=${false} value=${file} disabled=${base === null} readOnly=${busy}
             onInput=${(event) => setFile(event.target.value)}></textarea>
           <div class="actions"><a class="button" href=${href("stacks", name)}>Cancel</a>
             <button class="primary" onClick=${review} disabled=${busy || file === base}>Show the difference</button></div>`}`;
