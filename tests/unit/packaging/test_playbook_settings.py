@@ -1,7 +1,11 @@
-"""Settings of the playbooks that come from Ansible's command line, which makes them texts."""
+"""The playbooks with options of Ansible's command line: settings as texts, and a limit."""
 
 from __future__ import annotations
 
+import os
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -17,3 +21,55 @@ def test_the_wait_for_a_drained_node_takes_its_length_from_the_command_line() ->
     retries = jinja2.Template(task["retries"]).render(swarmlet_patience_seconds="600")
 
     assert int(retries) * task["delay"] == 600
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("other_path", "admitted"), [("wg0", "10.9.0.2"), ("10.9.0.3", "10.9.0.3")])
+def test_firewalld_keeps_the_data_path_of_a_host_that_a_run_leaves_out(tmp_path, other_path, admitted):
+    pytest.importorskip("ansible")
+    hosts = {
+        "one": {"swarmlet_address": "192.0.2.1", "swarmlet_data_path_addr": "10.9.0.1"},
+        "two": {"swarmlet_address": "192.0.2.2", "swarmlet_data_path_addr": other_path},
+    }
+    policy = tmp_path / "swarmlet.xml"
+    policy.write_text('<source address="10.9.0.2"/>')
+    tasks = [
+        task for task in yaml.safe_load((TASKS / "firewall.yml").read_text()) if "swarmlet.xml" in str(task)
+    ]
+    read, write = (task for task in tasks if "policies" in str(task))
+    read["ansible.builtin.slurp"]["src"] = str(policy)
+    write["ansible.builtin.template"] |= {
+        "src": str(TASKS.parent / "templates/firewalld.xml.j2"),
+        "dest": str(policy),
+    }
+    del write["notify"]
+    play = {
+        "hosts": "managers",
+        "connection": "local",
+        "gather_facts": False,
+        "vars_files": [str(TASKS.parent / "vars/main.yml")],
+        "vars": {
+            "swarmlet_firewall": "firewalld",
+            "swarmlet_data_path_port": 4789,
+            "ansible_managed": "",
+            "ansible_python_interpreter": sys.executable,
+        },
+        "tasks": [read, write],
+    }
+    (tmp_path / "hosts.yml").write_text(yaml.safe_dump({"managers": {"hosts": hosts}}))
+    (tmp_path / "play.yml").write_text(yaml.safe_dump([play]))
+
+    done = subprocess.run(
+        [sys.executable, "-m", "ansible", "playbook", "-i", "hosts.yml", "--limit=one", "play.yml"],
+        cwd=tmp_path,
+        env=os.environ
+        | {"ANSIBLE_HOME": str(tmp_path), "ANSIBLE_REMOTE_TEMP": str(tmp_path), "LC_ALL": "C.UTF-8"},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    sources = set(re.findall('source address="(.*)"', policy.read_text()))
+    assert sources == {"192.0.2.1", "192.0.2.2", "10.9.0.1", admitted}

@@ -28,13 +28,20 @@
   changed_when: ('Skipping' not in swarmlet_allowed.stdout)
   when: swarmlet_firewall == 'ufw' or swarmlet_ufw.stdout | default('') is search('Status. active')
 
+- name: Read whom firewalld lets through
+  ansible.builtin.slurp:
+    src: /etc/firewalld/policies/swarmlet.xml
+  register: swarmlet_policy
+  failed_when: false
+  when: &with_firewalld swarmlet_firewall == 'firewalld' or swarmlet_firewalld.stdout | default('') == 'running'
+
 - name: Let the other nodes through firewalld
   ansible.builtin.template:
     src: firewalld.xml.j2
     dest: /etc/firewalld/policies/swarmlet.xml
     mode: "0644"
   notify: Reload firewalld
-  when: &with_firewalld swarmlet_firewall == 'firewalld' or swarmlet_firewalld.stdout | default('') == 'running'
+  when: *with_firewalld
 
 # Earlier versions had a zone of the other nodes, which shut out all else that they had been let in for.
 - name: Remove the zone of earlier versions

@@ -27,6 +27,13 @@ swarmlet_peers: >-
   {{ (swarmlet_nodes | map('extract', hostvars) | map(attribute='swarmlet_address') | list
       + (swarmlet_data_paths or '').split()) | unique | list }}
 
+# A run has no facts of the hosts that it leaves out or cannot reach. If a data path is therefore unknown, whoever
+# firewalld has admitted stays admitted.
+swarmlet_kept_peers: >-
+  {{ [] if (swarmlet_data_paths or '').split() | length
+           == swarmlet_nodes | map('extract', hostvars, 'swarmlet_data_path_addr') | map('default', '') | select | list | length
+     else swarmlet_policy.content | default('') | b64decode | regex_findall('source address="([^"]+)"') }}
+
 # Who is asked of this node while its own daemon may be away.
 swarmlet_witness: "{{ swarmlet_answering | reject('equalto', inventory_hostname) | first | default(inventory_hostname) }}"
 
