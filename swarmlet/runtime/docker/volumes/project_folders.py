@@ -129,14 +129,16 @@ class ProjectFolders:
         async with self._lock:
             for mount in folders:
                 configs = _configs(task, mount)
+                # A task is one user of a folder, however often it mounts it.
+                same = [other for other in folders if other.source == mount.source]
                 self._users.setdefault(mount.source, {})[task.id] = _User(
                     await asyncio.to_thread(_record_deployment, directories[mount.source], task, configs),
                     task.id,
                     configs,
                     self._files.copy_of(task, mount.target),
                     directories[mount.source],
-                    frozenset(_mount_points(container, mount.target)),
-                    None if mount.read_only else owner,
+                    frozenset(path for other in same for path in _mount_points(container, other.target)),
+                    None if all(other.read_only for other in same) else owner,
                     mount.volume_options.labels.get(FILE_LABEL, ""),
                 )
             if not container["State"]["Running"]:

@@ -100,6 +100,23 @@ async def test_a_restarted_task_does_not_bring_back_older_files(tmp_path, betwee
     assert (node.data / "index").read_text() == "new"
 
 
+@pytest.mark.parametrize("is_read_only_first", [True, False])
+async def test_a_folder_belongs_to_its_writer_that_also_mounts_it_read_only(tmp_path, is_read_only_first):
+    node = Node(tmp_path)
+    node.folders.data.owner_of = mock.AsyncMock(return_value=(33, 33))
+    task = node.task("web", 10, "new")
+    spec = task.spec.container_spec
+    spec.mounts.append(spec.mounts[0])
+    spec.mounts[1].target, spec.mounts[1].read_only = "/public", True
+    spec.configs.add(config_id="new", file={"name": "/public", "archive_part": 1})
+    write(node.files.path_of(task, "/public"), {"index": "new"})
+    spec.mounts.sort(key=lambda mount: mount.read_only, reverse=is_read_only_first)
+
+    await node.start(task)
+
+    assert [path.stat().st_uid for path in (node.data, node.data / "index")] == [33, 33]
+
+
 async def test_a_start_keeps_the_owners_of_subfolders_in_a_data_folder(tmp_path):
     """An init service or `pre_start` runs `install -d -o www-data /site/uploads`; then the server starts."""
     node = Node(tmp_path)
