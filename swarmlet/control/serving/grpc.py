@@ -71,6 +71,10 @@ async def call(method: UnaryMethod[R], request: object, *, timeout: float | None
         return await cast(Callable[..., Awaitable[R]], method)(request, timeout=timeout)
     except grpc.aio.AioRpcError as error:
         raise error_of(error) from error
+    except asyncio.CancelledError:
+        # gRPC also raises it for the calls of a channel that is closed, as when this manager stops.
+        raise_if_cancelled()
+        raise ConnectionLost("the connection was closed") from None
 
 
 async def stream(method: StreamMethod[R], request: object) -> AsyncGenerator[R, None]:

@@ -237,6 +237,21 @@ async def test_a_connection_that_breaks_during_a_call_raises_connection_lost() -
             await requested
 
 
+async def test_a_call_whose_channel_is_closed_raises_connection_lost() -> None:
+    control = Hanging()
+
+    async with serving(control) as address, grpc.aio.insecure_channel(address) as channel:
+        stub = control_pb2_grpc.ControlStub(channel)
+        requested = asyncio.create_task(call(stub.GetCluster, pb.GetClusterRequest()))
+        await control.begun.wait()
+
+        await channel.close()
+        await asyncio.wait([requested])
+
+    assert not requested.cancelled()
+    assert isinstance(requested.exception(), ConnectionLost)
+
+
 async def test_a_stream_whose_channel_is_closed_raises_connection_lost() -> None:
     async with serving(make_fixture().control) as address, grpc.aio.insecure_channel(address) as channel:
         responses = stream(control_pb2_grpc.ControlStub(channel).Watch, pb.WatchRequest())
