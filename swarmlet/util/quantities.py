@@ -89,7 +89,8 @@ def parse_moment(text: str, now: datetime) -> datetime:
     try:
         if re.fullmatch(r"\d+(\.\d+)?", text):
             return datetime.fromtimestamp(float(Decimal(text)), UTC)
-        moment = datetime.fromisoformat(text)
+        # Python would take a date's zone for its time of day. After a "-", the user may well mean that.
+        moment = datetime.fromisoformat(re.sub(r"^(\d{4}-\d\d-\d\d)(?=[Z+])", r"\1T00:00", text))
     except (ValueError, InvalidOperation, OverflowError, OSError):
         raise ValueError(
             f'parsing time "{text}": want a time like 2013-01-02T13:23:37Z or a duration like 42m'

@@ -4,8 +4,17 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+import pytest
+
 from swarmlet.util.quantities import parse_moment
 
 
 def test_zero_is_the_beginning_of_unix_time_and_no_duration() -> None:
     assert parse_moment("0", datetime(2026, 1, 2, tzinfo=UTC)) == datetime(1970, 1, 1, tzinfo=UTC)
+
+
+@pytest.mark.parametrize("zone", ["Z", "+05:30"])
+def test_a_date_with_a_zone_is_midnight_in_that_zone(zone: str) -> None:
+    midnight = datetime.fromisoformat(f"2026-01-02T00:00:00{zone}")
+
+    assert parse_moment(f"2026-01-02{zone}", datetime(2026, 2, 1, tzinfo=UTC)) == midnight
