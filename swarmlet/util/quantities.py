@@ -132,7 +132,7 @@ def format_size(size: int, digits: int = 4) -> str:
     """A size as Docker prints what is stored or sent: "1.45kB", "16.43MB"."""
     value = float(size)
     for unit in ("B", "kB", "MB", "GB", "TB", "PB"):
-        if value < 1000:
+        if float(f"{value:.{digits}g}") < 1000:
             return f"{value:.{digits}g}{unit}"
         value /= 1000
     return f"{value:.{digits}g}EB"

@@ -1,4 +1,4 @@
-"""Points in time as users name them."""
+"""Points in time as users name them, and sizes as they read them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from swarmlet.util.quantities import parse_moment
+from swarmlet.util.quantities import format_size, parse_moment
 
 
 def test_zero_is_the_beginning_of_unix_time_and_no_duration() -> None:
@@ -18,3 +18,8 @@ def test_a_date_with_a_zone_is_midnight_in_that_zone(zone: str) -> None:
     midnight = datetime.fromisoformat(f"2026-01-02T00:00:00{zone}")
 
     assert parse_moment(f"2026-01-02{zone}", datetime(2026, 2, 1, tzinfo=UTC)) == midnight
+
+
+def test_a_size_that_is_rounded_up_to_a_thousand_gets_the_next_unit() -> None:
+    assert format_size(999_400_000, 3) == "999MB"
+    assert format_size(999_700_000, 3) == "1GB"
