@@ -62,6 +62,7 @@ LAGS_BEHIND = (
     "This manager has not caught up with the swarm's leader in time; try again or ask another manager. "
     "--stale shows its last known state"
 )
+MAY_BE_DONE = "This was a second attempt: a leader that was lost meanwhile may have carried out the first"
 
 Connect = Callable[[pb.RaftMember], Any]
 """From a manager to a Control stub that reaches it (generated, or with the same methods)."""
@@ -130,7 +131,7 @@ class ForwardingControl(ControlInterface):
         """Yields the leader's responses. Raises Unavailable if the leader is lost after the first one."""
         deadline = self._deadline()
         seen = 0
-        has_begun = False
+        has_begun = may_be_done = False
         request = self._resolve_self(request)
         while True:
             try:
@@ -144,7 +145,13 @@ class ForwardingControl(ControlInterface):
                     raise Unavailable(
                         f"the manager that collected the {operation.collected} was lost; try again"
                     ) from error
+                may_be_done |= operation.is_change and isinstance(error, (UnknownOutcome, ConnectionLost))
                 seen = await self._pause(seen, deadline, is_uncertain=False)
+            except SwarmletError as error:
+                # These calls have no operation id, so a retry may be refused for what the first attempt did.
+                if may_be_done and not has_begun:
+                    error.args = (f"{error.message}\n{MAY_BE_DONE}",)
+                raise
 
     def _stream_from_leader(self, operation: Stream[Q, R], request: Q) -> AsyncGenerator[R, None]:
         if self.consensus.is_leader:

@@ -12,6 +12,7 @@ from swarmlet.api import pb
 from swarmlet.api.errors import Conflict, NotFound, NotLeader, SwarmletError, Unavailable, UnknownOutcome
 from swarmlet.api.v1 import control_pb2_grpc
 from swarmlet.control.serving import forwarding as forward_module
+from swarmlet.control.serving.grpc import ConnectionLost
 from swarmlet.control.serving.not_manager import NotManagerControl
 from swarmlet.control.serving.quorum_errors import NO_LEADER, OUTCOME_UNKNOWN
 from tests.builders import a_node, a_service, a_task
@@ -407,6 +408,26 @@ async def test_a_log_stream_that_breaks_midway_fails_and_is_not_restarted() -> N
 
     with pytest.raises(Unavailable, match="the manager that collected the logs was lost"):
         await lines(manager)
+
+
+@pytest.mark.parametrize(("first", "may_be_done"), [(ConnectionLost("gone"), True), (NotLeader(), False)])
+async def test_a_refused_retry_says_if_the_first_attempt_may_have_been_carried_out(
+    first, may_be_done
+) -> None:
+    manager = a_forwarding_manager()
+    errors = [first, NotFound("no such volume")]
+
+    class Failing(NotManagerControl):
+        async def restore_volume(self, request):
+            raise errors.pop(0)
+            yield
+
+    manager.others["two"] = InProcessStub(Failing(""))
+
+    with pytest.raises(NotFound, match=r"^no such volume") as caught:
+        await anext(manager.forwarder.restore_volume(pb.RestoreVolumeRequest()))
+
+    assert ("may have carried" in caught.value.message) is may_be_done
 
 
 async def test_logs_of_something_unknown_are_refused_at_once() -> None:
