@@ -125,8 +125,8 @@ class Packer:
             _archive_part_names(name, count) for count in range(1, PACKED_BYTES_MAX // PART_BYTES + 2)
         )
         complete = [names for names in candidates if stored.keys() >= set(names)]
-        found = complete or [self._deployed.config_names.get(self._relative(source), [])]
-        return [b"".join(stored[part]() for part in names) for names in found if names]
+        found = complete or self._deployed.config_names.get(self._relative(source), [])
+        return [b"".join(stored[part]() for part in names) for names in found]
 
     def _pack_folder(
         self, key: str, name: str, source: Path, hidden: Set[Path]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -38,8 +39,8 @@ class Deployed:
     """By source: a function that reads the archives that services use."""
     configs: Mapping[str, Callable[[], bytes]] = field(default_factory=dict)
     """By name: a function that reads a mount's config, even one that is unused, as after `down`."""
-    config_names: Mapping[str, list[str]] = field(default_factory=dict)
-    """By source, its keys in `configs`."""
+    config_names: Mapping[str, list[list[str]]] = field(default_factory=dict)
+    """By source, the keys in `configs` of each of its archives."""
     file_obstacle: str = ""
     """Like `obstacle`, for writable files."""
     remote_volumes: Set[str] | None = frozenset()
@@ -101,7 +102,7 @@ def find_deployed(
         file_obstacle=_obstacle(nodes, feature_level, SAVED_FILES_LEVEL),
         remote_volumes=_remote_volumes(nodes),
         configs={c.spec.name: partial(read_config, c.id) for c in configs if SOURCE_LABEL in c.spec.labels},
-        config_names={source: [part.spec.name for part in parts] for source, parts in stored.items()},
+        config_names={source: _names_by_archive(parts) for source, parts in stored.items()},
         older_holders={
             copy.name: node.description.hostname
             for node in nodes
@@ -176,6 +177,16 @@ def _by_source(configs: Sequence[pb.Config]) -> dict[str, list[pb.Config]]:
         if SOURCE_LABEL in config.spec.labels:
             found.setdefault(config.spec.labels[SOURCE_LABEL], []).append(config)
     return found
+
+
+def _names_by_archive(parts: Sequence[pb.Config]) -> list[list[str]]:
+    """Groups the names of a source's configs. It has an archive for each set of mounts inside it."""
+    found: dict[tuple[str, ...], list[str]] = {}
+    for name in (part.spec.name for part in parts):
+        # A name that was shortened may not tell its archive.
+        match = re.match(r"(.*)\.tgz\.\d+of(\d+)", name)
+        found.setdefault(match.groups() if match else (), []).append(name)
+    return list(found.values())
 
 
 def _single_file(ids: Sequence[str], read_config: Callable[[str], bytes]) -> bytes | None:

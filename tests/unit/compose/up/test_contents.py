@@ -14,7 +14,7 @@ from swarmlet.runtime.project_files import unpack
 from tests.builders import a_node
 from tests.unit.compose.up.checkouts import SQLITE, clone, notice_text, packed, sent
 from tests.unit.compose.up.layouts import deployed_by, deployed_folder, mounting
-from tests.unit.compose.up.temporary_projects import commit, git, write
+from tests.unit.compose.up.temporary_projects import commit, git, translated, write
 
 
 @pytest.fixture
@@ -177,6 +177,17 @@ def test_the_untracked_files_that_down_has_kept_return_also_beside_a_new_inner_m
     translation = mounting(clone(shop), "./d:/d:ro", *added, deployed=after_down)
 
     assert sent(translation) == {"code": b"1", ".env": b"e"}
+
+
+def test_the_untracked_files_of_all_archives_that_down_has_kept_of_a_folder_return(shop):
+    commit(shop, {".gitignore": ".env", "d/code": "1", "d/a/.env": "a", "d/b/.env": "b"})
+    services = (f"{name}: {{image: web, volumes: ['./d:/d:ro', '/srv:/d/{name}']}}" for name in "ab")
+    running = deployed_by(translated(shop, f"services: {{{', '.join(services)}}}"))
+    after_down = replace(running, sources={}, archives={}, targets={})
+
+    translation = mounting(clone(shop), "./d:/d:ro", deployed=after_down)
+
+    assert sent(translation) == {"code": b"1", "a/.env": b"a", "b/.env": b"b"}
 
 
 def test_a_node_that_would_delete_unknown_files_after_down_stops_the_deployment(shop):
