@@ -343,7 +343,9 @@ def _check_node_is_known(key: VolumeKey, node: pb.Node | None, *, is_claimed: bo
 
 def _target_key(view: Tables, name: str) -> VolumeKey:
     """Returns the volume of that name, which may be new. If only a service has the name, its volume."""
-    key = key_of(name)
+    # A request names no replica of its target, and scaling down may have removed the first.
+    written = (key for writer in view.services for key in written_keys(view, writer) if key.name == name)
+    key = min(written, default=key_of(name))
     service = view.services.by_name(name)
     if name.endswith(TEMPORARY_SUFFIXES):
         raise InvalidArgument(f"names that end like {name} are for the scratch volumes of restores")

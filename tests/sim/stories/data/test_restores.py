@@ -508,3 +508,19 @@ async def test_a_dump_is_restored_into_the_replica_that_is_left_after_scaling_do
     await swarm.run(advice_in(refused.stderr))
 
     assert swarm.read("db", "data") == [b"saved"]
+
+
+@story(with_backups)
+async def test_a_copy_goes_into_the_replica_that_is_left_after_scaling_down(swarm):
+    apart = "--replicas 2 --replicas-max-per-node 1 --pin-volumes"
+    await swarm.run(f"{CREATE} --name staging {apart} {DATA} {DUMPS} ok:1")
+    swarm.world.crash(next(task.node_id for task in swarm.operator.running() if task.slot == 1))
+    await asyncio.sleep(60)
+    await swarm.run("service scale staging=1")
+    await swarm.run(f"{CREATE} --name db --mount source=live,target=/data {YEARLY} ok:1")
+    swarm.write("db", "live", b"saved")
+    await swarm.run("backup now db")
+
+    await swarm.run("volume restore --into data db")
+
+    assert swarm.read("staging", "data") == [b"saved"]
