@@ -18,9 +18,9 @@ from swarmlet.api import pb
 from swarmlet.api.ids import new_id
 from swarmlet.api.jobs import schedule_of
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_terminal
+from swarmlet.api.taskstate import is_desired, is_terminal
 from swarmlet.control.resources.clusters import require_cluster
-from swarmlet.rules.data.volumes import LOST, VolumeKey, volume_keys
+from swarmlet.rules.data.volumes import LOST, VolumeKey, has_mounts, volume_keys
 from swarmlet.rules.nodes.constraints import parse_constraints
 from swarmlet.rules.services.updates import stored_templates
 from swarmlet.rules.tasks.slot_tasks import slot_order
@@ -59,6 +59,7 @@ def recovery_transaction(
             changed.job_status.ClearField("earlier_iterations")
         if changed != service:
             tx.update(changed)
+        _keep_slots(tx, changed, now)
     for node in view.nodes:
         tx.delete(pb.Node, node.id)
     with tx.edit(require_cluster(view)) as cluster:
@@ -188,6 +189,38 @@ def _forget_tasks(tx: Transaction) -> None:
         is_result = is_terminal(task.status.state) and service is not None and is_job(service.spec.mode)
         if slot_key(task) in unfinished and not is_result:
             tx.delete(pb.Task, task.id)
+
+
+def _keep_slots(tx: Transaction, service: pb.Service, now: datetime) -> None:
+    """Gives each replica with data a new task in its former slot, if scaling down has left a gap.
+
+    The orchestrator would fill the lowest slots, but volumes and backups belong to a replica's number.
+    """
+    if not service.spec.mode.HasField("replicated"):
+        return
+    tasks = sorted(tx.view.tasks.find("service", service.id), key=slot_order)
+    replicas = {task.slot: task for task in tasks if is_desired(task) and not task.one_off}
+    if max(replicas, default=0) == len(replicas) or not any(map(has_mounts, replicas.values())):
+        return
+    for former in replicas.values():
+        task = pb.Task(
+            id=tx.new_id(),
+            name=former.name,
+            service_id=service.id,
+            service_name=service.spec.name,
+            service_labels=service.spec.labels,
+            slot=former.slot,
+            sequence=former.sequence,
+            spec=former.spec,
+            spec_version=former.spec_version,
+            endpoint=pb.Endpoint(spec=former.endpoint.spec),
+            # The orchestrator starts it, once the services that it depends on are up.
+            desired_state=pb.TASK_STATE_READY,
+            status=pb.TaskStatus(state=pb.TASK_STATE_NEW, message="created"),
+        )
+        task.spec.placement.CopyFrom(service.spec.task_template.placement)
+        task.status.timestamp.FromDatetime(now)
+        tx.create(task)
 
 
 def _rewrite_constraints(expressions: MutableSequence[str], recovery: pb.Recovery, view: Tables) -> list[str]:

@@ -125,6 +125,21 @@ def test_a_volume_that_can_be_rebuilt_keeps_no_task_waiting(placement):
     assert [(copy.name, copy.hostname) for copy in view.cluster().recovery.copies] == [("data", "db")]
 
 
+@pytest.mark.parametrize("slots", [[2], [1, 3], [2, 3], [1, 2]])
+def test_replicas_keep_the_numbers_under_which_their_volumes_are_restored(slots):
+    database = a_database(max_replicas=1, constraints=["node.hostname!=m3", "node.id!=id-db"])
+    database.spec.mode.replicated.replicas = len(slots)
+    tasks = [a_task(database, slot=slot, node_id=f"id-m{index}") for index, slot in enumerate(slots, 1)]
+
+    view = recovered(database, *tasks)
+
+    assert sorted(claim.spec.replica for claim in view.volume_claims) == slots
+    with Cluster(a_node("a"), a_node("b"), *view.services, *view.tasks) as cluster:
+        cluster.run(60)
+        assert sorted(task.slot for task in cluster.running("db")) == slots
+        assert all(task.spec == cluster.service("db").spec.task_template for task in cluster.running("db"))
+
+
 def test_each_copy_of_a_global_service_is_listed():
     agent = a_global_service(task_template=a_database().spec.task_template)
 
