@@ -281,14 +281,12 @@ def _block_node(block: _Block) -> Node:
 
     def node(scope: _Scope) -> str:
         value = condition(scope)
-        if not value:
-            return _render_nodes(block.otherwise, scope)
-        if block.keyword == "range":
+        if value and block.keyword == "range":
             return _render_range(block, value, scope)
-        inner = scope.inner(value if block.keyword == "with" else scope.dot)
+        inner = scope.inner(value if value and block.keyword == "with" else scope.dot)
         if block.names:
             inner.variables[block.names[-1]] = value
-        return _render_nodes(block.body, inner)
+        return _render_nodes(block.body if value else block.otherwise, inner)
 
     return node
 
