@@ -104,6 +104,9 @@ class TaskFiles:
                 self.on_disk.mkdir(mode=0o700, parents=True, exist_ok=True)
                 path = self.on_disk / task.id / str(number)
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+            # The daemon's umask must not lock out a process of another user.
+            for folder in path.relative_to(directory).parents[:-1] if relative else ():
+                (directory / folder).chmod(0o755)
             ids = _host_ids(reference.file, owner_ids or (0, 0), root_ids)
             is_saved = kind == "config" and reference.file.name in saved
             if is_saved:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -144,3 +145,18 @@ async def test_a_task_that_is_cancelled_while_its_secrets_are_written_leaves_no_
         await ended.wait()
         assert not list(memory.glob("swarmlet-*"))
         await runtime.close()
+
+
+def test_a_process_of_another_user_can_reach_its_files_whatever_the_daemon_s_umask() -> None:
+    task = make_task()
+    task.spec.container_spec.configs.add(config_id=BESIDE.id, file=pb.FileTarget(name="/etc/app/conf"))
+    resources = replace(RESOURCES, configs={BESIDE.id: BESIDE})
+
+    umask = os.umask(0o077)
+    try:
+        (file,) = TaskFiles("test").create(task, resources, owner_ids=(33, 33), relative=True)
+    finally:
+        os.umask(umask)
+
+    modes = {folder.name: folder.stat().st_mode & 0o777 for folder in file.path.parents[:4]}
+    assert modes == {"app": 0o755, "etc": 0o755, "configs": 0o755, task.id: 0o700}
