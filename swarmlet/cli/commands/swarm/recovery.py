@@ -34,7 +34,7 @@ from swarmlet.provision.repository import Repository
 from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.data.backup_coverage import mounted_volumes
 from swarmlet.rules.data.storage import claimable_names
-from swarmlet.rules.data.volumes import SHARED, is_moving, is_path, volume_argument, written_volumes
+from swarmlet.rules.data.volumes import is_moving, is_path, volume_argument, written_volumes
 from swarmlet.rules.nodes.constraints import node_matches
 
 _MOVE_TIMEOUT_SECONDS = 120.0
@@ -191,9 +191,11 @@ def _restore_volumes(
         lambda: "a volume is still being moved" if any(map(is_moving, _lost_claims(client))) else "",
         _MOVE_TIMEOUT_SECONDS,
     )
-    skipped = {(name, SHARED) for spec in waiting for name in written_volumes(spec.task_template)}
-    for spec in (claim.spec for claim in _lost_claims(client)):
-        if (spec.name, spec.replica) in skipped:
+    skipped = {name for spec in waiting for name in written_volumes(spec.task_template)}
+    lost = _lost_claims(client)
+    for claim in lost.copy():
+        spec = claim.spec
+        if spec.name in skipped or claim.id not in {other.id for other in lost}:
             continue
         volume = volume_argument(spec)
         if is_path(spec.name):
@@ -204,8 +206,9 @@ def _restore_volumes(
             )
             continue
         try:
-            result = restore_volume(client, _restore_request(spec, at))
-            skipped |= {(name, SHARED) for name in result.volumes if name != spec.name}
+            # A dump may fill several volumes.
+            if len(restore_volume(client, _restore_request(spec, at)).volumes) > 1:
+                lost = _lost_claims(client)
         except CliError as error:
             reason = _reason(error)
             if isinstance(error, NotFound):

@@ -524,3 +524,40 @@ async def test_a_copy_goes_into_the_replica_that_is_left_after_scaling_down(swar
     await swarm.run("volume restore --into data db")
 
     assert swarm.read("staging", "data") == [b"saved"]
+
+
+async def lose_the_second_replica_that_is_left(swarm, flags):
+    """Both replicas of db have saved data, and lose their nodes. Scaling down has removed the first."""
+    await swarm.run(f"{CREATE} --name db --replicas 2 --replicas-max-per-node 1 --pin-volumes {flags} ok:1")
+    first, second = (task.node_id for task in sorted(swarm.operator.running(), key=lambda task: task.slot))
+    await swarm.run("backup now db")
+    swarm.world.crash(first, power=True)
+    await asyncio.sleep(60)
+    await swarm.run("service scale db=1")
+    swarm.write("db", "data", b"saved")
+    await swarm.run("backup now db")
+    swarm.world.crash(second, power=True)
+    await asyncio.sleep(30)
+    await swarm.run(f"node rm --force {first} {second}")
+
+
+async def run_the_volume_step(swarm, waiting=()):
+    """Runs the step of `swarm restore` for volumes. Its other steps need SSH."""
+
+    @click.pass_obj
+    def step(options, **_):
+        recovery._restore_volumes(options.connect(), pb.Recovery(), None, waiting)
+
+    with mock.patch.object(restore_command, "callback", step):
+        await swarm.run("volume restore all")
+    await asyncio.sleep(15)
+
+
+@story(with_backups, {"image": "present", "loads": 1}, {"image": "lost", "loads": 0})
+async def test_a_swarm_s_restore_loads_the_second_replica_s_dump_once_and_only_with_its_image(swarm):
+    await lose_the_second_replica_that_is_left(swarm, f"{DATA} {UPLOADS} {DUMPS}")
+    waiting = [swarm.view.services.by_name("db").spec] if swarm.case["image"] == "lost" else []
+
+    await run_the_volume_step(swarm, waiting)
+
+    assert len(swarm.repository.read) == swarm.case["loads"]
