@@ -18,6 +18,7 @@ import click
 
 from swarmlet.api import pb
 from swarmlet.api.taskcause import has_cause
+from swarmlet.api.taskstate import is_desired
 from swarmlet.api.wire import SCHEDULES_PAUSED
 from swarmlet.backups.databases.databases import dump_command
 from swarmlet.cli.commands.context import select
@@ -34,7 +35,7 @@ from swarmlet.provision.repository import Repository
 from swarmlet.provision.waiting import wait_until
 from swarmlet.rules.data.backup_coverage import mounted_volumes
 from swarmlet.rules.data.storage import claimable_names
-from swarmlet.rules.data.volumes import is_moving, is_path, volume_argument, written_volumes
+from swarmlet.rules.data.volumes import is_moving, is_path, volume_argument, volume_keys, written_volumes
 from swarmlet.rules.nodes.constraints import node_matches
 
 _MOVE_TIMEOUT_SECONDS = 120.0
@@ -192,8 +193,11 @@ def _restore_volumes(
         _MOVE_TIMEOUT_SECONDS,
     )
     skipped = {name for spec in waiting for name in written_volumes(spec.task_template)}
+    tasks = filter(is_desired, client.find(pb.Task))
+    needed = {key.claim_id for task in tasks for key in volume_keys(task, task.spec.placement)}
     lost = _lost_claims(client)
-    for claim in lost.copy():
+    # Each replica's volume takes a node, so those of removed replicas come last.
+    for claim in sorted(lost, key=lambda claim: claim.id not in needed):
         spec = claim.spec
         if spec.name in skipped or claim.id not in {other.id for other in lost}:
             continue

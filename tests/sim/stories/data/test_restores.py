@@ -561,3 +561,12 @@ async def test_a_swarm_s_restore_loads_the_second_replica_s_dump_once_and_only_w
     await run_the_volume_step(swarm, waiting)
 
     assert len(swarm.repository.read) == swarm.case["loads"]
+
+
+@story(with_backups)
+async def test_a_swarm_s_restore_gives_the_only_node_to_the_replica_that_is_left(swarm):
+    await lose_the_second_replica_that_is_left(swarm, f"{DATA} {YEARLY}")
+
+    await run_the_volume_step(swarm)
+
+    assert swarm.read("db", "data") == [b"saved"]
