@@ -24,6 +24,7 @@ from swarmlet.rules.data.volumes import LOST, VolumeKey, has_mounts, volume_keys
 from swarmlet.rules.nodes.constraints import parse_constraints
 from swarmlet.rules.services.updates import stored_templates
 from swarmlet.rules.tasks.slot_tasks import slot_order
+from swarmlet.rules.tasks.task_image import complete_image
 from swarmlet.store.tables import Tables, slot_key
 from swarmlet.store.transaction import Transaction
 from swarmlet.store.volumes import claim_of, claimable_keys, placement_of
@@ -219,6 +220,7 @@ def _keep_slots(tx: Transaction, service: pb.Service, now: datetime) -> None:
             status=pb.TaskStatus(state=pb.TASK_STATE_NEW, message="created"),
         )
         task.spec.placement.CopyFrom(service.spec.task_template.placement)
+        complete_image(task, service)
         task.status.timestamp.FromDatetime(now)
         tx.create(task)
 

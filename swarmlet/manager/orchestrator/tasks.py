@@ -25,6 +25,7 @@ from swarmlet.rules.nodes.departure import is_shutting_down
 from swarmlet.rules.services.readiness import expected_ports
 from swarmlet.rules.tasks.placement_rules import PlacementRules
 from swarmlet.rules.tasks.stop_settings import stopped_until, take_stop_settings
+from swarmlet.rules.tasks.task_image import complete_image
 from swarmlet.store.clock_steps import ClockSteps
 from swarmlet.store.store import Transaction
 from swarmlet.store.tables import Tables, slot_key
@@ -165,7 +166,7 @@ def new_task(
     is_stopped = stopped_until(ClockSteps(tx.view).service(service), now) is not None
     has_to_wait = has_to_wait or is_stopped or bool(service.dependencies.needs)
     task.desired_state = pb.TASK_STATE_READY if has_to_wait else target_state(task)
-    _complete_image(task, service)
+    complete_image(task, service)
     if (expected := expected_ports(service, task.endpoint.spec)).ByteSize():
         task.expected_ports.CopyFrom(expected)
     if start_after is not None:
@@ -185,20 +186,6 @@ def next_sequence(view: Tables, task: pb.Task) -> int:
     if view.feature_level < CLOCK_STEPS_LEVEL:
         return 0
     return max((other.sequence for other in view.with_archived(slot_key(task))), default=0) + 1
-
-
-def _complete_image(task: pb.Task, service: pb.Service) -> None:
-    """Sets the task's registry credentials to those that the service now has for the task's image.
-
-    Also sets `task.rollback_image` to the previous spec's image, or to empty if the task has that image.
-    """
-    container = task.spec.container_spec
-    present, previous = (spec.task_template.container_spec for spec in (service.spec, service.previous_spec))
-    # Credentials that were copied from an earlier task may have expired.
-    logins = (candidate.pull_auth for candidate in (present, previous) if candidate.image == container.image)
-    if login := next(logins, b""):
-        container.pull_auth = login
-    task.rollback_image = "" if previous.image == container.image else previous.image
 
 
 def task_model(view: Tables, spec: pb.ServiceSpec, spec_version: int) -> pb.Task:

@@ -130,6 +130,7 @@ def test_replicas_keep_the_numbers_under_which_their_volumes_are_restored(slots)
     database = a_database(max_replicas=1, constraints=["node.hostname!=m3", "node.id!=id-db"])
     database.spec.mode.replicated.replicas = len(slots)
     tasks = [a_task(database, slot=slot, node_id=f"id-m{index}") for index, slot in enumerate(slots, 1)]
+    database.spec.task_template.container_spec.pull_auth = b"a newer login"
 
     view = recovered(database, *tasks)
 
