@@ -43,7 +43,7 @@ from swarmlet.compose.up.kinds import LOCAL
 from swarmlet.compose.up.loading.reader import Application
 from swarmlet.compose.up.names import service_name
 from swarmlet.compose.up.translation import Translation, check_contexts, with_builds
-from swarmlet.rules.data.project_files import is_folder
+from swarmlet.rules.data.project_files import archive_targets, is_folder
 from swarmlet.rules.data.second_server import starts_second_server
 from swarmlet.rules.data.storage import Storage
 from swarmlet.rules.data.volumes import is_remote
@@ -112,7 +112,7 @@ def _prepare(
     if not given["allow_data_loss"]:
         _refuse_forgotten_data(client, stack, [key, *dependencies], swarm)
         if application.all_services[key].get("volumes_from"):
-            _refuse_anonymous_volumes(key, stack, swarm)
+            _check_anonymous_volumes(key, stack, swarm)
     attention.add(translation.notices_of([key, *dependencies]))
     claims = plan_claims(
         stack.services.values(),
@@ -185,10 +185,11 @@ def _refuse_forgotten_data(client: Client, stack: Stack, keys: Sequence[str], sw
         refuse_data_loss((loss for loss in losses if loss.kind == pb.LOSS_KIND_EMPTY_VOLUME), ALLOW_FLAG)
 
 
-def _refuse_anonymous_volumes(key: str, stack: Stack, swarm: Swarm) -> None:
-    """Raises CliError if `volumes_from` would give the task an empty volume for another service's data.
+def _check_anonymous_volumes(key: str, stack: Stack, swarm: Swarm) -> None:
+    """Raises CliError if `volumes_from` would give the task an empty volume for all of a service's data.
 
     An anonymous volume gets a name once it is shared, so not while the sharing service's profile is off.
+    It only warns if the task may be after a named volume, or after the folder that has the anonymous one.
     """
     shared = {mount.source for mount in stack.services[key].task_template.container_spec.mounts} - {""}
     named = {
@@ -198,13 +199,18 @@ def _refuse_anonymous_volumes(key: str, stack: Stack, swarm: Swarm) -> None:
         if mount.source in shared
     }
     for spec in (service.spec for service in swarm.services):
-        for mount in spec.task_template.container_spec.mounts:
-            if mount.type == pb.MOUNT_TYPE_VOLUME and not mount.source and (spec.name, mount.target) in named:
-                raise CliError(
-                    f"{key} cannot share the anonymous volume of {spec.name} at {mount.target}, and would "
-                    'get an empty one. Give the volume a name in the files: "swarmlet compose up" then says '
-                    f"how to keep its data. To run all the same, use {ALLOW_FLAG}"
-                )
+        container = spec.task_template.container_spec
+        volumes = [m for m in container.mounts if m.type == pb.MOUNT_TYPE_VOLUME]
+        has_named = any(m.source and not is_folder(m) for m in volumes)
+        folders = tuple(f"{folder}/" for folder in archive_targets(container))
+        for target in (m.target for m in volumes if not m.source and (spec.name, m.target) in named):
+            problem = (
+                f"{key} cannot share the anonymous volume of {spec.name} at {target}, and gets an empty one. "
+                'Give the volume a name in the files: "swarmlet compose up" then says how to keep its data'
+            )
+            if not has_named and not target.startswith(folders):
+                raise CliError(f"{problem}. To run all the same, use {ALLOW_FLAG}")
+            attention.warn([problem])
 
 
 def _apply_flags(key: str, given: Mapping[str, Any], application: Application) -> None:

@@ -74,24 +74,33 @@ def test_run_gets_the_data_read_only_only_if_it_starts_the_running_server_again(
 
 
 @pytest.mark.parametrize(
-    ("mount", "flags", "runs"),
-    [("/data", [], False), ("/data", ["--allow-data-loss"], True), ("own:/data", [], True)],
+    ("mounts", "flags", "runs", "is_named"),
+    [
+        (["/data"], [], False, True),
+        (["/data", "./init:/init"], [], False, True),
+        (["/data"], ["--allow-data-loss"], True, False),
+        (["own:/data"], [], True, False),
+        (["/data", "own:/rows"], [], True, True),
+        (["/app/data", "./init:/app"], [], True, True),
+    ],
 )
 def test_run_takes_no_empty_volume_for_the_anonymous_one_of_volumes_from(
-    cluster, requests, mount, flags, runs
+    cluster, requests, mounts, flags, runs, is_named
 ):
     services = {
-        "db": {"image": "db", "volumes": [mount]},
+        "db": {"image": "db", "volumes": mounts},
         "backup": {"image": "tar", "profiles": ["tools"], "volumes_from": ["db"]},
     }
     content = {"name": "shop", "services": services, "volumes": {"own": {}}}
-    write(Path(), {"compose.yaml": json.dumps(content)})
-    assert cluster.run("compose", "up").exit_code == 0
+    content["x-swarmlet"] = {"files": ["./init"]} if len(mounts) > 1 and "init" in mounts[1] else {}
+    write(Path(), {"compose.yaml": json.dumps(content), "init/schema.sql": ""})
+    deployed = cluster.run("compose", "up")
+    assert deployed.exit_code == 0, deployed.output
 
     result = cluster.run("compose", "run", *flags, "backup", "tar")
 
     assert len(requests) == runs, result.output
-    assert ("anonymous volume of shop_db at /data" in result.stderr) is not runs
+    assert ("cannot share the anonymous volume of shop_db" in result.stderr) is is_named
 
 
 def test_run_names_the_files_that_the_node_has_not_updated(shop, monkeypatch):
