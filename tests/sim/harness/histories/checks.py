@@ -194,7 +194,8 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
     fewest = min(sum(container.runs_at(time) for container in good) for time in times)
     versions = [old.settings, new.settings, *record.aims.get(key, ())]
     wanted = min(snapshot.placeable(settings) for snapshot in (before, after) for settings in versions)
-    if old.settings.has("no_restart", "on_failure") or old.settings.is_global:
+    may_have_gaps = old.settings.has("no_restart", "on_failure") or old.settings.is_global
+    if may_have_gaps or _replaces_lone_canaries(record, key, old):
         wanted = min(wanted, len(old.serving))
     staying = old.serving
     if old.settings.has("slot_in_hostname"):
@@ -203,6 +204,17 @@ def _judge_dip(record: Record, key: str, old: Service, new: Service) -> Verdicts
     floor = min(len(staying), wanted - _planned_stops(record, key, old))
     floor -= sum(not container.was_stopped for container in ended)
     yield fewest >= floor, f"{key} fell from {len(old.serving)} to {fewest} replicas, below {floor}"
+
+
+def _replaces_lone_canaries(record: Record, key: str, old: Service) -> bool:
+    """Whether the act is a release during a hold in which only the canaries can serve.
+
+    A release replaces the canaries first, and leaves the other replicas as they are, even broken ones.
+    """
+    if old.state != "held" or is_good(record.good[key].image) or record.is_rollback:
+        return False
+    aims = record.aims.get(key, ())
+    return any(record.kind == "restart" or aim.release != old.settings.release for aim in aims)
 
 
 def _planned_stops(record: Record, key: str, old: Service) -> int:

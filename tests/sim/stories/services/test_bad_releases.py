@@ -287,6 +287,18 @@ async def test_a_canary_without_a_node_is_not_promoted(operator):
 
 
 @story(on_workers)
+async def test_a_release_replaces_the_held_canary_even_if_no_other_replica_works(operator):
+    await run_all(operator, f"{CREATE} --replicas 2 --update-canary 1 badstart:1")
+    await asyncio.sleep(10)
+    await run_all(operator, "service update --image ok:2 web")
+    assert len(containers(operator, "ok:2")) == 1
+
+    await run_all(operator, "service update --image ok:3 web")
+
+    assert (len(containers(operator, "ok:2")), len(containers(operator, "ok:3"))) == (0, 1)
+
+
+@story(on_workers)
 async def test_a_return_to_the_last_good_revision_is_not_held_behind_a_bad_one(operator):
     await run_all(operator, f"{WAITING_CREATE} --replicas 3 --update-canary 1 ok:1", "service scale web=0")
     await run_all(operator, "service update --image badstart:2 web", "service scale -d web=3")
