@@ -188,8 +188,17 @@ async def export(operator: RowOperator, volume: str, back: int) -> None:
 
 @act(lambda model: combinations(model.layout == "one volume"))
 async def export_service(operator: RowOperator) -> None:
-    if await operator.run(f"backup export --output {operator.file} db"):
-        operator.check_chosen("data", operator.model.backups_of("data")[-1])
+    """Exports by the service's name. If it has saved other volumes too, the error asks for the volume's."""
+    model, line = operator.model, f"backup export --output {operator.file}"
+    volumes = sorted({volume for backup in model.backups if not backup.is_dump for volume in backup.rows})
+    is_ambiguous = len(volumes) > 1 and not model.backups[-1].is_dump
+    is_exported = await operator.run(f"{line} db", may_fail=is_ambiguous)
+    if is_ambiguous and not is_exported:
+        has_asked = f"name one of {', '.join(volumes)}" in operator.last_stderr
+        operator.judge("command without an obstacle succeeds", has_asked, operator.last_stderr)
+        is_exported = await operator.run(f"{line} data")
+    if is_exported:
+        operator.check_chosen("data", model.backups_of("data")[-1])
 
 
 @act(lambda model: _sources(model, node=["", "", *model.workers]))
