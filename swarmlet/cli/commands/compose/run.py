@@ -189,7 +189,7 @@ def _check_anonymous_volumes(key: str, stack: Stack, swarm: Swarm) -> None:
     """Raises CliError if `volumes_from` would give the task an empty volume for all of a service's data.
 
     An anonymous volume gets a name once it is shared, so not while the sharing service's profile is off.
-    It only warns if the task may be after a named volume, or after the folder that has the anonymous one.
+    It only warns if the task may be after other data, or after the folder that has the anonymous volume.
     """
     shared = {mount.source for mount in stack.services[key].task_template.container_spec.mounts} - {""}
     named = {
@@ -201,14 +201,16 @@ def _check_anonymous_volumes(key: str, stack: Stack, swarm: Swarm) -> None:
     for spec in (service.spec for service in swarm.services):
         container = spec.task_template.container_spec
         volumes = [m for m in container.mounts if m.type == pb.MOUNT_TYPE_VOLUME]
+        binds = [m for m in container.mounts if m.type == pb.MOUNT_TYPE_BIND]
         has_named = any(m.source and not is_folder(m) for m in volumes)
-        folders = tuple(f"{folder}/" for folder in archive_targets(container))
+        has_other_data = has_named or any(not m.read_only for m in binds)
+        folders = tuple(f"{folder}/" for folder in archive_targets(container) | {m.target for m in binds})
         for target in (m.target for m in volumes if not m.source and (spec.name, m.target) in named):
             problem = (
                 f"{key} cannot share the anonymous volume of {spec.name} at {target}, and gets an empty one. "
                 'Give the volume a name in the files: "swarmlet compose up" then says how to keep its data'
             )
-            if not has_named and not target.startswith(folders):
+            if not has_other_data and not target.startswith(folders):
                 raise CliError(f"{problem}. To run all the same, use {ALLOW_FLAG}")
             attention.warn([problem])
 

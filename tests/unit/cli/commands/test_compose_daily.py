@@ -82,6 +82,9 @@ def test_run_gets_the_data_read_only_only_if_it_starts_the_running_server_again(
         (["own:/data"], [], True, False),
         (["/data", "own:/rows"], [], True, True),
         (["/app/data", "./init:/app"], [], True, True),
+        (["/data", "/srv/rows:/rows"], [], True, True),
+        (["/app/data", "/srv/app:/app:ro"], [], True, True),
+        (["/data", "/etc/localtime:/etc/localtime:ro"], [], False, True),
     ],
 )
 def test_run_takes_no_empty_volume_for_the_anonymous_one_of_volumes_from(
