@@ -47,6 +47,8 @@ class Slot:
     is_up: bool = False
     """Whether the task has completed, or runs, is healthy and has not failed before."""
     is_settled: bool = False
+    is_looping: bool = False
+    """Whether the task only runs between two crashes, as those before it did. `ServiceWatch` sets it."""
     trouble: str = ""
     """Why the task does not run, unless it is only about to start."""
     running_seconds: float = 0
@@ -55,6 +57,10 @@ class Slot:
     """How long a running task must keep running to count as stable."""
     slow_step: str = ""
     """The task's state and what it waits for, if there is no progress, but no error either."""
+
+    @property
+    def is_stable(self) -> bool:
+        return self.is_settled and not self.is_looping
 
     @property
     def is_done(self) -> bool:

@@ -178,7 +178,7 @@ def _check_turn(restart: RollingRestart, node: pb.Node, host: Host) -> None:
         waits = [
             f"service {status.service.spec.name} has not started on another node"
             for status in services.statuses()
-            if not all(slot.trouble for slot in _unsettled_elsewhere(status, node))
+            if not all(slot.trouble or slot.is_looping for slot in _unsettled_elsewhere(status, node))
         ]
         report(waits)
         return ", ".join(waits)
@@ -201,8 +201,8 @@ def _unsettled_elsewhere(status: ConvergenceStatus, node: pb.Node) -> list[Slot]
     """Returns the service's slots on other nodes, if none of them is settled and one on this node is up."""
     slots = status.slots.values()
     others = [slot for slot in slots if slot.task.node_id not in ("", node.id)]
-    is_up_here = any(slot.is_up and slot.task.node_id == node.id for slot in slots)
-    if not is_up_here or any(slot.is_settled for slot in others):
+    is_up_here = any(slot.is_up and not slot.is_looping and slot.task.node_id == node.id for slot in slots)
+    if not is_up_here or any(slot.is_stable for slot in others):
         return []
     return [slot for slot in others if not is_stopped_for_good(slot)]
 

@@ -257,7 +257,7 @@ class RollingRestart:
         running = [task for task in self.client.find(pb.Task) if is_running(task) and not is_router(task)]
         slots = (slot for status in ServiceWatch(self.client).statuses() for slot in status.slots.values())
         # A task in a crash loop is ready for moments.
-        unsettled = {slot.task.id for slot in slots if not slot.is_settled}
+        unsettled = {slot.task.id for slot in slots if not slot.is_stable}
         serving = (task for task in running if is_ready(task) and task.id not in unsettled)
         elsewhere = {task.service_id for task in serving if task.node_id != node.id}
         here = (task for task in running if task.node_id == node.id)

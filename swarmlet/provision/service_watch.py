@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC
 
 from swarmlet.api import pb
 from swarmlet.api.modes import is_job
-from swarmlet.api.taskstate import is_ready
+from swarmlet.api.taskstate import ended_at, is_ready, is_running, is_terminal
 from swarmlet.client.client import Client
 from swarmlet.convergence.convergence import Convergence
 from swarmlet.convergence.goal import Goal, monitor_of
 from swarmlet.convergence.results import ConvergenceStatus, Slot
+from swarmlet.convergence.slot_history import CRASH_LOOP_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.tasks.slot_tasks import has_failed, is_given_up
-from swarmlet.rules.tasks.task_errors import format_failures
+from swarmlet.rules.tasks.slot_tasks import group_slots, has_failed, is_given_up, slot_of, slot_order
+from swarmlet.rules.tasks.task_errors import format_failures, was_interrupted
 
 
 class ServiceWatch:
@@ -59,12 +61,16 @@ class ServiceWatch:
         convergence.take(pb.WatchEvent(object=pb.StoreObject(service=service)))
         for task in tasks:
             convergence.take(pb.WatchEvent(object=pb.StoreObject(task=task)))
-        return convergence.replicas(time.monotonic())
+        status = convergence.replicas(time.monotonic())
+        for found in group_slots(tasks):
+            if (slot := status.slots.get(slot_of(found.last))) is not None:
+                slot.is_looping = _is_looping(slot, found.tasks, monitor_of(service))
+        return status
 
 
 def settled_count(status: ConvergenceStatus) -> int:
     """Returns how many replicas have served for the monitor time, or have completed."""
-    return sum(slot.is_settled for slot in status.slots.values())
+    return sum(slot.is_stable for slot in status.slots.values())
 
 
 def is_stopped_for_good(slot: Slot) -> bool:
@@ -73,6 +79,25 @@ def is_stopped_for_good(slot: Slot) -> bool:
 
 
 def lacks_tasks(status: ConvergenceStatus) -> bool:
-    """Whether a replica does not serve at this moment."""
-    serving = (slot.is_up or is_ready(slot.task) for slot in status.slots.values())
-    return sum(serving) < status.total
+    """Whether a replica does not serve at this moment, or only between two crashes."""
+    serving = (slot for slot in status.slots.values() if slot.is_up or is_ready(slot.task))
+    return sum(not slot.is_looping for slot in serving) < status.total
+
+
+def _is_looping(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) -> bool:
+    """Whether two tasks in a row failed too soon for a wait to accept, and this one has not outlasted them.
+
+    A task that was stopped or interrupted that soon proves nothing.
+    """
+    lifetimes: list[float] = []
+    ended = (task for task in tasks if is_terminal(task.status.state) and task.HasField("running_since"))
+    for task in sorted(ended, key=slot_order):
+        seconds = (ended_at(task) - task.running_since.ToDatetime(UTC)).total_seconds()
+        is_clean = task.status.state == pb.TASK_STATE_COMPLETE
+        if seconds >= max(monitor_seconds, 0 if is_clean else CRASH_LOOP_SECONDS):
+            lifetimes.clear()
+        elif has_failed(task) and not was_interrupted(task):
+            lifetimes.append(seconds)
+    if len(lifetimes) < 2 or not is_running(slot.task):
+        return False
+    return slot.running_seconds < max(lifetimes) + monitor_seconds

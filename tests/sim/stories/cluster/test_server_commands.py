@@ -281,6 +281,38 @@ async def test_a_reboot_stops_at_the_first_broken_node_in_any_state_of_the_servi
     assert (result.status, serving) == (1, 1), result.stderr
 
 
+@story(
+    swarm,
+    {"command": "reboot", "seconds": 4, "exit_code": 1},
+    {"command": "reboot", "seconds": 20, "exit_code": 1},
+    {"command": "upgrade", "seconds": 4, "exit_code": 0},
+)
+async def test_a_rolling_restart_does_not_wait_for_a_service_that_was_in_a_crash_loop_before(operator):
+    case = operator.case
+    set_behaviour(operator, Behaviour(run_seconds=case.seconds, exit_code=case.exit_code))
+    await given(operator, f"{PAIR} --restart-delay 1s ok:1")
+    await asyncio.sleep(60)
+    assert await operator.world.until(lambda: not operator.running(), 60, poll_seconds=0.2)
+    assert await operator.world.until(lambda: len(operator.running()) == 2, 60, poll_seconds=0.2)
+
+    with orderly_reboots(operator.world):
+        result = await operator.run(f"node {case.command} --wait-timeout 1m w0 w1")
+
+    assert result.status == 0 and "lack tasks already: web" in result.stderr, result.stderr
+
+
+@story(swarm)
+async def test_a_reboot_spares_the_last_replica_beside_one_between_two_crashes(operator):
+    set_behaviour(operator, Behaviour(run_seconds=20, exit_code=1), "w0")
+    await given(operator, f"{PAIR} ok:1")
+    await asyncio.sleep(50)
+
+    with orderly_reboots(operator.world):
+        result = await operator.run("node reboot --wait-timeout 20s w1")
+
+    assert result.status == 1 and "w1 was not rebooted" in result.stderr, result.stderr
+
+
 @story(swarm, {"delay": "10m"})
 async def test_a_server_is_removed_during_a_slow_update(operator):
     await given(
