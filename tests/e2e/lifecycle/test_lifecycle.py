@@ -26,8 +26,11 @@ async def test_one_manager_stays_if_all_are_demoted_at_once():
 
         errors = await asyncio.gather(*demotions, return_exceptions=True)
 
-        assert sum(isinstance(error, FailedPrecondition) for error in errors) == 1
+        (refusal,) = filter(None, errors)
+        # Both requests go to a. Once that has handed over, the new leader takes no more changes from it.
+        assert isinstance(refusal, FailedPrecondition) or "not a swarm manager any more" in str(refusal)
         await daemons.until_settled()
+        assert sum(daemons.manager(name) is not None for name in "ab") == 1
 
 
 @pytest.mark.parametrize("hosts", [("0.0.0.0", "[::1]"), ("[::]", "127.0.0.1")])
