@@ -23,6 +23,27 @@ from tests.sim.harness.world.clock import run_virtually
 ROOT = Path(__file__).parents[3]
 # Several defects, each made smaller, must not take longer than a test may.
 SHRINKING = ("--shrink-minutes", "1", "--out", tempfile.gettempdir())
+QUICK_SEEDS = [
+    ("raft", "0-3"),
+    ("weak-power", "0-1"),
+    ("weather", "0-1"),
+    ("cluster", "9-9"),
+    ("placement", "127-127"),
+    ("gaps", "0-1"),
+    ("operator", "0-1"),
+    ("history", "0-11"),
+]
+MORE_SEEDS = [
+    ("raft", "4-9"),
+    ("weak-power", "2-4"),
+    ("weather", "2-4"),
+    ("cluster", "8-8"),
+    ("placement", "7-9"),
+    ("gaps", "2-3"),
+    ("operator", "2-3"),
+    ("history", "12-23"),
+    ("history", "24-35"),
+]
 
 
 def search(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -40,15 +61,8 @@ def search(*arguments: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("kind", "seeds"),
     [
-        ("raft", "0-9"),
-        ("weak-power", "0-4"),
-        ("weather", "0-4"),
-        ("cluster", "8-9"),
-        ("placement", "7-9"),
-        ("placement", "127-127"),
-        ("gaps", "0-3"),
-        ("operator", "0-3"),
-        *(("history", f"{first}-{first + 11}") for first in (0, 12, 24)),
+        *QUICK_SEEDS,
+        *(pytest.param(*seeds, marks=pytest.mark.slow) for seeds in MORE_SEEDS),
     ],
 )
 def test_known_schedules_violate_nothing(kind: str, seeds: str) -> None:

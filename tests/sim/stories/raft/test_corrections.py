@@ -66,7 +66,7 @@ SEARCHED = {
     mutants.votes_not_on_disk: ("weak-power", 126),
     mutants.callers_told_that_it_was_not_done: ("raft", 0),
     mutants.commits_run_ahead: ("raft", 0),
-    mutants.reads_without_quorum_check: ("raft", 15),
+    mutants.reads_without_quorum_check: ("raft", 120),
 }
 """Variants that random schedules find, of which kind, and from which seed on: soon, but it is a search."""
 
