@@ -282,8 +282,8 @@ def _choose_node(view: Tables, keys: list[VolumeKey], service: pb.Service | None
     """Returns the volume's node if that can run its tasks, else the best of those that can.
 
     A task needs all its volumes on one node. So a node where its tasks are, or its other volumes, comes
-    before the host that has replaced the lost one. And while their node is up, `keys` never leave the other
-    volumes of their tasks unasked.
+    before the host that has replaced the lost one. And while their node is up and not drained, `keys` never
+    leave the other volumes of their tasks unasked.
     """
     key = keys[0]
     users = [task for task in users_of(view, key) if is_desired(task)]
@@ -310,7 +310,9 @@ def _choose_node(view: Tables, keys: list[VolumeKey], service: pb.Service | None
         ),
     )
     home = present_node(view, key)
-    return home if home is not None and _left_behind(view, keys, home, best) else best
+    if home is None or home.spec.availability == pb.NODE_AVAILABILITY_DRAIN:
+        return best
+    return home if _left_behind(view, keys, home, best) else best
 
 
 def _source_service(view: Tables, snapshot: pb.BackupSnapshot) -> pb.Service | None:

@@ -154,6 +154,19 @@ async def test_a_service_starts_after_its_backup_although_a_former_constraint_fa
 
 
 @story(with_backups)
+async def test_the_volumes_of_a_service_on_a_drained_node_are_restored_together_on_another(swarm):
+    await swarm.run(f"{CREATE} --name web --pin-volumes {DATA} {UPLOADS} {YEARLY} ok:1")
+    swarm.write("web", "data", b"rows")
+    swarm.write("web", "uploads", b"photos")
+    await swarm.run("backup now web", f"node update --availability drain {swarm.nodes('web')[0]}")
+    await asyncio.sleep(20)
+
+    await swarm.run("volume restore data", "volume restore uploads")
+
+    assert (swarm.read("web", "data"), swarm.read("web", "uploads")) == ([b"rows"], [b"photos"])
+
+
+@story(with_backups)
 async def test_a_swarm_s_restore_brings_back_files_beside_a_dump(swarm):
     await swarm.run(f"{CREATE} --name app --pin-volumes {DATA} {UPLOADS} {DUMPS} ok:1")
     await swarm.run(f"{CREATE} --name proxy --pin-volumes {UPLOADS},readonly {YEARLY} ok:1")
