@@ -49,6 +49,8 @@ class Slot:
     is_settled: bool = False
     is_looping: bool = False
     """Whether the task only runs between two crashes, as those before it did. `ServiceWatch` sets it."""
+    is_between_runs: bool = False
+    """Whether the last task has done its work and exited with 0, and another follows. Set likewise."""
     trouble: str = ""
     """Why the task does not run, unless it is only about to start."""
     running_seconds: float = 0

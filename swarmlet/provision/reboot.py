@@ -178,7 +178,7 @@ def _check_turn(restart: RollingRestart, node: pb.Node, host: Host) -> None:
         waits = [
             f"service {status.service.spec.name} has not started on another node"
             for status in services.statuses()
-            if not all(slot.trouble or slot.is_looping for slot in _unsettled_elsewhere(status, node))
+            if not all(map(_is_failing, _unsettled_elsewhere(status, node)))
         ]
         report(waits)
         return ", ".join(waits)
@@ -195,6 +195,10 @@ def _check_turn(restart: RollingRestart, node: pb.Node, host: Host) -> None:
         restart.label(node.id, BEGUN_LABEL, None)
         name = node.description.hostname
         fail_with([*reasons, f"{name} was not rebooted. To go on all the same, use --force"])
+
+
+def _is_failing(slot: Slot) -> bool:
+    return slot.is_looping or (bool(slot.trouble) and not slot.is_between_runs)
 
 
 def _unsettled_elsewhere(status: ConvergenceStatus, node: pb.Node) -> list[Slot]:

@@ -19,7 +19,7 @@ from swarmlet.convergence.goal import Goal, monitor_of
 from swarmlet.convergence.results import ConvergenceStatus, Slot
 from swarmlet.convergence.slot_history import CRASH_LOOP_SECONDS
 from swarmlet.convergence.timeout import WaitTimeout
-from swarmlet.rules.tasks.slot_tasks import group_slots, has_failed, is_given_up, slot_of, slot_order
+from swarmlet.rules.tasks.slot_tasks import Phase, group_slots, has_failed, is_given_up, slot_of, slot_order
 from swarmlet.rules.tasks.task_errors import format_failures, was_interrupted
 
 
@@ -65,6 +65,7 @@ class ServiceWatch:
         for found in group_slots(tasks):
             if (slot := status.slots.get(slot_of(found.last))) is not None:
                 slot.is_looping = _is_looping(slot, found.tasks, monitor_of(service))
+                slot.is_between_runs = _is_between_runs(slot, found.tasks, monitor_of(service))
         return status
 
 
@@ -92,7 +93,7 @@ def _is_looping(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) ->
     lifetimes: list[float] = []
     ended = (task for task in tasks if is_terminal(task.status.state) and task.HasField("running_since"))
     for task in sorted(ended, key=slot_order):
-        seconds = (ended_at(task) - task.running_since.ToDatetime(UTC)).total_seconds()
+        seconds = _lifetime_seconds(task)
         is_clean = task.status.state == pb.TASK_STATE_COMPLETE
         if seconds >= max(monitor_seconds, 0 if is_clean else CRASH_LOOP_SECONDS):
             lifetimes.clear()
@@ -101,3 +102,16 @@ def _is_looping(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) ->
     if len(lifetimes) < 2 or not is_running(slot.task):
         return False
     return slot.running_seconds < max(lifetimes) + monitor_seconds
+
+
+def _is_between_runs(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) -> bool:
+    """Whether the last task to end has exited with 0 after the monitor time, and the next has no error."""
+    last = max((task for task in tasks if is_terminal(task.status.state)), key=slot_order, default=pb.Task())
+    if last.status.state != pb.TASK_STATE_COMPLETE or was_interrupted(last):
+        return False
+    is_restarted = slot.phase is not Phase.GIVEN_UP and not slot.task.status.err
+    return is_restarted and last.HasField("running_since") and _lifetime_seconds(last) >= monitor_seconds
+
+
+def _lifetime_seconds(task: pb.Task) -> float:
+    return (ended_at(task) - task.running_since.ToDatetime(UTC)).total_seconds()

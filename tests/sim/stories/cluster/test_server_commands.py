@@ -313,6 +313,24 @@ async def test_a_reboot_spares_the_last_replica_beside_one_between_two_crashes(o
     assert result.status == 1 and "w1 was not rebooted" in result.stderr, result.stderr
 
 
+@story(
+    swarm,
+    {"seconds": 40, "exit_code": 0, "status": 0},
+    {"seconds": 40, "exit_code": 1, "status": 1},
+    {"seconds": 2, "exit_code": 0, "status": 1},
+)
+async def test_a_reboot_does_not_take_a_worker_between_two_runs_for_broken(operator):
+    case = operator.case
+    set_behaviour(operator, Behaviour(run_seconds=case.seconds, exit_code=case.exit_code), "w0")
+    await given(operator, f"{PAIR} ok:1")
+    assert await operator.world.until(lambda: len(operator.running()) == 1, 60, poll_seconds=0.2)
+
+    with orderly_reboots(operator.world):
+        result = await operator.run("node reboot --wait-timeout 1m w1")
+
+    assert result.status == case.status, result.stderr
+
+
 @story(swarm, {"delay": "10m"})
 async def test_a_server_is_removed_during_a_slow_update(operator):
     await given(
