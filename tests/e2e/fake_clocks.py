@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -40,6 +41,15 @@ def hosts(short_tmp: Path) -> Iterator[Hosts]:
             # Shown only if the test has failed.
             sys.stdout.write(f"---- {name}\n{made.log(name)[-8000:]}\n")
     made.end()
+    _remove_shared_memory()
+
+
+def _remove_shared_memory() -> None:
+    """Removes the files that libfaketime has made for ended processes: it cleans up only in `exit`."""
+    for path in Path("/dev/shm").glob("*faketime_s[eh]m_*"):
+        if not Path("/proc", path.name.rpartition("_")[2]).exists():
+            with suppress(FileNotFoundError, PermissionError):
+                path.unlink()
 
 
 @dataclass
