@@ -97,7 +97,7 @@ def _is_looping(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) ->
         is_clean = task.status.state == pb.TASK_STATE_COMPLETE
         if seconds >= max(monitor_seconds, 0 if is_clean else CRASH_LOOP_SECONDS):
             lifetimes.clear()
-        elif has_failed(task) and not was_interrupted(task):
+        elif _has_ended_by_itself(task):
             lifetimes.append(seconds)
     if len(lifetimes) < 2 or not is_running(slot.task):
         return False
@@ -105,12 +105,16 @@ def _is_looping(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) ->
 
 
 def _is_between_runs(slot: Slot, tasks: Sequence[pb.Task], monitor_seconds: float) -> bool:
-    """Whether the last task to end has exited with 0 after the monitor time, and the next has no error."""
-    last = max((task for task in tasks if is_terminal(task.status.state)), key=slot_order, default=pb.Task())
-    if last.status.state != pb.TASK_STATE_COMPLETE or was_interrupted(last):
+    """Whether the last task to end by itself exited with 0 after the monitor time, and another follows."""
+    last = max(filter(_has_ended_by_itself, tasks), key=slot_order, default=pb.Task())
+    if last.status.state != pb.TASK_STATE_COMPLETE:
         return False
     is_restarted = slot.phase is not Phase.GIVEN_UP and not slot.task.status.err
     return is_restarted and last.HasField("running_since") and _lifetime_seconds(last) >= monitor_seconds
+
+
+def _has_ended_by_itself(task: pb.Task) -> bool:
+    return has_failed(task) and not was_interrupted(task)
 
 
 def _lifetime_seconds(task: pb.Task) -> float:

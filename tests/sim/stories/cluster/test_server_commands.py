@@ -331,6 +331,19 @@ async def test_a_reboot_does_not_take_a_worker_between_two_runs_for_broken(opera
     assert result.status == case.status, result.stderr
 
 
+@story(swarm, {"seconds": 0}, {"seconds": 7})
+async def test_reboots_go_on_if_a_worker_exits_just_before_the_turn_of_its_node(operator):
+    set_behaviour(operator, Behaviour(run_seconds=100), "w0")
+    await given(operator, f"{PAIR} ok:1")
+    assert await operator.world.until(lambda: len(operator.running()) == 1, 120, poll_seconds=0.5)
+    await asyncio.sleep(operator.case.seconds)
+
+    with orderly_reboots(operator.world):
+        result = await operator.run("node reboot w0 w1")
+
+    assert result.status == 0, result.stderr
+
+
 @story(swarm, {"delay": "10m"})
 async def test_a_server_is_removed_during_a_slow_update(operator):
     await given(
