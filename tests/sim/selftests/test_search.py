@@ -31,7 +31,7 @@ QUICK_SEEDS = [
     ("placement", "127-127"),
     ("gaps", "0-1"),
     ("operator", "0-1"),
-    ("history", "0-11"),
+    ("history", "0-5"),
 ]
 MORE_SEEDS = [
     ("raft", "4-9"),
@@ -41,7 +41,7 @@ MORE_SEEDS = [
     ("placement", "7-9"),
     ("gaps", "2-3"),
     ("operator", "2-3"),
-    ("history", "12-23"),
+    ("history", "6-23"),
     ("history", "24-35"),
 ]
 

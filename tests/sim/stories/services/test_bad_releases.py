@@ -36,7 +36,9 @@ def good_tasks(operator):
     return {task.id for task in operator.running() if task.spec.container_spec.image == "ok:1"}
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))]
+)
 def test_bad_releases_cost_one_replica_and_are_rolled_back_to_a_verified_revision(seed):
     assert play(schedule_of("bad-releases", seed)).violations == []
 
